@@ -34,7 +34,7 @@ FOR_EVER = 20
 """Seconds after which a call that was given so few is taken to hang."""
 DOCUMENT = Path(__file__).parents[2] / "docs" / "clients.md"
 TABLE = re.findall(
-    r"^\| (?:every call of )?`([\w.]+)` \|[^|]*\| (?:an )?`?(\w+)",
+    r"^\| (?:every call of )?`([\w.]+)` \|[^|]*\| (?:raises |returns an )?`?(\w+)",
     DOCUMENT.read_text(encoding="utf-8"),
     re.M,
 )
