@@ -234,11 +234,12 @@ def test_a_message_that_never_ends_costs_bounded_memory(tmp_path: Path) -> None:
 
         def is_ended() -> bool:
             nonlocal highest
-            try:
-                endless.sendall(body)
-            except OSError:
-                return True
-            highest = max(highest, resident(node.pid))
+            for _ in range(16):  # `wait_for` pauses between its calls, and the limit is hundreds of frames away
+                try:
+                    endless.sendall(body)
+                except OSError:
+                    return True
+                highest = max(highest, resident(node.pid))
             return False
 
         with endless:
