@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import signal
 from collections.abc import Iterator
@@ -32,6 +33,12 @@ logging.getLogger("zbroker").addHandler(logging.NullHandler())
 
 SUMMARY_WIDTH = 400
 """Characters of a line of pytest's summary where no terminal sets a width: a failure's reason is not cut off."""
+
+
+def pytest_collection_finish() -> None:
+    """Hides the collected tests from the garbage collector: each visit to them would stop every thread of a test."""
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Any, get_args
 
 import msgspec
@@ -56,6 +57,7 @@ def of(kind: inspect.Type) -> st.SearchStrategy[Any]:
     raise AssertionError(f"tests/protocol/strategies.py does not know {kind}")
 
 
+@functools.cache
 def message(struct: type[msgspec.Struct]) -> st.SearchStrategy[Any]:
     """Messages of one type: each field left out or of any value."""
     info = inspect.type_info(struct)
