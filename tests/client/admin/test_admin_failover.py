@@ -68,6 +68,24 @@ def test_a_change_goes_to_the_controller_that_another_node_names() -> None:
     assert made == [world.nodes["n1"].address]
 
 
+@pytest.mark.parametrize("server", ["n1", "n2", "n3"])
+def test_a_node_that_knows_no_controller_is_not_asked_for_ever(server: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The controller n1 is cut off from the other nodes, which elect n2. The client still reaches all three."""
+    world = SimCluster()
+    admin = SimAdmin(world, servers=[world.nodes[server].address])
+    assert admin.call(operations.cluster()).controller == "n1"
+    metadata = world._metadata
+
+    def after_the_cut(node: Any) -> MetadataReply:
+        reply = metadata(node)
+        reply.controller = None if node.name == "n1" else "n2"
+        return reply
+
+    monkeypatch.setattr(world, "_metadata", after_the_cut)
+    admin.call(operations.cluster())
+    assert [admin.call(operations.cluster()).controller for _ in range(3)] == ["n2"] * 3
+
+
 def test_a_change_waits_for_a_controller_to_be_elected(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every node says that it is not ready; the request, with one id, is repeated until one is."""
     world = SimCluster()

@@ -193,6 +193,8 @@ class MetadataCache:
         """Takes the metadata of a reply to another request than the cache's own."""
         if self.is_up_to_date(reply):
             self._apply(reply, [], now)
+            if reply.controller is None:
+                self._rotate = True  # the node may be cut off from the others, and its metadata then stay old
 
     def on_not_leader(self, topic: str, partition: int, details: dict[str, object], now: float) -> None:
         """Takes the leader that a `NotLeader` error names, if its epoch is newer."""
