@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
+from client.tracing import traced_by
 from fakebroker import FakeBroker
 from fakegroups import FakeGroups
 
@@ -34,16 +35,13 @@ def interrupted(call: Callable[[], object], at: int) -> bool:
             sys.settrace(None)
             raise KeyboardInterrupt
 
-    traced = sys.gettrace()
-    sys.settrace(each_call)
     try:
-        call()
+        with traced_by(each_call):
+            call()
     except KeyboardInterrupt:
         return True
     except OffsetOutOfRange:
         pass
-    finally:
-        sys.settrace(traced)
     return False
 
 

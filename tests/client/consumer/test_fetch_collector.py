@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 from client.consumer.member_harness import MemberHarness, topic_id, tp
+from client.tracing import traced_by
 from fakebroker import FakeBroker
 from fakegroups import FakeGroups
 
@@ -297,26 +298,23 @@ def interrupt_at(line: int) -> Callable[..., Any]:
 def test_ctrl_c_anywhere_loses_nothing_and_doubles_nothing(broker: FakeBroker, at_once: int | None) -> None:
     """In an iteration, and in polls that take so many records at once."""
     fill(broker, 2, 2)
-    traced = sys.gettrace()
     line, interrupted = 0, True
     while interrupted:
         line, interrupted = line + 1, False
         with Consumer(broker.server, "t", start="earliest", partitions=[0]) as consumer:
             begin(consumer, 2)
             seen: list[int] = []
-            sys.settrace(interrupt_at(line))
             try:
-                if at_once is None:
-                    for record in consumer:
-                        seen.append(record.offset)
-                        if record.offset == 2:
-                            break
-                while at_once is not None and len(seen) < 3:
-                    seen += offsets(consumer.poll(10, at_once))
+                with traced_by(interrupt_at(line)):
+                    if at_once is None:
+                        for record in consumer:
+                            seen.append(record.offset)
+                            if record.offset == 2:
+                                break
+                    while at_once is not None and len(seen) < 3:
+                        seen += offsets(consumer.poll(10, at_once))
             except KeyboardInterrupt:
                 interrupted = True
-            finally:
-                sys.settrace(traced)
             while len(seen) < 4 and (more := consumer.poll(10)):
                 seen += offsets(more)
             assert seen == [0, 1, 2, 3], line

@@ -229,6 +229,7 @@ def test_reading_to_the_end_processes_everything(
     assert set(groups.committed().values()) == {5}
 
 
+@pytest.mark.slow
 def test_reading_to_the_end_ends_a_member_for_whom_nothing_is_left(
     broker: FakeBroker, fill: Fill, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -667,6 +668,7 @@ def test_a_record_of_before_its_partition_went_and_came_back_is_not_committed(
     assert groups.committed()[went] == 5
 
 
+@pytest.mark.slow
 def test_the_rest_of_a_batch_is_not_handed_out_after_on_revoked(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
