@@ -12,7 +12,7 @@ asked    any other answer                         answered waits for the metadat
 asked    another controller, or `RETRY_MS` passed asked    asked again
 asked    its time is up                           done     told that the outcome is unknown
 answered the metadata are applied so far          done     told the result, or the refusal
-answered they are not after `APPLY_TIMEOUT_MS`           asked    asked again: no controller can have meant that answer
+answered they are not after `APPLY_TIMEOUT_MS`    asked    asked again: no controller can have meant that answer
 ======== ======================================== ======== ========================================================
 
 Any node answers questions about topics from the metadata that it has applied. Where these are behind, whoever knows
