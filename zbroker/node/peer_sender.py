@@ -182,7 +182,7 @@ class PeerSender:
         name_hint = "" if is_numeric(name) else f", which is {name} here"
         if self._detector.last_outcome == "refused":
             return f"nothing listens on {addresses}{name_hint}"
-        return f"{addresses}{name_hint}, does not answer" if self._detector.last_outcome == "nothing" else ""
+        return f"nothing answers at {addresses}{name_hint}" if self._detector.last_outcome == "nothing" else ""
 
     def take_events(self) -> list[PeerEvent]:
         """The peer's events since the last call."""
