@@ -9,10 +9,7 @@ the node are answered.
 
 from __future__ import annotations
 
-import ipaddress
 import json
-import re
-import socket
 import sys
 import threading
 import time
@@ -24,6 +21,7 @@ from typing import Any
 import msgspec
 
 from zbroker.broker.interfaces import ReportEvent
+from zbroker.http_hosts import host_name, is_this_machine
 from zbroker.node.listeners import bind_address
 from zbroker.node.metrics import NodeMetrics, exposition
 
@@ -35,7 +33,6 @@ REQUESTS_MAX = 64
 PAUSE_S = 0.1
 NAME_SHOWN_MAX = 100
 """Characters of a refused name that are shown."""
-_HOST = re.compile(r"(?:\[([^]]+)]|([^:]*))(?::[0-9]*)?", re.ASCII)
 
 
 class _Server(ThreadingHTTPServer):
@@ -49,7 +46,7 @@ class _Server(ThreadingHTTPServer):
         report: ReportEvent,
     ) -> None:
         self.latest_metrics = latest_metrics
-        self._names = frozenset(_normalize(name) for name in names)
+        self._names = frozenset(host_name(name) for name in names)
         self._report = report
         self._lock = threading.Lock()
         self._slots = threading.Semaphore(REQUESTS_MAX)
@@ -75,7 +72,7 @@ class _Server(ThreadingHTTPServer):
     def accepts_host(self, host: str) -> bool:
         """Whether a `Host` header names this node, or nobody."""
         name = host_name(host)
-        return not name or _is_numeric(name) or name in self._names or name in _machine_names()
+        return name in self._names or is_this_machine(name)
 
     def report_refused(self, name: str) -> None:
         """Has the log tell of a refused name, but not of each."""
@@ -202,33 +199,3 @@ class HttpServer:
         self._server.shutdown()
         self._thread.join()
         self._server.server_close()
-
-
-def host_name(host: str) -> str:
-    """The name or address in a `Host` header, without port, brackets and a dot at the end, in lower case.
-
-    >>> host_name("Lab1.example.org.:5554"), host_name("[::1]:5554")
-    ('lab1.example.org', '::1')
-    """
-    parts = _HOST.fullmatch(host.strip())
-    return _normalize(parts[1] or parts[2] if parts else host)
-
-
-def _normalize(name: str) -> str:
-    return name.lower().removesuffix(".")
-
-
-def _is_numeric(name: str) -> bool:
-    """Whether it is an IP address: no name server has a say in where that leads."""
-    try:
-        ipaddress.ip_address(name)
-    except ValueError:
-        return False
-    return True
-
-
-def _machine_names() -> tuple[str, ...]:
-    """The machine's names as of now: some get theirs after the node has started."""
-    name = _normalize(socket.gethostname())
-    short = name.partition(".")[0]
-    return "localhost", name, short, f"{short}.local"
