@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     # generated: error_imports
     from zbroker.errors import (
         AddressInUse,
+        AppFailed,
         BackupError,
         BufferFull,
         ClientClosed,
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
         Diverged,
         GroupNotEmpty,
         InternalError,
+        InvalidApp,
         InvalidBatch,
         InvalidRecord,
         InvalidRequest,
@@ -145,6 +147,7 @@ __all__ = [
 # generated: error_exports
 __all__ += [
     "AddressInUse",
+    "AppFailed",
     "BackupError",
     "BufferFull",
     "ClientClosed",
@@ -158,6 +161,7 @@ __all__ += [
     "Diverged",
     "GroupNotEmpty",
     "InternalError",
+    "InvalidApp",
     "InvalidBatch",
     "InvalidRecord",
     "InvalidRequest",

@@ -428,6 +428,18 @@ class WaitTimedOut(ZBrokerError, TimeoutError):
     hint = "retry"
 
 
+class InvalidApp(ZBrokerError):
+    """A stream app cannot start: its program is wrong, or does not fit its topics or its stored state."""
+
+    code = "invalid_app"
+
+
+class AppFailed(ZBrokerError):
+    """A task of a stream app has stopped, for instance at a record that raised an exception. Nothing is lost."""
+
+    code = "app_failed"
+
+
 LOCAL_ERRORS: tuple[type[ZBrokerError], ...] = (
     ConfigError,
     DataFolderError,
@@ -440,6 +452,8 @@ LOCAL_ERRORS: tuple[type[ZBrokerError], ...] = (
     ClientClosed,
     SerializationError,
     WaitTimedOut,
+    InvalidApp,
+    AppFailed,
 )
 """Errors that arise in the caller's own process. No node sends them."""
 

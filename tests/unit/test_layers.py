@@ -73,7 +73,7 @@ def test_every_pure_package_is_kept_pure() -> None:
 
 def test_a_skeleton_without_imports_keeps_the_contracts(skeleton: Path) -> None:
     done = lint(skeleton)
-    assert "Contracts: 5 kept, 0 broken." in done.stdout, done.stdout + done.stderr
+    assert "Contracts: 7 kept, 0 broken." in done.stdout, done.stdout + done.stderr
 
 
 @pytest.mark.parametrize(
@@ -92,6 +92,8 @@ def test_a_skeleton_without_imports_keeps_the_contracts(skeleton: Path) -> None:
         ("log", "zbroker.client", "The broker never imports the client"),
         ("client", "zbroker.log", "The client never imports the broker"),
         ("streams", "zbroker.config", "The client never imports the broker"),
+        ("streams/task", "zbroker.streams.worker", "Stream processing is layered"),
+        ("streams/task", "sqlite3", "A stream task does no I/O"),
         ("protocol", "time", "What decides touches no clock"),
         ("topics", "zmq", "What decides touches no clock"),
         ("protocol", "os.path", "What decides touches no clock"),

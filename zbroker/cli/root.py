@@ -37,6 +37,7 @@ COMMANDS = {
     "produce": "zbroker.cli.produce:produce",
     "consume": "zbroker.cli.consume:consume",
     "group": "zbroker.cli.group:group",
+    "app": "zbroker.cli.app:app",
     "cluster": "zbroker.cli.cluster:cluster",
     "backup": "zbroker.cli.backup:backup",
     "restore": "zbroker.cli.backup:restore",

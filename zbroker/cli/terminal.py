@@ -32,9 +32,10 @@ from zbroker.errors import ZBrokerError
 
 if TYPE_CHECKING:
     from zbroker.client.records import GroupSummary, TopicDescription
+    from zbroker.streams.admin import AppSummary
 
 T = TypeVar("T")
-Named = TypeVar("Named", "TopicDescription", "GroupSummary")
+Named = TypeVar("Named", "TopicDescription", "GroupSummary", "AppSummary")
 
 ShowProgress = Callable[[str, int, int | None], None]
 """Updates a progress bar: its text, how much is done, and of how much, if that is known."""
@@ -114,7 +115,7 @@ def print_list(
     numbers: Sequence[str],
     empty: str,
 ) -> None:
-    """Writes topics or groups to standard output: a table on a terminal, and only the names, one per line, in a pipe.
+    """Writes topics, groups or apps: a table on a terminal, and only the names, one per line, in a pipe.
 
     Args:
         empty: what to say on a terminal if there are none.

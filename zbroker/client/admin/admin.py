@@ -42,6 +42,8 @@ class BaseAdmin(BaseClient):
     """What `Admin` and `AsyncAdmin` share: everything but how they wait."""
 
     _new_waiter: Callable[[], Waiter]
+    _follows_changes = False
+    """Whether nodes push the news of changed metadata to this client."""
 
     def __init__(
         self,
@@ -55,7 +57,7 @@ class BaseAdmin(BaseClient):
         self._timeout = timeout
         random_float = random.Random().random
         network = NetworkClient()
-        metadata = MetadataCache(addresses, network, random_float, follow_changes=False)
+        metadata = MetadataCache(addresses, network, random_float, follow_changes=self._follows_changes)
         self._requests = AdminRequests(network, metadata, random_float)
         super().__init__(Connection(self._requests, client_id))
 

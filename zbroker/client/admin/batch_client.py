@@ -1,4 +1,4 @@
-"""Reads and appends whole batches without decoding them, for backups.
+"""Reads and appends whole batches without decoding them, for backups and stream apps.
 
 The header and the payload of each batch that is read are checked, and no record comes twice. Internal: applications use
 `Consumer` and `Producer`.
@@ -7,14 +7,14 @@ The header and the payload of each batch that is read are checked, and no record
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.operations import Operation, ask, encode_settings, expect_reply, metadata, new_request_id
-from zbroker.client.admin.requests import AdminRequest, GroupCoordinator
+from zbroker.client.admin.requests import AdminRequest, AdminRequests, GroupCoordinator
 from zbroker.client.admin.suspension import retry_if_suspended
-from zbroker.client.network.network_client import Body
+from zbroker.client.network.network_client import Body, ReplyOrError
 from zbroker.client.records import TopicPartition
 from zbroker.errors import CorruptBatch, error_from_code
 from zbroker.protocol import messages
@@ -136,6 +136,36 @@ class BatchClient(Admin):
                     {"topic": one.topic, "partition": one.partition},
                 )
             time.sleep(COMMIT_BACKOFF)  # the coordinator may not know the topic yet
+
+
+class StreamsClient(BatchClient):
+    """A client for requests that no thread waits for. It learns of new leaders as producers do."""
+
+    _follows_changes = True
+
+    @property
+    def metadata_version(self) -> int:
+        """The version of the newest metadata that the client has."""
+        return self._requests.metadata.version
+
+    def submit(self, message: messages.Request, body: Body, on_reply: Callable[[ReplyOrError, Body], None]) -> None:
+        """Sends a request. The client's thread calls `on_reply` with its outcome, within the client's timeout."""
+        self._check_open()
+        self._connection.start()
+        if not self._connection.post(lambda now: submit(self._requests, message, body, on_reply, self._timeout, now)):
+            raise self._connection.failure
+
+
+def submit(
+    requests: AdminRequests, message: messages.Request, body: Body, on_reply: Callable[[ReplyOrError, Body], None],
+    timeout: float, now: float,
+) -> None:  # fmt: skip
+    """Sends a request to the leader of the partition that it names, or else to any node."""
+    of_partition = messages.Produce, messages.Fetch, messages.ListOffsets, messages.DeleteRecords
+    target = TopicPartition(message.topic or "", message.partition) if isinstance(message, of_partition) else None
+    received: list[Body] = []
+    request = AdminRequest(message, target, body=body, on_body=received.append)
+    requests.submit(request, lambda outcome: on_reply(outcome, received[0]), timeout, now)
 
 
 def _read(topic: messages.Topic, partition: int, offset: int, epoch: int, size: int) -> Operation[FetchedBatches]:

@@ -1,0 +1,326 @@
+"""`zbroker app`: runs, shows, resets and deletes stream apps."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import os
+import subprocess
+import sys
+import threading
+import time
+import traceback
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from zbroker.cli.errors import CommandGroup
+from zbroker.cli.formatting import (
+    align_facts,
+    escape_text,
+    format_count,
+    format_known,
+    format_rate,
+    format_size,
+    format_timestamp,
+)
+from zbroker.cli.parsing import WholeNumber, client_options, epilog, json_option, watch_option, yes_option
+from zbroker.cli.terminal import (
+    confirm,
+    log_to_stderr,
+    on_terminal,
+    print_error,
+    print_info,
+    print_json,
+    print_json_line,
+    print_list,
+    print_stderr,
+    print_table,
+    watch,
+)
+from zbroker.errors import AppFailed, InvalidApp, ZBrokerError
+
+if TYPE_CHECKING:
+    from zbroker.streams import App, AppAdmin
+    from zbroker.streams.admin import AppDescription
+
+SAMPLE_PAUSE_S = 1.0
+"""Seconds between the two looks from which rates are computed."""
+STOP_TIMEOUT_S = 9.0
+POLL_S = 0.1
+RESTART_PAUSE_S = 1.0
+
+_COLUMNS = ("stage", "task", "worker", "lag", "rate", "watermark", "state", "processed", "late", "failed")
+_NUMBERS = ("task", "lag", "rate", "state", "processed", "late", "failed", "workers")
+
+_app_argument = click.argument("name", metavar="APP")
+
+
+@click.group(cls=CommandGroup, epilog=epilog("zbroker app run spending:app --workers 2", "zbroker app show spending"))
+def app() -> None:
+    """Run, show, reset and delete stream apps."""
+
+
+def _open_admin(servers: str, timeout: float) -> AppAdmin:
+    from zbroker.streams import AppAdmin
+
+    return AppAdmin(servers, timeout)
+
+
+# Run ----------------------------------------------------------------------------------------------
+
+
+@app.command(epilog=epilog("zbroker app run spending:app --workers 4", "zbroker app run jobs/nightly.py --until-end"))
+@click.argument("target", metavar="MODULE[:NAME]")
+@click.option("--workers", metavar="N", type=WholeNumber(1), default=1, help="Processes to run. Each uses one core.")
+@click.option("--until-end", is_flag=True, help="Process the records that are there, close all windows, and exit.")
+@click.option("--servers", metavar="HOST:PORT[,…]", help="Nodes to connect to, in place of those in the program.")
+@click.option("--worker-number", type=int, hidden=True)
+def run(target: str, workers: int, until_end: bool, servers: str | None, worker_number: int | None) -> None:
+    """Run a stream app until Ctrl-C.
+
+    MODULE is a module or a file, and NAME the variable in it that holds the App (by default `app`). Run the same
+    command on other machines to share the work. A worker that is killed is started again, and a worker that fails stops
+    the others.
+    """
+    log_to_stderr()
+    program = load_app(target)
+    pipelines = ", ".join(pipeline.name for pipeline in program.pipelines())
+    if worker_number is not None:
+        _become_child(program, worker_number)
+    elif not until_end:
+        print_info(f"starting app {program.name} ({pipelines}) with {format_count(workers, 'worker')}; Ctrl-C stops it")
+    if workers > 1:
+        options = ["--until-end"] * until_end + (["--servers", servers] if servers else [])
+        _supervise([sys.executable, "-m", "zbroker", "app", "run", target, *options], workers)
+        return
+    try:
+        program.run(servers, until_end=until_end)
+    except AppFailed as error:
+        _print_traceback(error.__cause__)
+        raise
+
+
+def load_app(target: str) -> App:
+    """The app that `module:name` or `file.py:name` stands for."""
+    from zbroker.streams import App
+
+    module, colon, name = target.rpartition(":")
+    if not colon or not name.isidentifier():
+        module, name = target, "app"
+    folder, module = (Path(module).parent, Path(module).stem) if module.endswith(".py") else (Path(), module)
+    sys.path.insert(0, str(folder.resolve()))
+    try:
+        loaded = importlib.import_module(module)
+    except Exception as error:
+        _print_traceback(error)
+        reason = error if isinstance(error, ZBrokerError) else f"{type(error).__name__}: {error}"
+        raise InvalidApp(f"{target} cannot be loaded: {reason}") from error
+    found = getattr(loaded, name, None)
+    if not isinstance(found, App):
+        apps = [f"{module}:{one}" for one, value in vars(loaded).items() if isinstance(value, App)]
+        raise InvalidApp(
+            f"{getattr(loaded, '__file__', module)} has no App named {name!r}; it has: {', '.join(apps) or 'none'}"
+        )
+    return found
+
+
+def _print_traceback(error: BaseException | None) -> None:
+    """Shows the lines of the application's own code through which an exception came."""
+    ours = (str(Path(__file__).parents[1]) + os.sep, str(Path(importlib.__file__).parent), "<frozen")
+    frames = traceback.extract_tb(None if error is None else error.__traceback__)
+    if lines := traceback.format_list([frame for frame in frames if not frame.filename.startswith(ours)]):
+        print_stderr("Traceback (most recent call last):\n" + "".join(lines).rstrip())
+
+
+def _become_child(program: App, number: int) -> None:
+    """Takes a port of its own, and stops when standard input ends: the parent has closed it, or was killed."""
+    from msgspec.structs import replace
+
+    from zbroker.units import Address
+
+    if (http := program.settings.http) is not None:
+        program.settings = replace(program.settings, http=Address(http.host, http.port + number))
+
+    def stop_with_parent() -> None:
+        os.read(0, 1)
+        deadline = time.monotonic() + STOP_TIMEOUT_S
+        while time.monotonic() < deadline:
+            program.stop()  # again and again, since the worker may not have started yet
+            time.sleep(POLL_S)
+        os._exit(1)
+
+    threading.Thread(target=stop_with_parent, daemon=True).start()
+
+
+def _supervise(command: list[str], count: int) -> None:
+    def start(number: int) -> subprocess.Popen[bytes]:
+        return subprocess.Popen([*command, "--worker-number", str(number)], stdin=subprocess.PIPE)
+
+    children: list[subprocess.Popen[bytes]] = []
+    try:
+        children.extend(map(start, range(count)))
+        while any(child.poll() != 0 for child in children):
+            time.sleep(POLL_S)
+            for number, child in enumerate(children):
+                status = child.poll() or 0
+                if status > 0:
+                    raise click.ClickException(f"worker {child.pid} has failed, so the others are stopped")
+                if status < 0:
+                    print_error(f"worker {child.pid} was killed by signal {-status}; starting another", kind="warning")
+                    _end([child])
+                    time.sleep(RESTART_PAUSE_S)
+                    children[number] = start(number)
+    except KeyboardInterrupt:
+        pass  # the way to stop an app
+    finally:
+        _end(children)
+
+
+def _end(children: list[subprocess.Popen[bytes]]) -> None:
+    deadline = time.monotonic() + STOP_TIMEOUT_S
+    with contextlib.suppress(subprocess.TimeoutExpired, KeyboardInterrupt):
+        for child in children:
+            assert child.stdin is not None
+            child.stdin.close()
+        for child in children:
+            child.wait(deadline - time.monotonic())
+    for child in children:
+        child.kill()
+        child.wait()
+
+
+# List and show ------------------------------------------------------------------------------------
+
+
+@app.command("list", epilog=epilog("zbroker app list"))
+@json_option
+@client_options
+def list_apps(servers: str, timeout: float, as_json: bool) -> None:
+    """List the apps that have run on the cluster."""
+    with _open_admin(servers, timeout) as admin:
+        print_list(
+            admin.apps(),
+            as_json,
+            ["app", "workers", "pipelines"],
+            lambda one: [one.name, str(len(one.workers)), ", ".join(one.pipelines)],
+            numbers=_NUMBERS,
+            empty="there are no apps yet; `zbroker app run MODULE` starts one",
+        )
+
+
+@app.command(epilog=epilog("zbroker app show spending", "zbroker app show spending --watch --json"))
+@_app_argument
+@watch_option
+@json_option
+@client_options
+def show(servers: str, timeout: float, name: str, watch: float | None, as_json: bool) -> None:
+    """Show an app's tasks: lag, rate, watermark, state and errors.
+
+    The figures are those of each task's last commit, so they are there for a stopped app too. Rates come from two looks
+    within a second. JSON has no rates.
+    """
+    with _open_admin(servers, timeout) as admin:
+        found = admin.describe_app(name)
+        if watch is None and as_json:
+            print_json(found)
+        elif watch is None and not found.workers:
+            _print_app(found, found, 1.0)
+        else:
+            _watch_app(admin, found, watch, as_json)
+
+
+def _watch_app(admin: AppAdmin, before: AppDescription, pause: float | None, as_json: bool) -> None:
+    name, looked_at = before.name, time.monotonic()
+    for found in watch(lambda: admin.describe_app(name), pause or SAMPLE_PAUSE_S):
+        if found is not None:
+            if as_json:
+                print_json_line(found)
+            else:
+                if pause is not None and on_terminal():
+                    click.clear()
+                _print_app(found, before, time.monotonic() - looked_at)
+            before, looked_at = found, time.monotonic()
+        if pause is None:
+            raise click.exceptions.Exit(int(found is None))
+
+
+def _print_app(found: AppDescription, before: AppDescription, seconds: float) -> None:
+    for line in align_facts([("app", found.name), ("workers", escape_text(", ".join(found.workers)) or "none")]):
+        click.echo(line)
+    earlier = {(task.stage, task.task): task.processed for task in before.tasks}
+    rows = [
+        [
+            task.stage, str(task.task), escape_text(task.worker or "-"), format_known(task.lag),
+            format_rate(max(0, task.processed - earlier.get((task.stage, task.task), 0)) / seconds),
+            format_known(task.watermark, format_timestamp, "-"), format_size(task.state_bytes), str(task.processed),
+            str(task.late), str(task.failed),
+        ]
+        for task in found.tasks
+    ]  # fmt: skip
+    click.echo()
+    print_table(_COLUMNS, rows, numbers=_NUMBERS)
+    for task in found.tasks:
+        if task.error:
+            verb = "has stopped" if task.stopped else "had this error last"
+            click.echo(f"{task.stage}/{task.task} {verb}: {escape_text(task.error)}")
+        if task.waiting and (task.worker or task.lag is None):
+            click.echo(f"{task.stage}/{task.task} waits for {escape_text(task.waiting)}")
+
+
+# Skip, reset and delete ---------------------------------------------------------------------------
+
+
+@app.command(epilog=epilog("zbroker app skip spending"))
+@_app_argument
+@yes_option
+@client_options
+def skip(servers: str, timeout: float, name: str, yes: bool) -> None:
+    """Give up the records that have stopped an app.
+
+    These are an input record that raises an exception, input that is deleted or damaged, or a batch of results that its
+    topic refuses. The app passes over them at its next start. On a terminal, the command asks first.
+    """
+    with _open_admin(servers, timeout) as admin:
+        errors = admin.skip(name, dry_run=True)
+        if not errors:
+            raise click.ClickException(f"app {name} has nothing that can be skipped; see `zbroker app show {name}`")
+        for error in errors:
+            print_info(f"stopped by: {error}")
+        confirm(lambda: "give these records up for good?", yes=yes)
+        admin.skip(name)
+    print_info(f"app {name} skips them at its next start")
+
+
+@app.command(epilog=epilog("zbroker app reset spending", "zbroker app reset spending --pipeline alerts"))
+@_app_argument
+@click.option("--pipeline", metavar="NAME", help="Reset only this pipeline.")
+@yes_option
+@client_options
+def reset(servers: str, timeout: float, name: str, pipeline: str | None, yes: bool) -> None:
+    """Make a stopped app begin again.
+
+    Its state and its positions are discarded. Its output topics stay as they are, so they get the results a second time
+    unless you empty them. On a terminal, the command asks first.
+    """
+    what = f"app {name}" if pipeline is None else f"pipeline {pipeline} of app {name}"
+    with _open_admin(servers, timeout) as admin:
+        confirm(lambda: f"discard the state of {what} for good?", yes=yes)
+        admin.reset_app(name, pipeline)
+    print_info(f"reset {what}; its earlier results are still in their topics")
+
+
+@app.command(epilog=epilog("zbroker app delete spending"))
+@_app_argument
+@yes_option
+@client_options
+def delete(servers: str, timeout: float, name: str, yes: bool) -> None:
+    """Delete a stopped app's state, internal topics and group.
+
+    Its input and output topics stay. On a terminal, the command asks first.
+    """
+    with _open_admin(servers, timeout) as admin:
+        confirm(lambda: f"delete app {name} with its state for good?", yes=yes)
+        admin.delete_app(name)
+    print_info(f"deleted app {name}")

@@ -1,0 +1,181 @@
+"""Apps from outside, without their programs: what `zbroker app list`, `show`, `skip`, `reset` and `delete` do."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from functools import partial
+
+import msgspec
+
+from zbroker.client.admin.batch_client import StreamsClient
+from zbroker.client.records import GroupDescription
+from zbroker.errors import InvalidApp, UnknownGroup, UnknownTopic, ZBrokerError
+from zbroker.streams.task.commit_log import SKIP, read_progress
+from zbroker.streams.task.partition import RemotePartition, partitions_of
+from zbroker.streams.task.progress import Position, Progress
+from zbroker.streams.task.scheduler import Scheduler
+from zbroker.streams.topology import check_app_name, commit_log_topic, internal_topic, is_internal
+from zbroker.streams.worker.host import ClusterHost
+from zbroker.streams.worker.registry import REGISTRY, PipelineEntry, find_partition, read_registry, write_record
+from zbroker.streams.worker.worker import state_folder
+
+MARKERS_MAX = 1000
+"""Up to this lag in a repartition topic, watermarks are told from records."""
+
+
+class TaskDescription(msgspec.Struct, frozen=True):
+    """A task as of its last commit.
+
+    Attributes:
+        worker: machine and process id; None if no worker has the task.
+        lag: input records that are not processed; None if that is not known.
+        watermark: ms since the epoch; None before the first record, and for a stage without time.
+        error: the latest error; `stopped` says whether it has stopped the task.
+    """
+
+    stage: str
+    task: int
+    worker: str | None
+    lag: int | None
+    watermark: int | None
+    processed: int
+    written: int
+    late: int
+    failed: int
+    state_keys: int
+    state_bytes: int
+    waiting: str
+    error: str
+    stopped: bool
+
+
+class AppSummary(msgspec.Struct, frozen=True):
+    """An app in a list."""
+
+    name: str
+    workers: tuple[str, ...]
+    pipelines: tuple[str, ...]
+
+
+class AppDescription(AppSummary, frozen=True):
+    """An app with its tasks; senders come before their receivers."""
+
+    tasks: tuple[TaskDescription, ...]
+
+
+class AppAdmin(StreamsClient):
+    """An `Admin` that also manages stream apps. Its methods raise `InvalidApp` for an app that has never run.
+
+    with AppAdmin("localhost:5550") as admin:
+        print(sum(task.lag or 0 for task in admin.describe_app("spending").tasks))
+    """
+
+    def apps(self) -> list[AppSummary]:
+        """All apps, by name."""
+        topics = [topic.name for topic in self.topics() if is_internal(topic.name)]
+        names = [name for topic in topics if topic == internal_topic(name := topic.split(".")[1], REGISTRY)]
+        return [AppSummary(name, _workers(self._group(name)), tuple(self._registry(name))) for name in names]
+
+    def describe_app(self, name: str) -> AppDescription:
+        """An app's workers and tasks."""
+        registry, group = self._registry(name), self._group(name)
+        owners = {tuple(task): one.client for one in (group.members if group else ()) for task in one.assignment}
+        stages = {commit_log_topic(name, stage): stage for one in registry.values() for stage in one.stages}
+
+        async def describe_task(scheduler: Scheduler, log: RemotePartition) -> TaskDescription:
+            progress, lag = Progress(), None
+            try:
+                progress = await read_progress(log)
+                if progress.positions:
+                    lag = sum([await _lag(scheduler, position) for position in progress.positions.values()])
+            except ZBrokerError as error:
+                progress.waiting = str(error)
+            return TaskDescription(
+                stages[log.topic.name], log.number, owners.get((log.topic.name, log.number)), lag,
+                progress.watermark if progress.watermark >= 0 else None, **msgspec.structs.asdict(progress.counts),
+                waiting=progress.waiting, error=progress.error, stopped=progress.stopped,
+            )  # fmt: skip
+
+        async def describe_tasks(scheduler: Scheduler) -> list[TaskDescription]:
+            logs = await partitions_of(scheduler, list(stages))
+            return await scheduler.gather(partial(describe_task, scheduler, log) for log in logs)
+
+        return AppDescription(name, _workers(group), tuple(registry), tuple(ClusterHost(self).call(describe_tasks)))
+
+    def skip(self, name: str, *, dry_run: bool = False) -> list[str]:
+        """Has stopped tasks give up the records that stop them, at their next start. Returns these tasks' errors."""
+        logs = [commit_log_topic(name, stage) for one in self._registry(name).values() for stage in one.stages]
+
+        async def read(scheduler: Scheduler) -> list[tuple[RemotePartition, Progress]]:
+            return [(log, await read_progress(log)) for log in await partitions_of(scheduler, logs)]
+
+        host = ClusterHost(self)
+        stopped = [(log, progress) for log, progress in host.call(read) if progress.skip is not None]
+        for log, progress in () if dry_run else stopped:
+            write_record(host, log.topic.name, log.number, SKIP, msgspec.msgpack.encode(progress.skip))
+        return [progress.error for _, progress in stopped]
+
+    def reset_app(self, name: str, pipeline: str | None = None) -> None:
+        """Discards the state and the positions of a stopped app, or of one pipeline. Its results stay."""
+        topics = self._topics_of_stopped(name)
+        if pipeline is None and internal_topic(name, REGISTRY) not in topics:
+            self.delete_app(name)
+            return
+        registry = self._registry(name)
+        if pipeline is not None and pipeline not in registry:
+            raise InvalidApp(f"app {name} has no pipeline {pipeline!r}; it has: {', '.join(registry) or 'none'}")
+        # Registrations go last: an app does not start after a reset that was interrupted.
+        for topic in topics:
+            if topic in registry[pipeline].topics if pipeline else topic != internal_topic(name, REGISTRY):
+                self.delete_topic(topic)
+        for one in [pipeline] if pipeline else registry:
+            write_record(ClusterHost(self), internal_topic(name, REGISTRY), 0, one.encode(), None)
+
+    def delete_app(self, name: str) -> None:
+        """Deletes a stopped app's internal topics, its group, and its files in this machine's default folder."""
+        for topic in sorted(self._topics_of_stopped(name), key=lambda topic: topic == internal_topic(name, REGISTRY)):
+            self.delete_topic(topic)
+        with contextlib.suppress(UnknownGroup):
+            self.delete_group(name)
+        shutil.rmtree(state_folder(None, self.metadata().cluster_id, name), ignore_errors=True)
+
+    def _topics_of_stopped(self, name: str) -> list[str]:
+        group = self._group(check_app_name(name))
+        topics = [topic.name for topic in self.topics() if topic.name.startswith(internal_topic(name, ""))]
+        if not topics and (group is None or group.offsets):  # apps commit no offsets: that is a group of consumers
+            raise _unknown(name)
+        if workers := _workers(group):
+            raise InvalidApp(
+                f"app {name} is running ({', '.join(workers)}); stop it first, or wait until the session of a killed "
+                "worker has ended"
+            )
+        return topics
+
+    def _registry(self, name: str) -> dict[str, PipelineEntry]:
+        try:
+            return read_registry(ClusterHost(self), check_app_name(name))
+        except UnknownTopic:
+            raise _unknown(name) from None
+
+    def _group(self, name: str) -> GroupDescription | None:
+        with contextlib.suppress(UnknownGroup):
+            return self.describe_group(name)
+        return None
+
+
+def _unknown(name: str) -> InvalidApp:
+    return InvalidApp(f"there is no app {name!r}; `zbroker app list` shows those that have run")
+
+
+def _workers(group: GroupDescription | None) -> tuple[str, ...]:
+    return tuple(sorted(member.client for member in group.members)) if group else ()
+
+
+async def _lag(scheduler: Scheduler, position: Position) -> int:
+    partition = await find_partition(scheduler, position.topic, position.partition)
+    ends = await partition.offsets()
+    first = max(position.offset, ends.log_start_offset)
+    if not is_internal(position.topic) or ends.offset - first > MARKERS_MAX:
+        return max(0, ends.offset - first)
+    return sum(record.key is not None for record in await partition.records(first, ends.offset))

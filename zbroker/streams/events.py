@@ -1,0 +1,132 @@
+"""Records on their way through operators.
+
+Operators pass many records at a time, as columns. So the engine's own cost is paid once for a batch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import msgspec
+
+from zbroker.client.records import Headers, Record
+
+NO_TIME = -(1 << 62)
+"""The watermark before the first record."""
+END_OF_TIME = 1 << 62
+
+
+class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):
+    """The input record that an event comes from. Errors name it, and repartition topics carry it.
+
+    The result of a window or timer comes from no single record. Its `offset` is -1, and `topic` names the operator.
+
+    Attributes:
+        value: the input record's bytes; if `packed`, the value that an earlier stage made of them (`codec`).
+        append_time: the clock of the partition's leader when the record arrived, in ms.
+        watermark: in a repartition topic, the event's entry of `Events.watermarks`.
+    """
+
+    topic: str
+    partition: int
+    offset: int
+    timestamp: int
+    key: bytes | None
+    value: bytes | None = None
+    headers: Headers = ()
+    append_time: int = 0
+    packed: bool = False
+    watermark: int = NO_TIME
+
+    def __str__(self) -> str:
+        if self.offset < 0:
+            return f"the result of {self.topic} for key {self.key!r} at time {self.timestamp}"
+        return f"topic {self.topic}, partition {self.partition}, offset {self.offset}"
+
+
+class Events(msgspec.Struct):
+    """Columns of equal length. Operators share the lists, and never change lists that they were given.
+
+    Attributes:
+        times: event times, in ms since the epoch.
+        watermarks: the highest event time that each event's input partition had reached with the event. It decides
+            whether the event is late, so that the decision does not depend on how fast the input is read. None: no
+            event is behind an earlier one.
+        unchanged: whether the values are still those of `Origin.value`, so that these bytes can be sent on.
+    """
+
+    keys: list[Any] = []
+    values: list[Any] = []
+    times: list[int] = []
+    origins: list[Origin] = []
+    watermarks: list[int] | None = None
+    unchanged: bool = False
+
+    def __len__(self) -> int:
+        return len(self.values)
+
+    def append(self, key: bytes | None, value: Any, time: int, origin: Origin) -> None:
+        """Adds an event to columns without `watermarks`."""
+        self.keys.append(key)
+        self.values.append(value)
+        self.times.append(time)
+        self.origins.append(origin)
+
+    def select(self, choose: Callable[[list[Any]], list[Any]]) -> Events:
+        """The events that a function chooses, in the same way from every column."""
+        watermarks = self.watermarks and choose(self.watermarks)
+        columns = choose(self.keys), choose(self.values), choose(self.times), choose(self.origins)
+        return Events(*columns, watermarks, self.unchanged)
+
+    def take(self, indexes: Sequence[int]) -> Events:
+        """The events at the indexes, which may repeat."""
+        return self.select(lambda column: [column[index] for index in indexes])
+
+    def slice(self, first: int, end: int) -> Events:
+        """The events from an index to before another."""
+        return self if first == 0 and end >= len(self) else self.select(lambda column: column[first:end])
+
+    def with_values(self, values: list[Any]) -> Events:
+        """The same events with other values."""
+        return Events(self.keys, values, self.times, self.origins, self.watermarks)
+
+    def records(self) -> list[Record]:
+        """The events for a function whose parameter is typed `Record`."""
+        return [
+            Record(origin.topic, origin.partition, origin.offset, time, key, value, origin.headers)
+            for origin, time, key, value in zip(self.origins, self.times, self.keys, self.values, strict=True)
+        ]
+
+
+class EventsFailed(Exception):
+    """Events could not be processed. The task undoes all work since its last commit."""
+
+    def __init__(self, errors: dict[Origin, Exception]) -> None:
+        self.errors = errors
+
+
+def apply(function: Callable[[Any], Any], arguments: Iterable[Any], origins: Sequence[Origin]) -> list[Any]:
+    """Calls a function with each argument. Raises `EventsFailed` at the first exception."""
+    results = []
+    try:
+        for argument in arguments:  # not `map`, which would take a function's StopIteration for the end
+            results.append(function(argument))
+    except Exception as error:
+        raise EventsFailed({origins[len(results)]: error}) from error
+    return results
+
+
+def key_bytes(key: Any) -> bytes | None:
+    """A key as it is stored: text as UTF-8, and anything else but bytes as JSON.
+
+    >>> key_bytes("ann"), key_bytes(17), key_bytes(("ann", 17))
+    (b'ann', b'17', b'["ann",17]')
+    """
+    if isinstance(key, str):
+        return key.encode()
+    if key is None or isinstance(key, bytes):
+        return key
+    encoded = msgspec.json.encode(key, order="deterministic")
+    # A UUID, a date or an enum is the same key as its text.
+    return key_bytes(msgspec.json.decode(encoded)) if encoded.startswith(b'"') else encoded

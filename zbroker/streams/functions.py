@@ -1,0 +1,135 @@
+"""The application's functions: what their parameters ask for, and the `State`, `Timer` and `Out` that they use."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable
+from datetime import datetime
+from typing import Any, Generic, TypeVar, get_origin
+
+import msgspec
+
+from zbroker.client.records import Record
+from zbroker.errors import InvalidApp, InvalidTimestamp
+from zbroker.protocol.timestamps import check_timestamp
+from zbroker.streams.windows import Duration, milliseconds
+
+T = TypeVar("T")
+
+
+class State(msgspec.Struct, Generic[T]):
+    """What a function remembers for one key. A parameter with this type gets it.
+
+        @app.each(faults, to="alarms")
+        def third_fault(fault, seen: State[int]):
+            seen.value = (seen.value or 0) + 1
+
+    Attributes:
+        value: None at first. Assign to it, or change it in place. None deletes the key's state.
+    """
+
+    key: bytes = b""
+    value: T | None = None
+
+
+class Timer(msgspec.Struct):
+    """The one timer of a key, in event time. A parameter with this type gets it. When it is due, `on_timer` is called.
+
+    Attributes:
+        now: the time of the record, or the time for which the timer was set; ms since the epoch.
+        due: when the timer fires; None while it is not set.
+    """
+
+    key: bytes = b""
+    now: int = 0
+    due: int | None = None
+
+    def after(self, duration: Duration) -> None:
+        """Sets the timer to a duration after `now`, such as `"30s"`. This replaces an earlier setting."""
+        self.due = self.now + milliseconds("timer.after", duration, least=1)
+
+    def at(self, time: int | datetime) -> None:
+        """Sets the timer to a time, in ms since the epoch. A time that has passed means 1 ms after `now`."""
+        self.due = max(event_time(time), self.now + 1)
+
+    def cancel(self) -> None:
+        """Unsets the timer."""
+        self.due = None
+
+
+class Out(msgspec.Struct, frozen=True):
+    """A result with another key than its input: `yield Out(alarm, key=alarm.hall)`."""
+
+    value: Any
+    key: Any = msgspec.UNSET
+
+
+def event_time(time: Any) -> int:
+    """A time that the application gives, in ms since the epoch. Raises `InvalidTimestamp` for other units."""
+    if isinstance(time, datetime):
+        if time.tzinfo is None:  # workers in different zones would disagree
+            raise InvalidTimestamp(f"the time {time} has no time zone; add one, as with .replace(tzinfo=datetime.UTC)")
+        time = round(time.timestamp() * 1_000_000) // 1000
+    if not isinstance(time, int | float) or not time >= 0:
+        raise InvalidTimestamp(f"found the time {time!r}, expected a datetime or milliseconds since the epoch")
+    check_timestamp(int(time), now=0)
+    return int(time)
+
+
+class Function:
+    """A function of the application, and what its signature says.
+
+    Attributes:
+        takes_record: whether the first parameter is typed `Record`.
+        state, timer: the names of the parameters that are typed `State` and `Timer`; empty if there is none.
+        state_type: the text between the brackets of `State[…]`, without the names of modules.
+    """
+
+    def __init__(self, call: Callable[..., Any]) -> None:
+        if not callable(call):
+            raise InvalidApp(f"found {call!r}, expected a function")
+        self.call = call
+        self.name: str = getattr(call, "__name__", type(call).__name__)
+        self.is_async = any(
+            inspect.iscoroutinefunction(one) or inspect.isasyncgenfunction(one) for one in (call, type(call).__call__)
+        )
+        self.takes_record = False
+        self.state = self.timer = self.state_type = ""
+        try:
+            self._signature: inspect.Signature | None = inspect.signature(call)
+        except ValueError:  # some built-in functions have none
+            self._signature = None
+            return
+        for index, (name, parameter) in enumerate(self._signature.parameters.items()):
+            kind = self._class_of(parameter.annotation)
+            self.takes_record |= index == 0 and kind is Record
+            if kind is State:
+                self.state = name
+                self.state_type = re.sub(r"[\w<>]+\.|[ '\"]", "", str(parameter.annotation).partition("[")[2][:-1])
+            elif kind is Timer:
+                self.timer = name
+
+    def check(self, values: int, *, stateful: bool = False) -> Function:
+        """Returns itself if the function can be called with so many values. Raises `InvalidApp` otherwise."""
+        extras = dict.fromkeys(filter(None, (self.state, self.timer))) if stateful else {}
+        try:
+            if self._signature is not None:
+                self._signature.bind(*[None] * values, **extras)
+        except TypeError as error:
+            advice = "other parameters need the type State or Timer" if stateful else "for state, use .process()"
+            raise InvalidApp(
+                f"{self.name} is called with {'one' if values else 'no'} value ({error}); {advice}"
+            ) from None
+        return self
+
+    def _class_of(self, annotation: Any) -> Any:
+        """An annotation's class. Text is not evaluated as a whole, since it may name local classes."""
+        if not isinstance(annotation, str):
+            return get_origin(annotation) or annotation
+        first, *rest = annotation.strip("'\"").partition("[")[0].split(".")
+        names = {"Record": Record, "State": State, "Timer": Timer}
+        found = getattr(inspect.unwrap(self.call), "__globals__", {}).get(first, names.get(first))
+        for name in rest:
+            found = getattr(found, name, None)
+        return get_origin(found) or found

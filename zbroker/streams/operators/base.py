@@ -1,0 +1,161 @@
+"""What all operators have in common.
+
+A stage is a tree of operators, with the inputs as its leaves. In each transaction the task first passes events to
+`process`. Then it calls `advance` of each operator, from the leaves to the root, so that windows close and timers fire.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Any, Protocol
+
+from zbroker.errors import InvalidRecord
+from zbroker.streams.codec import unpack
+from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin, apply
+from zbroker.streams.functions import Function
+from zbroker.streams.state_store import LocalStore, StateStore, TimeIndex
+
+Job = Callable[[], Awaitable[None]]
+
+
+class Context(Protocol):
+    """What a task offers its operators."""
+
+    store: StateStore
+
+    def report_late(self, events: Events, topic: str | None) -> None:
+        """Counts late events, and writes them to a topic if one is set."""
+
+    def admit(self, origin: Origin, value: Any) -> bool:
+        """Whether to process an event that comes from the state. False: it has failed before, and is set aside."""
+
+    def run_jobs(self, jobs: Sequence[Job]) -> None:
+        """Runs async functions side by side, until all have ended."""
+
+
+class Operator:
+    """One step of a stage.
+
+    Attributes:
+        prefix: the beginning of this operator's keys in the store.
+        emit: passes events to the next operator.
+        feeds_window: whether a window follows, in this stage or a later one.
+        watermark: the event time up to which the operator's input is complete.
+        delay: ms by which the times of future results may be behind `watermark`.
+        index: the operator's work that waits for the watermark, if it has such work.
+    """
+
+    context: Context
+    prefix: bytes
+    emit: Callable[[Events], None]
+    feeds_window = False
+    watermark = NO_TIME
+    delay = 0
+    index: TimeIndex | None = None
+
+    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
+        """Connects the operator to its task."""
+        self.context, self.prefix, self.emit = context, prefix, emit
+
+    def process(self, events: Events, _side: int, /) -> None:
+        """Takes events from one of the operator's inputs."""
+        self.emit(events)
+
+    def advance(self, _until: int, _limit: int, /) -> int:
+        """Does the work that is due by a time, up to a limit of pieces. Returns their number.
+
+        The time is the watermark, or later if the input has ended.
+        """
+        return 0
+
+    def _call(self, function: Function, events: Events) -> list[Any]:
+        """The results of a function for each event."""
+        arguments = events.records() if function.takes_record else events.values
+        if not function.is_async:
+            return apply(function.call, arguments, events.origins)
+        return self._call_async(lambda index: resolve(function.call(arguments[index])), events)
+
+    def _call_async(self, call: Callable[[int], Awaitable[Any]], events: Events) -> list[Any]:
+        """The results of a call for each event's index: side by side for different keys, in order within a key."""
+        results: list[Any] = [None] * len(events)
+        errors: dict[Origin, Exception] = {}
+        by_key: dict[bytes | int, list[int]] = {}
+        for index, key in enumerate(events.keys):
+            by_key.setdefault(index if key is None else key, []).append(index)
+
+        def job(indexes: list[int]) -> Job:
+            async def run() -> None:
+                for index in indexes:
+                    if errors:
+                        return
+                    try:
+                        results[index] = await call(index)
+                    except Exception as error:
+                        errors[events.origins[index]] = error
+
+            return run
+
+        self.context.run_jobs([job(indexes) for indexes in by_key.values()])
+        if errors:
+            raise EventsFailed(errors)
+        return results
+
+
+class KeyedOperator(Operator):
+    """An operator with state by key, which `App.state` can show."""
+
+    index: TimeIndex
+
+    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
+        super().open(context, prefix, emit)
+        self.store = context.store
+        self.index = TimeIndex(self.store, prefix + b"t")
+
+    def entries(self, local: LocalStore, prefix: bytes, key: bytes | None) -> Iterator[tuple[bytes, Any]]:
+        """The committed state of one key or (None) of all, as the application sees it."""
+        start = prefix + b"k"
+        found = local.scan(start, prefix + b"l") if key is None else local.get_many([start + key])
+        for stored, value in found.items():
+            yield stored[len(start) :], self._show(unpack(value))
+
+    def _show(self, value: Any) -> Any:
+        return value
+
+    def _load(self, events: Events) -> list[bytes]:
+        """Loads the state of the events' keys, and returns the store's key for each event."""
+        require_keys(events)
+        start = self.prefix + b"k"
+        keys = [start + key for key in events.keys]
+        self.store.load(keys)
+        return keys
+
+    def _watermarks(self, events: Events) -> list[int]:
+        """For each event, the watermark that decides whether it is late."""
+        own = self.watermark
+        if events.watermarks is None:
+            return [own] * len(events)
+        return [watermark if watermark > own else own for watermark in events.watermarks]
+
+    def _serial_numbers(self, count: int) -> list[bytes]:
+        """Growing numbers of 8 bytes that tell stored records with the same time apart."""
+        first = self.store.get(self.prefix + b"n") or 0
+        self.store.put(self.prefix + b"n", first + count)
+        return [number.to_bytes(8) for number in range(first, first + count)]
+
+
+FLUSH = END_OF_TIME - 1
+"""The time for `Operator.advance` once the input has ended: all work is due."""
+
+
+def require_keys(events: Events) -> None:
+    """Fails the events without a key."""
+    if None in events.keys:
+        error = InvalidRecord("state is kept by key, and the record has no key; choose one with .key(…) or key=")
+        raise EventsFailed(
+            {origin: error for origin, key in zip(events.origins, events.keys, strict=True) if key is None}
+        )
+
+
+async def resolve(called: Any) -> Any:
+    """The result of an async function, or the items of an async generator."""
+    return [item async for item in called] if hasattr(called, "__aiter__") else await called

@@ -1,0 +1,151 @@
+"""Plain functions with state and a timer for each key: `@app.each` and `Stream.process`.
+
+A function with a timer gets records and timers in the order of event time. So its records wait in the store until the
+watermark reaches them. Otherwise a replay would reset timers that had fired on the day itself.
+
+========================== ====================================
+key in the store           value
+========================== ====================================
+`k` key                    `State.value`
+`d` key                    `Timer.due`
+`t` time, `a`, key         True: the key's timer is due
+`t` time, `r`, serial      a waiting record: key, time, origin
+========================== ====================================
+"""
+
+from __future__ import annotations
+
+import heapq
+from types import GeneratorType
+from typing import Any
+
+import msgspec
+
+from zbroker.streams.codec import new_packer, snapshot, unpack
+from zbroker.streams.events import END_OF_TIME, Events, Origin, apply, key_bytes
+from zbroker.streams.functions import Function, Out, State, Timer
+from zbroker.streams.operators.base import KeyedOperator, require_keys
+from zbroker.streams.operators.stateless import flatten
+
+_decode_origin = msgspec.msgpack.Decoder(Origin).decode
+
+
+class ProcessFunction(KeyedOperator):
+    """Calls a function for each event, and emits what the function yields or returns."""
+
+    def __init__(self, function: Function) -> None:
+        self._function = function
+
+    def process(self, events: Events, _side: int) -> None:
+        self._emit_results(events, self._run(self._function, events))
+
+    def _run(self, function: Function, events: Events, timer: Timer | None = None) -> list[list[Any]]:
+        """The results of a function for each event. They are copies, since a later call may change the state."""
+        values, call, state_name = self.store.values, function.call, function.state
+        keys = self._load(events) if state_name else []
+        arguments = events.records() if function.takes_record else events.values
+        takes_value = function is self._function
+
+        def begin(index: int) -> tuple[Any, State[Any] | None]:
+            extras: dict[str, Any] = {function.timer: timer} if function.timer else {}
+            if state_name:
+                extras[state_name] = State(events.keys[index], values[keys[index]])
+            return call(arguments[index], **extras) if takes_value else call(**extras), extras.get(state_name)
+
+        def run(index: int) -> list[Any]:
+            called, state = begin(index)
+            results = [snapshot(item) for item in called] if type(called) is GeneratorType else _returned(called)
+            if state is not None:
+                values[keys[index]] = state.value
+            return results
+
+        async def run_async(index: int) -> list[Any]:
+            called, state = begin(index)
+            yields = hasattr(called, "__aiter__")
+            results = [snapshot(item) async for item in called] if yields else _returned(await called)
+            if state is not None:
+                values[keys[index]] = state.value
+            return results
+
+        return (
+            self._call_async(run_async, events) if function.is_async else apply(run, range(len(events)), events.origins)
+        )
+
+    def _emit_results(self, events: Events, results: list[list[Any]]) -> None:
+        out = flatten(events, results)
+        for index, result in enumerate(out.values):
+            if type(result) is Out:
+                out.values[index] = result.value
+                if result.key is not msgspec.UNSET:
+                    (out.keys[index],) = apply(key_bytes, [result.key], [out.origins[index]])
+        self.emit(out)
+
+
+def _returned(value: Any) -> list[Any]:
+    return [] if value is None else [snapshot(value)]
+
+
+class ProcessWithTimer(ProcessFunction):
+    """Calls one function for each event and another for each timer, in the order of event time."""
+
+    def __init__(self, function: Function, on_timer: Function) -> None:
+        super().__init__(function)
+        self._on_timer = on_timer
+
+    def process(self, events: Events, _side: int) -> None:
+        require_keys(events)
+        packed, serials = apply(new_packer(), events.values, events.origins), self._serial_numbers(len(events))
+        future = []
+        # A record waits for the highest time before it, so that the records of a partition keep their order.
+        for index, (time, watermark) in enumerate(zip(events.times, self._watermarks(events), strict=True)):
+            if watermark == END_OF_TIME:
+                future.append(index)
+                continue
+            origin = msgspec.structs.replace(events.origins[index], value=packed[index], packed=True)
+            waiting = [events.keys[index], time, msgspec.msgpack.encode(origin)]
+            self.store.insert(self.index.key(max(time, watermark), b"r" + serials[index]), waiting)
+        self.context.report_late(events.take(future), None)
+
+    def advance(self, until: int, limit: int) -> int:
+        due, done = self.index.take_due(until, limit), 0
+        called, results = Events(), []
+        while due and done < limit:
+            done += 1
+            stored = heapq.heappop(due)
+            waiting, self.store.values[stored] = self.store.values[stored], None
+            if waiting is None:  # a timer that an earlier record has changed
+                continue
+            time, rest = self.index.split(stored)
+            if waiting is True:
+                function, key, value = self._on_timer, rest[1:], None
+                origin = Origin(function.name, -1, -1, time, key)
+                self.store.put(self.prefix + b"d" + key, None)
+            else:
+                function, (key, time, encoded) = self._function, waiting
+                origin = _decode_origin(encoded)
+                value = unpack(origin.value or b"")
+            if self.context.admit(origin, None):
+                timer = Timer(key, time, self.store.get(self.prefix + b"d" + key))
+                called.append(key, value, time, origin)
+                results += self._run(function, Events([key], [value], [time], [origin]), timer)
+                if waiting is True and time > self.watermark:
+                    timer.cancel()  # the input has ended, and a timer that repeats itself never would
+                self._schedule(timer, due, until)
+        if due:
+            self.index.earliest = min(self.index.earliest, self.index.split(due[0])[0])
+        self._emit_results(called, results)
+        return done
+
+    def _schedule(self, timer: Timer, due: list[bytes], until: int) -> None:
+        """Stores a timer. If it is due already, it joins the heap of the work that is being done."""
+        old = self.store.get(self.prefix + b"d" + timer.key)
+        if old == timer.due:
+            return
+        self.store.put(self.prefix + b"d" + timer.key, timer.due)
+        if old is not None:
+            self.store.put(self.index.key(old, b"a" + timer.key), None)
+        if timer.due is not None:
+            stored = self.index.key(timer.due, b"a" + timer.key)
+            self.store.insert(stored, True)
+            if timer.due <= until:
+                heapq.heappush(due, stored)

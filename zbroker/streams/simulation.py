@@ -1,0 +1,248 @@
+"""`App.simulate`: the real tasks over topics in memory, with a clock that stands still until the test advances it."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import time
+import weakref
+from collections import Counter, deque
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from typing import Any, Self
+
+import msgspec
+
+from zbroker.client.producer.partitioner import partition_of
+from zbroker.client.records import Record
+from zbroker.client.serializers import checked_headers
+from zbroker.errors import UnknownPartition, UnknownTopic
+from zbroker.protocol import messages
+from zbroker.protocol.batch import Buffer, encode_batch
+from zbroker.streams.events import key_bytes
+from zbroker.streams.functions import event_time
+from zbroker.streams.memory_broker import MemoryBroker, MemoryLog
+from zbroker.streams.operators.base import Job
+from zbroker.streams.state_store import LocalStore
+from zbroker.streams.state_view import StateView, key_text
+from zbroker.streams.task.progress import TaskSettings
+from zbroker.streams.task.scheduler import OnReply
+from zbroker.streams.task.sink import to_json
+from zbroker.streams.task.task_manager import TaskManager
+from zbroker.streams.topology import Pipeline, Stage, is_internal
+from zbroker.streams.windows import Duration, milliseconds
+from zbroker.streams.worker.host import JobRunner, log
+from zbroker.streams.worker.registry import internal_topics
+from zbroker.streams.worker.sqlite_store import SqliteStore
+
+START = 1_767_225_600_000
+"""The simulated clock's first time: 2026-01-01 00:00 UTC."""
+TICKS_IN_FULL = 30
+"""So many ticks at the end of `advance` are simulated one by one. The clock jumps over the time before them."""
+
+
+class MemoryHost:
+    """A `Host` whose requests wait in a queue until the simulation delivers them."""
+
+    name = "simulation"
+
+    def __init__(self, concurrency: int) -> None:
+        self.seconds = 0.0
+        # Records with today's real time must not count as records from the future.
+        self.broker = MemoryBroker(lambda: max(START, int(time.time() * 1000)) + self.elapsed_ms(), self.elapsed_ms)
+        self.requests: deque[tuple[messages.Request, Buffer | None, OnReply]] = deque()
+        self.warnings: list[str] = []
+        self.stores: dict[str, LocalStore] = {}
+        self.jobs = JobRunner(concurrency)
+
+    def elapsed_ms(self) -> int:
+        return round(self.seconds * 1000)
+
+    def clock(self) -> float:
+        return self.seconds
+
+    def submit(self, message: messages.Request, body: Buffer | None, on_reply: OnReply) -> None:
+        self.requests.append((message, body, on_reply))
+
+    def metadata_version(self) -> int:
+        return self.broker.version
+
+    def new_nonce(self) -> bytes:
+        return secrets.token_bytes(16)
+
+    def open_store(self, name: str) -> LocalStore:
+        self.stores[name] = SqliteStore()
+        return self.stores[name]
+
+    def run_jobs(self, jobs: Sequence[Job]) -> None:
+        self.jobs.run(jobs)
+
+    def warn(self, sentence: str) -> None:
+        self.warnings.append(sentence)
+        log.warning("%s", sentence)
+
+
+class AppSimulation:
+    """An app in a test.
+
+        test = app.simulate()
+        test.send("orders", {"user": "ann", "amount": 5})
+        test.crash()
+        test.advance("2m")
+        assert [record.value["spent"] for record in test.read("spent")] == [5]
+
+    Every method that lets the app run raises `AppFailed` if a task stops, as `App.run` would.
+
+    Attributes:
+        warnings: the lines that the app has logged.
+    """
+
+    def __init__(
+        self, pipelines: list[Pipeline], settings: TaskSettings, partitions: int | Mapping[str, int], tasks: int | None
+    ) -> None:
+        self.pipelines = pipelines
+        self.host = MemoryHost(settings.concurrency)
+        self.broker, self.warnings = self.host.broker, self.host.warnings
+        self._settings = msgspec.structs.replace(settings, trusts_clock=True)
+        self._read_to: Counter[tuple[str, int]] = Counter()
+        self._unkeyed = 0
+        self._wake_at = 0.0
+        names = sorted({name for pipeline in pipelines for name in pipeline.topics})
+        counts = {name: partitions if isinstance(partitions, int) else partitions.get(name, 1) for name in names}
+        for name, count in counts.items():
+            self.broker.create_topic(name, partitions=count)
+        for pipeline in pipelines:
+            for name, topic_settings in internal_topics(pipeline, counts, tasks).items():
+                self.broker.create_topic(name, **topic_settings)
+        self._resources = contextlib.ExitStack()
+        weakref.finalize(self, self._resources.close)
+        self.crash()
+
+    @property
+    def now(self) -> int:
+        """The simulated time, in ms since the epoch. It begins at 2026-01-01 00:00 UTC."""
+        return START + self.host.elapsed_ms()
+
+    def send(
+        self, topic: str, value: Any, key: Any = None, *, timestamp: int | datetime | None = None,
+        partition: int | None = None, headers: Any = (), run: bool = True,
+    ) -> None:  # fmt: skip
+        """Writes a record, and lets the app process it.
+
+        Args:
+            value: bytes and text are sent as they are, anything else as JSON. None is a tombstone.
+            timestamp: `now` if left out.
+            run: False leaves the record in its topic, as a backlog or for `step`.
+        """
+        count, key = len(self._logs(topic)), key_bytes(key)
+        if partition is None:
+            self._unkeyed += key is None
+            partition = (self._unkeyed - 1) % count if key is None else partition_of(key, count)
+        if not 0 <= partition < count:
+            raise UnknownPartition(
+                f"topic {topic} has no partition {partition}; give it more with simulate(partitions=)"
+            )
+        at = self.now if timestamp is None else event_time(timestamp)
+        record = (0, key, value.encode() if isinstance(value, str) else to_json(value), checked_headers(headers))
+        self.broker.append(topic, partition, encode_batch([record], base_timestamp=at, max_timestamp=at))
+        if run:
+            self.run()
+
+    def read(self, topic: str) -> list[Record]:
+        """The records of a topic that no earlier call has returned, partition by partition.
+
+        Keys are text, and values are decoded from JSON. A key or value of another kind stays bytes.
+        """
+        if self.manager.error is None:
+            self.run()
+        found = []
+        for number, partition in enumerate(self._logs(topic)):
+            place = self.broker.topics[topic].topic_id, number
+            for batch in partition.batches[partition.index_of(self._read_to[place]) :]:
+                for offset, record in zip(*batch.records(0), strict=True):
+                    at = batch.header.base_timestamp + record.timestamp_delta
+                    found.append(
+                        Record(
+                            topic, number, offset, at, key_text(record.key), _from_json(record.value), record.headers
+                        )
+                    )
+            self._read_to[place] = partition.end
+        return found
+
+    def state(self, name: str) -> StateView:
+        """As `App.state`."""
+
+        def open_stores(stage: Stage) -> contextlib.nullcontext[list[LocalStore]]:
+            self.run()
+            tasks = range(len(self.broker.logs[stage.commit_log]))
+            return contextlib.nullcontext([self.host.stores[f"{stage.name}-{task}"] for task in tasks])
+
+        return StateView(self.pipelines, name, open_stores)
+
+    def advance(self, duration: Duration) -> None:
+        """Lets time pass without new records. After the app's `idle`, that closes windows and fires timers."""
+        end = self.host.seconds + milliseconds("advance", duration) / 1000
+        self.run()
+        while self.host.seconds < end:
+            self.host.seconds = min(end, max(self._wake_at, end - TICKS_IN_FULL * self._settings.tick))
+            self.run()
+
+    def finish(self) -> None:
+        """Ends the input, as `App.run(until_end=True)` does: all windows close."""
+        self._start(msgspec.structs.replace(self._settings, until_end=True))
+        self.run()
+        while not self.manager.is_done:
+            self.host.seconds = self._wake_at
+            self.run()
+        self.crash()
+
+    def crash(self) -> None:
+        """Kills the worker, and starts one with an empty disk. Requests that are on their way still arrive."""
+        self._start(self._settings)
+
+    def step(self) -> bool:
+        """Lets the app send its next requests, and the broker take one. False if there is nothing to do."""
+        self._wake_at = self.manager.step()
+        if self.manager.is_done and self.manager.error is not None:
+            raise self.manager.error
+        if self.host.requests:
+            self.broker.handle(*self.host.requests.popleft())
+            return True
+        return self._wake_at <= self.host.seconds
+
+    def run(self) -> None:
+        """Lets the app do all that it can do without the clock moving."""
+        while self.step():
+            while self.host.requests:
+                self.broker.handle(*self.host.requests.popleft())
+
+    def close(self) -> None:
+        """Frees the simulation's files and threads now. Otherwise the garbage collector does."""
+        self._resources.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _start(self, settings: TaskSettings) -> None:
+        self.close()
+        self.manager = TaskManager(self.pipelines, self.host, settings, {})
+        self._resources.callback(self.host.jobs.close)
+        self._resources.callback(self.manager.close)
+        logs = [stage.commit_log for pipeline in self.pipelines for stage in pipeline.stages]
+        self.manager.assign({(name, task) for name in logs for task in range(len(self.broker.logs[name]))})
+
+    def _logs(self, topic: str) -> list[MemoryLog]:
+        if topic not in self.broker.logs:
+            known = ", ".join(name for name in self.broker.logs if not is_internal(name))
+            raise UnknownTopic(f"the app does not use a topic {topic!r}; it uses: {known}", topic=topic)
+        return self.broker.logs[topic]
+
+
+def _from_json(value: bytes | None) -> Any:
+    try:
+        return value and msgspec.json.decode(value)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return value

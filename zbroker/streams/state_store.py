@@ -1,0 +1,189 @@
+"""A task's state: values by key, changed in transactions.
+
+A value is in up to three places. The commit log is the truth. The `LocalStore` is a copy on this machine, and the cache
+has the bytes of recently used keys. Operators work on decoded values, which exist for one transaction. Each of those is
+encoded and compared at the commit, so that a change in place counts too.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Protocol
+
+from zbroker.errors import SerializationError
+from zbroker.streams.codec import new_packer, unpack
+from zbroker.streams.events import END_OF_TIME
+
+ENTRY_OVERHEAD = 130
+"""Bytes that Python needs for an entry of the cache, besides its key and value."""
+
+Changes = dict[bytes, bytes | None]
+"""New values by key; None deletes."""
+
+
+class LocalStoreDamaged(Exception):
+    """The local store cannot be trusted. It has discarded its content, and the task restores it from the commit log."""
+
+
+class LocalStore(Protocol):
+    """Sorted keys with their values. Any method may raise `LocalStoreDamaged`."""
+
+    def get_many(self, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+        """The values of those keys that exist."""
+
+    def scan(self, low: bytes, high: bytes, limit: int = -1) -> dict[bytes, bytes]:
+        """The first `limit` entries (-1: all) from `low` to before `high`, in order."""
+
+    def write(self, changes: Mapping[bytes, bytes | None]) -> None:
+        """Makes all changes or none."""
+
+    def clear(self) -> None:
+        """Deletes everything."""
+
+    def close(self) -> None:
+        """Lets another process use the store."""
+
+
+class StateStore:
+    """The state as operators see it.
+
+    Attributes:
+        values: the decoded values of this transaction; None for a key that has none. A key must be loaded first.
+        cache_limit: bytes of memory that the cache may take.
+    """
+
+    def __init__(self, local: LocalStore, cache_limit: int) -> None:
+        self.local = local
+        self.values: dict[bytes, Any] = {}
+        self.cache_limit = cache_limit
+        self.cache_size = 0
+        self._cache: dict[bytes, bytes] = {}
+        self._committed: dict[bytes, bytes] = {}
+        """The committed bytes of the keys in `values`."""
+        self._pack = new_packer()
+
+    def load(self, keys: Iterable[bytes]) -> None:
+        """Puts keys into `values`."""
+        values, cache = self.values, self._cache
+        new = dict.fromkeys([key for key in keys if key not in values])
+        found = {key: cache[key] for key in new if key in cache}
+        if len(found) < len(new):
+            found |= self.local.get_many([key for key in new if key not in found])
+        values.update(new)
+        self._decode(found)
+
+    def _decode(self, found: dict[bytes, bytes]) -> None:
+        self._committed.update(found)
+        self.values.update(zip(found, map(unpack, found.values()), strict=True))
+
+    def get(self, key: bytes) -> Any:
+        """A key's value, or None."""
+        if key not in self.values:
+            self.load((key,))
+        return self.values[key]
+
+    def put(self, key: bytes, value: Any) -> None:
+        """Sets a key's value; None deletes the key."""
+        self.get(key)
+        self.values[key] = value
+
+    def insert(self, key: bytes, value: Any) -> None:
+        """Sets the value of a key that has none. This saves looking for the key."""
+        self.values[key] = value
+
+    def scan(self, low: bytes, high: bytes, limit: int) -> list[bytes]:
+        """The first keys from `low` to before `high`, in order. They are loaded."""
+        values = self.values
+        touched = [key for key in values if low <= key < high]
+        present = [key for key in touched if values[key] is not None]
+        stored = self.local.scan(low, high, limit + len(touched) - len(present))
+        keys = heapq.nsmallest(limit, present + [key for key in stored if key not in values])
+        self._decode({key: stored[key] for key in keys if key not in values})
+        return keys
+
+    def changes(self) -> Changes:
+        """The changes of this transaction. Raises `SerializationError` for a value that cannot be stored."""
+        pack, committed = self._pack, self._committed.get
+        try:
+            return {
+                key: packed
+                for key, value in self.values.items()
+                if (packed := None if value is None else pack(value)) != committed(key)
+            }
+        except ValueError as error:  # a value that contains itself, or text that is no Unicode
+            raise SerializationError(f"the state cannot be stored: {error}") from error
+
+    def growth(self, changes: Changes) -> tuple[int, int]:
+        """By how many keys and bytes the changes make the state grow."""
+        committed = self._committed
+        added = [len(key) + len(value) for key, value in changes.items() if value is not None]
+        removed = [len(key) + len(committed[key]) for key in changes if key in committed]
+        return len(added) - len(removed), sum(added) - sum(removed)
+
+    def commit(self, changes: Changes) -> None:
+        """Ends the transaction, whose changes the commit log and the local store have by now."""
+        cache, size = self._cache, self.cache_size
+        for key, value in (self._committed | changes).items():
+            if (old := cache.pop(key, None)) is not None:
+                size -= len(key) + len(old) + ENTRY_OVERHEAD
+            if value is not None:
+                cache[key] = value  # at the end: the dict is in the order of use
+                size += len(key) + len(value) + ENTRY_OVERHEAD
+        self.cache_size = size
+        self.rollback()
+        self.evict()
+
+    def evict(self) -> None:
+        """Drops the least recently used keys from a cache that is too large."""
+        if self.cache_size > self.cache_limit:
+            for key in list(self._cache):
+                self.cache_size -= len(key) + len(self._cache.pop(key)) + ENTRY_OVERHEAD
+                if self.cache_size <= self.cache_limit * 3 // 4:
+                    break
+
+    def rollback(self) -> None:
+        """Forgets the transaction."""
+        self.values.clear()
+        self._committed.clear()
+
+
+def time_bytes(time: int) -> bytes:
+    """A time as 8 bytes that sort as times do."""
+    return (time + (1 << 63)).to_bytes(8)
+
+
+def time_at(key: bytes, at: int) -> int:
+    """The time at a position of a key."""
+    return int.from_bytes(key[at : at + 8]) - (1 << 63)
+
+
+class TimeIndex:
+    """The keys of a store that consist of a prefix, a time and a rest: open windows, timers, records that expire."""
+
+    def __init__(self, store: StateStore, prefix: bytes) -> None:
+        self._store = store
+        self._prefix = prefix
+        first = store.local.scan(prefix, prefix + b"\xff", 1)
+        self.earliest = min((self.split(key)[0] for key in first), default=END_OF_TIME)
+        """No key has an earlier time; `END_OF_TIME` if there is no key. It saves most looks into the store."""
+
+    def key(self, time: int, rest: bytes = b"") -> bytes:
+        """The key for a time, which the caller is about to use."""
+        if time < self.earliest:
+            self.earliest = time
+        return self._prefix + time_bytes(time) + rest
+
+    def split(self, key: bytes) -> tuple[int, bytes]:
+        """A key's time and rest."""
+        return time_at(key, len(self._prefix)), key[len(self._prefix) + 8 :]
+
+    def take_due(self, until: int, limit: int) -> list[bytes]:
+        """The first keys whose time is at most `until`, in order. The caller deletes them."""
+        if self.earliest > until:
+            return []
+        border = self._prefix + time_bytes(until + 1)
+        due = self._store.scan(self._prefix, border, limit + 1)
+        following = due[limit:] or self._store.scan(border, self._prefix + b"\xff", 1)
+        self.earliest = self.split(following[0])[0] if following else END_OF_TIME
+        return due[:limit]

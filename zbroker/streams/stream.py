@@ -1,0 +1,278 @@
+"""`Stream`, `WindowedStream` and `Table`: the chain of calls that describes a pipeline. Nothing runs here."""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, Literal
+
+from zbroker.client.serializers import Serializer, ToBytes, make_serializer, to_bytes
+from zbroker.errors import InvalidApp
+from zbroker.streams.aggregates import Aggregate, Field, getter
+from zbroker.streams.functions import Function
+from zbroker.streams.operators.aggregation import RunningAggregation, SessionAggregation, TimeWindowAggregation
+from zbroker.streams.operators.base import Operator
+from zbroker.streams.operators.join import JoinWindow, StreamJoin, TableJoin
+from zbroker.streams.operators.process import ProcessFunction, ProcessWithTimer
+from zbroker.streams.operators.stateless import Filter, FlatMap, FunctionOperator, Map, SelectKey
+from zbroker.streams.task.sink import to_json
+from zbroker.streams.topology import Node, Pipeline, Repartition, Source, Step, plan
+from zbroker.streams.windows import GRACE, Duration, SessionWindows, Windows, milliseconds
+from zbroker.topics import check_name
+
+
+class Builder:
+    """The pipelines of one app, and the chains that have no end yet."""
+
+    def __init__(self, app: str, on_error: str | None, late: str | None) -> None:
+        self.pipelines: list[Pipeline] = []
+        self.unfinished: dict[object, str] = {}
+        """Streams that nothing uses so far, each with the place in the program where it was made."""
+        self._app = app
+        self._on_error = optional_topic(on_error)
+        self._late = optional_topic(late)
+
+    def begin(self, stream: object) -> None:
+        """Notes a new stream."""
+        own = str(Path(__file__).parent)
+        frame, line = next(one for one in traceback.walk_stack(None) if not one[0].f_code.co_filename.startswith(own))
+        self.unfinished[stream] = f"{frame.f_code.co_filename}, line {line}"
+
+    def use(self, stream: Stream, *, by_key: bool = False) -> Node:
+        """A stream's last step, as the input of another. `by_key`: each record must be at the task of its key."""
+        if not isinstance(stream, Stream) or stream._builder is not self:
+            raise InvalidApp(f"found {stream!r}, expected a stream of app {self._app}, such as app.stream('orders')")
+        self.unfinished.pop(stream, None)
+        return Repartition(stream._node) if by_key and stream._rekeyed else stream._node
+
+    def finish(self, root: Node, name: str, topic: str | None, serializer: Serializer, on_error: str | None) -> None:
+        """Adds a pipeline."""
+        serialize: ToBytes = to_json if serializer == "json" else make_serializer(serializer, "result") or to_bytes
+        pipeline = Pipeline(
+            self._app, name, optional_topic(topic), serialize, optional_topic(on_error) or self._on_error, self._late
+        )
+        plan(pipeline, root)
+        taken = {stage.name.lower() for other in self.pipelines for stage in other.stages}
+        if any(stage.name.lower() in taken for stage in pipeline.stages):
+            raise InvalidApp(f"app {self._app} has two pipelines named {name!r}; give one of them another with name=")
+        for source in pipeline.sources:
+            if source.topic in (pipeline.on_error, pipeline.late):
+                raise InvalidApp(f"{name} reads {source.topic}, so a record set aside there would come back for ever")
+        self.pipelines.append(pipeline)
+
+    def check(self) -> list[Pipeline]:
+        """The pipelines of an app that can run. Raises `InvalidApp` otherwise."""
+        if self.unfinished:
+            raise InvalidApp(
+                f"the stream from {next(iter(self.unfinished.values()))} leads nowhere; each method returns a new "
+                "stream, and a chain ends with .to(topic) or in a function under @app.each"
+            )
+        if not self.pipelines:
+            raise InvalidApp(f"app {self._app} does nothing; begin with app.stream(topic), and end with .to(topic)")
+        return self.pipelines
+
+
+def optional_topic(name: str | None) -> str | None:
+    """Checks a topic's name, if there is one."""
+    if name is not None and not isinstance(name, str):
+        raise InvalidApp(f"found {name!r}, expected a topic's name")
+    return None if name is None else check_name(name)
+
+
+class Table:
+    """The newest value of each key of a topic, for `Stream.join`. `App.table` makes one."""
+
+    def __init__(self, source: Source) -> None:
+        self._source = source
+
+
+class Stream:
+    """Records on their way from topics to a topic. `App.stream` makes one, and each method returns a new one.
+
+        orders.filter(lambda order: order.amount > 100).map(lambda order: order.user).to("big-spenders")
+
+    A function gets a record's value, or the whole `Record` if its parameter has that type. It may be `async`. Every
+    method raises `InvalidApp` if an argument is wrong.
+    """
+
+    def __init__(self, builder: Builder, node: Node, *, rekeyed: bool = False, changes: Node | None = None) -> None:
+        self._builder = builder
+        self._node = node
+        self._rekeyed = rekeyed
+        """Whether records may have got new keys without moving to the tasks of these keys."""
+        self._changes = changes
+        builder.begin(self)
+
+    def _step(self, kind: type[FunctionOperator], call: Callable[[Any], Any]) -> Step:
+        function = Function(call).check(1)
+        return Step((self._builder.use(self),), partial(kind, function), is_async=function.is_async)
+
+    def filter(self, function: Callable[[Any], Any]) -> Stream:
+        """The records for which the function returns a true value."""
+        return Stream(self._builder, self._step(Filter, function), rekeyed=self._rekeyed)
+
+    def map(self, function: Callable[[Any], Any]) -> Stream:
+        """Each record with the function's result as its value. Key, time and headers stay."""
+        return Stream(self._builder, self._step(Map, function), rekeyed=self._rekeyed)
+
+    def flat_map(self, function: Callable[[Any], Any]) -> Stream:
+        """A record for each value that the function yields, or returns in a list: `lines.flat_map(str.split)`."""
+        return Stream(self._builder, self._step(FlatMap, function), rekeyed=self._rekeyed)
+
+    def key(self, field: Field) -> Stream:
+        """Each record with a new key: `.key("user")`, or `.key(lambda order: order.user)`.
+
+        Text becomes UTF-8, and numbers and tuples become JSON. The records move through an internal topic to the task
+        of their key. Leave `.key()` out if the producer has set the right key: that is about twice as fast.
+        """
+        step = self._step(SelectKey, getter(field))
+        return Stream(self._builder, Repartition(step, field if isinstance(field, str) else "function"))
+
+    def merge(self, *others: Stream) -> Stream:
+        """The records of this stream and the others."""
+        step = Step(tuple(map(self._builder.use, (self, *others))), Operator)
+        return Stream(self._builder, step, rekeyed=any(stream._rekeyed for stream in (self, *others)))
+
+    def window(self, windows: Windows, *, late: str | None = None) -> WindowedStream:
+        """Groups each key's records by `tumbling`, `hopping` or `session` windows, for `aggregate`.
+
+        Args:
+            late: the topic for records whose window has closed; the app's `late` if left out.
+        """
+        if not isinstance(windows, Windows):
+            raise InvalidApp(
+                f"window: found {windows!r}, expected tumbling('1m'), hopping('1m', '10s') or session('1m')"
+            )
+        return WindowedStream(self._builder, self._builder.use(self, by_key=True), windows, optional_topic(late))
+
+    def aggregate(self, **aggregates: Aggregate) -> Stream:
+        """Aggregates all records of each key, for ever: `.aggregate(orders=count(), spent=total("amount"))`.
+
+        A result is a dict of the aggregates by name. A key gets one result for each commit that changes it.
+        """
+        inputs = (self._builder.use(self, by_key=True),)
+        step = Step(inputs, partial(RunningAggregation, aggregates), state=_describe(aggregates), state_name="")
+        return Stream(self._builder, step, changes=step)
+
+    def changes(self) -> Stream:
+        """After a window's `aggregate`: a result for each commit that changes a window, in place of a final one."""
+        if self._changes is None:
+            raise InvalidApp(".changes() comes directly after .aggregate(…)")
+        self._builder.use(self)
+        return Stream(self._builder, self._changes)
+
+    def join(
+        self,
+        other: Stream | Table,
+        *,
+        within: Duration | None = None,
+        before: Duration | None = None,
+        after: Duration | None = None,
+        how: Literal["inner", "left"] = "inner",
+        grace: Duration = GRACE,
+        late: str | None = None,
+    ) -> Stream:
+        """A `Pair` (`.left`, `.right`) for each two records with the same key.
+
+            orders.key("id").join(payments.key("order"), within="10m", how="left")
+            orders.key("user").join(app.table("users", User))
+
+        Args:
+            other: a stream, or a table. A table gives its present value for the key, and takes no times.
+            within: how far apart in event time two records may be, in either direction. The limit is included.
+            before, after: how long before and after this stream's record the other may be. `within` or 0 if left out.
+            how: `"left"` also gives `Pair(left, None)` for a record without a match, once `after` and `grace` are over.
+            grace: how long the join waits for records that are out of order.
+            late: the topic for records that come too late for a match; the app's `late` if left out.
+        """
+        if how not in ("inner", "left"):
+            raise InvalidApp(f"how: found {how!r}, expected 'inner' or 'left'")
+        if isinstance(other, Table) != (within is None and before is None and after is None):
+            raise InvalidApp("a join with a stream needs a time, such as within='10m'; a join with a table takes none")
+        left = self._builder.use(self, by_key=True)
+        if isinstance(other, Table):
+            source = other._source
+            make = partial(TableJoin, source.decode, how == "left")
+            return Stream(self._builder, Step((left, source), make, state="table join", state_name=source.topic))
+        both = milliseconds("within", within or "0")
+        window = JoinWindow(
+            both if before is None else milliseconds("before", before),
+            both if after is None else milliseconds("after", after),
+            milliseconds("grace", grace),
+        )
+        step = Step(
+            (left, self._builder.use(other, by_key=True)), partial(StreamJoin, window, how == "left", late),
+            state=f"{how} {window}", timed=True, late=optional_topic(late),
+        )  # fmt: skip
+        return Stream(self._builder, step)
+
+    def process(self, function: Callable[..., Any], *, on_timer: Callable[..., Any] | None = None) -> Stream:
+        """The values that a function with `State` and `Timer` yields: `App.each` in the middle of a chain."""
+        main = Function(function).check(1, stateful=True)
+        if bool(main.timer) != (on_timer is not None):
+            raise InvalidApp(f"{main.name} needs both a parameter of the type Timer and on_timer=, or neither")
+        state = f"State[{main.state_type}]" if main.state else ""
+        make: Callable[[], Operator] = partial(ProcessFunction, main)
+        if on_timer is not None:
+            make = partial(ProcessWithTimer, main, Function(on_timer).check(0, stateful=True))
+            state = f"{state} Timer".strip()
+        step = Step(
+            (self._builder.use(self, by_key=bool(state)),), make, state=state, state_name=main.name if state else None,
+            timed=on_timer is not None, is_async=main.is_async,
+        )  # fmt: skip
+        return Stream(self._builder, step, rekeyed=True)
+
+    def to(
+        self, topic: str, *, name: str | None = None, serializer: Serializer = "json", on_error: str | None = None
+    ) -> None:
+        """Ends the chain: writes each record to a topic, which must exist.
+
+        Args:
+            name: the pipeline's name, under which its state is kept; the topic's name if left out.
+            serializer: `"json"` (bytes pass unchanged), `"msgpack"`, a function, or None for plain text and bytes.
+            on_error: the topic for records that raise an exception; the app's `on_error` if left out.
+        """
+        self._builder.finish(self._builder.use(self), name or topic, topic, serializer, on_error)
+
+
+class WindowedStream:
+    """A stream after `.window(…)`."""
+
+    def __init__(self, builder: Builder, node: Node, windows: Windows, late: str | None) -> None:
+        self._builder = builder
+        self._node = node
+        self._windows = windows
+        self._late = late
+        builder.begin(self)
+
+    def aggregate(self, **aggregates: Aggregate) -> Stream:
+        """One result for each key and window, when the window closes.
+
+        The result is a dict of the aggregates by name, with the window's `start` and `end` in ms since the epoch. Its
+        timestamp is the window's end.
+        """
+        self._builder.unfinished.pop(self, None)
+        state = f"{self._windows} {_describe(aggregates)}"
+        sessions = isinstance(self._windows, SessionWindows)
+        for name, aggregate in aggregates.items():
+            if name in ("start", "end"):
+                raise InvalidApp(f"aggregate: every result has the window's {name}; choose another name")
+            if sessions and aggregate.merge is None:
+                raise InvalidApp(f"aggregate: {name} needs merge=, because a record may join two sessions")
+        kind: Any = SessionAggregation if sessions else TimeWindowAggregation
+        final, changes = (
+            Step(
+                (self._node,), partial(kind, aggregates, self._windows, self._late, each_change),
+                state=state, state_name="", timed=True, is_window=True, late=self._late,
+            )
+            for each_change in (False, True)
+        )  # fmt: skip
+        return Stream(self._builder, final, changes=changes)
+
+
+def _describe(aggregates: dict[str, Aggregate]) -> str:
+    if not aggregates or not all(isinstance(one, Aggregate) for one in aggregates.values()):
+        raise InvalidApp("aggregate takes named aggregates, as in .aggregate(orders=count(), spent=total('amount'))")
+    return ", ".join(f"{name}={one.description}" for name, one in aggregates.items())

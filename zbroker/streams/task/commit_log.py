@@ -1,0 +1,204 @@
+"""A task's partition of the commit log: taking it over, reading it, and committing to it.
+
+The topic is compacted. A commit is one batch, so it is stored wholly or not at all.
+
+================================ =========================================================================
+key                              value
+================================ =========================================================================
+`identity/<producer id>`         the topic's id. The first such record gives the task its producer id
+`open`                           the producer epoch and a random number of the task's owner
+`s…`                             the operators' state
+`o/<topic id>/<partition>/<n>`   batches for an output partition, until they are delivered
+`progress`                       the `Progress`; the last record of each commit
+`waive`                          a `Skip`, written by `zbroker app skip`
+================================ =========================================================================
+
+All owners of a task write with the same producer id. Each takes a higher epoch, so the broker refuses earlier owners.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TypeVar
+
+import msgspec
+
+from zbroker.errors import Diverged, OffsetOutOfRange, OutOfOrderSequence, ProducerFenced, UnknownProducer
+from zbroker.protocol import messages
+from zbroker.protocol.batch import encode_batch, set_producer
+from zbroker.streams.state_store import Changes, LocalStore
+from zbroker.streams.task.partition import CATCH_UP_WAIT_MS, Batch, RemotePartition
+from zbroker.streams.task.progress import Progress, failure
+from zbroker.streams.task.scheduler import Scheduler
+
+IDENTITY, OPEN, OUTPUT, PROGRESS, SKIP = b"identity/", b"open", b"o/", b"progress", b"waive"
+_CHECKPOINT = b"checkpoint"
+RESTORE_BYTES = 4 << 20
+
+T = TypeVar("T")
+
+
+class TaskMigrated(Exception):
+    """The task must be opened again, by this worker or by another."""
+
+
+class StoreCheckpoint(msgspec.Struct, array_like=True):
+    """How much of the log the local store has, and the identity that was found there."""
+
+    topic_id: str
+    offset: int = 0
+    epoch: int = -1
+    producer_id: int = -1
+    first_topic_id: str = ""
+
+
+def encode_records(records: Mapping[bytes, bytes | None]) -> bytearray:
+    """One batch for a commit log, without its CRC. The topic gives records the time at which they are appended."""
+    rows = [(0, key, value, ()) for key, value in records.items()]
+    return encode_batch(rows, base_timestamp=0, max_timestamp=0, with_crc=False)
+
+
+class CommitLog:
+    """The log, and its copy in the local store. Outputs are not copied.
+
+    Attributes:
+        run_time: how long the cluster had been running at the last batch that was read, in ms.
+        is_current: False from the beginning of a commit until the local store has it.
+    """
+
+    def __init__(self, scheduler: Scheduler, partition: RemotePartition, local: LocalStore) -> None:
+        self.partition = partition
+        self.local = local
+        self.run_time = 0
+        self.is_current = True
+        self._scheduler = scheduler
+        self._epoch = self._sequence = 0
+        self.checkpoint = self.get(_CHECKPOINT, StoreCheckpoint) or StoreCheckpoint("")
+        if self.checkpoint.topic_id != partition.topic.topic_id:
+            self._start_over()
+
+    def get(self, key: bytes, kind: type[T]) -> T | None:
+        """A record's value, as far as the log has been read."""
+        found = self.local.get_many([key])
+        return msgspec.msgpack.decode(found[key], type=kind) if found else None
+
+    def _start_over(self) -> None:
+        self.local.clear()
+        self.checkpoint = StoreCheckpoint(self.partition.topic.topic_id)
+
+    async def catch_up(self) -> None:
+        """Copies all records that are committed by now into the local store."""
+        ends = await self.partition.offsets()
+        if ends.log_start_offset and ends.log_start_offset > self.checkpoint.offset:
+            raise failure(f"records of the commit log {self.partition.name} were deleted; run `zbroker app reset`")
+        removed_below = 0
+        while True:
+            offset = self.checkpoint.offset
+            wait_ms = CATCH_UP_WAIT_MS * (offset < ends.offset)
+            try:
+                reply, batches = await self.partition.fetch(
+                    offset, self.checkpoint.epoch, size=RESTORE_BYTES, wait_ms=wait_ms
+                )
+            except (Diverged, OffsetOutOfRange) as error:
+                self._scheduler.host.warn(f"the local state is discarded, because the commit log has changed: {error}")
+                self._start_over()
+                raise TaskMigrated from error
+            missed_tombstones = offset and reply.tombstones_removed_below > max(offset, removed_below)
+            removed_below = reply.tombstones_removed_below
+            if missed_tombstones:
+                self._start_over()
+                continue
+            changes: Changes = {}
+            for batch in batches:
+                changes.update({record.key or b"": record.value for record in batch.records(offset)[1]})
+                self.run_time = batch.header.run_time
+            self._store(changes, reply.next_offset, reply.last_fetched_epoch)
+            if reply.next_offset >= ends.offset:
+                return
+
+    def _store(self, changes: Changes, offset: int, epoch: int) -> None:
+        checkpoint = self.checkpoint
+        checkpoint.offset, checkpoint.epoch = offset, epoch
+        if checkpoint.producer_id < 0 and (first := next((key for key in changes if key.startswith(IDENTITY)), None)):
+            checkpoint.producer_id, checkpoint.first_topic_id = (
+                int(first[len(IDENTITY) :]),
+                (changes[first] or b"").decode(),
+            )
+        kept = {key: value for key, value in changes.items() if key[:2] != OUTPUT}
+        kept[_CHECKPOINT] = msgspec.msgpack.encode(checkpoint)
+        self.local.write(kept)
+
+    async def take_over(self) -> None:
+        """Fences all earlier owners, and reads their last commits. Call `catch_up` first.
+
+        Raises:
+            TaskMigrated: another worker has taken the task at the same time.
+        """
+        topic_id = self.partition.topic.topic_id
+        if self.checkpoint.producer_id < 0:
+            proposed = (await self._scheduler.request(messages.InitProducerId())).producer_id
+            await self._append(encode_records({b"%b%d" % (IDENTITY, proposed): topic_id.encode()}), proposed)
+            await self.catch_up()
+        if self.checkpoint.first_topic_id != topic_id:
+            raise failure(
+                f"the commit log {self.partition.name} was restored from a backup, which does not save all topics at "
+                "the same instant; run `zbroker app reset` to compute the results again"
+            )
+        self._epoch = (self.get(OPEN, tuple[int, bytes]) or (0,))[0] + 1
+        if self._epoch >= 1 << 31:
+            raise failure(f"the commit log {self.partition.name} has used all its epochs; run `zbroker app reset`")
+        claim = (self._epoch, self._scheduler.host.new_nonce())
+        await self._append(encode_records({OPEN: msgspec.msgpack.encode(claim)}), self.checkpoint.producer_id)
+        self._sequence = 1
+        await self.catch_up()
+        # The broker acknowledges both of two claims with one epoch: it takes the second for a retry of the first.
+        if self.get(OPEN, tuple[int, bytes]) != claim:
+            raise TaskMigrated
+
+    async def commit(self, records: Changes) -> None:
+        """Appends one commit, and then copies it into the local store. Raises `TaskMigrated` if it is refused."""
+        self.is_current = False
+        reply = await self._append(encode_records(records), self.checkpoint.producer_id)
+        self._sequence += len(records)
+        if reply.base_offset == self.checkpoint.offset:
+            self._store(records, reply.base_offset + len(records), reply.leader_epoch)
+        else:  # somebody else has written between two commits
+            await self.catch_up()
+        self.is_current = True
+
+    async def _append(self, batch: bytearray, producer_id: int) -> messages.ProduceReply:
+        set_producer(batch, producer_id, self._epoch, self._sequence)
+        try:
+            return await self.partition.append(batch)
+        except (ProducerFenced, UnknownProducer) as error:
+            raise TaskMigrated from error
+        except OutOfOrderSequence as error:
+            if not self._sequence:  # the winner of a race has committed several times by now
+                raise TaskMigrated from error
+            raise failure(f"the commit log {self.partition.name} has lost commits ({error})") from error
+
+    async def read_outputs(self, keys: set[bytes], offset: int) -> dict[bytes, tuple[list[bytes], int]]:
+        """The batches under some keys, which are not before an offset, and their age in ms of run time."""
+        found = {}
+
+        def on_batch(batch: Batch) -> None:
+            for record in batch.records(offset)[1]:
+                if record.key in keys and record.value is not None:
+                    found[record.key] = msgspec.msgpack.decode(record.value), self.run_time - batch.header.run_time
+
+        await self.partition.read(offset, self.checkpoint.offset, on_batch)
+        if len(found) < len(keys):  # a successor has delivered them, and compaction has removed them
+            raise TaskMigrated
+        return found
+
+
+async def read_progress(partition: RemotePartition) -> Progress:
+    """The progress of a task's last commit, without restoring its state."""
+    ends = await partition.offsets()
+    first, back = ends.offset, 1
+    while first > ends.log_start_offset:
+        first, back = max(ends.log_start_offset, ends.offset - back), back * 4
+        for record in reversed(await partition.records(first, ends.offset)):
+            if record.key == PROGRESS and record.value:
+                return msgspec.msgpack.decode(record.value, type=Progress)
+    return Progress()

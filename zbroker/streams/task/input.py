@@ -1,0 +1,266 @@
+"""One input partition of a task: fetches ahead, and keeps records until the transaction that took them is over."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Callable
+from itertools import repeat
+from math import inf
+from operator import is_
+from typing import Any
+
+import msgspec
+
+from zbroker.errors import AppFailed, Diverged, InvalidRecord, OffsetOutOfRange, ZBrokerError
+from zbroker.protocol.batch import APPEND_TIME
+from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
+from zbroker.streams.codec import unpack
+from zbroker.streams.events import Events, Origin
+from zbroker.streams.functions import Function, event_time
+from zbroker.streams.task.partition import FETCH_BYTES, Batch, RemotePartition
+from zbroker.streams.task.progress import Position, Skip, failure
+from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
+from zbroker.streams.task.watermarks import Marker
+from zbroker.streams.topology import StageInput
+
+FETCH_WAIT_MS = 2000
+NO_VALUE: Any = object()
+"""In place of a value that is null, or cannot be decoded."""
+
+_decode_row = msgspec.msgpack.Decoder(Origin | Marker).decode
+
+
+class Input:
+    """An input partition.
+
+    Attributes:
+        name: its key in `Progress.positions` and `Progress.clocks`.
+        position: where the last transaction has ended.
+        fetched: the offset behind the buffered records. `end`: the high watermark; -1 until it is known.
+        limit: records from this offset on may not be taken yet.
+        required: a table is read up to this offset before any stream.
+        has_gaps: whether the records of the last `peek` include `NO_VALUE`.
+        active_at: when records last moved the partition's clock.
+        error: why nothing can be read behind the buffered records.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        planned: StageInput,
+        partition: RemotePartition,
+        position: Position,
+        decoders: dict[str, Callable[[bytes], Any]],
+    ) -> None:
+        self.name = name
+        self.planned = planned
+        self.partition = partition
+        self.position = position
+        self.fetched, self._fetched_epoch = position.offset, position.epoch
+        self.end = -1
+        self.limit: float = inf
+        self.required = 0
+        self.has_gaps = False
+        self.active_at = -inf
+        self.error: AppFailed | None = None
+        self.buffer_limit = FETCH_BYTES
+        self._decoders = decoders
+        self._batches: deque[Batch] = deque()
+        self._buffered = 0
+        self._rows = Events()
+        """Unpacked records, with their offsets as values."""
+        self._epochs: deque[tuple[int, int]] = deque()
+        """Base offset and leader epoch of the unpacked batches."""
+        self._markers: deque[tuple[int, Marker]] = deque()
+        self._taken = 0
+        self._decoded, self._decoded_from = Events(), 0
+
+    # Fetching ---
+
+    async def run(self, scheduler: Scheduler, *, skips_deleted: bool) -> None:
+        """Keeps the buffer filled."""
+        while self.error is None:
+            await scheduler.until(lambda: self._buffered < self.buffer_limit)
+            try:
+                await self._fetch(scheduler)
+            except TOPIC_GONE:
+                raise
+            except ZBrokerError as error:
+                await scheduler.until(lambda: self.position.offset == self.fetched)
+                if skips_deleted and isinstance(error, OffsetOutOfRange) and self.fetched < error.details["start"]:
+                    scheduler.host.warn(f"{error}; going on at offset {error.details['start']}")
+                    self.fetched, self._fetched_epoch = error.details["start"], -1
+                else:
+                    self._fail(error)
+
+    async def _fetch(self, scheduler: Scheduler) -> None:
+        wait_ms = FETCH_WAIT_MS * (self.end >= 0)
+        size = min(FETCH_BYTES, self.buffer_limit)
+        reply, batches = await self.partition.fetch(self.fetched, self._fetched_epoch, size=size, wait_ms=wait_ms)
+        if self.planned.is_table and self.end < 0 and 0 < self.fetched < reply.tombstones_removed_below:
+            scheduler.host.warn(
+                f"the table {self.partition.name} may still have deleted keys, as the app was away for longer than "
+                "the topic's tombstone_grace; `zbroker app reset` reads it again"
+            )
+        if self.error is None:
+            self._batches += batches
+            self._buffered += sum(batch.header.uncompressed_size for batch in batches)
+            self.fetched, self._fetched_epoch, self.end = (
+                reply.next_offset,
+                reply.last_fetched_epoch,
+                reply.high_watermark,
+            )
+
+    def _fail(self, error: ZBrokerError) -> None:
+        details, advice = error.details, ""
+        resume = details.get("end" if isinstance(error, Diverged | OffsetOutOfRange) else "next")
+        if isinstance(error, OffsetOutOfRange) and self.fetched < details["start"]:
+            resume, advice = details["start"], '; with on_out_of_range="earliest" an app passes over deleted records'
+        skip = None if resume is None else Skip("input", self.name, resume)
+        self.error = failure(f"{self.partition.name} cannot be read: {error}{advice}", skip)
+
+    # Transactions ---
+
+    @property
+    def offset(self) -> int:
+        """The offset of the next record to take."""
+        if self._taken < len(self._rows):
+            return self._rows.values[self._taken]  # type: ignore[no-any-return]
+        return max(self.position.offset, self._batches[0].header.base_offset) if self._batches else self.fetched
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether buffered offsets may be taken."""
+        return self.offset < min(self.fetched, self.limit)
+
+    @property
+    def has_moved(self) -> bool:
+        """Whether the position lags, as it does behind offsets without records."""
+        return self.position.offset != self.offset
+
+    @property
+    def is_starved(self) -> bool:
+        """Whether the buffer is empty although the partition has more to take, or may have."""
+        return self.offset == self.fetched < self.limit and (
+            self.end < 0 or self.fetched < max(self.end, self.required)
+        )
+
+    def has_reached(self, offset: int) -> bool:
+        """Whether all records before an offset are processed."""
+        return self.position.offset >= offset
+
+    def peek(self, count: int, errors: dict[Origin, Exception]) -> tuple[Events, int]:
+        """Up to `count` decoded records, and the index of the next one to take. Decoding errors go into `errors`."""
+        if self._taken - self._decoded_from >= len(self._decoded):
+            room = self.buffer_limit
+            while self._batches and len(self._rows) - self._taken < (count if room > 0 else 1):
+                room -= self._batches[0].header.uncompressed_size
+                self._unpack_next()
+            end = min(self._taken + count, bisect_left(self._rows.values, self.limit))
+            rows = self._rows.select(lambda column: column[self._taken : end])
+            self._decoded, self._decoded_from = self._decode(rows, errors), self._taken
+            self.has_gaps = any(map(is_, self._decoded.values, repeat(NO_VALUE)))
+        return self._decoded, self._taken - self._decoded_from
+
+    def take(self, count: int) -> None:
+        """Counts records as processed in this transaction."""
+        self._taken += count
+
+    def markers(self) -> list[Marker]:
+        """The markers before the next record."""
+        following = self.offset
+        return [marker for offset, marker in self._markers if offset < following]
+
+    def accept(self) -> None:
+        """Ends the transaction: moves the position behind the records that were taken."""
+        position = self.position
+        position.offset = self.offset
+        while self._epochs and self._epochs[0][0] < position.offset:
+            position.epoch = self._epochs.popleft()[1]
+        if position.offset == self.fetched:
+            position.epoch = self._fetched_epoch
+        elif not self._taken or self._rows.values[self._taken - 1] + 1 != position.offset:
+            position.epoch = -1  # the offset before it was not a record of these batches
+        while self._markers and self._markers[0][0] < position.offset:
+            self._markers.popleft()
+        self._rows = self._rows.slice(self._taken, len(self._rows))
+        self.rewind()
+
+    def rewind(self) -> None:
+        """Puts the records back. They are decoded again, because functions may have changed the values."""
+        self._taken = self._decoded_from = 0
+        self._decoded = Events()
+
+    # Decoding ---
+
+    def _unpack_next(self) -> None:
+        batch = self._batches.popleft()
+        header = batch.header
+        self._buffered -= header.uncompressed_size
+        try:
+            rows = self._unpack(batch)
+        except (ZBrokerError, msgspec.DecodeError) as error:
+            self._batches.clear()
+            self.fetched, self._fetched_epoch = max(self.position.offset, header.base_offset), -1
+            self._fail(InvalidRecord(str(error), next=header.next_offset))
+            return
+        self._epochs.append((header.base_offset, header.leader_epoch))
+        self._rows.keys += rows.keys
+        self._rows.values += rows.values
+        self._rows.times += rows.times
+        self._rows.origins += rows.origins
+
+    def _unpack(self, batch: Batch) -> Events:
+        offsets, records = batch.records(self.position.offset)
+        base, appended = batch.header.base_timestamp, batch.header.append_time
+        if batch.header.stamp_attributes & APPEND_TIME:
+            times = [appended] * len(records)
+        else:
+            times = [base + record.timestamp_delta for record in records]
+        rows = Events([record.key for record in records], offsets, times)
+        if self.planned.sender is None:
+            topic, number = self.position.topic, self.position.partition
+            rows.origins = [
+                Origin(topic, number, offset, time, record.key, record.value, record.headers, appended)
+                for offset, time, record in zip(offsets, times, records, strict=True)
+            ]
+            return rows
+        sent: list[Any] = [_decode_row(record.value or b"") for record in records]
+        rows.origins = sent
+        if sent and type(sent[-1]) is Marker:  # a sender puts its marker last
+            self._markers.append((offsets[-1], sent[-1]))
+            return rows.slice(0, len(rows) - 1)
+        return rows
+
+    def _decode(self, rows: Events, errors: dict[Origin, Exception]) -> Events:
+        source, decoders = self.planned.source, self._decoders
+        null = None if source is None or source.nullable else NO_VALUE
+        decode = source and source.decode
+        values: list[Any] = []
+        for origin in rows.origins:
+            try:
+                if (raw := origin.value) is None:
+                    values.append(null)
+                else:
+                    values.append((decode or (unpack if origin.packed else decoders[origin.topic]))(raw))
+            except Exception as error:
+                errors[origin] = error
+                values.append(NO_VALUE)
+        rows.values, rows.unchanged = values, True
+        if source is None:
+            rows.watermarks = [origin.watermark for origin in rows.origins]
+        elif source.time is not None:
+            _read_times(source.time, rows, errors)
+        return rows
+
+
+def _read_times(function: Function, events: Events, errors: dict[Origin, Exception]) -> None:
+    call, times, plausible = function.call, events.times, LIKELY_SECONDS.stop
+    for index, argument in enumerate(events.records() if function.takes_record else events.values):
+        try:
+            time = 0 if events.values[index] is NO_VALUE else call(argument)
+            times[index] = time if type(time) is int and plausible < time < TIMESTAMP_MAX else event_time(time)
+        except Exception as error:
+            errors[events.origins[index]] = error
+            events.values[index] = NO_VALUE

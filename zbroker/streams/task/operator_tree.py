@@ -1,0 +1,66 @@
+"""The operators of one task, connected as its stage says."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
+from zbroker.streams.operators.base import FLUSH, Context
+from zbroker.streams.topology import SINK, Stage
+
+
+class OperatorTree:
+    """Passes events and the watermark from the inputs to the sink.
+
+    Attributes:
+        output_watermark: no future result has an earlier time, unless it is out of order in its input.
+        is_behind: whether work is due that did not fit into the last `advance`.
+    """
+
+    def __init__(
+        self, stage: Stage, context: Context, sink: Callable[[Events], None], watermarks: Mapping[bytes, int]
+    ) -> None:
+        self.output_watermark = NO_TIME
+        self.is_behind = False
+        self._stage = stage
+        self._sink = sink
+        self._operators = [planned.step.make() for planned in stage.steps]
+        for planned, operator in zip(stage.steps, self._operators, strict=True):
+            operator.open(context, planned.prefix, partial(self.process, planned.target, planned.side))
+            operator.feeds_window, operator.watermark = planned.feeds_window, watermarks.get(planned.prefix, NO_TIME)
+
+    def process(self, target: int, side: int, events: Events) -> None:
+        """Gives events to a step."""
+        if not events.values:
+            return
+        if target == SINK:
+            self._sink(events)
+        else:
+            self._operators[target].process(events, side)
+
+    def advance(self, watermark: int, limit: int, *, flush: bool) -> int:
+        """Closes up to `limit` windows and timers that are due, or with `flush` any. Returns their number."""
+        reached = {one.target: watermark for one in self._stage.inputs if not one.is_table}
+        done, self.is_behind = 0, False
+        for index, operator in reversed(list(enumerate(self._operators))):
+            operator.watermark = max(operator.watermark, reached[index])
+            until = FLUSH if flush and not self.is_behind else operator.watermark
+            done += operator.advance(until, limit - done)
+            passed_on = max(NO_TIME, operator.watermark - operator.delay)
+            if operator.index is not None and operator.index.earliest <= until:
+                self.is_behind, passed_on = True, NO_TIME
+            target = self._stage.steps[index].target
+            reached[target] = min(passed_on, reached.get(target, END_OF_TIME))
+        self.output_watermark = reached[SINK]
+        return done
+
+    @property
+    def holds_results(self) -> bool:
+        """Whether results may come without further input."""
+        return any(one.index is not None and one.index.earliest < END_OF_TIME for one in self._operators)
+
+    def watermarks(self) -> dict[bytes, int]:
+        """The watermarks to store."""
+        steps = zip(self._stage.steps, self._operators, strict=True)
+        return {planned.prefix: operator.watermark for planned, operator in steps if planned.step.timed}

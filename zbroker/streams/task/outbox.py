@@ -1,0 +1,266 @@
+"""Delivers committed outputs, each exactly once.
+
+Every owner of a task sends a batch with the same producer id, epoch and sequence, so the broker drops repeats. One
+batch is in flight to each partition.
+
+========================================= =====================================================================
+the partition's answer                    what the outbox does
+========================================= =====================================================================
+appended, or a duplicate                  the batch is delivered
+it expects a higher sequence              the batch is delivered: an earlier owner has got further
+it expects a lower sequence               the partition has lost records: a warning, and a new epoch
+it does not know the producer             the task has been silent there for a week: a new epoch
+it knows a newer epoch                    the task has another owner
+another refusal                           the task stops, until the cause is removed or the batch is skipped
+========================================= =====================================================================
+
+A new epoch is committed before it is used.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from itertools import count
+from math import inf
+
+import msgspec
+
+from zbroker.errors import AppFailed, OutOfOrderSequence, ProducerFenced, UnknownProducer, ZBrokerError
+from zbroker.protocol import messages
+from zbroker.protocol.batch import NO_PRODUCER, Buffer, read_header, set_producer
+from zbroker.streams.state_store import Changes
+from zbroker.streams.task.commit_log import OUTPUT, CommitLog, TaskMigrated, encode_records
+from zbroker.streams.task.partition import Batch, RemotePartition
+from zbroker.streams.task.progress import OutputProgress, Skip, Undelivered, failure
+from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
+from zbroker.topics import DAY
+
+SLOTS = 5
+"""The most commits whose outputs wait for one partition. The task processes nothing while so many do."""
+REMEMBERED_MS = 6 * DAY
+"""The age up to which a broker surely recognises a repeated batch. It forgets a producer after seven days."""
+PROBE_SEQUENCE = 1 << 62
+"""No partition takes a batch with this sequence. The refusal says which sequence the partition expects."""
+
+Outputs = dict[str, list[bytearray]]
+"""Encoded batches, by the name of their partition."""
+
+
+class Outbox:
+    """The undelivered outputs of one task.
+
+    Attributes:
+        size: their bytes.
+        needs_commit: whether a new epoch waits for a commit.
+        error: why a partition cannot be written.
+        delivered_at: when the last batch was delivered, or the outbox ceased to be empty.
+    """
+
+    def __init__(self, scheduler: Scheduler, log: CommitLog, outputs: dict[str, OutputProgress]) -> None:
+        self.size = 0
+        self.needs_commit = False
+        self.error: AppFailed | None = None
+        self.delivered_at = -inf
+        self._scheduler = scheduler
+        self._log = log
+        self._outputs = outputs
+        self._partitions: dict[str, RemotePartition] = {}
+        self._batches: dict[bytes, list[Buffer]] = {}
+        """Committed outputs, by their key in the commit log."""
+        self._delivered_keys: list[bytes] = []
+        self._committed_epochs: dict[str, int] = {}
+        self._sending: set[str] = set()
+        self._staged: tuple[dict[bytes, list[Buffer]], dict[str, int]] = ({}, {})
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether everything is delivered."""
+        return not self.size
+
+    def has_room(self, limit: int) -> bool:
+        """Whether the outputs of another commit fit."""
+        return self.size <= limit and all(len(self._outputs[name].queue) < SLOTS for name in self._sending)
+
+    # Taking over ---
+
+    async def open(self, topics: Mapping[str, messages.Topic], skip: Skip | None) -> None:
+        """Finds the outputs that earlier owners have left, and compares the sequences with those of the partitions."""
+        self._follow_topics(topics)
+        queued = [one for output in self._outputs.values() for one in output.queue]
+        found = await self._log.read_outputs(
+            {one.key for one in queued}, min((one.offset for one in queued), default=1 << 62)
+        )
+        for one in queued:
+            self._batches[one.key] = list(found[one.key][0])
+            self.size += sum(map(len, self._batches[one.key][one.delivered :]))
+        ages = {key: age for key, (_, age) in found.items()}
+        await self._scheduler.gather(partial(self._open_partition, name, ages, skip) for name in self._partitions)
+
+    def _follow_topics(self, topics: Mapping[str, messages.Topic]) -> None:
+        """Adds new partitions. The outputs for a deleted topic go to the topic that has its name now."""
+        outputs = self._outputs
+        stale = [
+            name for name, one in outputs.items() if one.topic in topics and one.topic_id != topics[one.topic].topic_id
+        ]
+        replaced = [outputs.pop(name) for name in stale]
+        for topic in topics.values():
+            for number in range(len(topic.partitions)):
+                partition = RemotePartition(self._scheduler, topic, number)
+                self._partitions[partition.name] = partition
+                outputs.setdefault(partition.name, OutputProgress(topic.name, topic.topic_id, number))
+        for old in replaced:
+            outputs[f"{old.topic}/{old.partition % len(topics[old.topic].partitions)}"].queue += old.queue
+
+    async def _open_partition(self, name: str, ages: Mapping[bytes, int], skip: Skip | None) -> None:
+        output = self._outputs[name]
+        epoch, expected = await self._probe(name)
+        queued = sum(
+            read_header(batch).span for one in output.queue for batch in self._batches[one.key][one.delivered :]
+        )
+        if (epoch, expected) > (output.epoch, output.sequence + queued):
+            if skip != Skip("sequences"):
+                raise failure(
+                    f"{name} has results that the commit log {self._log.partition.name} does not know, so that log has "
+                    "lost commits, and going on would write these results twice",
+                    Skip("sequences"),
+                )
+            output.epoch, output.sequence = epoch + 1, 0
+        elif skip == Skip("output", name, output.sequence) and output.queue and expected <= output.sequence:
+            self._scheduler.host.warn(f"skipping {self._pop(output)} results for {name}")
+        elif output.queue and ages[output.queue[0].key] > REMEMBERED_MS:
+            await self._search(name)
+        if not output.queue or output.offset < 0:
+            output.offset = (await self._partitions[name].offsets()).offset
+
+    async def _probe(self, name: str) -> tuple[int, int]:
+        """The epoch and the sequence that a partition expects from this task."""
+        epoch, batch = self._outputs[name].epoch, encode_records({b"": None})
+        set_producer(batch, self._log.checkpoint.producer_id, epoch, PROBE_SEQUENCE)
+        try:
+            await self._partitions[name].append(batch)
+        except OutOfOrderSequence as error:
+            return epoch, error.details["expected"]
+        except ProducerFenced as error:
+            return error.details["epoch"], 0
+        except UnknownProducer:
+            pass
+        return epoch, 0
+
+    async def _search(self, name: str) -> None:
+        """Looks for old outputs in their partition, which may have forgotten that it has them."""
+        output, partition = self._outputs[name], self._partitions[name]
+        ends = await partition.offsets()
+        offset, expected = max(output.offset, ends.log_start_offset), 0
+        complete = output.offset < 0 or offset == output.offset
+
+        def on_batch(batch: Batch) -> None:
+            nonlocal expected, complete
+            header = batch.header
+            complete = complete and not header.is_compacted
+            if (header.producer_id, header.producer_epoch) == (self._log.checkpoint.producer_id, output.epoch):
+                expected, complete = header.last_sequence + 1, True
+
+        await partition.read(offset, ends.offset, on_batch)
+        while output.queue and output.sequence < expected:
+            output.sequence += self._pop(output)
+        while output.queue and not complete:
+            self._scheduler.host.warn(
+                f"{self._pop(output)} results for {name} are over six days old and count as delivered, because "
+                "retention or compaction may have removed them there"
+            )
+        self._next_epoch(output)
+
+    # Commits ---
+
+    def stage(self, outputs: Outputs) -> Changes:
+        """The records for a commit with these outputs. Nothing of them is sent before `release`."""
+        records: Changes = dict.fromkeys(self._delivered_keys)
+        self._delivered_keys, self.needs_commit = [], False
+        staged: dict[bytes, list[Buffer]] = {}
+        for name, batches in outputs.items():
+            output = self._outputs[name]
+            slots = (b"%b%b/%d/%d" % (OUTPUT, output.topic_id.encode(), output.partition, slot) for slot in count())
+            key = next(key for key in slots if key not in self._batches)
+            output.queue.append(Undelivered(key, self._log.checkpoint.offset))
+            staged[key], records[key] = list(batches), msgspec.msgpack.encode(batches)
+        self._staged = staged, {name: output.epoch for name, output in self._outputs.items()}
+        return records
+
+    def release(self) -> None:
+        """Sends the staged outputs, now that they are committed."""
+        staged, self._committed_epochs = self._staged
+        self._staged = {}, self._committed_epochs
+        if self.is_empty and staged:
+            self.delivered_at = self._scheduler.host.clock()
+        self._batches |= staged
+        self.size += sum(len(batch) for batches in staged.values() for batch in batches)
+        for name, output in self._outputs.items():
+            if output.queue and name not in self._sending:
+                self._sending.add(name)
+                self._scheduler.spawn(self._deliver(name))
+
+    async def send_uncommitted(self, outputs: Outputs) -> None:
+        """For at-least-once: delivers outputs without a commit and without sequences."""
+
+        async def send(name: str) -> None:
+            for batch in outputs[name]:
+                set_producer(batch, NO_PRODUCER, -1, -1)
+                await self._partitions[name].append(batch)
+
+        await self._scheduler.gather(partial(send, name) for name in outputs)
+
+    # Delivery ---
+
+    async def _deliver(self, name: str) -> None:
+        output = self._outputs[name]
+        try:
+            while (
+                output.queue and output.queue[0].key in self._batches and output.epoch == self._committed_epochs[name]
+            ):
+                if await self._send_first(name):
+                    output.sequence += self._pop(output)
+                else:
+                    self._next_epoch(output)
+        except (ProducerFenced, *TOPIC_GONE) as error:
+            raise TaskMigrated from error
+        except ZBrokerError as error:
+            self.error = failure(f"{name} refuses committed results: {error}", Skip("output", name, output.sequence))
+        else:
+            self._sending.remove(name)
+
+    async def _send_first(self, name: str) -> bool:
+        """Sends a partition's first batch. False: the partition cannot go on with this epoch."""
+        output = self._outputs[name]
+        batch = bytearray(self._batches[output.queue[0].key][output.queue[0].delivered])
+        set_producer(batch, self._log.checkpoint.producer_id, output.epoch, output.sequence)
+        try:
+            output.offset = (await self._partitions[name].append(batch)).base_offset + read_header(batch).span
+        except UnknownProducer:
+            if (await self._partitions[name].offsets()).offset < output.offset:
+                self._scheduler.host.warn(f"{name} has lost results that it had acknowledged; going on behind them")
+            return False
+        except OutOfOrderSequence as error:
+            if (lost := output.sequence - error.details["expected"]) > 0:
+                self._scheduler.host.warn(
+                    f"{name} has lost {lost} results that it had acknowledged; going on behind them"
+                )
+                return False
+        return True
+
+    def _pop(self, output: OutputProgress) -> int:
+        """Forgets a partition's first batch, and returns the number of its records."""
+        first = output.queue[0]
+        batches = self._batches[first.key]
+        batch = batches[first.delivered]
+        first.delivered += 1
+        if first.delivered == len(batches):
+            del self._batches[first.key], output.queue[0]
+            self._delivered_keys.append(first.key)
+        self.size -= len(batch)
+        self.delivered_at = self._scheduler.host.clock()
+        return read_header(batch).span
+
+    def _next_epoch(self, output: OutputProgress) -> None:
+        output.epoch, output.sequence = output.epoch + 1, 0
+        self.needs_commit = True

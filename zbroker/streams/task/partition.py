@@ -1,0 +1,110 @@
+"""The requests that a task sends to one partition. They name the topic by its id, so a new topic is never mistaken."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from zbroker.errors import CorruptBatch
+from zbroker.protocol import messages
+from zbroker.protocol.batch import BatchHeader, Buffer, PayloadRecord, decode_payload_records, iter_batches
+from zbroker.streams.task.scheduler import Scheduler
+from zbroker.units import parse_size
+
+FETCH_BYTES = 1 << 20
+PRODUCE_TIMEOUT_MS = 4000
+READ_ATTEMPTS = 3
+CATCH_UP_WAIT_MS = 200
+"""A deposed leader may not have the records that its successor has confirmed. Fetches must not spin there."""
+
+
+class Batch(NamedTuple):
+    """A fetched batch, whose records are not decoded yet."""
+
+    chunk: Buffer
+    at: int
+    header: BatchHeader
+
+    def records(self, first: int) -> tuple[list[int], list[PayloadRecord]]:
+        """The offsets and the records from an offset on, without those that compaction has removed."""
+        first = max(first, self.header.base_offset)
+        records: list[Any] = decode_payload_records(*self)[first - self.header.base_offset :]
+        if all(records):
+            return list(range(first, first + len(records))), records
+        return [offset for offset, one in enumerate(records, first) if one], list(filter(None, records))
+
+
+class RemotePartition:
+    """A partition at its leader."""
+
+    def __init__(self, scheduler: Scheduler, topic: messages.Topic, number: int) -> None:
+        self.topic = topic
+        self.number = number
+        self.name = f"{topic.name}/{number}"
+        self._scheduler = scheduler
+        self._place: dict[str, Any] = {"topic": topic.name, "topic_id": topic.topic_id, "partition": number}
+
+    async def offsets(self) -> messages.ListOffsetsReply:
+        """The log's start and end. Unlike a fetch, this is never answered by a deposed leader."""
+        return await self._scheduler.request(messages.ListOffsets(**self._place))  # type: ignore[no-any-return]
+
+    async def fetch(
+        self, offset: int, epoch: int = -1, *, size: int = FETCH_BYTES, wait_ms: int = 0
+    ) -> tuple[messages.FetchReply, list[Batch]]:
+        """The batches from an offset on; `epoch` is the leader epoch of the record before it."""
+        message = messages.Fetch(
+            **self._place, offset=offset, last_fetched_epoch=epoch, max_bytes=size, max_wait=wait_ms
+        )
+        attempts = READ_ATTEMPTS
+        while True:
+            reply, chunk = await self._scheduler.exchange(message)
+            try:
+                return reply, [
+                    Batch(chunk, at, header)
+                    for at, header in iter_batches(chunk)
+                    if offset < header.next_offset <= reply.next_offset and not header.is_control
+                ]
+            except CorruptBatch:
+                if not (attempts := attempts - 1):
+                    raise
+
+    async def read(self, first: int, end: int, on_batch: Callable[[Batch], object]) -> None:
+        """Calls a function with each batch between two committed offsets."""
+        while first < end:
+            reply, batches = await self.fetch(first, wait_ms=CATCH_UP_WAIT_MS)
+            for batch in batches:
+                if batch.header.base_offset < end:
+                    on_batch(batch)
+            first = reply.next_offset
+
+    async def records(self, first: int, end: int) -> list[PayloadRecord]:
+        """The records between two committed offsets, which are not far apart."""
+        found: list[PayloadRecord] = []
+        await self.read(first, end, lambda batch: found.extend(batch.records(first)[1]))
+        return found
+
+    async def append(self, batch: Buffer) -> messages.ProduceReply:
+        """Appends a batch, and waits until the in-sync replicas have it."""
+        message = messages.Produce(**self._place, timeout=PRODUCE_TIMEOUT_MS)
+        return await self._scheduler.request(message, batch)  # type: ignore[no-any-return]
+
+    async def delete_before(self, offset: int) -> None:
+        """Deletes the records before an offset."""
+        await self._scheduler.request(messages.DeleteRecords(**self._place, before_offset=offset))
+
+
+async def describe(scheduler: Scheduler, names: list[str]) -> dict[str, messages.Topic]:
+    """Those of the topics that exist."""
+    reply = await scheduler.request(messages.Metadata(topics=names))
+    return {topic.name: topic for topic in reply.topics if topic.error is None}
+
+
+async def partitions_of(scheduler: Scheduler, names: list[str]) -> list[RemotePartition]:
+    """All partitions of those topics that exist."""
+    topics = (await describe(scheduler, names)).values()
+    return [RemotePartition(scheduler, topic, one.partition) for topic in topics for one in topic.partitions]
+
+
+def max_batch(topic: messages.Topic) -> int:
+    """The bytes of the largest batch that a topic takes."""
+    return parse_size(topic.settings["max_batch"])

@@ -1,0 +1,324 @@
+"""Computes one transaction: buffered records in, state changes and encoded outputs out.
+
+An attempt that fails is undone as a whole, and the next attempt knows more:
+
+==================================== =====================================================================
+the attempt                          the next attempt
+==================================== =====================================================================
+an event raises, with `on_error`     sets the event aside, and ends soon after it
+an event raises, without             ends before the record; the task commits that much, and stops
+is too large for one batch           takes fewer records and windows; a single one counts as an exception
+==================================== =====================================================================
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Sequence
+from math import inf
+from typing import Any, NamedTuple
+
+from zbroker.errors import AppFailed, MessageTooLarge, SerializationError
+from zbroker.streams.events import NO_TIME, Events, EventsFailed, Origin
+from zbroker.streams.operators.base import Job
+from zbroker.streams.state_store import Changes, StateStore
+from zbroker.streams.task.input import NO_VALUE, Input
+from zbroker.streams.task.operator_tree import OperatorTree
+from zbroker.streams.task.outbox import Outputs
+from zbroker.streams.task.progress import Progress, Skip, TaskSettings, failure
+from zbroker.streams.task.scheduler import Host
+from zbroker.streams.task.sink import Sink
+from zbroker.streams.task.watermarks import Marker, Watermarks
+from zbroker.streams.topology import Stage
+
+TRANSACTION_SECONDS = 0.1
+"""After so long a transaction takes no more input, so that other tasks get their turn."""
+RECORDS_MAX = 100_000
+SLICE_MAX = 2000
+"""The most records that pass through the operators at a time. More would not fit into the processor's cache."""
+CHANGE_OVERHEAD = 13
+
+
+class Transaction(NamedTuple):
+    """The result of `Processor.compute`."""
+
+    changes: Changes
+    outputs: Outputs
+
+
+class BatchSizer:
+    """How many items to take at a time, so that they take about a given time even if a function is slow."""
+
+    def __init__(self, seconds: float, least: int, most: int) -> None:
+        self.size = self._least = least
+        self._seconds, self._most = seconds, most
+
+    def measured(self, count: int, seconds: float) -> None:
+        """So many items have taken so long."""
+        if seconds > self._seconds and count:
+            self.size = max(self._least, int(count * self._seconds / seconds))
+        elif seconds < self._seconds / 2:
+            self.size = max(self.size, min(self._most, count * 2))
+
+
+class Processor:
+    """The computing part of a task, and the `Context` of its operators.
+
+    Attributes:
+        error: why the task must stop once the last transaction is committed.
+        clock_moved: whether silence has moved a clock since the last transaction.
+        idle_at: for each clock, a moment at which its input is known to have been idle.
+        announced_at: when the last idle marker was delivered; infinite while it is on its way.
+    """
+
+    def __init__(
+        self, stage: Stage, task: int, host: Host, settings: TaskSettings, *, progress: Progress, inputs: list[Input],
+        store: StateStore, sink: Sink, commit_bytes: int,
+    ) -> None:  # fmt: skip
+        self.store = store
+        self.watermarks = Watermarks(progress.clocks, settings)
+        self.error: AppFailed | None = None
+        self.clock_moved = True
+        self.idle_at: dict[str, float] = {}
+        self.announced_at = inf
+        self._stage, self._task, self._host, self._settings = stage, task, host, settings
+        self._progress, self._inputs, self._sink, self._commit_bytes = progress, inputs, sink, commit_bytes
+        self._timed = stage.timed
+        self._tables = [one for one in inputs if one.planned.is_table]
+        self._streams = [one for one in inputs if not one.planned.is_table]
+        self.tree = OperatorTree(stage, self, sink.write, progress.operator_watermarks)
+        least = settings.concurrency if any(one.step.is_async for one in stage.steps) else 1
+        self._slice = BatchSizer(TRANSACTION_SECONDS / 2, least, SLICE_MAX)
+        self._due = BatchSizer(TRANSACTION_SECONDS * 2, max(least, 16), RECORDS_MAX)
+        self._limit = RECORDS_MAX
+        """The most records, and the most windows, of one transaction."""
+        self._errors: dict[Origin, Exception] = {}
+        self._set_aside: list[Origin] = []
+        self._last_origin: Origin | None = None
+        self._idle_marker_at: dict[str, float] = {}
+        self._sent_watermark, self._sent_at = NO_TIME, -inf
+
+    def has_work(self) -> bool:
+        """Whether `compute` would do something now."""
+        return (
+            self.clock_moved
+            or self.tree.is_behind
+            or bool(self._readable())
+            or any(one.has_moved for one in self._inputs)
+        )
+
+    def compute(self) -> Transaction:
+        """Processes buffered records, and moves the progress behind them. Raises `AppFailed` if nothing can be done."""
+        progress, was_behind = self._progress, self.tree.is_behind
+        while True:
+            clocks = {name: copy.copy(clock) for name, clock in progress.clocks.items()}
+            saved = (
+                copy.copy(progress.counts),
+                progress.watermark,
+                self._sent_watermark,
+                self._sent_at,
+                self.announced_at,
+            )
+            try:
+                if transaction := self._attempt(reads=not was_behind):
+                    return transaction
+            except EventsFailed as failed:
+                if failed.errors.keys() <= self._errors.keys():  # it cannot even be set aside
+                    origin, error = failed.errors.popitem()
+                    raise self._failure(origin, error) from error
+                self._errors |= failed.errors
+            progress.clocks.update(clocks)
+            progress.counts, progress.watermark, self._sent_watermark, self._sent_at, self.announced_at = saved
+            self._undo()
+
+    def _undo(self) -> None:
+        self.error = None
+        self.store.rollback()
+        self._sink.clear()
+        self._set_aside.clear()
+        self._idle_marker_at.clear()
+        for one in self._inputs:
+            one.rewind()
+        self.tree = OperatorTree(self._stage, self, self._sink.write, self._progress.operator_watermarks)
+
+    def _attempt(self, *, reads: bool) -> Transaction | None:
+        taken = self._read() if reads else 0
+        closed, finished = self._advance(0 if taken == self._limit == 1 else min(self._limit, self._due.size))
+        self._progress.counts.written += self._sink.written
+        outputs, items = self._sink.take(), max(taken, closed)
+        try:
+            changes = self.store.changes()
+            self._check_size(changes, outputs, items)
+        except (SerializationError, MessageTooLarge) as error:
+            if taken + closed <= 1 and self._last_origin is not None:
+                raise EventsFailed({self._last_origin: error}) from error
+            if not items:
+                raise
+            self._limit = max(1, items // 2)
+            return None
+        self._accept(changes, taken, finished)
+        return Transaction(changes, outputs)
+
+    def _check_size(self, changes: Changes, outputs: Outputs, items: int) -> None:
+        size = sum(map(len, changes)) + sum(map(len, filter(None, changes.values()))) + CHANGE_OVERHEAD * len(changes)
+        size += sum(len(batch) + CHANGE_OVERHEAD for batches in outputs.values() for batch in batches)
+        if size > self._commit_bytes:
+            raise MessageTooLarge(f"its results and state have {size} bytes, and one commit takes {self._commit_bytes}")
+        if size < self._commit_bytes // 3:
+            self._limit = min(RECORDS_MAX, max(self._limit, items * 2))
+
+    def _accept(self, changes: Changes, taken: int, finished: bool) -> None:
+        progress, counts = self._progress, self._progress.counts
+        keys, size = self.store.growth(changes)
+        counts.state_keys, counts.state_bytes = counts.state_keys + keys, counts.state_bytes + size
+        counts.processed += taken
+        counts.failed += len(self._set_aside)
+        progress.operator_watermarks, progress.finished = self.tree.watermarks(), finished
+        for origin in dict.fromkeys(self._set_aside):
+            progress.error = _describe(origin, self._errors.pop(origin))
+        self._set_aside.clear()
+        self.clock_moved = False
+        for one in self._inputs:
+            one.accept()
+
+    # Records ---
+
+    def _readable(self) -> list[Input]:
+        """The inputs from which the next record may come. Tables go first."""
+        for table in self._tables:
+            if table.is_ready or table.is_starved:
+                return [table] if table.is_ready else []
+        if any(one.is_starved and one.planned.source for one in self._streams):
+            return []  # its next record may be the oldest
+        return [one for one in self._streams if one.is_ready]
+
+    def _read(self) -> int:
+        clock, taken = self._host.clock, 0
+        began = now = clock()
+        while readable := self._readable():
+            source, events = self._oldest(readable, min(self._slice.size, self._limit - taken))
+            count = self._process(source, events)
+            taken += count
+            before, now = now, clock()
+            self._slice.measured(count, now - before)
+            is_full = taken >= self._limit or self._sink.size > self._commit_bytes // 2
+            if is_full or self._set_aside or self.error or now - began > TRANSACTION_SECONDS:
+                break
+        return taken
+
+    def _oldest(self, readable: list[Input], most: int) -> tuple[Input, Events]:
+        """The input with the oldest next record, and its records up to the next one of another input."""
+        heads = []
+        for number, one in enumerate(readable):
+            events, first = one.peek(max(most, min(self._limit, 100)), self._errors)
+            heads.append((events.times[first] if first < len(events) else NO_TIME, number, events, first))
+        (_, number, events, first), *others = sorted(heads)
+        end = min(len(events), first + most)
+        if others and readable[number].planned.source:  # a repartition topic is not in the order of time anyway
+            end = next((index for index in range(first, end) if events.times[index] > others[0][0]), end)
+        return readable[number], events.slice(first, end)
+
+    def _process(self, source: Input, events: Events) -> int:
+        """Passes records to the operators, and returns how many it has taken."""
+        errors = self._errors
+        failed = [index for index, origin in enumerate(events.origins) if origin in errors] if errors else []
+        stops = bool(failed) and self._stage.pipeline.on_error is None
+        count = failed[0] if stops else len(events)
+        source.take(count)
+        if stops:
+            origin = events.origins[count]
+            self.error = self._failure(origin, errors[origin], Skip("input", source.name, source.offset + 1))
+            events = events.slice(0, count)
+        elif failed:
+            events = events.take([index for index, origin in enumerate(events.origins) if self.admit(origin, None)])
+        if source.has_gaps:
+            events = events.take([index for index, value in enumerate(events.values) if value is not NO_VALUE])
+        if events.values:
+            self._last_origin = events.origins[-1]
+            if self._timed and source.name in self._progress.clocks and self.watermarks.on_events(source.name, events):
+                source.active_at = self._host.clock()
+            self.tree.process(source.planned.target, source.planned.side, events)
+        return count
+
+    def _failure(self, origin: Origin, error: Exception, skip: Skip | None = None) -> AppFailed:
+        advice = "" if self._stage.pipeline.on_error else '; with on_error="TOPIC" an app sets such records aside'
+        place = {"topic": origin.topic, "partition": origin.partition, "offset": origin.offset}
+        return failure(_describe(origin, error) + advice, skip, error, **place)
+
+    # Time ---
+
+    def _advance(self, limit: int) -> tuple[int, bool]:
+        """Moves the watermark. Returns how many windows and timers were due, and whether the task has finished."""
+        progress, now = self._progress, self._host.clock()
+        for one in self._streams:
+            for marker in one.markers():
+                name = f"{one.name}:{marker.task}"
+                self.watermarks.on_marker(name, marker)
+                if marker.idle:  # the sender has looked at its input after its previous marker
+                    self.idle_at[name], self._idle_marker_at[name] = self._idle_marker_at.get(name, -inf), now
+        ended = self._ended()
+        flush = self._settings.until_end and len(ended) == len(progress.clocks)
+        progress.watermark = max(progress.watermark, self.watermarks.least(ended))
+        closed = self.tree.advance(progress.watermark, limit, flush=flush)
+        self._due.measured(closed, self._host.clock() - now)
+        finished = flush and not self.tree.is_behind
+        if self._stage.repartitions:
+            self._write_marker(finished, now)
+        return closed, finished
+
+    def _ended(self) -> set[str]:
+        """With `until_end`: the clocks whose inputs have reached the goal."""
+        if not self._settings.until_end:
+            return set()
+        senders = {name for name, clock in self._progress.clocks.items() if clock.ended >= self._progress.goal}
+        return senders | {one.name for one in self._streams if one.offset >= one.limit}
+
+    def _write_marker(self, finished: bool, now: float) -> None:
+        to_all = self.marker_due() <= now or finished > self._progress.finished
+        if to_all or self._stage.sends_watermarks:
+            idle = to_all and self._is_idle()
+            marker = Marker(self._task, self.tree.output_watermark, idle, self._progress.goal if finished else -1)
+            self._sink.write_marker(marker, to_all=to_all)
+            if to_all:
+                self._sent_watermark, self._sent_at = marker.watermark, now
+            if idle:
+                self.announced_at = inf
+
+    def marker_due(self) -> float:
+        """When all tasks of the next stage are to hear from this one."""
+        has_news = self._stage.sends_watermarks and (
+            self.tree.output_watermark > self._sent_watermark or self._is_idle()
+        )
+        return self._sent_at + self._settings.tick * 0.8 if has_news else inf
+
+    def _is_idle(self) -> bool:
+        """Whether the task has had nothing to send at some time after its last idle marker was delivered."""
+        return (
+            all(self.idle_at.get(name, -inf) >= self.announced_at for name in self._progress.clocks)
+            and all(one.offset >= one.end for one in self._streams)
+            and not self.tree.holds_results
+        )
+
+    # The operators' context ---
+
+    def report_late(self, events: Events, topic: str | None) -> None:
+        self._progress.counts.late += len(events)
+        if events.values and (topic := topic or self._stage.pipeline.late):
+            self._sink.write_late(topic, events)
+
+    def admit(self, origin: Origin, value: Any) -> bool:
+        self._last_origin = origin
+        if not self._errors or origin not in self._errors:
+            return True
+        if self._stage.pipeline.on_error is None:
+            raise self._failure(origin, self._errors[origin])
+        self._sink.write_failed(self._stage.pipeline.on_error, origin, value, self._errors[origin])
+        self._set_aside.append(origin)
+        return False
+
+    def run_jobs(self, jobs: Sequence[Job]) -> None:
+        self._host.run_jobs(jobs)
+
+
+def _describe(origin: Origin, error: Exception) -> str:
+    return f"{type(error).__name__} at {origin}: {error}"[:1000].encode(errors="replace").decode()

@@ -1,0 +1,157 @@
+"""What a task stores besides its operators' state. Every commit ends with the whole `Progress`."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from zbroker.errors import AppFailed
+from zbroker.streams.events import NO_TIME
+
+
+class TaskSettings(msgspec.Struct, frozen=True):
+    """The options of `App` that tasks need. Times are seconds.
+
+    Attributes:
+        trusts_clock: whether a long pause between two looks at a partition counts as silence. On a real machine it may
+            be an outage, during which producers have held records back.
+    """
+
+    idle: float = 5.0
+    future: float = 3600.0
+    exactly_once: bool = True
+    skips_deleted: bool = False
+    concurrency: int = 64
+    memory: int = 256 << 20
+    until_end: bool = False
+    trusts_clock: bool = False
+
+    @property
+    def tick(self) -> float:
+        """The time between two looks at a silent partition."""
+        return min(1.0, max(0.05, self.idle / 10))
+
+
+class Position(msgspec.Struct, array_like=True):
+    """The next offset to process in an input partition, and the leader epoch of the record before it."""
+
+    topic: str
+    topic_id: str
+    partition: int
+    offset: int
+    epoch: int = -1
+
+
+class InputClock(msgspec.Struct, array_like=True):
+    """The event time of an input partition, or of a task that sends to a repartition topic (`watermarks`).
+
+    Attributes:
+        highest: the partition's highest event time, or the sender's watermark.
+        silence: seconds for which the partition is known to have had no new record.
+        floor: the time of other inputs that this idle input does not hold back.
+        offered: the next `floor` of a sender, if it says again that it is idle.
+        ended: the goal that a sender has reached with `until_end`; else -1.
+    """
+
+    highest: int = NO_TIME
+    silence: float = 0.0
+    idle: bool = False
+    floor: int = NO_TIME
+    offered: int = NO_TIME
+    ended: int = -1
+
+
+class Undelivered(msgspec.Struct, array_like=True):
+    """The batches of one commit for one output partition.
+
+    Attributes:
+        key: their key in the commit log. `offset`: they are not before this offset of it.
+        delivered: how many of them the partition has.
+    """
+
+    key: bytes
+    offset: int
+    delivered: int = 0
+
+
+class OutputProgress(msgspec.Struct, array_like=True):
+    """How far an output partition is written.
+
+    Attributes:
+        epoch, sequence: the producer epoch and the sequence of the first batch that is not delivered.
+        offset: no undelivered batch can be before this offset of the partition.
+    """
+
+    topic: str
+    topic_id: str
+    partition: int
+    epoch: int = 0
+    sequence: int = 0
+    offset: int = -1
+    queue: list[Undelivered] = []
+
+
+class Skip(msgspec.Struct, frozen=True):
+    """What `zbroker app skip` gives up.
+
+    ========= ===================== ==================================================================
+    kind      name                  effect
+    ========= ===================== ==================================================================
+    input     an input partition    reading goes on at the offset `at`
+    output    an output partition   the batch with the sequence `at` is dropped
+    sequences                       outputs that the commit log has forgotten may be written again
+    ========= ===================== ==================================================================
+    """
+
+    kind: Literal["input", "output", "sequences"]
+    name: str = ""
+    at: int = 0
+
+
+class Counts(msgspec.Struct, array_like=True):
+    """Records since the task's first start, and the present size of its state."""
+
+    processed: int = 0
+    written: int = 0
+    late: int = 0
+    failed: int = 0
+    state_keys: int = 0
+    state_bytes: int = 0
+
+
+class Progress(msgspec.Struct):
+    """A task as of one commit.
+
+    Attributes:
+        operator_watermarks: by the operator's prefix.
+        goal: with `until_end`, the sum of the end offsets of the pipeline's inputs. A later run has a higher goal.
+        finished: whether the task has reached its goal, and has closed all windows.
+        waiting: what holds the task up, for people.
+        error: the latest error, and `stopped` whether it has stopped the task.
+    """
+
+    fingerprint: str = ""
+    owner: str = ""
+    positions: dict[str, Position] = {}
+    clocks: dict[str, InputClock] = {}
+    watermark: int = NO_TIME
+    operator_watermarks: dict[bytes, int] = {}
+    outputs: dict[str, OutputProgress] = {}
+    counts: Counts = msgspec.field(default_factory=Counts)
+    goal: int = -1
+    finished: bool = False
+    waiting: str = ""
+    error: str = ""
+    stopped: bool = False
+    skip: Skip | None = None
+
+
+def failure(
+    sentence: str, skip: Skip | None = None, cause: BaseException | None = None, **details: object
+) -> AppFailed:
+    """The error that stops a task; `skip` is the way past it."""
+    error = AppFailed(sentence)
+    error.details = {**details, "skip": skip}
+    error.__cause__ = cause
+    return error

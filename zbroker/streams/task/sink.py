@@ -1,0 +1,178 @@
+"""Collects the outputs of one transaction, and encodes them as batches.
+
+Everything for which a topic would refuse a record is checked here, before the commit. A committed output that cannot be
+delivered would stop its task for good.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import repeat
+from typing import Any
+
+import msgspec
+
+from zbroker.client.producer.partitioner import crc32
+from zbroker.client.records import Headers
+from zbroker.errors import InvalidRecord, MessageTooLarge
+from zbroker.protocol import messages
+from zbroker.protocol.batch import PayloadRecord, encode_batch
+from zbroker.protocol.timestamps import TIMESTAMP_MAX
+from zbroker.streams.codec import new_packer, unpack
+from zbroker.streams.events import NO_TIME, Events, EventsFailed, Origin, apply
+from zbroker.streams.task.outbox import Outputs
+from zbroker.streams.task.partition import max_batch
+from zbroker.streams.task.watermarks import Marker
+from zbroker.streams.topology import Stage
+
+RECORD_OVERHEAD = 32
+ERROR_TEXT_MAX = 500
+
+_encode_json = msgspec.json.Encoder().encode
+_encode = msgspec.msgpack.Encoder().encode
+
+
+def to_json(value: Any) -> bytes | None:
+    """The default serializer of results. Bytes stay as they are, and None is a tombstone."""
+    return value if value is None or type(value) is bytes else _encode_json(value)
+
+
+class Sink:
+    """The records of a transaction, by topic and partition.
+
+    Attributes:
+        size: about how many bytes they have.
+        written: how many of them are results.
+    """
+
+    def __init__(self, stage: Stage, task: int, topics: Mapping[str, messages.Topic]) -> None:
+        self.size = self.written = 0
+        self._stage = stage
+        self._output = stage.output
+        self._task = task
+        self._topics = topics
+        self._limits = {name: max_batch(topic) for name, topic in topics.items()}
+        self._sends_bytes = all(source.topic in stage.pipeline.decoders() for source in stage.pipeline.sources)
+        """Whether the next stage knows how to decode an input's bytes."""
+        self._rows: dict[str, list[list[Any]]] = {}
+        """For each partition, `PayloadRecord`s with absolute times."""
+        self._origins: list[tuple[list[PayloadRecord], Sequence[Origin]]] = []
+
+    def write(self, events: Events) -> None:
+        """Takes the stage's results."""
+        if self._output is None:
+            error = InvalidRecord("the function has a result, and no topic for it; name one with to=")
+            raise EventsFailed({events.origins[0]: error})
+        self.written += len(events)
+        if self._stage.repartitions:
+            self._add(self._output, events, list(map(_encode, self._origins_to_send(events))), None)
+        else:
+            values = apply(self._stage.pipeline.serialize, events.values, events.origins)
+            self._add(self._output, events, values, [origin.headers for origin in events.origins])
+
+    def _origins_to_send(self, events: Events) -> list[Origin]:
+        replace, origins = msgspec.structs.replace, events.origins
+        watermarks = events.watermarks or repeat(NO_TIME)
+        if not (events.unchanged and self._sends_bytes):
+            rows = zip(origins, apply(new_packer(), events.values, origins), watermarks, strict=False)
+            return [replace(origin, value=value, packed=True, watermark=mark) for origin, value, mark in rows]
+        if events.watermarks is None:
+            return origins
+        return [replace(origin, watermark=mark) for origin, mark in zip(origins, watermarks, strict=True)]
+
+    def write_late(self, topic: str, events: Events) -> None:
+        """Takes late events. An input record that no operator has changed keeps its bytes."""
+        values = [
+            origin.value if events.unchanged and not origin.packed else _readable(value)
+            for origin, value in zip(events.origins, events.values, strict=True)
+        ]
+        self._add(topic, events, values, [_place_headers(origin) for origin in events.origins])
+
+    def write_failed(self, topic: str, origin: Origin, value: Any, error: Exception) -> None:
+        """Takes an event that has raised an exception. `value` counts where the origin has none."""
+        if value is None:
+            value = _unpacked(origin.value) if origin.packed and origin.value else origin.value
+        text = f"{type(error).__name__}: {error}"[:ERROR_TEXT_MAX].encode(errors="replace")
+        events = Events([origin.key], [value], [origin.timestamp], [origin])
+        self._add(topic, events, [_readable(value)], [(*_place_headers(origin), ("zbroker.error", text))])
+
+    def write_marker(self, marker: Marker, *, to_all: bool) -> None:
+        """Puts a marker behind the records of the repartition topic: in all partitions, or in those with records."""
+        for rows in self._partitions(str(self._output)):
+            if rows or to_all:
+                rows.append(PayloadRecord(0, None, _encode(marker), ()))
+
+    def _partitions(self, topic: str) -> list[list[Any]]:
+        if topic not in self._rows:
+            self._rows[topic] = [[] for _ in self._topics[topic].partitions]
+        return self._rows[topic]
+
+    def _add(self, topic: str, events: Events, values: list[Any], headers: list[Headers] | None) -> None:
+        keys, partitions = events.keys, self._partitions(topic)
+        if self._topics[topic].settings["cleanup"] != "delete" and None in keys:
+            error = InvalidRecord(f"topic {topic} is compacted, and the result has no key")
+            raise EventsFailed({events.origins[keys.index(None)]: error})
+        rows = list(map(PayloadRecord, events.times, keys, values, headers or repeat(())))
+        self._origins.append((rows, events.origins))
+        self.size += sum(map(len, filter(None, values))) + RECORD_OVERHEAD * len(rows)
+        count, own = len(partitions), self._task
+        if count == 1:
+            partitions[0] += rows
+            return
+        for key, row in zip(keys, rows, strict=True):
+            partitions[(own if key is None else crc32(key)) % count].append(row)
+
+    def take(self) -> Outputs:
+        """The transaction's batches. Raises `EventsFailed` for a record that is too large for its topic."""
+        outputs = {
+            f"{topic}/{number}": self._batches(topic, rows, [row.timestamp_delta for row in rows])
+            for topic, partitions in self._rows.items()
+            for number, rows in enumerate(partitions)
+            if rows
+        }
+        self.clear()
+        return outputs
+
+    def clear(self) -> None:
+        """Forgets the transaction."""
+        self._rows, self._origins, self.size, self.written = {}, [], 0, 0
+
+    def _batches(self, topic: str, rows: list[Any], times: list[int]) -> list[bytearray]:
+        base, latest, limit = times[0], max(times), self._limits[topic]
+        for row, time in zip(rows, times, strict=True):
+            row.timestamp_delta = time - base
+        batch = encode_batch(rows, base_timestamp=base, max_timestamp=latest, with_crc=False)
+        if len(batch) <= limit and base >= 0 and latest <= TIMESTAMP_MAX:
+            return [batch]
+        if middle := len(rows) // 2:
+            return self._batches(topic, rows[:middle], times[:middle]) + self._batches(
+                topic, rows[middle:], times[middle:]
+            )
+        origin = next(
+            one for added, origins in self._origins for row, one in zip(added, origins, strict=True) if row is rows[0]
+        )
+        if len(batch) <= limit:
+            raise EventsFailed({origin: InvalidRecord(f"the result has the time {base}, which no record can have")})
+        sentence = f"the result has {len(batch)} bytes, and topic {topic} takes {limit} (max_batch)"
+        raise EventsFailed({origin: MessageTooLarge(sentence)})
+
+
+def _place_headers(origin: Origin) -> Headers:
+    if origin.offset < 0:
+        return origin.headers
+    place = {"topic": origin.topic, "partition": origin.partition, "offset": origin.offset}
+    return (*origin.headers, *((f"zbroker.{name}", str(value).encode()) for name, value in place.items()))
+
+
+def _unpacked(packed: bytes) -> Any:
+    try:
+        return unpack(packed)
+    except Exception:  # this may be the very error for which the event is set aside
+        return packed
+
+
+def _readable(value: Any) -> bytes | None:
+    try:
+        return to_json(value)
+    except (TypeError, ValueError, RecursionError):
+        return ascii(value).encode()

@@ -1,0 +1,471 @@
+"""One task of a stage: take over, read, compute, commit, send.
+
+A commit puts state changes, input positions and outputs into the task's commit log, as one batch. Outputs are sent only
+after that. So a result is never computed twice, and a task may end at any moment without harm. This is MillWheel's
+*strong productions* (Akidau et al., VLDB 2013).
+
+A task does no I/O: the `Host` sends its requests.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from functools import partial
+from math import inf
+from typing import Literal
+
+import msgspec
+
+from zbroker.errors import AppFailed, ZBrokerError
+from zbroker.protocol import messages
+from zbroker.streams.state_store import Changes, LocalStore, LocalStoreDamaged, StateStore
+from zbroker.streams.task.commit_log import PROGRESS, SKIP, CommitLog, TaskMigrated
+from zbroker.streams.task.input import Input
+from zbroker.streams.task.outbox import Outbox, Outputs
+from zbroker.streams.task.partition import RemotePartition, describe, max_batch
+from zbroker.streams.task.processor import Processor
+from zbroker.streams.task.progress import InputClock, Position, Progress, Skip, TaskSettings, failure
+from zbroker.streams.task.scheduler import TOPIC_GONE, Host, Scheduler
+from zbroker.streams.task.sink import Sink
+from zbroker.streams.topology import Stage, is_internal
+
+TaskState = Literal["restoring", "running", "stopping", "closed", "failed"]
+TaskEvent = Literal["restored", "stop", "stopped", "migrated", "error"]
+
+TRANSITIONS: dict[tuple[TaskState, TaskEvent], TaskState] = {
+    ("restoring", "restored"): "running",  # earlier owners are fenced, and their last commit is read
+    ("restoring", "stop"): "closed",
+    ("restoring", "migrated"): "closed",  # another worker has won the race
+    ("restoring", "error"): "failed",
+    ("running", "stop"): "stopping",  # no more input is taken
+    ("running", "migrated"): "closed",  # fenced, a topic has changed, or the local store is damaged
+    ("running", "error"): "failed",
+    ("stopping", "stop"): "stopping",
+    ("stopping", "stopped"): "closed",  # all outputs are delivered and that is committed, or the time is up
+    ("stopping", "migrated"): "closed",
+    ("stopping", "error"): "failed",
+}
+
+COMMIT_INTERVAL = 0.5
+"""Seconds within which progress is committed that nothing waits for: deliveries, and input without any result."""
+SILENCE_COMMIT_INTERVAL = 10.0
+"""The same for the time that has passed in silence."""
+STOP_TIMEOUT = 4.0
+PURGE_INTERVAL = 10.0
+WARN_INTERVAL = 60.0
+STALLED_AFTER = 3.0
+STALLED_MAX = 3600.0
+"""Seconds without a delivery after which the task is opened again, which checks the age of its outputs."""
+BUFFER_MAX = 4 << 20
+PROGRESS_BYTES = 4096
+"""Room in a commit for the `Progress`, besides its entries for each partition."""
+ENTRY_BYTES = 1000
+
+Offsets = Mapping[str, Mapping[int, int]]
+"""Offsets by topic and partition."""
+
+
+class Task:
+    """One owner's run of a task. A task that is closed is never opened again: a new `Task` takes its place.
+
+    Attributes:
+        error: why the task has failed.
+        memory: bytes that its cache and buffers may take.
+        ends: with `until_end`, where the pipeline's inputs end. The task waits until they are set.
+    """
+
+    def __init__(self, stage: Stage, number: int, host: Host, settings: TaskSettings, starts: Offsets) -> None:
+        """`starts` says by topic id where a new task begins; other partitions begin at their first record."""
+        self.stage, self.number = stage, number
+        self.name = f"{stage.name}/{number}"
+        self.state: TaskState = "restoring"
+        self.error: AppFailed | None = None
+        self.memory = settings.memory
+        self.ends: Offsets | None = None
+        self.progress = Progress()
+        self.inputs: list[Input] = []
+        self.scheduler = Scheduler(host)
+        self._host, self._settings, self._starts = host, settings, starts
+        self._local: LocalStore | None = None
+        self._commits_outputs = settings.exactly_once or stage.has_state or stage.repartitions
+        self._committed, self._committed_at = b"", -inf
+        self._committed_offsets: dict[str, int] = {}
+        self.scheduler.spawn(self._run())
+
+    def step(self) -> None:
+        """Does what is due; `scheduler.wake_at` says when to call again."""
+        try:
+            self.scheduler.step()
+        except (TaskMigrated, *TOPIC_GONE):
+            self._on("migrated")
+        except LocalStoreDamaged as error:
+            self._host.warn(f"task {self.name}: {error}; its state is restored from the commit log")
+            self._on("migrated")
+        except ZBrokerError as error:
+            self.error = self._named(error)
+            self._on("error")
+        except _Stopped:
+            self._on("stopped")
+
+    def stop(self) -> None:
+        """Ends the task in order, within `STOP_TIMEOUT`."""
+        if self.state == "running":
+            self.scheduler.spawn(self._give_up_later())
+        self._on("stop")
+
+    def close(self) -> None:
+        """Ends the task at once, as a crash would."""
+        self.scheduler.close()
+        if self._local is not None:
+            self._local.close()
+            self._local = None
+
+    def _on(self, event: TaskEvent) -> None:
+        self.state = TRANSITIONS[self.state, event]
+        if self.state in ("closed", "failed"):
+            self.close()
+
+    async def _give_up_later(self) -> None:
+        await self.scheduler.sleep(STOP_TIMEOUT)
+        self._host.warn(f"task {self.name} stops before the cluster has answered; its next owner finishes the work")
+        raise _Stopped
+
+    def _named(self, error: ZBrokerError) -> AppFailed:
+        app = self.stage.pipeline.app
+        advice = f"; to give that up and go on, run `zbroker app skip {app}`" if error.details.get("skip") else ""
+        named = AppFailed(f"app {app}, task {self.name}: {error}{advice}")
+        named.details = {name: value for name, value in error.details.items() if name != "skip"}
+        named.__cause__ = error.__cause__ if isinstance(error, AppFailed) else error
+        return named
+
+    # Taking over ---
+
+    async def _run(self) -> None:
+        stage, version = self.stage, self._host.metadata_version()
+        senders = [one.sender.commit_log for one in stage.inputs if one.sender]
+        topics = await self._find_topics(
+            [stage.commit_log, *senders, *(one.topic for one in stage.inputs), *stage.outputs]
+        )
+        self._local = self._host.open_store(f"{stage.name}-{self.number}")
+        self._log = CommitLog(
+            self.scheduler, RemotePartition(self.scheduler, topics[stage.commit_log], self.number), self._local
+        )
+        await self._log.catch_up()
+        self._load_progress()  # a program with another fingerprint must not fence the right one
+        await self._log.take_over()
+        self._load_progress()
+        try:
+            await self._open(topics)
+            self._on("restored")
+            self.scheduler.spawn(self._watch_topics(topics, version))
+            await self._work()
+        except TOPIC_GONE:
+            raise
+        except ZBrokerError as error:
+            if self._log.is_current:
+                await self._commit_error(error)
+            raise
+        raise _Stopped
+
+    async def _find_topics(self, names: list[str]) -> dict[str, messages.Topic]:
+        while True:
+            topics = await describe(self.scheduler, names)
+            missing = next((name for name in names if name not in topics), None)
+            if missing is None:
+                self.progress.waiting = ""
+                return topics
+            if is_internal(missing):
+                raise failure(
+                    f"the internal topic {missing} was deleted; run `zbroker app reset {self.stage.pipeline.app}`"
+                )
+            if not self.progress.waiting:
+                self.progress.waiting = f"topic {missing}, which was deleted"
+                self._host.warn(f"task {self.name} waits for {self.progress.waiting}")
+            await self.scheduler.sleep(1.0)
+
+    def _load_progress(self) -> None:
+        self.progress = self._log.get(PROGRESS, Progress) or Progress(self.stage.fingerprint)
+        if self.progress.fingerprint != self.stage.fingerprint:
+            raise failure(describe_change(self.stage, self.progress.fingerprint, self.progress.owner))
+        self.progress.owner = self._host.name
+
+    async def _open(self, topics: dict[str, messages.Topic]) -> None:
+        progress, skip = self.progress, self._log.get(SKIP, Skip)
+        await self._open_inputs(topics, skip)
+        former = [one.topic for one in progress.outputs.values() if one.queue and one.topic not in self.stage.outputs]
+        outputs = {name: topics[name] for name in self.stage.outputs} | (
+            await self._find_topics(former) if former else {}
+        )
+        self.outbox = Outbox(self.scheduler, self._log, progress.outputs)
+        await self.outbox.open(outputs, skip)
+        entries = (*progress.outputs, *progress.positions, *progress.clocks)
+        reserved = PROGRESS_BYTES + len(progress.fingerprint) + sum(ENTRY_BYTES + 2 * len(name) for name in entries)
+        self.processor = Processor(
+            self.stage, self.number, self._host, self._settings, progress=progress, inputs=self.inputs,
+            store=StateStore(self._log.local, self.memory // 2), sink=Sink(self.stage, self.number, outputs),
+            commit_bytes=max_batch(self._log.partition.topic) - reserved,
+        )  # fmt: skip
+        progress.stopped, progress.skip, progress.waiting = False, None, ""
+        if not self._settings.until_end:
+            progress.goal, progress.finished = -1, False
+        await self._commit({} if skip is None else {SKIP: None}, {})
+
+    async def _open_inputs(self, topics: Mapping[str, messages.Topic], skip: Skip | None) -> None:
+        tasks, clocks = len(self._log.partition.topic.partitions), []
+        for index, planned in enumerate(self.stage.inputs):
+            topic = topics[planned.topic]
+            if self.stage.has_state and len(topic.partitions) % tasks:
+                raise failure(
+                    f"topic {topic.name} has {len(topic.partitions)} partitions now, so keys no longer reach the tasks "
+                    f"that have their state; run `zbroker app reset {self.stage.pipeline.app}`, and in future give the "
+                    f"topic a multiple of the number of tasks ({tasks})"
+                )
+            for number in range(self.number, len(topic.partitions), tasks):
+                partition = RemotePartition(self.scheduler, topic, number)
+                name = f"{partition.name}#{index}"
+                position = await self._find_position(name, partition, skip, {} if planned.is_table else self._starts)
+                self.inputs.append(Input(name, planned, partition, position, self.stage.pipeline.decoders()))
+                if planned.sender is not None:
+                    clocks += [
+                        f"{name}:{sender}" for sender in range(len(topics[planned.sender.commit_log].partitions))
+                    ]
+                elif not planned.is_table:
+                    clocks.append(name)
+        self.progress.positions = {one.name: one.position for one in self.inputs}
+        self.progress.clocks = {name: self.progress.clocks.get(name) or InputClock() for name in clocks}
+
+    async def _find_position(
+        self, name: str, partition: RemotePartition, skip: Skip | None, starts: Offsets
+    ) -> Position:
+        topic, position = partition.topic, self.progress.positions.get(name)
+        at = partial(Position, topic.name, topic.topic_id, partition.number)
+        if skip is not None and (skip.kind, skip.name) == ("input", name):
+            self._host.warn(f"task {self.name} skips to offset {skip.at} of {partition.name}")
+            return at(skip.at)
+        if position is not None and position.topic_id == topic.topic_id:
+            return position
+        earliest = (await partition.offsets()).log_start_offset
+        if position is not None:
+            sentence = f"topic {topic.name} was deleted and created again, perhaps with records that were not processed"
+            if not self._settings.skips_deleted:
+                raise failure(sentence, Skip("input", name, earliest))
+            self._host.warn(f"{sentence}; reading the new topic from its start")
+        return at(max(earliest, starts.get(topic.topic_id, {}).get(partition.number, 0)))
+
+    # Working ---
+
+    async def _work(self) -> None:
+        scheduler, processor, outbox = self.scheduler, self.processor, self.outbox
+        await self._start_reading()
+        while self.state == "running" and not self._blocking_error():
+            if processor.announced_at == inf and outbox.is_empty:
+                processor.announced_at = max(outbox.delivered_at, self._opened_at)
+            self._share_memory()
+            if self._has_room() and (processor.has_work() or processor.marker_due() <= self._host.clock()):
+                await self._transact()
+            elif outbox.needs_commit or self._has_news():
+                await self._commit({}, {})
+            deadline = min(
+                self._host.clock() + COMMIT_INTERVAL / 2, processor.marker_due() if self._has_room() else inf
+            )
+            await scheduler.until(self._is_called_for, deadline)
+        await scheduler.until(lambda: outbox.is_empty or outbox.error, self._host.clock() + STOP_TIMEOUT / 2)
+        await self._commit({}, {})
+        if error := self._blocking_error():
+            raise error
+        if not outbox.is_empty:
+            self._host.warn(f"task {self.name} stops with results that are not delivered; its next owner sends them")
+
+    def _is_called_for(self) -> bool:
+        has_work = self.processor.has_work() and self._has_room()
+        return has_work or self.state != "running" or self.outbox.needs_commit
+
+    def _has_room(self) -> bool:
+        return self.outbox.has_room(self.memory // 4)
+
+    def _blocking_error(self) -> AppFailed | None:
+        unreadable = (one.error for one in self.inputs if one.error and one.position.offset >= one.fetched)
+        return self.processor.error or self.outbox.error or next(unreadable, None)
+
+    def _share_memory(self) -> None:
+        """Gives half to the cache, and a quarter each to the inputs and the outbox."""
+        self.processor.store.cache_limit = self.memory // 2
+        self.processor.store.evict()
+        for one in self.inputs:
+            one.buffer_limit = max(1, min(BUFFER_MAX, self.memory // 4 // len(self.inputs)))
+
+    async def _start_reading(self) -> None:
+        scheduler, progress = self.scheduler, self.progress
+        self._opened_at = self._host.clock()
+        if self._settings.until_end:
+            await scheduler.until(lambda: self.ends is not None or self.state != "running")
+            if self.ends is None:
+                return
+            if progress.goal != goal_of(self.ends):
+                progress.goal, progress.finished = goal_of(self.ends), False
+            for one in self.inputs:
+                if one.planned.source is not None:
+                    one.limit = one.required = self.ends[one.position.topic].get(one.position.partition, 0)
+        elif tables := [one for one in self.inputs if one.planned.is_table]:
+            scheduler.spawn(self._read_tables_first(tables))
+        for one in self.inputs:
+            skips_deleted = self._settings.skips_deleted and one.planned.source is not None
+            scheduler.spawn(one.run(scheduler, skips_deleted=skips_deleted))
+            if one.planned.sender is not None:
+                scheduler.spawn(self._purge(one))
+            elif self.stage.timed and not one.planned.is_table and not self._settings.until_end:
+                scheduler.spawn(self._measure_silence(one))
+        scheduler.spawn(self._warn_of_dropped(progress.counts.late, progress.counts.failed))
+
+    async def _transact(self) -> None:
+        changes, outputs = self.processor.compute()
+        if outputs and not self._commits_outputs:
+            await self.outbox.send_uncommitted(outputs)
+            outputs = {}
+        if changes or outputs or self.outbox.needs_commit or self._has_news():
+            await self._commit(changes, outputs)
+        self.processor.store.commit(changes)
+
+    def _summary(self) -> bytes:
+        """The progress without the clocks, which move all the time in silence."""
+        return msgspec.msgpack.encode(
+            msgspec.structs.replace(self.progress, clocks={}, watermark=0, operator_watermarks={})
+        )
+
+    def _has_news(self) -> bool:
+        """Whether it is time for a commit without changes and outputs."""
+        since = self._host.clock() - self._committed_at
+        if since < COMMIT_INTERVAL and not self.progress.finished:
+            return False
+        self.progress.waiting = self._waiting_for()
+        return self._summary() != self._committed or (since >= SILENCE_COMMIT_INTERVAL and self.stage.timed)
+
+    def _waiting_for(self) -> str:
+        stalled = 0.0 if self.outbox.is_empty else self._host.clock() - max(self.outbox.delivered_at, self._opened_at)
+        if stalled > STALLED_MAX and not self._settings.trusts_clock:
+            raise TaskMigrated
+        if self.scheduler.problems:
+            return next(iter(self.scheduler.problems.values()))[:500]
+        if stalled > STALLED_AFTER:
+            return next(f"{name} to take results" for name, output in self.progress.outputs.items() if output.queue)
+        partition, _, rest = self.processor.watermarks.slowest().partition("#")
+        index, _, sender = rest.partition(":")
+        if sender and (stage := self.stage.inputs[int(index)].sender):
+            return f"the watermark of task {stage.name}/{sender}"
+        return partition and f"newer times in {partition}"
+
+    async def _commit(self, changes: Changes, outputs: Outputs) -> None:
+        if self.state == "running":
+            self.progress.waiting = self._waiting_for()
+        records = changes | self.outbox.stage(outputs)
+        records[PROGRESS] = msgspec.msgpack.encode(self.progress)
+        self._committed, self._committed_at = self._summary(), self._host.clock()
+        await self._log.commit(records)
+        self._committed_offsets = {one.name: one.position.offset for one in self.inputs}
+        self.outbox.release()
+
+    async def _commit_error(self, error: ZBrokerError) -> None:
+        """Adds an error to the last committed progress. A former owner learns here that it is fenced."""
+        progress = self._log.get(PROGRESS, Progress) or Progress(self.stage.fingerprint)
+        progress.owner, progress.error, progress.stopped = self._host.name, str(error)[:2000], True
+        progress.skip = error.details.get("skip")
+        with contextlib.suppress(ZBrokerError):  # the first error tells more
+            await self._log.commit({PROGRESS: msgspec.msgpack.encode(progress)})
+
+    # Beside the work ---
+
+    async def _measure_silence(self, one: Input) -> None:
+        """Asks a partition's leader in each tick whether everything is read."""
+        processor, settings, clock = self.processor, self._settings, self._host.clock
+        asked = clock()
+        while True:
+            before, newest = asked, processor.watermarks.newest()
+            await self.scheduler.until(bool, before + settings.tick)
+            asked = clock()
+            end = (await one.partition.offsets()).offset
+            await self.scheduler.until(partial(one.has_reached, end))
+            if one.active_at < asked:
+                seconds = asked - max(before, one.active_at)
+                processor.watermarks.on_silence(
+                    one.name, seconds if settings.trusts_clock else min(seconds, 2 * settings.tick), newest
+                )
+                if self.progress.clocks[one.name].idle:
+                    processor.clock_moved, processor.idle_at[one.name] = True, asked
+
+    async def _read_tables_first(self, tables: list[Input]) -> None:
+        """Holds fetched records back until the tables' ends are known. So a record sees all earlier updates."""
+        streams = [one for one in self.inputs if one not in tables]
+        fetched = [one.fetched for one in streams]
+        while True:
+            for one, offset in zip(streams, fetched, strict=True):
+                one.limit = offset
+            await self.scheduler.until(lambda: any(one.fetched > one.limit for one in streams))
+            fetched = [one.fetched for one in streams]
+            for table in tables:
+                table.required = (await table.partition.offsets()).offset
+
+    async def _purge(self, one: Input) -> None:
+        """Deletes the records of a repartition topic whose processing is committed."""
+        purged = 0
+        while True:
+            if (committed := self._committed_offsets[one.name]) > purged:
+                await one.partition.delete_before(purged := committed)
+            await self.scheduler.sleep(PURGE_INTERVAL)
+
+    async def _watch_topics(self, topics: dict[str, messages.Topic], version: int) -> None:
+        """Has the task opened again when a topic gets another id, more partitions or other settings."""
+
+        def has_changed() -> bool:
+            return self._host.metadata_version() != version
+
+        while True:
+            await self.scheduler.until(has_changed)
+            version = self._host.metadata_version()
+            found = await describe(self.scheduler, list(topics))
+            for name, old in topics.items():
+                if name not in found or (found[name].topic_id, found[name].settings) != (old.topic_id, old.settings):
+                    raise TaskMigrated
+
+    async def _warn_of_dropped(self, late: int, failed: int) -> None:
+        """Logs late and failed records at once, and then once a minute."""
+
+        def has_more() -> bool:
+            return (self.progress.counts.late, self.progress.counts.failed) != (late, failed)
+
+        while True:
+            await self.scheduler.until(has_more)
+            counts = self.progress.counts
+            if counts.late > late:
+                self._host.warn(
+                    f"task {self.name}: late records: {counts.late - late}; they are further out of order than grace= "
+                    "allows, or their time is far in the future; late= names a topic that keeps them"
+                )
+            if counts.failed > failed:
+                self._host.warn(
+                    f"task {self.name}: records set aside in {self.stage.pipeline.on_error}: {counts.failed - failed}; "
+                    f"the last one raised {self.progress.error}"
+                )
+            late, failed = counts.late, counts.failed
+            await self.scheduler.until(
+                lambda: self.state != "running" and has_more(), self._host.clock() + WARN_INTERVAL
+            )
+
+
+class _Stopped(Exception):
+    """Ends all coroutines of a task that was asked to stop."""
+
+
+def goal_of(ends: Offsets) -> int:
+    """The `Progress.goal` for the end offsets of a pipeline's inputs."""
+    return sum(sum(offsets.values()) for offsets in ends.values())
+
+
+def describe_change(stage: Stage, stored: str, owner: str) -> str:
+    """Why a changed program cannot use a stage's state."""
+    pipeline = stage.pipeline
+    return (
+        f"stage {stage.name} has changed, and its state would be misread: {owner} has run it as [{stored}], and this "
+        f"program has [{stage.fingerprint}]; give the pipeline a new name=, or discard its state with "
+        f"`zbroker app reset {pipeline.app} --pipeline {pipeline.name}`"
+    )

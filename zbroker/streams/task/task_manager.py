@@ -1,0 +1,137 @@
+"""The tasks of one worker: opens those that are assigned, stops the others, and knows when `until_end` is reached."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from functools import partial
+from math import inf
+
+from zbroker.errors import AppFailed
+from zbroker.streams.task.commit_log import read_progress
+from zbroker.streams.task.partition import RemotePartition, partitions_of
+from zbroker.streams.task.progress import TaskSettings
+from zbroker.streams.task.scheduler import Host, Scheduler
+from zbroker.streams.task.task import Offsets, Task, goal_of
+from zbroker.streams.topology import Pipeline
+
+REOPEN_PAUSE = 0.5
+"""Seconds before a task that was fenced is opened again. Meanwhile the group says whether it is still assigned."""
+END_POLL = 0.1
+
+TaskId = tuple[str, int]
+"""A partition of a commit log."""
+
+
+class TaskManager:
+    """Runs tasks in turn.
+
+    Attributes:
+        error: the first failure of a task. All other tasks stop then.
+    """
+
+    def __init__(
+        self, pipelines: list[Pipeline], host: Host, settings: TaskSettings, starts: Mapping[str, Offsets]
+    ) -> None:
+        """`starts` has the argument of `Task` for each pipeline, by name."""
+        self.tasks: dict[TaskId, Task] = {}
+        self.error: AppFailed | None = None
+        self.stopping = False
+        self._pipelines, self._host, self._settings, self._starts = pipelines, host, settings, starts
+        self._stages = {stage.commit_log: stage for pipeline in pipelines for stage in pipeline.stages}
+        self._assigned: Collection[TaskId] = ()
+        self._open_at: dict[TaskId, float] = {}
+        self._ends: dict[str, Offsets] = {}
+        self._scheduler = Scheduler(host)
+        if settings.until_end:
+            self._scheduler.spawn(self._stop_at_end())
+
+    @property
+    def is_done(self) -> bool:
+        """Whether all tasks have ended after `stop`, an error, or the end of the input."""
+        return self.stopping and not self.tasks
+
+    def assign(self, assigned: Collection[TaskId]) -> None:
+        """Sets the tasks that this worker runs."""
+        self._assigned = assigned = () if self.stopping else assigned
+        self._open_at = {one: self._open_at.get(one, -inf) for one in sorted(assigned) if one not in self.tasks}
+        for task_id, task in list(self.tasks.items()):
+            if task_id not in assigned:
+                task.stop()
+                if task.state == "closed":
+                    del self.tasks[task_id]
+
+    def stop(self) -> None:
+        """Stops all tasks in order."""
+        self.stopping = True
+        self.assign(())
+
+    def close(self) -> None:
+        """Ends all tasks at once."""
+        self._scheduler.close()
+        while self.tasks:
+            self.tasks.popitem()[1].close()
+
+    def step(self) -> float:
+        """Gives each task a turn that has something to do. Returns when to call again if no reply arrives before."""
+        now = self._host.clock()
+        for task_id in [one for one, at in self._open_at.items() if at <= now]:
+            del self._open_at[task_id]
+            stage = self._stages[task_id[0]]
+            starts = self._starts.get(stage.pipeline.name, {})
+            self.tasks[task_id] = Task(stage, task_id[1], self._host, self._settings, starts)
+        if self._scheduler.wake_at <= now:
+            self._scheduler.step()
+        for task_id, task in list(self.tasks.items()):
+            if task.scheduler.wake_at <= now:
+                self._step_task(task_id, task)
+        schedulers = (self._scheduler, *(task.scheduler for task in self.tasks.values()))
+        return min([*self._open_at.values(), *(one.wake_at for one in schedulers)])
+
+    def _step_task(self, task_id: TaskId, task: Task) -> None:
+        task.memory, task.ends = self._settings.memory // len(self.tasks), self._ends.get(task.stage.pipeline.name)
+        task.step()
+        if task.state in ("closed", "failed"):
+            del self.tasks[task_id]
+            if task.error is not None:
+                self.error = self.error or task.error
+                self.stop()
+            elif task_id in self._assigned:
+                self._open_at[task_id] = self._host.clock() + REOPEN_PAUSE
+
+    # until_end ---
+
+    async def _stop_at_end(self) -> None:
+        """Stops once all tasks of the app have finished, whichever workers run them.
+
+        A pipeline that reads the output of another learns where its input ends after that one has finished.
+        """
+        left = self._pipelines
+        while left:
+            free = [one for one in left if not any(_feeds(other, one) for other in left)] or left
+            await self._scheduler.gather(partial(self._run_to_end, pipeline) for pipeline in free)
+            left = [one for one in left if one not in free]
+        self.stop()
+
+    async def _run_to_end(self, pipeline: Pipeline) -> None:
+        ends: dict[str, dict[int, int]] = {source.topic: {} for source in pipeline.sources}
+        for partition in await partitions_of(self._scheduler, list(ends)):
+            ends[partition.topic.name][partition.number] = (await partition.offsets()).offset
+        self._ends[pipeline.name] = ends
+        for task in self.tasks.values():
+            task.scheduler.wake()
+        for log in await partitions_of(self._scheduler, [stage.commit_log for stage in pipeline.stages]):
+            while not await self._has_finished(log, goal_of(ends)):
+                await self._scheduler.sleep(END_POLL if (log.topic.name, log.number) in self.tasks else 3 * END_POLL)
+
+    async def _has_finished(self, log: RemotePartition, goal: int) -> bool:
+        own = self.tasks.get((log.topic.name, log.number))
+        if own is not None and not own.progress.finished:
+            return False
+        progress = await read_progress(log)
+        if own is None and progress.goal > goal and not progress.finished:
+            return True  # a worker that started later wants more, and waits for the tasks of this one
+        return progress.finished and progress.goal >= goal and not any(one.queue for one in progress.outputs.values())
+
+
+def _feeds(writer: Pipeline, reader: Pipeline) -> bool:
+    return writer is not reader and any(source.topic in writer.outputs for source in reader.sources)

@@ -1,0 +1,104 @@
+"""A task's watermark: the event time up to which its input is complete.
+
+Each input partition has a clock, and so has each task that sends to a repartition topic. The watermark is the least of
+the clocks, and never falls.
+
+================================================ ==================================================================
+event                                            the clock
+================================================ ==================================================================
+a record                                         moves up to the record's time, unless that is far in the future
+the leader confirms that nothing new is there    counts the silence; after `idle` it goes on at the wall clock's pace
+the same while idle                              also moves up to the newest time that the task knew before it asked
+a sender's marker                                moves up to the sender's watermark
+a sender's marker that says idle                 also moves up to the newest time known at its previous such marker
+no leader, no marker                             stands still
+================================================ ==================================================================
+
+So an idle input only lets time pass that other inputs had reached *before* it was last seen empty. A burst on all
+partitions of an idle app makes no record late, and neither does a sender that dies while it is idle.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import msgspec
+
+from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
+from zbroker.streams.task.progress import InputClock, TaskSettings
+
+
+class Marker(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """A record of a repartition topic by which a task tells its watermark. `ended` is that of `InputClock`."""
+
+    task: int
+    watermark: int
+    idle: bool = False
+    ended: int = -1
+
+
+class Watermarks:
+    """The clocks of one task, by name."""
+
+    def __init__(self, clocks: dict[str, InputClock], settings: TaskSettings) -> None:
+        self.clocks = clocks
+        self._settings = settings
+
+    def on_events(self, name: str, events: Events) -> bool:
+        """Moves a partition's clock, and fills in `events.watermarks`. False if all events are from the future."""
+        clock, times, origins = self.clocks[name], events.times, events.origins
+        ahead = int(self._settings.future * 1000)
+        appended = min(origins[0].append_time, origins[-1].append_time)
+        if clock.highest <= times[0] and times[-1] <= appended + ahead and times == sorted(times):
+            highest = times[-1]
+        else:
+            highest, events.watermarks = clock.highest, []
+            for time, origin in zip(times, origins, strict=True):
+                if time > origin.append_time + ahead:
+                    events.watermarks.append(END_OF_TIME)
+                else:
+                    if time > highest:
+                        highest = time
+                    events.watermarks.append(highest)
+            if min(events.watermarks) == END_OF_TIME:
+                return False
+        self.clocks[name] = InputClock(highest)
+        return True
+
+    def on_silence(self, name: str, seconds: float, newest: int) -> None:
+        """A partition has had no record for so much longer. `newest` is that time from before its leader was asked."""
+        clock = self.clocks[name]
+        clock.silence += seconds
+        clock.idle = clock.silence >= self._settings.idle
+        if clock.idle:
+            clock.floor = newest
+
+    def on_marker(self, name: str, marker: Marker) -> None:
+        """Moves a sender's clock."""
+        clock = self.clocks[name]
+        clock.highest, clock.idle, clock.ended = max(clock.highest, marker.watermark), marker.idle, marker.ended
+        if marker.idle:
+            clock.floor, clock.offered = clock.offered, self.newest()
+
+    def _own_time(self, clock: InputClock) -> int:
+        if clock.idle and clock.silence and clock.highest != NO_TIME:
+            # One tick behind, for the record that is just on its way from a producer.
+            return clock.highest + max(0, int((clock.silence - self._settings.tick) * 1000))
+        return clock.highest
+
+    def _time(self, name: str) -> int:
+        return max(self._own_time(self.clocks[name]), self.clocks[name].floor)
+
+    def newest(self) -> int:
+        """The highest time that an input has reached by itself."""
+        return max(map(self._own_time, self.clocks.values()), default=NO_TIME)
+
+    def least(self, ended: Collection[str]) -> int:
+        """The least of the clocks. Inputs that have ended hold no others back."""
+        times = [self._time(name) for name in self.clocks if name not in ended]
+        return min(times) if times else self.newest()
+
+    def slowest(self) -> str:
+        """The name of the clock that holds the watermark back by more than `idle`; empty if none does."""
+        name = min(self.clocks, key=self._time, default="")
+        return name if name and self._time(name) + self._settings.idle * 1000 < self.newest() else ""

@@ -1,0 +1,244 @@
+"""From chains of operators to stages.
+
+Each `.to()` and each decorated function ends a *pipeline*: a tree of steps with topics as its leaves. Pipelines share
+nothing, so that one can be added or reset alone. A pipeline is cut into *stages* wherever the key changes. A stage runs
+as several tasks, and has a commit log with a partition for each.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import re
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from zbroker.client.serializers import ToBytes
+from zbroker.errors import InvalidApp
+from zbroker.streams.functions import Function
+from zbroker.streams.operators.base import Operator
+
+PREFIX = "_streams"
+"""The beginning of the names of all internal topics."""
+REPARTITIONED_TASKS_MAX = 8
+"""The most tasks behind a `.key()`, unless the app asks for more. Each sender tells each receiver its watermark."""
+SINK = -1
+"""In place of the index of the next step: the stage's output."""
+
+
+class Source(msgspec.Struct, frozen=True, eq=False):
+    """A topic that the application reads. Null values are skipped unless the source is `nullable`."""
+
+    topic: str
+    decode: Callable[[bytes], Any]
+    nullable: bool = False
+    time: Function | None = None
+    is_table: bool = False
+
+
+class Step(msgspec.Struct, frozen=True, eq=False):
+    """An operator and its inputs.
+
+    Attributes:
+        state: what the operator's state means, for the fingerprint; empty if it has none.
+        state_name: the name for `App.state`. None: the state is not shown; empty: the pipeline's name.
+        timed: whether the operator needs a watermark.
+        late: the topic for late records.
+    """
+
+    inputs: tuple[Node, ...]
+    make: Callable[[], Operator]
+    state: str = ""
+    state_name: str | None = None
+    timed: bool = False
+    is_window: bool = False
+    is_async: bool = False
+    late: str | None = None
+
+
+class Repartition(msgspec.Struct, frozen=True, eq=False):
+    """The border between two stages: each event goes to the task of its key. `key` is for the fingerprint."""
+
+    input: Node
+    key: str = "result"
+
+
+Node = Source | Step | Repartition
+
+
+class PlannedStep(msgspec.Struct):
+    """A step in a stage. Its results are input number `side` of the step with the index `target`."""
+
+    step: Step
+    target: int
+    side: int
+    feeds_window: bool
+    prefix: bytes
+
+
+class StageInput(msgspec.Struct):
+    """A topic that a stage reads: an application's (`source`), or the repartition topic of a `sender` stage."""
+
+    topic: str
+    target: int
+    side: int
+    source: Source | None = None
+    sender: Stage | None = None
+    key: str = ""
+
+    @property
+    def is_table(self) -> bool:
+        """Whether the input is read before all others, and has no part in the watermark."""
+        return self.source is not None and self.source.is_table
+
+
+class Pipeline(msgspec.Struct, eq=False):
+    """The stages that lead to one output; senders come before their receivers."""
+
+    app: str
+    name: str
+    output: str | None
+    serialize: ToBytes
+    on_error: str | None
+    late: str | None
+    stages: list[Stage] = []
+
+    @property
+    def sources(self) -> list[Source]:
+        """The application's topics that the pipeline reads."""
+        return [one.source for stage in self.stages for one in stage.inputs if one.source is not None]
+
+    @property
+    def outputs(self) -> set[str]:
+        """The application's topics that the pipeline writes."""
+        return {topic for stage in self.stages for topic in stage.outputs if not is_internal(topic)}
+
+    @property
+    def topics(self) -> set[str]:
+        """The application's topics that the pipeline reads or writes."""
+        return self.outputs | {source.topic for source in self.sources}
+
+    def decoders(self) -> dict[str, Callable[[bytes], Any]]:
+        """How each topic's values are decoded, for the topics that are read in one way only."""
+        found = {source.topic: source.decode for source in self.sources}
+        ambiguous = {source.topic for source in self.sources if source.decode is not found[source.topic]}
+        return {topic: decode for topic, decode in found.items() if topic not in ambiguous}
+
+
+class Stage(msgspec.Struct, eq=False):
+    """Steps that run in one task. A step comes before the steps that feed it.
+
+    Attributes:
+        repartitions: whether the output is a repartition topic.
+        sends_watermarks: whether a later stage needs a watermark.
+    """
+
+    pipeline: Pipeline
+    name: str
+    repartitions: bool = False
+    sends_watermarks: bool = False
+    inputs: list[StageInput] = []
+    steps: list[PlannedStep] = []
+
+    @property
+    def commit_log(self) -> str:
+        """The name of the stage's commit log."""
+        return commit_log_topic(self.pipeline.app, self.name)
+
+    @property
+    def output(self) -> str | None:
+        """The topic for the stage's results."""
+        return (
+            internal_topic(self.pipeline.app, f"{self.name}.repartition") if self.repartitions else self.pipeline.output
+        )
+
+    @property
+    def outputs(self) -> list[str]:
+        """All topics that the stage writes, but for its commit log."""
+        late = [one.step.late or self.pipeline.late for one in self.steps if one.step.timed]
+        return list(dict.fromkeys(filter(None, (self.output, self.pipeline.on_error, *late))))
+
+    @property
+    def has_state(self) -> bool:
+        """Whether all records of a key must reach the same task."""
+        return any(one.step.state for one in self.steps)
+
+    @property
+    def timed(self) -> bool:
+        """Whether the stage keeps a watermark."""
+        return self.sends_watermarks or any(one.step.timed for one in self.steps)
+
+    @property
+    def fingerprint(self) -> str:
+        """All that gives the stage's stored positions and state their meaning."""
+        inputs = ", ".join(f"{one.sender.name} by {one.key}" if one.sender else one.topic for one in self.inputs)
+        return " | ".join([f"from {inputs}", *(one.step.state for one in reversed(self.steps) if one.step.state)])
+
+    def task_count(self, partitions: Mapping[str, int], wanted: int | None) -> int:
+        """The number of tasks of a new stage.
+
+        Task i reads the partitions p with p mod tasks = i. A key's partition is its hash modulo the number of
+        partitions. So a key has the same task in all inputs if the number of tasks divides each input's partitions.
+        """
+        counts = [partitions[one.topic] for one in self.inputs if one.source]
+        if counts:
+            return math.gcd(*counts) if self.has_state else max(counts)
+        senders = max(one.sender.task_count(partitions, wanted) for one in self.inputs if one.sender)
+        return wanted or min(senders, REPARTITIONED_TASKS_MAX)
+
+
+def internal_topic(app: str, name: str) -> str:
+    """The full name of an app's internal topic."""
+    return f"{PREFIX}.{app}.{name}"
+
+
+def commit_log_topic(app: str, stage: str) -> str:
+    """The name of a stage's commit log."""
+    return internal_topic(app, f"{stage}.commits")
+
+
+def check_app_name(name: str) -> str:
+    """Returns the name if an app may have it. It has no dots, so that each internal topic belongs to one app."""
+    if not isinstance(name, str) or not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):
+        raise InvalidApp(f"found the app name {name!r}, expected 1 to 64 letters, digits, underscores and hyphens")
+    return name
+
+
+def is_internal(topic: str) -> bool:
+    """Whether a topic belongs to an app."""
+    return topic.startswith(f"{PREFIX}.")
+
+
+def plan(pipeline: Pipeline, root: Node) -> None:
+    """Fills in a pipeline's stages. Raises `InvalidApp` if its name cannot be a part of a topic's name."""
+    if not re.fullmatch(r"[A-Za-z0-9._-]{1,150}", pipeline.name):
+        raise InvalidApp(
+            f"found the pipeline name {pipeline.name!r}, expected up to 150 letters, digits, dots, underscores and "
+            "hyphens; choose one with name="
+        )
+    last = Stage(pipeline, pipeline.name)
+    _add(last, root, SINK, 0, itertools.count(1), feeds_window=False)
+    pipeline.stages.append(last)
+    for stage in reversed(pipeline.stages):
+        for one in stage.inputs:
+            if one.sender is not None:
+                one.sender.sends_watermarks = stage.timed
+
+
+def _add(stage: Stage, node: Node, target: int, side: int, numbers: Iterator[int], *, feeds_window: bool) -> None:
+    if isinstance(node, Source):
+        stage.inputs.append(StageInput(node.topic, target, side, source=node))
+    elif isinstance(node, Repartition):
+        sender = Stage(stage.pipeline, f"{stage.pipeline.name}.key{next(numbers)}", repartitions=True)
+        _add(sender, node.input, SINK, 0, numbers, feeds_window=feeds_window)
+        stage.pipeline.stages.append(sender)
+        stage.inputs.append(StageInput(str(sender.output), target, side, sender=sender, key=node.key))
+    else:
+        # Only steps with state count, so that a new filter or map leaves the state where it is.
+        prefix = b"s%d/" % sum(bool(one.step.state) for one in stage.steps) if node.state else b"-"
+        index = len(stage.steps)
+        stage.steps.append(PlannedStep(node, target, side, feeds_window, prefix))
+        for number, child in enumerate(node.inputs):
+            _add(stage, child, index, number, numbers, feeds_window=feeds_window or node.is_window)

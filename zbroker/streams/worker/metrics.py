@@ -1,0 +1,87 @@
+"""A worker's `/metrics` for Prometheus. As a node does, it answers only to the machine's own names (DNS rebinding)."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from http import HTTPStatus
+from http.server import ThreadingHTTPServer
+from math import nan
+
+from prometheus_client import CollectorRegistry, MetricsHandler
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from zbroker.errors import AddressInUse
+from zbroker.http_hosts import host_name, is_this_machine
+from zbroker.streams.task.task import Task
+from zbroker.streams.task.task_manager import TaskManager
+from zbroker.units import Address
+
+METRICS: dict[str, tuple[str, Callable[[Task], float]]] = {
+    "running": ("1 once the task's state is restored", lambda task: task.state == "running"),
+    "lag": (
+        "offsets that are not processed",
+        lambda task: sum(max(0, one.end - one.position.offset) for one in task.inputs),
+    ),
+    "watermark_seconds": (
+        "event time",
+        lambda task: task.progress.watermark / 1000 if task.progress.watermark >= 0 else nan,
+    ),
+    "state_keys": ("entries of the state", lambda task: task.progress.counts.state_keys),
+    "state_bytes": ("size of the state", lambda task: task.progress.counts.state_bytes),
+    "processed_total": ("records read", lambda task: task.progress.counts.processed),
+    "written_total": ("results written", lambda task: task.progress.counts.written),
+    "late_total": ("late records", lambda task: task.progress.counts.late),
+    "failed_total": ("records set aside after an exception", lambda task: task.progress.counts.failed),
+}
+
+
+class _Tasks(Collector):
+    def __init__(self, app: str, manager: TaskManager) -> None:
+        self._app, self._manager = app, manager
+
+    def collect(self) -> Iterator[Metric]:
+        tasks = list(self._manager.tasks.values())
+        for name, (text, read) in METRICS.items():
+            kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+            family = kind(f"zbroker_app_{name}", text, labels=("app", "stage", "task"))
+            for task in tasks:
+                if task.state != "restoring" or name == "running":
+                    family.add_metric((self._app, task.stage.name, str(task.number)), read(task))
+            yield family
+
+
+@contextlib.contextmanager
+def serve_metrics(address: Address, app: str, manager: TaskManager) -> Iterator[None]:
+    """Serves the metrics of a worker's tasks on a thread. Raises `AddressInUse` if the port cannot be opened."""
+
+    class Handler(MetricsHandler):
+        registry = CollectorRegistry()
+        timeout = 10
+
+        def do_GET(self) -> None:
+            name = host_name(self.headers.get("Host", "localhost"))
+            if is_this_machine(name) or name == host_name(address.host):
+                super().do_GET()
+            else:
+                self.send_error(HTTPStatus.MISDIRECTED_REQUEST, "ask by IP address, or by the name in http=")
+
+    class Server(ThreadingHTTPServer):
+        address_family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+
+    Handler.registry.register(_Tasks(app, manager))
+    try:
+        server = Server((address.host, address.port), Handler)
+    except OSError as error:
+        raise AddressInUse(
+            f"http: cannot listen on {address} ({error.strerror}); give each worker its own port"
+        ) from None
+    with server:
+        threading.Thread(target=server.serve_forever, args=(0.1,), name="zbroker-streams-http", daemon=True).start()
+        try:
+            yield
+        finally:
+            server.shutdown()

@@ -1,0 +1,188 @@
+"""An app's internal topics, and the record of which ones it has made.
+
+================================== ==========================================================================
+topic                              content
+================================== ==========================================================================
+`_streams.APP.pipelines`           a `PipelineEntry` for each pipeline, written once its topics exist
+`_streams.APP.STAGE.commits`       the stage's commit log
+`_streams.APP.STAGE.repartition`   the stage's results on their way to the tasks of their keys
+================================== ==========================================================================
+
+The registration tells a first start from a deleted topic. Making such a topic again would write every result twice.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from zbroker.errors import InvalidApp, TopicExists, UnknownGroup, UnknownTopic
+from zbroker.protocol import messages
+from zbroker.protocol.batch import NO_PRODUCER, set_producer
+from zbroker.streams.task.commit_log import encode_records
+from zbroker.streams.task.partition import RemotePartition, describe
+from zbroker.streams.task.scheduler import Scheduler
+from zbroker.streams.task.task import Offsets, describe_change
+from zbroker.streams.topology import Pipeline, internal_topic
+from zbroker.streams.worker.host import ClusterHost
+from zbroker.topics import MIB
+
+REGISTRY = "pipelines"
+MAX_BATCH = 7 * MIB
+_DURABLE = {"fsync": "always", "retention": "forever", "retention_size": "unlimited", "segment_size": "16MiB"}
+COMPACTED = {**_DURABLE, "cleanup": "compact", "timestamp": "append", "tombstone_grace": "30m", "min_dirty": 50}
+REPARTITION = {**_DURABLE, "cleanup": "delete", "timestamp": "create"}
+
+
+class PipelineEntry(msgspec.Struct):
+    """A pipeline as of its first start.
+
+    Attributes:
+        stages: fingerprints by name. `topics`: the id and the number of partitions of each internal topic.
+        starts: where the inputs begin, by topic id and partition.
+    """
+
+    owner: str
+    stages: dict[str, str]
+    topics: dict[str, tuple[str, int]]
+    starts: dict[str, dict[int, int]]
+
+
+def internal_topics(pipeline: Pipeline, partitions: Mapping[str, int], tasks: int | None) -> dict[str, dict[str, Any]]:
+    """The settings of a pipeline's internal topics, given the number of partitions of the topics that exist."""
+    found: dict[str, dict[str, Any]] = {}
+    for stage in pipeline.stages:
+        size = {
+            "partitions": partitions.get(stage.commit_log) or stage.task_count(partitions, tasks),
+            "max_batch": MAX_BATCH,
+        }
+        found[stage.commit_log] = COMPACTED | size
+        found |= {one.topic: REPARTITION | size for one in stage.inputs if one.sender}
+    return found
+
+
+async def find_partition(scheduler: Scheduler, name: str, number: int = 0) -> RemotePartition:
+    """A partition of a topic. Raises `UnknownTopic`."""
+    topics = await describe(scheduler, [name])
+    if name not in topics:
+        raise UnknownTopic(f"there is no topic {name!r}", topic=name)
+    return RemotePartition(scheduler, topics[name], number)
+
+
+def write_record(host: ClusterHost, topic: str, partition: int, key: bytes, value: bytes | None) -> None:
+    """Appends one record to a compacted internal topic."""
+
+    async def write(scheduler: Scheduler) -> None:
+        batch = encode_records({key: value})
+        set_producer(batch, NO_PRODUCER, -1, -1)
+        await (await find_partition(scheduler, topic, partition)).append(batch)
+
+    host.call(write)
+
+
+def read_registry(host: ClusterHost, app: str) -> dict[str, PipelineEntry]:
+    """An app's pipelines by name. Raises `UnknownTopic` if the app has never run."""
+
+    async def read(scheduler: Scheduler) -> dict[bytes | None, bytes | None]:
+        partition = await find_partition(scheduler, internal_topic(app, REGISTRY))
+        ends = await partition.offsets()
+        return {record.key: record.value for record in await partition.records(ends.log_start_offset, ends.offset)}
+
+    return {
+        key.decode(): msgspec.json.decode(value, type=PipelineEntry)
+        for key, value in host.call(read).items()
+        if key and value
+    }
+
+
+def register(host: ClusterHost, pipelines: list[Pipeline], *, start: Any, tasks: int | None) -> dict[str, Offsets]:
+    """Checks that the program fits the cluster, and makes the topics of new pipelines. Workers may race here.
+
+    Returns:
+        Where the inputs of each pipeline begin.
+
+    Raises:
+        UnknownTopic: an input or output is missing.
+        InvalidApp: an internal topic is missing, or the stored state is that of another program.
+    """
+    app, topics = pipelines[0].app, _topics(host)
+    used = {name for pipeline in pipelines for name in pipeline.topics}
+    if missing := sorted(used - topics.keys()):
+        commands = " and ".join(f"`zbroker topic create {name}`" for name in missing)
+        raise UnknownTopic(
+            f"app {app} uses topics that do not exist: {', '.join(missing)}; run {commands}", topic=missing[0]
+        )
+    if internal_topic(app, REGISTRY) not in topics:
+        _create_registry(host, app)
+    known, topics = read_registry(host, app), _topics(host)
+    for pipeline in pipelines:
+        if pipeline.name in known:
+            _check(host, pipeline, known[pipeline.name], topics)
+    for pipeline in pipelines:
+        if pipeline.name not in known:
+            known[pipeline.name] = _create(host, pipeline, start, tasks)
+    for name in sorted(known.keys() - {pipeline.name for pipeline in pipelines}):
+        host.warn(
+            f"app {app} has the state of a pipeline {name}, which this program lacks; it is kept until you run "
+            f"`zbroker app reset {app} --pipeline {name}`"
+        )
+    return {name: registration.starts for name, registration in known.items()}
+
+
+def _topics(host: ClusterHost) -> dict[str, messages.Topic]:
+    return {topic.name: topic for topic in host.client.metadata().topics}
+
+
+def _create_registry(host: ClusterHost, app: str) -> None:
+    group = None
+    with contextlib.suppress(UnknownGroup):
+        group = host.client.describe_group(app)
+    name, topics = internal_topic(app, REGISTRY), _topics(host)  # after the group, which another worker makes last
+    if name in topics:
+        return
+    if any(topic.startswith(internal_topic(app, "")) for topic in topics):
+        raise InvalidApp(f"the internal topic {name} was deleted; run `zbroker app reset {app}` to begin again")
+    if group is not None:
+        raise InvalidApp(
+            f"there is a consumer group {app} already; give the app another name, or, if the group is left from this "
+            f"app, run `zbroker app reset {app}` to begin again"
+        )
+    with contextlib.suppress(TopicExists):
+        host.client.create_topic(name, 1, None, **COMPACTED)
+
+
+def _check(host: ClusterHost, pipeline: Pipeline, known: PipelineEntry, topics: Mapping[str, messages.Topic]) -> None:
+    for stage in reversed(pipeline.stages):
+        if (stored := known.stages.get(stage.name, "nothing")) != stage.fingerprint:
+            owners = []
+            with contextlib.suppress(UnknownGroup):
+                owners = [member.client for member in host.client.describe_group(pipeline.app).members]
+            raise InvalidApp(describe_change(stage, stored, ", ".join(owners) or known.owner))
+    for name, made in known.topics.items():
+        if name not in topics or (topics[name].topic_id, len(topics[name].partitions)) != made:
+            raise InvalidApp(
+                f"the internal topic {name} was deleted, altered or restored from a backup, so the app cannot know "
+                f"which results it has written; run `zbroker app reset {pipeline.app} --pipeline {pipeline.name}` to "
+                "begin again"
+            )
+
+
+def _create(host: ClusterHost, pipeline: Pipeline, start: Any, tasks: int | None) -> PipelineEntry:
+    client, topics = host.client, _topics(host)
+    starts = {
+        topics[one.topic].topic_id: client.offsets(one.topic, start) for one in pipeline.sources if start != "earliest"
+    }
+    wanted = internal_topics(pipeline, {name: len(topic.partitions) for name, topic in topics.items()}, tasks)
+    for name, settings in wanted.items():
+        with contextlib.suppress(TopicExists):
+            client.create_topic(name, **settings | {"max_batch": min(MAX_BATCH, client.frame_max() * 7 // 8)})
+    topics = _topics(host)
+    made = {name: (topics[name].topic_id, len(topics[name].partitions)) for name in wanted}
+    registration = PipelineEntry(host.name, {stage.name: stage.fingerprint for stage in pipeline.stages}, made, starts)
+    write_record(
+        host, internal_topic(pipeline.app, REGISTRY), 0, pipeline.name.encode(), msgspec.json.encode(registration)
+    )
+    return registration

@@ -1,0 +1,122 @@
+"""The local copy of a task's state, in SQLite. It only saves time: the commit log can always restore it.
+
+A process locks its file for as long as it owns the task. If a frozen owner still has the lock, the next owner takes
+another file, so that neither waits for the other or sees its writes.
+
+SQLite does not notice a flipped bit in a row. So a value has a CRC, which is checked when it is read. A damaged key
+would never be read; each key is stored twice, and the copies are compared when the file is opened.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import sqlite3
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from zlib import crc32
+
+from zbroker.errors import AppFailed
+from zbroker.streams.state_store import LocalStoreDamaged
+
+KEYS_A_QUERY = 500
+_SETUP = """
+    PRAGMA locking_mode = EXCLUSIVE;
+    PRAGMA journal_mode = WAL;
+    PRAGMA synchronous = NORMAL;
+    PRAGMA wal_autocheckpoint = 4000;
+    BEGIN EXCLUSIVE;
+    CREATE TABLE IF NOT EXISTS state (key BLOB PRIMARY KEY, copy BLOB, crc INTEGER, value BLOB) WITHOUT ROWID;
+    COMMIT;
+"""
+_SYSTEM_ERRORS = ("SQLITE_FULL", "SQLITE_IOERR", "SQLITE_CANTOPEN", "SQLITE_PERM", "SQLITE_READONLY_")
+
+
+class _Locked(Exception):
+    """Another process has the file."""
+
+
+class SqliteStore:
+    """A `LocalStore` in a file, or in a temporary one."""
+
+    def __init__(self, path: Path | None = None) -> None:
+        self._path = path
+        self._db = sqlite3.connect(path or "", timeout=0, check_same_thread=False)
+        try:
+            with self._translated():
+                self._db.executescript(_SETUP)
+                is_whole = self._db.execute("PRAGMA quick_check(1)").fetchall() == [("ok",)]
+                if not is_whole or self._db.execute("SELECT 1 FROM state WHERE key IS NOT copy LIMIT 1").fetchall():
+                    raise ValueError("its pages or keys are wrong")
+        except BaseException:
+            self.close()
+            raise
+
+    @contextlib.contextmanager
+    def _translated(self) -> Iterator[None]:
+        try:
+            yield
+        except (sqlite3.Error, ValueError, TypeError) as error:
+            name = getattr(error, "sqlite_errorname", "")
+            if name.startswith("SQLITE_BUSY"):
+                raise _Locked from None
+            if name.startswith(_SYSTEM_ERRORS) or self._path is None:
+                raise _unusable(self._path or "the temporary folder", error) from error
+            self.close()
+            for suffix in ("-wal", ""):
+                Path(f"{self._path}{suffix}").unlink(missing_ok=True)
+            raise LocalStoreDamaged(f"{self._path} is damaged ({error})") from error
+
+    def _select(self, condition: str, arguments: Sequence[object]) -> dict[bytes, bytes]:
+        with self._translated():
+            rows = self._db.execute(f"SELECT key, crc, value FROM state WHERE {condition}", arguments).fetchall()
+            found = {key: value for key, crc, value in rows if crc32(value) == crc}
+            if len(found) < len(rows):
+                raise ValueError("a value does not match its CRC")
+            return found
+
+    def get_many(self, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+        found: dict[bytes, bytes] = {}
+        for first in range(0, len(keys), KEYS_A_QUERY):
+            part = list(map(bytearray, keys[first : first + KEYS_A_QUERY]))
+            found |= self._select(f"key IN ({','.join('?' * len(part))})", part)
+        return found
+
+    def scan(self, low: bytes, high: bytes, limit: int = -1) -> dict[bytes, bytes]:
+        return self._select("key >= ? AND key < ? ORDER BY key LIMIT ?", (low, high, limit))
+
+    def write(self, changes: Mapping[bytes, bytes | None]) -> None:
+        # sqlite3 binds a bytearray directly, and looks for an adapter for each bytes object.
+        rows = [(bytearray(key), crc32(value), bytearray(value)) for key, value in changes.items() if value is not None]
+        with self._translated(), self._db:
+            self._db.executemany("INSERT OR REPLACE INTO state VALUES (?, ?, ?, ?)", ((row[0], *row) for row in rows))
+            if len(rows) < len(changes):
+                deleted = ((bytearray(key),) for key, value in changes.items() if value is None)
+                self._db.executemany("DELETE FROM state WHERE key = ?", deleted)
+
+    def clear(self) -> None:
+        with self._translated(), self._db:
+            self._db.execute("DELETE FROM state")
+
+    def close(self) -> None:
+        self._db.close()
+
+
+def open_store(folder: Path, name: str) -> SqliteStore:
+    """The first of a task's files that no other process has locked."""
+    numbers = itertools.count()
+    while True:
+        try:
+            folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            return SqliteStore(folder / f"{name}.{next(numbers)}.sqlite")
+        except _Locked:
+            continue
+        except (OSError, sqlite3.Error) as error:
+            raise _unusable(folder, error) from error
+
+
+def _unusable(place: Path | str, error: Exception) -> AppFailed:
+    return AppFailed(
+        f"the local state cannot be kept in {place} ({error}); make room there, or choose another folder with "
+        "state_dir= or ZBROKER_STATE_DIR"
+    )
