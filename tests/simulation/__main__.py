@@ -30,41 +30,44 @@ PROGRESS_SECONDS = 10.0
     help="What goes wrong; all takes one after the other.",
 )  # fmt: skip
 @click.option("--jobs", default=1, show_default=True, help="Processes to run seeds in.")
+@click.option("--streams", is_flag=True, help="Run a stream app on each cluster.")
 @click.option("--replay", type=int, metavar="SEED", help="Run one seed again, and show all of it.")
-def main(seeds: int, start: int, minutes: float | None, profile: str, jobs: int, replay: int | None) -> None:
+def main(
+    seeds: int, start: int, minutes: float | None, profile: str, jobs: int, streams: bool, replay: int | None
+) -> None:
     """Runs simulated clusters in which everything goes wrong, and says what was wrong with the brokers."""
     logging.disable()  # what clients warn of is the point of all this
     if replay is not None:
-        sys.exit(_replay(replay, "mixed" if profile == "all" else profile))
+        sys.exit(_replay(replay, "mixed" if profile == "all" else profile, streams))
     names = list(PROFILES) if profile == "all" else [profile]
     until = None if minutes is None else time.monotonic() + 60 * minutes
     count = seeds if minutes is None else sys.maxsize
     work = ((seed, names[seed % len(names)]) for seed in range(start, start + count))
-    sys.exit(_run(work, until, jobs))
+    sys.exit(_run(work, until, jobs, streams))
 
 
-def _replay(seed: int, profile: str) -> int:
-    result = Simulation(seed, profile, keep=None).run()
+def _replay(seed: int, profile: str, streams: bool) -> int:
+    result = Simulation(seed, profile, keep=None, streams=streams).run()
     for line in result.transcript:
         click.echo(line)
     if result.place:
         click.echo(result.place)
-    _show(result)
+    _show(result, streams)
     click.echo(f"digest {result.digest}")
     return bool(result.problems)
 
 
-def _run(work: Iterator[tuple[int, str]], until: float | None, jobs: int) -> int:
+def _run(work: Iterator[tuple[int, str]], until: float | None, jobs: int, streams: bool) -> int:
     began = said = time.monotonic()
     total, failed, simulated = 0, 0, 0.0
     faults: Counter[str] = Counter()
-    for result in _results(work, until, jobs):
+    for result in _results(work, until, jobs, streams):
         total += 1
         simulated += result.seconds
         faults.update(result.faults)
         if result.problems:
             failed += 1
-            _show(result)
+            _show(result, streams)
         now = time.monotonic()
         if now - said >= PROGRESS_SECONDS:
             said = now
@@ -74,20 +77,20 @@ def _run(work: Iterator[tuple[int, str]], until: float | None, jobs: int) -> int
     return bool(failed)
 
 
-def _results(work: Iterator[tuple[int, str]], until: float | None, jobs: int) -> Iterator[Result]:
+def _results(work: Iterator[tuple[int, str]], until: float | None, jobs: int, streams: bool) -> Iterator[Result]:
     def more() -> bool:
         return until is None or time.monotonic() < until
 
     if jobs == 1:
         for seed, profile in work:
-            yield simulate(seed, profile)
+            yield simulate(seed, profile, streams=streams)
             if not more():
                 return
         return
     with ProcessPoolExecutor(jobs, initializer=logging.disable) as pool:
         waiting: set[Future[Result]] = set()
         for seed, profile in work:
-            waiting.add(pool.submit(simulate, seed, profile))
+            waiting.add(pool.submit(simulate, seed, profile, streams=streams))
             if len(waiting) >= 2 * jobs:
                 done, waiting = wait(waiting, return_when=FIRST_COMPLETED)
                 for each in done:
@@ -102,14 +105,15 @@ def _progress(total: int, failed: int, simulated: float, seconds: float) -> str:
     return f"{total} seeds in {seconds:.0f} s, {simulated / 3600:.2f} simulated hours, {failed} failed"
 
 
-def _show(result: Result) -> None:
+def _show(result: Result, streams: bool) -> None:
     if not result.problems:
         click.echo(f"seed {result.seed} ({result.profile}): all is well")
         return
     click.echo(f"seed {result.seed} ({result.profile}):")
     for problem in result.problems:
         click.echo(f"    {problem}")
-    click.echo(f"    again: PYTHONPATH=tests python -m simulation --profile {result.profile} --replay {result.seed}")
+    options = f"--profile {result.profile} --replay {result.seed}" + " --streams" * streams
+    click.echo(f"    again: PYTHONPATH=tests python -m simulation {options}")
 
 
 if __name__ == "__main__":

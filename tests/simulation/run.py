@@ -23,6 +23,7 @@ from simulation.final_checks import find_differences
 from simulation.group_workload import GroupWorkload
 from simulation.invariants import Invariants
 from simulation.retention_invariants import RetentionObserver
+from simulation.stream_workload import StreamWorkload
 
 from zbroker.broker.partition import partition_folder
 from zbroker.errors import DataDamaged, ZBrokerError
@@ -101,12 +102,14 @@ class Simulation:
         seconds: float | None = None,
         keep: int | None = 400,
         group: bool | None = None,
+        streams: bool = False,
     ) -> None:
         """
         Args:
             nodes: how many nodes; mostly three, sometimes one or five, by the seed.
             seconds: for how long faults happen; by the seed.
             group: whether there is a consumer group; by the seed.
+            streams: whether a stream app runs, in place of the other producers and consumers.
         """
         rng = self.rng = random.Random(f"{seed} simulation")
         chosen = rng.choices((3, 5, 1), (80, 14, 6))[0]
@@ -130,6 +133,8 @@ class Simulation:
         self.group: GroupWorkload | None = None
         by_seed = random.Random(f"{seed} with a group").random() < GROUP_SHARE
         self._with_group = by_seed if group is None else group
+        self.streams: StreamWorkload | None = None
+        self._with_streams = streams
 
     def run(self) -> Result:
         """Runs all phases. Exceptions become problems of the result."""
@@ -141,6 +146,7 @@ class Simulation:
             self._start()
             self._run_with_faults()
             self._heal()
+            problems += [] if self.streams is None else self.streams.finish()
             problems += self._check_results()
         except (
             AssertionError,
@@ -154,6 +160,8 @@ class Simulation:
             place = "".join(traceback.format_exception(error)[-8:])
         finally:
             gc.set_threshold(*thresholds)
+            if self.streams is not None:
+                self.streams.close()
         cluster = self.cluster
         return Result(
             seed=cluster.seed, profile=self.name, problems=problems, seconds=cluster.now,
@@ -166,6 +174,8 @@ class Simulation:
     def _more_checks(self) -> dict[str, int]:
         """Counts of the checks that only some runs make."""
         found = {} if self.invariants.retention is None else self.invariants.retention.checks
+        if self.streams is not None:
+            return {**found, "24 results": self.streams.checked}
         if self.group is None:
             return found
         handed = self.group.deliveries.checks
@@ -189,6 +199,9 @@ class Simulation:
             self._start_expiring_topic()
         self.prober = Prober("probe", cluster, self.history)
         self._update_prober()
+        if self._with_streams:
+            self.streams = StreamWorkload(cluster, self.admin)
+            return
         for number in range(2):
             self.producers.append(SimulatedProducer(f"p{number}", cluster, self.history, dict(self.topics)))
             consumer = SimulatedConsumer(f"c{number}", cluster, self.history, tuple(self.topics))
@@ -214,7 +227,7 @@ class Simulation:
             (topic.name, topic.topic_id, number)
             for topic in self.invariants.metadata.topics.values()
             for number in range(len(topic.partitions))
-            if not is_internal(topic.name) and topic.name != EXPIRING
+            if topic.name in self.topics
         ]
 
     def _run_with_faults(self) -> None:
@@ -257,6 +270,8 @@ class Simulation:
         cluster.heal()  # a node may have heard only now that a flush had failed, and stopped
         if self.group is not None:
             self.group.stop_changes()
+        if self.streams is not None:
+            self.streams.stop_changes()
         until = cluster.now + HEAL_SECONDS
         self._wait_until(
             lambda: all(list(map(self._is_whole, cluster.machines.values()))),

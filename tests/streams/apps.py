@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import runpy
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
+import msgspec
+
+from zbroker.errors import NotLeader
+from zbroker.protocol import messages
 from zbroker.streams import App, AppSimulation, State, count
+from zbroker.streams.memory_broker import MemoryLog
 from zbroker.streams.simulation import START
+from zbroker.streams.task.commit_log import SKIP
+from zbroker.streams.task.progress import Progress
+from zbroker.streams.task.task_manager import TaskManager
 from zbroker.streams.windows import Windows
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "streams"
@@ -56,3 +67,60 @@ def counts(test: AppSimulation) -> list[tuple[str, int, int, int]]:
     return sorted(
         (one.key, one.value["start"] - START, one.value["end"] - START, one.value["n"]) for one in test.read("out")
     )
+
+
+def other_worker(test: AppSimulation, app: App) -> TaskManager:
+    """Gives all tasks to a second worker, and returns the first. That one is frozen, and knows nothing of it."""
+    frozen, test.manager = test.manager, TaskManager(test.pipelines, test.host, app.task_settings, {})
+    test._resources.callback(test.manager.close)
+    test.manager.assign(frozen._assigned)
+    return frozen
+
+
+def thaw(test: AppSimulation, frozen: TaskManager) -> None:
+    """Lets a frozen worker go on beside the present one."""
+    while test.step() | (frozen.step() <= test.host.seconds) | bool(test.host.requests):
+        pass
+
+
+def step_to_append(test: AppSimulation, topic: str) -> None:
+    """Runs until the app has sent a batch to a topic whose name ends so. The batch has not arrived yet."""
+    while True:
+        wake_at = test.manager.step()
+        if not test.host.requests:
+            assert wake_at <= test.host.seconds, f"nothing is sent to {topic}"
+            continue
+        message = test.host.requests[0][0]
+        if isinstance(message, messages.Produce) and message.topic.endswith(topic):
+            return
+        test.broker.handle(*test.host.requests.popleft())
+
+
+@contextlib.contextmanager
+def without_leader(test: AppSimulation, topic: str, partition: int = 0) -> Iterator[None]:
+    """Has a partition refuse all requests."""
+    handle = test.broker.handle
+
+    def refuse(message: Any, body: Any, on_reply: Any) -> None:
+        if (getattr(message, "topic", None), getattr(message, "partition", None)) == (topic, partition):
+            on_reply(NotLeader("it has no leader"), None)
+        else:
+            handle(message, body, on_reply)
+
+    with mock.patch.object(test.broker, "handle", refuse):
+        yield
+
+
+def commit_log(test: AppSimulation, task: int = 0) -> MemoryLog:
+    """A partition of the last stage's commit log."""
+    return test.broker.logs[test.pipelines[0].stages[-1].commit_log][task]
+
+
+def committed(test: AppSimulation, task: int = 0) -> Progress:
+    return msgspec.msgpack.decode(commit_log(test, task).batches[-1].records(0)[1][-1].value, type=Progress)
+
+
+def skip(test: AppSimulation) -> None:
+    """Does what `zbroker app skip` does, and starts the app again."""
+    test.send(test.pipelines[0].stages[-1].commit_log, msgspec.msgpack.encode(committed(test).skip), SKIP, run=False)
+    test.crash()

@@ -19,7 +19,7 @@ from zbroker.streams.operators.process import ProcessFunction, ProcessWithTimer
 from zbroker.streams.operators.stateless import Filter, FlatMap, FunctionOperator, Map, SelectKey
 from zbroker.streams.task.sink import to_json
 from zbroker.streams.topology import Node, Pipeline, Repartition, Source, Step, plan
-from zbroker.streams.windows import GRACE, Duration, SessionWindows, Windows, milliseconds
+from zbroker.streams.windows import GRACE, Duration, SessionWindows, Windows, describe, describe_windows, milliseconds
 from zbroker.topics import check_name
 
 
@@ -204,7 +204,7 @@ class Stream:
         )
         step = Step(
             (left, self._builder.use(other, by_key=True)), partial(StreamJoin, window, how == "left", late),
-            state=f"{how} {window}", timed=True, late=optional_topic(late),
+            state=describe(f"{how} join", **window._asdict()), timed=True, late=optional_topic(late),
         )  # fmt: skip
         return Stream(self._builder, step)
 
@@ -254,7 +254,7 @@ class WindowedStream:
         timestamp is the window's end.
         """
         self._builder.unfinished.pop(self, None)
-        state = f"{self._windows} {_describe(aggregates)}"
+        state = f"{describe_windows(self._windows)} {_describe(aggregates)}"
         sessions = isinstance(self._windows, SessionWindows)
         for name, aggregate in aggregates.items():
             if name in ("start", "end"):

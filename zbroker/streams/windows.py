@@ -15,7 +15,7 @@ import msgspec
 
 from zbroker.errors import InvalidApp
 from zbroker.topics import DAY, HOUR
-from zbroker.units import UnitError, parse_duration
+from zbroker.units import UnitError, format_duration, parse_duration
 
 Duration = str | timedelta
 """Text such as `"250ms"`, `"10s"`, `"1h30m"` and `"7d"`, or a `timedelta`."""
@@ -97,6 +97,26 @@ class SessionWindows(msgspec.Struct, frozen=True):
 
 
 Windows = FixedWindows | CalendarWindows | SessionWindows
+
+
+def describe(kind: str, **options: int | str) -> str:
+    """Options for a fingerprint, whose numbers are durations.
+
+    >>> describe("window", size=60_000, offset=0, tz="UTC")
+    'window(size=1m, tz=UTC)'
+    """
+    texts = {
+        name: format_duration(value) if isinstance(value, int) else value for name, value in options.items() if value
+    }
+    return f"{kind}({', '.join(f'{name}={text}' for name, text in texts.items())})"
+
+
+def describe_windows(windows: Windows) -> str:
+    """Windows for a fingerprint."""
+    options = msgspec.structs.asdict(windows)
+    if months := options.pop("months", 0):
+        options["size"] = f"{months}mo"
+    return describe("window", **options)
 
 
 def tumbling(size: Duration, *, grace: Duration = GRACE, tz: str | None = None, offset: Duration = "0") -> Windows:

@@ -279,7 +279,7 @@ class Task:
 
     def _is_called_for(self) -> bool:
         has_work = self.processor.has_work() and self._has_room()
-        return has_work or self.state != "running" or self.outbox.needs_commit
+        return has_work or self.state != "running" or self.outbox.needs_commit or bool(self._blocking_error())
 
     def _has_room(self) -> bool:
         return self.outbox.has_room(self.memory // 4)
