@@ -36,5 +36,5 @@ class StalledPartitions:
             return ""
         (topic, partition), reason = next(reversed(self.reasons.items()))
         others = len(self.reasons) - 1
-        more = f" and {others} more" if others else ""
-        return f"{topic}/{partition}{more} takes no records now: {reason}"
+        verb = f"and {others} more take" if others else "takes"
+        return f"{topic}/{partition} {verb} no records now: {reason}"
