@@ -240,7 +240,7 @@ class Simulation:
             self._move_partitions(until)
         if not self.profile.weights.keys().isdisjoint(("replace", "harm_metadata", "put_back")):
             self.cluster.timeline.after(SECOND, self._replace_voter)
-        for number in range(2):
+        for number in range(len(self.producers)):
             at = int(self.rng.uniform(0, self.seconds) * SECOND)
             self.cluster.timeline.after(at, partial(self._start_latest_consumer, f"l{number}"))
         self.cluster.run(until - self.cluster.now)

@@ -6,13 +6,14 @@ import dataclasses
 import enum
 import random
 import uuid
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from contextlib import closing
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
 from typing import Any, NamedTuple
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pytest
@@ -78,15 +79,17 @@ class Part(msgspec.Struct, frozen=True):
 
 @dataclasses.dataclass
 class Price:
-    cents: int
+    cents: Any
 
     def __post_init__(self) -> None:
-        self.cents *= 100
+        self.cents = int(self.cents.replace(".", ""))
 
 
 def test_values_come_back_with_their_types_in_another_process() -> None:
     value = [
-        {(1, 2): {Part(Point(1))}}, Price(3), Colour.RED, 1 << 80, deque([1], 5), Counter("aa"), Decimal("1.10"), b"x",
+        {(1, 2): {Part(Point(1))}}, Price("3.50"), Colour.RED, 1 << 80, defaultdict(list, a=[1]),
+        datetime(2025, 10, 26, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin")),
+        deque([1], 5), Counter("aa"), Decimal("1.10"), b"x",
         datetime(2020, 1, 2, tzinfo=UTC), date(2020, 1, 2), timedelta(1, 2), uuid.UUID(int=5), float("inf"), True,
     ]  # fmt: skip
     packed = codec.pack(value)
@@ -94,9 +97,26 @@ def test_values_come_back_with_their_types_in_another_process() -> None:
     assert repr(codec.unpack(packed)) == repr(value)
 
 
+def test_a_value_that_would_overflow_the_stack_is_refused() -> None:
+    nested: Any = None
+    for _ in range(250):
+        nested = Part(nested)
+    with pytest.raises(SerializationError, match="levels"):
+        codec.pack(nested)
+
+
+def test_the_fingerprint_has_the_fields_of_time_and_key_and_no_filter() -> None:
+    app = App("app")
+    app.stream("in", time="at").key("user").filter(bool).window(session("1m")).aggregate(n=count()).to("out")
+    assert [stage.fingerprint for stage in app.pipelines()[0].stages] == [
+        "from in with time at",
+        "from out.key1 by user | window(gap=1m, grace=1s) n=count()",
+    ]
+
+
 def test_stored_data_cannot_name_an_arbitrary_class() -> None:
     with pytest.raises(SerializationError, match="0 classes"):
-        codec._from_extension(2, codec.pack(["subprocess:Popen", {"args": "true"}]))
+        codec._from_extension(0, 2, codec.pack(["subprocess:Popen", {"args": "true"}]))
 
 
 def test_the_state_type_is_the_same_as_text_and_as_a_class() -> None:

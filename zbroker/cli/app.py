@@ -109,6 +109,8 @@ def load_app(target: str) -> App:
     module, colon, name = target.rpartition(":")
     if not colon or not name.isidentifier():
         module, name = target, "app"
+    if module.endswith(".py") and not Path(module).is_file():
+        raise InvalidApp(f"there is no file {module}")
     folder, module = (Path(module).parent, Path(module).stem) if module.endswith(".py") else (Path(), module)
     sys.path.insert(0, str(folder.resolve()))
     try:
@@ -287,7 +289,7 @@ def skip(servers: str, timeout: float, name: str, yes: bool) -> None:
         if not errors:
             raise click.ClickException(f"app {name} has nothing that can be skipped; see `zbroker app show {name}`")
         for error in errors:
-            print_info(f"stopped by: {error}")
+            print_info(error)
         confirm(lambda: "give these records up for good?", yes=yes)
         admin.skip(name)
     print_info(f"app {name} skips them at its next start")

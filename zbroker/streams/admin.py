@@ -81,7 +81,7 @@ class AppAdmin(StreamsClient):
         """An app's workers and tasks."""
         registry, group = self._registry(name), self._group(name)
         owners = {tuple(task): one.client for one in (group.members if group else ()) for task in one.assignment}
-        stages = {commit_log_topic(name, stage): stage for one in registry.values() for stage in one.stages}
+        stages = _stages(name, registry)
 
         async def describe_task(scheduler: Scheduler, log: RemotePartition) -> TaskDescription:
             progress, lag = Progress(), None
@@ -105,16 +105,16 @@ class AppAdmin(StreamsClient):
 
     def skip(self, name: str, *, dry_run: bool = False) -> list[str]:
         """Has stopped tasks give up the records that stop them, at their next start. Returns these tasks' errors."""
-        logs = [commit_log_topic(name, stage) for one in self._registry(name).values() for stage in one.stages]
+        logs = _stages(name, self._registry(name))
 
         async def read(scheduler: Scheduler) -> list[tuple[RemotePartition, Progress]]:
-            return [(log, await read_progress(log)) for log in await partitions_of(scheduler, logs)]
+            return [(log, await read_progress(log)) for log in await partitions_of(scheduler, list(logs))]
 
         host = ClusterHost(self)
         stopped = [(log, progress) for log, progress in host.call(read) if progress.skip is not None]
         for log, progress in () if dry_run else stopped:
             write_record(host, log.topic.name, log.number, SKIP, msgspec.msgpack.encode(progress.skip))
-        return [progress.error for _, progress in stopped]
+        return [f"task {logs[log.topic.name]}/{log.number}: {progress.error}" for log, progress in stopped]
 
     def reset_app(self, name: str, pipeline: str | None = None) -> None:
         """Discards the state and the positions of a stopped app, or of one pipeline. Its results stay."""
@@ -164,6 +164,11 @@ class AppAdmin(StreamsClient):
         return None
 
 
+def _stages(app: str, registry: dict[str, PipelineEntry]) -> dict[str, str]:
+    """The names of an app's stages, by their commit logs."""
+    return {commit_log_topic(app, stage): stage for one in registry.values() for stage in one.stages}
+
+
 def _unknown(name: str) -> InvalidApp:
     return InvalidApp(f"there is no app {name!r}; `zbroker app list` shows those that have run")
 
@@ -175,7 +180,7 @@ def _workers(group: GroupDescription | None) -> tuple[str, ...]:
 async def _lag(scheduler: Scheduler, position: Position) -> int:
     partition = await find_partition(scheduler, position.topic, position.partition)
     ends = await partition.offsets()
-    first = max(position.offset, ends.log_start_offset)
+    first = max(position.offset if position.topic_id == partition.topic.topic_id else 0, ends.log_start_offset)
     if not is_internal(position.topic) or ends.offset - first > MARKERS_MAX:
         return max(0, ends.offset - first)
     return sum(record.key is not None for record in await partition.records(first, ends.offset))

@@ -50,8 +50,13 @@ def getter(field: Field) -> Callable[[Any], Any]:
     return field or _same
 
 
+def field_name(field: Field) -> str:
+    """A field in a fingerprint."""
+    return "function" if callable(field) else field or ""
+
+
 def _describe(kind: str, field: Field) -> str:
-    return f"{kind}({'function' if callable(field) else field or ''})"
+    return f"{kind}({field_name(field)})"
 
 
 def count() -> Aggregate:

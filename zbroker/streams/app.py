@@ -18,7 +18,7 @@ from zbroker.client.admin.admin import parse_offset_spec
 from zbroker.client.base_client import parse_server_argument
 from zbroker.client.serializers import Deserializer, Serializer
 from zbroker.errors import InvalidApp
-from zbroker.streams.aggregates import Field, getter
+from zbroker.streams.aggregates import Field, field_name, getter
 from zbroker.streams.functions import Function
 from zbroker.streams.operators.batches import Batches, FrameFormat, load_library
 from zbroker.streams.simulation import AppSimulation
@@ -133,14 +133,21 @@ class App:
         Args:
             value_type: a msgspec `Struct`, a dataclass, or any type that msgspec decodes; values are checked against
                 it. `str` is plain text and `bytes` raw bytes. Null values are skipped, unless the type is `… | None`.
-            time: the field, or a function, that gives a record's event time in ms since the epoch or as a `datetime`.
-                The record's timestamp if left out.
+            time: the field, or a function, that gives a record's event time in ms since the epoch, in ISO 8601 or as a
+                `datetime`. The record's timestamp if left out.
             deserializer: `"json"`, `"msgpack"`, or a function of the bytes.
         """
         nullable = type(None) in get_args(value_type)
         read_time = None if time is None else Function(getter(time)).check(1)
         return Stream(
-            self._builder, Source(check_name(topic), self._decoder(value_type, deserializer), nullable, read_time)
+            self._builder,
+            Source(
+                check_name(topic),
+                self._decoder(value_type, deserializer),
+                nullable,
+                read_time,
+                time_field=field_name(time),
+            ),
         )
 
     def table(self, topic: str, value_type: Any = Any, *, deserializer: Deserializer = "json") -> Table:

@@ -9,17 +9,19 @@ imports nothing and calls no function that the data name: it only builds data cl
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 import numbers
-from collections import Counter, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import partial
+from functools import cache, partial
 from typing import Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import msgpack
 import msgspec
@@ -29,26 +31,46 @@ from zbroker.errors import SerializationError
 _STANDARD, _PROGRAM = 1, 2
 """Extension codes: a type of the standard library, and a class of the program."""
 
+DEPTH_MAX = 32
+"""The most extensions within each other. Each level takes much of the C stack."""
+_FACTORIES = (None, int, float, str, list, set, dict, Counter, deque)
+
+
+def _from_defaultdict(value: defaultdict[Any, Any]) -> list[Any]:
+    if value.default_factory not in _FACTORIES:
+        raise SerializationError("a defaultdict can be stored only if its factory is a type such as int or list")
+    return [_FACTORIES.index(value.default_factory), dict(value)]
+
+
+def _to_datetime(content: list[Any]) -> datetime:
+    text, zone, fold = content
+    value = datetime.fromisoformat(text)
+    return value.replace(tzinfo=ZoneInfo(zone) if zone else value.tzinfo, fold=fold)
+
+
 _CONVERSIONS: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     tuple: (list, tuple),
     set: (list, set),
     frozenset: (list, frozenset),
     Counter: (dict, Counter),
+    OrderedDict: (dict, OrderedDict),
+    defaultdict: (_from_defaultdict, lambda content: defaultdict(_FACTORIES[content[0]], content[1])),
+    datetime: (lambda value: [value.isoformat(), getattr(value.tzinfo, "key", None), value.fold], _to_datetime),
     deque: (lambda value: [list(value), value.maxlen], lambda content: deque(*content)),
     int: (hex, partial(int, base=16)),  # only beyond 64 bits
     **{
         kind: (msgspec.to_builtins, partial(msgspec.convert, type=kind))
-        for kind in (datetime, date, time, timedelta, Decimal, UUID)
+        for kind in (date, time, timedelta, Decimal, UUID)
     },
 }
 _BUILDERS = {kind.__name__: build for kind, (_, build) in _CONVERSIONS.items()}
-_IMMUTABLE = frozenset((type(None), bool, int, float, str, bytes))
+IMMUTABLE = frozenset((type(None), bool, int, float, str, bytes))
 _classes: dict[str, type] = {}
 
 
-def new_packer() -> Callable[[Any], bytes]:
+def new_packer(depth: int = 0) -> Callable[[Any], bytes]:
     """A `pack` for many values, to be used by one thread."""
-    return msgpack.Packer(default=_to_extension, strict_types=True).pack  # type: ignore[no-any-return]
+    return msgpack.Packer(default=partial(_to_extension, depth), strict_types=True, buf_size=1024).pack  # type: ignore[no-any-return]
 
 
 def pack(value: Any) -> bytes:
@@ -58,21 +80,29 @@ def pack(value: Any) -> bytes:
 
 def snapshot(value: Any) -> Any:
     """A copy that later changes of the value do not reach."""
-    if type(value) in _IMMUTABLE:
+    if type(value) in IMMUTABLE:
         return value
-    if type(value) is dict and _IMMUTABLE.issuperset(map(type, value.values())):
+    if type(value) is dict and IMMUTABLE.issuperset(map(type, value.values())):
         return value.copy()
     return copy.deepcopy(value)
 
 
-def _to_extension(value: Any) -> Any:
-    kind = type(value)
+def _deeper(depth: int) -> int:
+    if depth >= DEPTH_MAX:
+        raise SerializationError(f"the value has more than {DEPTH_MAX} levels of tuples, sets and classes")
+    return depth + 1
+
+
+def _to_extension(depth: int, value: Any) -> Any:
+    kind, pack = type(value), new_packer(_deeper(depth))
     if kind in _CONVERSIONS:
         return msgpack.ExtType(_STANDARD, pack([kind.__name__, _CONVERSIONS[kind][0](value)]))
     if isinstance(value, Enum):
         content = value.value
     elif (fields := _fields_of(kind)) is not None:
-        content = {field: getattr(value, field) for field in fields}
+        content = {field: getattr(value, field) for field in fields} | getattr(value, "__dict__", {})
+        if isinstance(value, msgspec.Struct) and hasattr(kind, "__post_init__"):
+            _build(kind, copy.deepcopy(content))  # fails now, and not once the value is committed
     elif isinstance(value, numbers.Integral):  # NumPy's numbers
         return int(value)
     elif isinstance(value, float):
@@ -95,35 +125,45 @@ def _fields_of(kind: type) -> tuple[str, ...] | None:
     return getattr(kind, "_fields", None) if issubclass(kind, tuple) else None
 
 
-def _from_extension(code: int, data: bytes) -> Any:
-    name, content = unpack(data)
+def _from_extension(depth: int, code: int, data: bytes) -> Any:
+    name, content = _unpacker(_deeper(depth))(data)
     if code == _STANDARD:
         return _BUILDERS[name](content)
     kind = _classes.get(name) or _find_class(name)
-    if issubclass(kind, Enum):
-        return kind(content)
-    try:
-        return _build(kind, content)
-    except TypeError as error:
-        raise SerializationError(
-            f"a stored {kind.__name__} does not fit the class any more ({error}); give new fields a default"
-        ) from None
+    return _build(kind, content)
 
 
-def _build(kind: type, content: dict[str, Any]) -> Any:
+def _build(kind: type, content: Any) -> Any:
     """An instance with the stored fields. Fields that the class has lost are dropped."""
-    stored = {field: content[field] for field in _fields_of(kind) or () if field in content}
-    if not dataclasses.is_dataclass(kind):
-        value = kind(**stored)
-        assign = msgspec.structs.force_setattr
-    else:
-        value = kind(
-            **{one.name: stored[one.name] for one in dataclasses.fields(kind) if one.init and one.name in stored}
-        )
-        assign = object.__setattr__
-    if hasattr(kind, "__post_init__") or dataclasses.is_dataclass(kind):  # a conversion there must not apply twice
-        for field, item in stored.items():
-            assign(value, field, item)
+    try:
+        if issubclass(kind, Enum):
+            return kind(content)
+        if dataclasses.is_dataclass(kind):
+            return _build_dataclass(kind, content)
+        stored = {field: content[field] for field in _fields_of(kind) or () if field in content}
+        if not hasattr(kind, "__post_init__"):
+            return kind(**stored)
+        value: Any = kind(**copy.deepcopy(stored))
+        for field, item in stored.items():  # a Struct always runs `__post_init__`, which must not convert twice
+            msgspec.structs.force_setattr(value, field, item)
+        return value
+    except Exception as error:
+        raise SerializationError(
+            f"a {kind.__name__} cannot be made from its stored fields ({error}); new fields need a default, and a "
+            "Struct's __post_init__ must accept its own results"
+        ) from error
+
+
+def _build_dataclass(kind: Any, content: dict[str, Any]) -> Any:
+    value = object.__new__(kind)
+    for field in dataclasses.fields(kind):
+        if field.name not in content and field.default_factory is not dataclasses.MISSING:
+            content[field.name] = field.default_factory()
+        elif content.setdefault(field.name, field.default) is dataclasses.MISSING:
+            raise TypeError(f"{field.name} is missing")
+    for name, item in content.items():
+        with contextlib.suppress(AttributeError):  # a slot that the class has lost
+            object.__setattr__(value, name, item)
     return value
 
 
@@ -154,5 +194,10 @@ def _find_class(name: str) -> type:
     return named[0]
 
 
-unpack: Callable[[bytes], Any] = partial(msgpack.unpackb, ext_hook=_from_extension, strict_map_key=False)
+@cache
+def _unpacker(depth: int) -> Callable[[bytes], Any]:
+    return partial(msgpack.unpackb, ext_hook=partial(_from_extension, depth), strict_map_key=False)
+
+
+unpack = _unpacker(0)
 """Decodes the bytes of `pack`."""

@@ -26,6 +26,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):
         value: the input record's bytes; if `packed`, the value that an earlier stage made of them (`codec`).
         append_time: the clock of the partition's leader when the record arrived, in ms.
         watermark: in a repartition topic, the event's entry of `Events.watermarks`.
+        number: tells apart equal events that come from one record.
     """
 
     topic: str
@@ -38,6 +39,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):
     append_time: int = 0
     packed: bool = False
     watermark: int = NO_TIME
+    number: int = 0
 
     def __str__(self) -> str:
         if self.offset < 0:
@@ -54,6 +56,7 @@ class Events(msgspec.Struct):
             whether the event is late, so that the decision does not depend on how fast the input is read. None: no
             event is behind an earlier one.
         unchanged: whether the values are still those of `Origin.value`, so that these bytes can be sent on.
+        isolated: whether each event is all that its origin has caused so far. If it fails, nothing has to be undone.
     """
 
     keys: list[Any] = []
@@ -62,6 +65,7 @@ class Events(msgspec.Struct):
     origins: list[Origin] = []
     watermarks: list[int] | None = None
     unchanged: bool = False
+    isolated: bool = False
 
     def __len__(self) -> int:
         return len(self.values)
@@ -77,7 +81,7 @@ class Events(msgspec.Struct):
         """The events that a function chooses, in the same way from every column."""
         watermarks = self.watermarks and choose(self.watermarks)
         columns = choose(self.keys), choose(self.values), choose(self.times), choose(self.origins)
-        return Events(*columns, watermarks, self.unchanged)
+        return Events(*columns, watermarks, self.unchanged, self.isolated)
 
     def take(self, indexes: Sequence[int]) -> Events:
         """The events at the indexes, which may repeat."""
@@ -89,7 +93,7 @@ class Events(msgspec.Struct):
 
     def with_values(self, values: list[Any]) -> Events:
         """The same events with other values."""
-        return Events(self.keys, values, self.times, self.origins, self.watermarks)
+        return Events(self.keys, values, self.times, self.origins, self.watermarks, isolated=self.isolated)
 
     def records(self) -> list[Record]:
         """The events for a function whose parameter is typed `Record`."""
@@ -106,14 +110,19 @@ class EventsFailed(Exception):
         self.errors = errors
 
 
-def apply(function: Callable[[Any], Any], arguments: Iterable[Any], origins: Sequence[Origin]) -> list[Any]:
-    """Calls a function with each argument. Raises `EventsFailed` at the first exception."""
+def apply(
+    function: Callable[[Any], Any], arguments: Iterable[Any], origins: Sequence[Origin],
+    tolerate: Callable[[int, Exception], bool] = lambda _index, _error: False,
+) -> list[Any]:  # fmt: skip
+    """Calls a function with each argument. An exception gives None if it is tolerated, and else `EventsFailed`."""
     results = []
-    try:
-        for argument in arguments:  # not `map`, which would take a function's StopIteration for the end
+    for argument in arguments:  # not `map`, which would take a function's StopIteration for the end
+        try:
             results.append(function(argument))
-    except Exception as error:
-        raise EventsFailed({origins[len(results)]: error}) from error
+        except Exception as error:
+            if not tolerate(len(results), error):
+                raise EventsFailed({origins[len(results)]: error}) from error
+            results.append(None)
     return results
 
 
@@ -127,6 +136,8 @@ def key_bytes(key: Any) -> bytes | None:
         return key.encode()
     if key is None or isinstance(key, bytes):
         return key
+    if isinstance(key, float) and key.is_integer():  # equal to the int in Python, and in JSON
+        key = int(key)
     encoded = msgspec.json.encode(key, order="deterministic")
     # A UUID, a date or an enum is the same key as its text.
     return key_bytes(msgspec.json.decode(encoded)) if encoded.startswith(b'"') else encoded

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import re
 from collections.abc import Callable
@@ -13,6 +14,7 @@ import msgspec
 from zbroker.client.records import Record
 from zbroker.errors import InvalidApp, InvalidTimestamp
 from zbroker.protocol.timestamps import check_timestamp
+from zbroker.streams.events import Events
 from zbroker.streams.windows import Duration, milliseconds
 
 T = TypeVar("T")
@@ -32,12 +34,16 @@ class State(msgspec.Struct, Generic[T]):
     key: bytes = b""
     value: T | None = None
 
+    def __bool__(self) -> bool:
+        return bool(self.value)
+
 
 class Timer(msgspec.Struct):
     """The one timer of a key, in event time. A parameter with this type gets it. When it is due, `on_timer` is called.
 
     Attributes:
-        now: the time of the record, or the time for which the timer was set; ms since the epoch.
+        now: the time of the record, or the time for which the timer was set; ms since the epoch. It never goes back,
+            even for a record that is out of order.
         due: when the timer fires; None while it is not set.
     """
 
@@ -67,12 +73,15 @@ class Out(msgspec.Struct, frozen=True):
 
 def event_time(time: Any) -> int:
     """A time that the application gives, in ms since the epoch. Raises `InvalidTimestamp` for other units."""
+    if isinstance(time, str):
+        with contextlib.suppress(ValueError):
+            time = datetime.fromisoformat(time)
     if isinstance(time, datetime):
         if time.tzinfo is None:  # workers in different zones would disagree
             raise InvalidTimestamp(f"the time {time} has no time zone; add one, as with .replace(tzinfo=datetime.UTC)")
         time = round(time.timestamp() * 1_000_000) // 1000
     if not isinstance(time, int | float) or not time >= 0:
-        raise InvalidTimestamp(f"found the time {time!r}, expected a datetime or milliseconds since the epoch")
+        raise InvalidTimestamp(f"found the time {time!r}, expected a datetime, ISO 8601 or ms since the epoch")
     check_timestamp(int(time), now=0)
     return int(time)
 
@@ -122,6 +131,10 @@ class Function:
                 f"{self.name} is called with {'one' if values else 'no'} value ({error}); {advice}"
             ) from None
         return self
+
+    def arguments(self, events: Events) -> list[Any]:
+        """The function's first argument for each event."""
+        return events.records() if self.takes_record else events.values
 
     def _class_of(self, annotation: Any) -> Any:
         """An annotation's class. Text is not evaluated as a whole, since it may name local classes."""

@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 from zbroker.client.serializers import Serializer, ToBytes, make_serializer, to_bytes
 from zbroker.errors import InvalidApp
-from zbroker.streams.aggregates import Aggregate, Field, getter
+from zbroker.streams.aggregates import Aggregate, Field, field_name, getter
 from zbroker.streams.functions import Function
 from zbroker.streams.operators.aggregation import RunningAggregation, SessionAggregation, TimeWindowAggregation
 from zbroker.streams.operators.base import Operator
@@ -128,7 +128,7 @@ class Stream:
         of their key. Leave `.key()` out if the producer has set the right key: that is about twice as fast.
         """
         step = self._step(SelectKey, getter(field))
-        return Stream(self._builder, Repartition(step, field if isinstance(field, str) else "function"))
+        return Stream(self._builder, Repartition(step, field_name(field)))
 
     def merge(self, *others: Stream) -> Stream:
         """The records of this stream and the others."""

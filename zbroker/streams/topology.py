@@ -36,6 +36,7 @@ class Source(msgspec.Struct, frozen=True, eq=False):
     nullable: bool = False
     time: Function | None = None
     is_table: bool = False
+    time_field: str = ""
 
 
 class Step(msgspec.Struct, frozen=True, eq=False):
@@ -86,7 +87,7 @@ class StageInput(msgspec.Struct):
     side: int
     source: Source | None = None
     sender: Stage | None = None
-    key: str = ""
+    description: str = ""
 
     @property
     def is_table(self) -> bool:
@@ -173,7 +174,7 @@ class Stage(msgspec.Struct, eq=False):
     @property
     def fingerprint(self) -> str:
         """All that gives the stage's stored positions and state their meaning."""
-        inputs = ", ".join(f"{one.sender.name} by {one.key}" if one.sender else one.topic for one in self.inputs)
+        inputs = ", ".join(one.description for one in self.inputs)
         return " | ".join([f"from {inputs}", *(one.step.state for one in reversed(self.steps) if one.step.state)])
 
     def task_count(self, partitions: Mapping[str, int], wanted: int | None) -> int:
@@ -229,12 +230,15 @@ def plan(pipeline: Pipeline, root: Node) -> None:
 
 def _add(stage: Stage, node: Node, target: int, side: int, numbers: Iterator[int], *, feeds_window: bool) -> None:
     if isinstance(node, Source):
-        stage.inputs.append(StageInput(node.topic, target, side, source=node))
+        description = f"{node.topic} with time {node.time_field}" if node.time else node.topic
+        stage.inputs.append(StageInput(node.topic, target, side, source=node, description=description))
     elif isinstance(node, Repartition):
         sender = Stage(stage.pipeline, f"{stage.pipeline.name}.key{next(numbers)}", repartitions=True)
         _add(sender, node.input, SINK, 0, numbers, feeds_window=feeds_window)
         stage.pipeline.stages.append(sender)
-        stage.inputs.append(StageInput(str(sender.output), target, side, sender=sender, key=node.key))
+        stage.inputs.append(
+            StageInput(str(sender.output), target, side, sender=sender, description=f"{sender.name} by {node.key}")
+        )
     else:
         # Only steps with state count, so that a new filter or map leaves the state where it is.
         prefix = b"s%d/" % sum(bool(one.step.state) for one in stage.steps) if node.state else b"-"

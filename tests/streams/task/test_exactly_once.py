@@ -21,7 +21,7 @@ from streams.apps import (
     without_leader,
 )
 
-from zbroker.streams import App, AppFailed, AppSimulation, State, tumbling
+from zbroker.streams import App, AppFailed, AppSimulation, tumbling
 from zbroker.streams.memory_broker import MemoryLog
 from zbroker.streams.task.outbox import SLOTS
 
@@ -294,40 +294,19 @@ def test_at_least_once_keeps_outputs_out_of_the_commit_log_and_loses_none() -> N
     assert values(test) == [1, 2, 2]
 
 
-# Exceptions ---
+def test_the_next_stage_drops_a_repeated_batch_that_a_new_replica_does_not_know() -> None:
+    test = window_counter(tumbling("1s"), rekey=True).simulate()
+    send_at(test, 0)
+    test.crash()  # before the delivery is committed
+    test.broker.logs["_streams.app.out.key1.repartition"][0].producers.clear()
+    test.finish()
+    assert counts(test) == [("k", 0, 1000, 1)]
 
 
-def divider(**options: Any) -> AppSimulation:
-    app = App("app", **options)
-
-    @app.each(app.stream("in", int), to="out", key=lambda _: "k")
-    def divide(value: int, seen: State[list[Any]]) -> Any:
-        seen.value = seen.value or []
-        seen.value.append(object() if value == 13 else value)
-        yield value
-        yield 6 // value
-
-    test = app.simulate()
-    for value in (1, 2, 0, 3):
-        test.send("in", value, run=False)
-    return test
-
-
-def test_an_exception_commits_the_records_before_it_and_names_the_input_record() -> None:
-    test = divider()
-    with pytest.raises(AppFailed, match="ZeroDivisionError at topic in, partition 0, offset 2") as raised:
-        test.run()
-    assert isinstance(raised.value.__cause__, ZeroDivisionError)
-    assert raised.value.details == {"topic": "in", "partition": 0, "offset": 2}
-    assert values(test) == [1, 6, 2, 3]
-    skip(test)
-    assert (values(test), test.state("divide")["k"]) == ([3, 2], [1, 2, 3])
-
-
-def test_a_record_that_is_set_aside_leaves_no_state_and_no_result() -> None:
-    test = divider(on_error="bad")
-    for value in ("{", 13, 6):
-        test.send("in", value, run=False)
-    assert (values(test), test.state("divide")["k"]) == ([1, 6, 2, 3, 3, 2, 6, 1], [1, 2, 3, 6])
-    found = {dict(one.headers)["zbroker.offset"]: one.value for one in test.read("bad")}
-    assert found == {b"2": 0, b"4": b"{", b"5": 13}
+def test_a_run_to_the_end_reads_an_input_that_was_made_again_and_is_shorter() -> None:
+    test = window_counter(tumbling("1s"), rekey=True, on_out_of_range="earliest").simulate()
+    for moments in ((0, 1, 2), (5000,)):
+        test.broker.create_topic("in")
+        send_at(test, *moments, run=False)
+        test.finish()
+    assert counts(test) == [("k", 0, 1000, 3), ("k", 5000, 6000, 1)]

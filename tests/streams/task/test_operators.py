@@ -145,9 +145,11 @@ def test_sessions_are_those_of_the_sorted_records(records: list[tuple[int, bool]
     assert counts(test) == [("k", one[0], one[-1] + 10, len(one)) for one in model]
 
 
-def test_a_closed_session_is_not_opened_again() -> None:
+@pytest.mark.parametrize("live", [True, False])
+@pytest.mark.parametrize("closed_at", [11, 50])
+def test_a_closed_session_is_not_opened_again(closed_at: int, live: bool) -> None:
     test = window_counter(session("10ms", grace="0")).simulate()
-    send_at(test, 0, 50, 5)
+    send_at(test, 0, closed_at, 5, run=live)
     assert (counts(test), times(test)) == ([("k", 0, 10, 1)], [5])
 
 

@@ -281,6 +281,7 @@ def test_22_joins_with_one_sided_windows_and_records_out_of_order(
     matches = {left: [right for right in rights if -span[0] <= right - left <= span[1]] for left in lefts}
     model = [(left, right) for left in lefts for right in matches[left] or [None] * (how == "left")]
     assert (Counter(map(tuple, values(test))), times(test)) == (Counter(model), [])
+    test.advance("10s")
     assert committed(test).counts.state_keys <= 1  # the serial number
 
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from streams.apps import committed, counts, send_at, times, window_counter, without_leader
+from streams.apps import committed, counts, send_at, times, values, window_counter, without_leader
 
-from zbroker.streams import tumbling
+from zbroker.streams import App, Timer, count, tumbling
 
 SECONDS = tumbling("1s", grace="0")
 CENTURY = 100 * 365 * 86_400_000
@@ -84,3 +84,74 @@ def test_a_run_after_the_end_goes_on_with_later_windows() -> None:
         send_at(test, *moments, run=False)
         test.finish()
     assert (counts(test), times(test)) == ([("k", 0, 1000, 1), ("k", 1000, 2000, 1)], [1])
+    assert "until_end has closed" in test.warnings[0]
+
+
+def test_a_run_after_the_end_still_joins_with_earlier_records() -> None:
+    app = App("app", late="late")
+    app.stream("in", str).join(app.stream("other", str), within="15m", how="left").map(list).to("out")
+    test = app.simulate()
+    for time, left, right in ((0, "a", "b"), (1, "b", "a")):
+        send_at(test, time, key=left)
+        send_at(test, time, key=right, topic="other")
+        test.finish()
+    assert (values(test), times(test)) == ([["a", None], ["b", "b"]], [1])
+
+
+def test_old_idle_markers_make_no_record_late_when_a_receiver_catches_up() -> None:
+    def slow(value: int) -> int:
+        test.host.seconds += 0.005
+        return value
+
+    app = App("app", late="late")
+    app.stream("a").key(str).join(app.stream("b").key(str).map(slow), within="1s").to("out")
+    test = app.simulate()
+    test.run()
+    test.manager.assign({task_id for task_id, task in test.manager.tasks.items() if task.stage.repartitions})
+    for second in range(40):
+        test.send("a", 0)
+        for number in range(0 if 5 <= second < 15 else 10):
+            test.send("b", number, run=False)
+        test.advance("1s")
+    test.crash()
+    test.advance("30s")
+    assert (times(test), len(values(test))) == ([], 88)
+
+
+def test_an_input_without_any_record_does_not_hold_back_a_join_several_stages_later() -> None:
+    app = App("app")
+    app.stream("in", str).key(str).join(app.stream("empty").key(str).key(str), within="1s", how="left").map(list).to(
+        "out"
+    )
+    test = app.simulate(partitions=2)
+    send_at(test, 0)
+    test.advance("12s")
+    assert values(test) == [["k", None]]
+
+
+def test_a_late_record_does_not_undo_the_time_that_has_passed_in_silence() -> None:
+    test = window_counter(tumbling("1h")).simulate()
+    send_at(test, 0)
+    test.advance("59m")
+    send_at(test, -1)
+    test.advance("2m")
+    assert counts(test) == [("k", 0, 3_600_000, 1)]
+
+
+@pytest.mark.parametrize("live", [True, False])
+def test_an_old_record_sets_no_timer_back_and_stays_late_behind_the_function(live: bool) -> None:
+    def watch(value: str, timer: Timer) -> str:
+        timer.after("2m")
+        return value
+
+    app = App("app", late="late")
+    app.stream("in", str).process(watch, on_timer=pytest.fail).window(SECONDS).aggregate(n=count()).to("out")
+    test = app.simulate()
+    send_at(test, 0, 100_000, 200_000, 5, run=live)
+    assert (counts(test)[0], times(test)) == (("k", 0, 1000, 1), [5])
+
+
+def test_a_window_over_the_apps_own_output_is_warned_of() -> None:
+    app = window_counter(SECONDS)
+    app.stream("first").to("in")
+    assert "not in the order of time" in app.simulate().warnings[0]

@@ -7,6 +7,8 @@ running    `k` key                        the accumulators
 windowed   `t` closing time, start, key   the accumulators
 session    `k` key                        [start, end, accumulators] of each session
            `t` closing time, key          True
+           `e` key                        the end of the last closed session
+           `x` time, key                  True: that end is not needed any more
 ========== ============================== ===========================================
 """
 
@@ -17,7 +19,7 @@ from typing import Any
 
 from zbroker.streams.aggregates import Aggregate
 from zbroker.streams.codec import unpack
-from zbroker.streams.events import Events, EventsFailed, Origin
+from zbroker.streams.events import Events, EventsFailed, Origin, apply
 from zbroker.streams.functions import Function
 from zbroker.streams.operators.base import KeyedOperator, require_keys
 from zbroker.streams.state_store import LocalStore, time_at, time_bytes
@@ -42,7 +44,7 @@ class Aggregation(KeyedOperator):
         """For each aggregate, the item of each event."""
         columns = []
         for aggregate, get in zip(self._aggregates, self._getters, strict=True):
-            items = self._call(get, events) if get else [1] * len(events)
+            items = apply(get.call, get.arguments(events), events.origins) if get else [1] * len(events)
             if aggregate.timed:
                 items = [None if item is None else [time, item] for time, item in zip(events.times, items, strict=True)]
             columns.append(items)
@@ -91,7 +93,7 @@ class RunningAggregation(Aggregation):
         self._changed.update(zip(events.keys, events.times, strict=True))
 
     def advance(self, _until: int, _limit: int) -> int:
-        results = Events()
+        results = Events(isolated=True)
         for key, time in self._changed.items():
             self._append_result(results, key, self.store.values[self.prefix + b"k" + key], time)
         self._changed.clear()
@@ -115,7 +117,7 @@ class WindowAggregation(Aggregation):
 
     def advance(self, until: int, limit: int) -> int:
         due = self.index.take_due(until, limit)
-        results = Events()
+        results = Events(isolated=True)
         for stored in self._changed if self._changes else due:
             key, start, end, kept = self._window(stored)
             # The last minute of an hour ends at the full hour, and still belongs to that hour.
@@ -123,7 +125,7 @@ class WindowAggregation(Aggregation):
         self._changed.clear()
         self._close(due)
         self.emit(results)
-        return len(due)
+        return len(due) + self._clean_up(limit - len(due))
 
     def _window(self, stored: bytes) -> tuple[bytes, int, int, Accumulators]:
         """Key, start, end and accumulators of a window in the index."""
@@ -203,7 +205,12 @@ class SessionAggregation(WindowAggregation):
             sessions = values[stored] or []
             open_after, end = max(time, watermark - self._grace), time + self._gap
             absorbed = sorted(one for one in sessions if one[1] > open_after and one[0] < end)
-            if not absorbed and end <= open_after:
+            is_inside = bool(absorbed) and absorbed[0][0] <= time
+            if (
+                time < open_after
+                and not is_inside
+                and (end <= open_after or time < self._closed_until(events.keys[index], sessions, open_after))
+            ):
                 late.append(index)
                 continue
             try:
@@ -215,6 +222,12 @@ class SessionAggregation(WindowAggregation):
             values[stored] = [*(one for one in sessions if one[1] not in ends), session]
             self._reschedule(events.keys[index], ends, session[1])
         self.context.report_late(events.take(late), self._late)
+
+    def _closed_until(self, key: bytes, sessions: list[Any], open_after: int) -> int:
+        """The end of a key's last closed session. An earlier record would make a session that overlaps it."""
+        return max(
+            [self.store.get(self.prefix + b"e" + key) or 0, *(one[1] for one in sessions if one[1] <= open_after)]
+        )
 
     def _combine(self, sessions: list[Accumulators], items: list[Any]) -> Accumulators:
         kept, *others = sessions or [self._initial()]
@@ -247,6 +260,14 @@ class SessionAggregation(WindowAggregation):
         for closes, key in map(self.index.split, due):
             stored = self.prefix + b"k" + key
             self.store.put(stored, [one for one in self.store.get(stored) if one[1] + self._grace != closes] or None)
+            if closes + self._gap > self.watermark:
+                self.store.put(self.prefix + b"e" + key, closes - self._grace)
+                self.store.put(self.expiry.key(closes + self._gap, key), True)
+
+    def _expire(self, entries: list[tuple[int, bytes]]) -> None:
+        for time, key in entries:
+            if self.store.get(self.prefix + b"e" + key) == time - self._gap - self._grace:
+                self.store.put(self.prefix + b"e" + key, None)
 
     def _show(self, value: Any) -> Any:
         return [self._result(kept) | {"start": start, "end": end} for start, end, kept in sorted(value)]

@@ -12,7 +12,6 @@ from typing import Any, Protocol
 from zbroker.errors import InvalidRecord
 from zbroker.streams.codec import unpack
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin, apply
-from zbroker.streams.functions import Function
 from zbroker.streams.state_store import LocalStore, StateStore, TimeIndex
 
 Job = Callable[[], Awaitable[None]]
@@ -28,6 +27,9 @@ class Context(Protocol):
 
     def admit(self, origin: Origin, value: Any) -> bool:
         """Whether to process an event that comes from the state. False: it has failed before, and is set aside."""
+
+    def set_aside(self, origin: Origin, value: Any, error: Exception) -> bool:
+        """Writes a failed event to the topic for errors. False if the pipeline has none."""
 
     def run_jobs(self, jobs: Sequence[Job]) -> None:
         """Runs async functions side by side, until all have ended."""
@@ -68,14 +70,39 @@ class Operator:
         """
         return 0
 
-    def _call(self, function: Function, events: Events) -> list[Any]:
-        """The results of a function for each event."""
-        arguments = events.records() if function.takes_record else events.values
-        if not function.is_async:
-            return apply(function.call, arguments, events.origins)
-        return self._call_async(lambda index: resolve(function.call(arguments[index])), events)
+    def is_behind(self, until: int) -> bool:
+        """Whether `advance` has left work that is due by a time."""
+        return self.index is not None and self.index.earliest <= until
 
-    def _call_async(self, call: Callable[[int], Awaitable[Any]], events: Events) -> list[Any]:
+    def _call_each(
+        self, call: Callable[[Any], Any], arguments: Sequence[Any], events: Events, *, is_async: bool = False,
+        left_no_trace: Callable[[int], bool] = lambda _index: True,
+    ) -> tuple[Events, list[Any]]:  # fmt: skip
+        """Makes a call for each event. Returns the events that have not failed, and their results.
+
+        A failed event that has left no trace is set aside at once. That saves making the other calls again.
+        """
+        failed: set[int] = set()
+
+        def tolerate(index: int, error: Exception) -> bool:
+            origin = events.origins[index]
+            value = events.values[index] if origin.value is None else None
+            if events.isolated and left_no_trace(index) and self.context.set_aside(origin, value, error):
+                failed.add(index)
+            return index in failed
+
+        if is_async:
+            results = self._call_async(lambda index: _resolve(call(arguments[index])), events, tolerate)
+        else:
+            results = apply(call, arguments, events.origins, tolerate)
+        if not failed:
+            return events, results
+        kept = [index for index in range(len(events)) if index not in failed]
+        return events.take(kept), [results[index] for index in kept]
+
+    def _call_async(
+        self, call: Callable[[int], Awaitable[Any]], events: Events, tolerate: Callable[[int, Exception], bool]
+    ) -> list[Any]:
         """The results of a call for each event's index: side by side for different keys, in order within a key."""
         results: list[Any] = [None] * len(events)
         errors: dict[Origin, Exception] = {}
@@ -90,8 +117,12 @@ class Operator:
                         return
                     try:
                         results[index] = await call(index)
-                    except Exception as error:
-                        errors[events.origins[index]] = error
+                    except (GeneratorExit, KeyboardInterrupt, SystemExit):
+                        raise
+                    except BaseException as raised:  # also asyncio's CancelledError
+                        error = raised if isinstance(raised, Exception) else RuntimeError(repr(raised))
+                        if not tolerate(index, error):
+                            errors[events.origins[index]] = error
 
             return run
 
@@ -110,6 +141,21 @@ class KeyedOperator(Operator):
         super().open(context, prefix, emit)
         self.store = context.store
         self.index = TimeIndex(self.store, prefix + b"t")
+        self.expiry = TimeIndex(self.store, prefix + b"x")
+        """State that goes without a result. It outlasts the end of the input, for the next run."""
+
+    def is_behind(self, until: int) -> bool:
+        return super().is_behind(until) or self.expiry.earliest <= self.watermark
+
+    def _clean_up(self, limit: int) -> int:
+        """Deletes up to so much expired state, and returns how much."""
+        due = self.expiry.take_due(self.watermark, limit)
+        self._expire(list(map(self.expiry.split, due)))
+        self.store.values.update(dict.fromkeys(due))
+        return len(due)
+
+    def _expire(self, entries: list[tuple[int, bytes]]) -> None:
+        """Deletes the state that entries of `expiry` stand for."""
 
     def entries(self, local: LocalStore, prefix: bytes, key: bytes | None) -> Iterator[tuple[bytes, Any]]:
         """The committed state of one key or (None) of all, as the application sees it."""
@@ -150,12 +196,15 @@ FLUSH = END_OF_TIME - 1
 def require_keys(events: Events) -> None:
     """Fails the events without a key."""
     if None in events.keys:
-        error = InvalidRecord("state is kept by key, and the record has no key; choose one with .key(…) or key=")
+        error = InvalidRecord(
+            "the record has no key, and state, joins and tables need one; have its producer send a key, or choose "
+            "one with .key(…) behind a filter for records whose field is null"
+        )
         raise EventsFailed(
             {origin: error for origin, key in zip(events.origins, events.keys, strict=True) if key is None}
         )
 
 
-async def resolve(called: Any) -> Any:
+async def _resolve(called: Any) -> Any:
     """The result of an async function, or the items of an async generator."""
     return [item async for item in called] if hasattr(called, "__aiter__") else await called

@@ -44,7 +44,7 @@ class Batches(Operator):
         except Exception as error:
             raise EventsFailed(self._blame(events, error)) from error
         latest = max(events.times)
-        origins = [Origin(self._function.name, -1, -1, latest, key, b"%d" % row) for row, key in enumerate(keys)]
+        origins = [Origin(self._function.name, -1, -1, latest, key, number=row) for row, key in enumerate(keys)]
         results = Events(keys, rows, [latest] * len(rows), origins)
         self.emit(results.take([index for index, row in enumerate(rows) if self.context.admit(origins[index], row)]))
 

@@ -6,8 +6,8 @@ A join of streams stores every record until no record that is on time can match 
 key in the store                              value
 ============================================= ================================================================
 `r` side, length of key, key, time, serial    the record's packed value
-`t` time, `x`, the record's key               True: the record expires at this time
-`t` time, `u`, the record's key               the origin of a left record without a match, to be emitted then
+`x` time, the record's key                    True: the record expires at this time
+`t` time, the record's key                    the origin of a left record without a match, to be emitted then
 `m` the record's key                          True: this left record was emitted without a match
 ============================================= ================================================================
 """
@@ -98,12 +98,12 @@ class StreamJoin(KeyedOperator):
     def _keep(self, group: bytes, time: int, serial: bytes, packed: bytes) -> bytes:
         stored = group + time_bytes(time) + serial
         self.store.insert(stored, packed)
-        self.store.insert(self.index.key(time + sum(self._window) + 1, b"x" + stored), True)
+        self.store.insert(self.expiry.key(time + sum(self._window) + 1, stored), True)
         insort(self._uncommitted.setdefault(group, []), stored)
         return stored
 
     def _unmatched_key(self, stored: bytes) -> bytes:
-        return self.index.key(_time_of(stored) + self._window.after + self._window.grace + 1, b"u" + stored)
+        return self.index.key(_time_of(stored) + self._window.after + self._window.grace + 1, stored)
 
     def _mark_matched(self, stored: bytes) -> bool:
         """Notes that a left record has a match. False if it is too late: "no match" is final (KAFKA-10847)."""
@@ -115,18 +115,19 @@ class StreamJoin(KeyedOperator):
     def advance(self, until: int, limit: int) -> int:
         self._uncommitted.clear()
         due = self.index.take_due(until, limit)
-        entries = [self.index.split(entry)[1] for entry in due]
-        expired = [entry[1:] for entry in entries if entry.startswith(b"x")]
+        results = Events(isolated=True)
+        for scheduled in due:
+            self._append_unmatched(results, self.index.split(scheduled)[1], self.store.values[scheduled])
+        self.store.values.update(dict.fromkeys(due))
+        self.emit(results)
+        return len(due) + self._clean_up(limit - len(due))
+
+    def _expire(self, entries: list[tuple[int, bytes]]) -> None:
+        expired = [stored for _, stored in entries]
         if self._keeps_left:
             expired += [self.prefix + b"m" + stored for stored in expired]
         self.store.load(expired)
-        results = Events()
-        for scheduled, entry in zip(due, entries, strict=True):
-            if entry.startswith(b"u"):
-                self._append_unmatched(results, entry[1:], self.store.values[scheduled])
-        self.store.values.update(dict.fromkeys(due + expired))
-        self.emit(results)
-        return len(due)
+        self.store.values.update(dict.fromkeys(expired))
 
     def _append_unmatched(self, results: Events, stored: bytes, place: list[Any]) -> None:
         key, time, packed = stored[len(self._group(LEFT, b"")) : -16], _time_of(stored), self.store.get(stored)

@@ -18,10 +18,11 @@ from __future__ import annotations
 import heapq
 from types import GeneratorType
 from typing import Any
+from zlib import crc32
 
 import msgspec
 
-from zbroker.streams.codec import new_packer, snapshot, unpack
+from zbroker.streams.codec import IMMUTABLE, new_packer, snapshot, unpack
 from zbroker.streams.events import END_OF_TIME, Events, Origin, apply, key_bytes
 from zbroker.streams.functions import Function, Out, State, Timer
 from zbroker.streams.operators.base import KeyedOperator, require_keys
@@ -37,13 +38,13 @@ class ProcessFunction(KeyedOperator):
         self._function = function
 
     def process(self, events: Events, _side: int) -> None:
-        self._emit_results(events, self._run(self._function, events))
+        self._emit_results(*self._run(self._function, events))
 
-    def _run(self, function: Function, events: Events, timer: Timer | None = None) -> list[list[Any]]:
+    def _run(self, function: Function, events: Events, timer: Timer | None = None) -> tuple[Events, list[Any]]:
         """The results of a function for each event. They are copies, since a later call may change the state."""
         values, call, state_name = self.store.values, function.call, function.state
         keys = self._load(events) if state_name else []
-        arguments = events.records() if function.takes_record else events.values
+        arguments = function.arguments(events)
         takes_value = function is self._function
 
         def begin(index: int) -> tuple[Any, State[Any] | None]:
@@ -67,9 +68,10 @@ class ProcessFunction(KeyedOperator):
                 values[keys[index]] = state.value
             return results
 
-        return (
-            self._call_async(run_async, events) if function.is_async else apply(run, range(len(events)), events.origins)
-        )
+        return self._call_each(
+            run_async if function.is_async else run, range(len(events)), events, is_async=function.is_async,
+            left_no_trace=lambda index: not state_name or type(values[keys[index]]) in IMMUTABLE,
+        )  # fmt: skip
 
     def _emit_results(self, events: Events, results: list[list[Any]]) -> None:
         out = flatten(events, results)
@@ -101,38 +103,43 @@ class ProcessWithTimer(ProcessFunction):
             if watermark == END_OF_TIME:
                 future.append(index)
                 continue
-            origin = msgspec.structs.replace(events.origins[index], value=packed[index], packed=True)
+            origin = msgspec.structs.replace(
+                events.origins[index], value=packed[index], packed=True, number=crc32(events.keys[index])
+            )
             waiting = [events.keys[index], time, msgspec.msgpack.encode(origin)]
             self.store.insert(self.index.key(max(time, watermark), b"r" + serials[index]), waiting)
         self.context.report_late(events.take(future), None)
 
     def advance(self, until: int, limit: int) -> int:
         due, done = self.index.take_due(until, limit), 0
-        called, results = Events(), []
+        called, results, watermarks = Events(), [], []
         while due and done < limit:
             done += 1
             stored = heapq.heappop(due)
             waiting, self.store.values[stored] = self.store.values[stored], None
             if waiting is None:  # a timer that an earlier record has changed
                 continue
-            time, rest = self.index.split(stored)
+            now, rest = self.index.split(stored)
             if waiting is True:
-                function, key, value = self._on_timer, rest[1:], None
+                function, key, time, value = self._on_timer, rest[1:], now, None
                 origin = Origin(function.name, -1, -1, time, key)
                 self.store.put(self.prefix + b"d" + key, None)
             else:
                 function, (key, time, encoded) = self._function, waiting
                 origin = _decode_origin(encoded)
                 value = unpack(origin.value or b"")
-            if self.context.admit(origin, None):
-                timer = Timer(key, time, self.store.get(self.prefix + b"d" + key))
+            timer = Timer(key, now, self.store.get(self.prefix + b"d" + key))
+            event = Events([key], [value], [time], [origin], isolated=True)
+            if self.context.admit(origin, None) and (succeeded := self._run(function, event, timer)[1]):
                 called.append(key, value, time, origin)
-                results += self._run(function, Events([key], [value], [time], [origin]), timer)
+                results += succeeded
+                watermarks.append(now)
                 if waiting is True and time > self.watermark:
                     timer.cancel()  # the input has ended, and a timer that repeats itself never would
                 self._schedule(timer, due, until)
         if due:
             self.index.earliest = min(self.index.earliest, self.index.split(due[0])[0])
+        called.watermarks = watermarks
         self._emit_results(called, results)
         return done
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from zbroker.streams.events import Events, apply, key_bytes
+from zbroker.streams.events import Events, key_bytes
 from zbroker.streams.functions import Function
 from zbroker.streams.operators.base import Operator
 
@@ -18,12 +18,17 @@ class FunctionOperator(Operator):
     def __init__(self, function: Function) -> None:
         self.function = function
 
+    def _call(self, events: Events) -> tuple[Events, list[Any]]:
+        function = self.function
+        return self._call_each(function.call, function.arguments(events), events, is_async=function.is_async)
+
 
 class Filter(FunctionOperator):
     """Keeps the events for which the function is true."""
 
     def process(self, events: Events, _side: int) -> None:
-        keep = apply(bool, self._call(self.function, events), events.origins)
+        events, results = self._call(events)
+        events, keep = self._call_each(bool, results, events)
         self.emit(events if all(keep) else events.select(lambda column: list(compress(column, keep))))
 
 
@@ -31,28 +36,33 @@ class Map(FunctionOperator):
     """Replaces each value by the function's result."""
 
     def process(self, events: Events, _side: int) -> None:
-        self.emit(events.with_values(self._call(self.function, events)))
+        events, results = self._call(events)
+        self.emit(events.with_values(results))
 
 
 class FlatMap(FunctionOperator):
     """Replaces each value by the items of the function's result."""
 
     def process(self, events: Events, _side: int) -> None:
-        self.emit(flatten(events, apply(_items, self._call(self.function, events), events.origins)))
+        events, results = self._call(events)
+        self.emit(flatten(*self._call_each(_items, results, events)))
 
 
 class SelectKey(FunctionOperator):
     """Replaces each key by the function's result."""
 
     def process(self, events: Events, _side: int) -> None:
-        keys = apply(key_bytes, self._call(self.function, events), events.origins)
+        events, results = self._call(events)
+        events, keys = self._call_each(key_bytes, results, events)
         self.emit(msgspec.structs.replace(events, keys=keys))
 
 
 def flatten(events: Events, results: list[list[Any]]) -> Events:
     """An event for each of each event's results."""
     indexes = [index for index, items in enumerate(results) for _ in items]
-    return events.take(indexes).with_values(list(chain.from_iterable(results)))
+    flat = events.take(indexes).with_values(list(chain.from_iterable(results)))
+    flat.isolated = False
+    return flat
 
 
 def _items(result: Any) -> list[Any]:

@@ -13,14 +13,15 @@ from typing import Any
 import msgspec
 
 from zbroker.errors import AppFailed, Diverged, InvalidRecord, OffsetOutOfRange, ZBrokerError
-from zbroker.protocol.batch import APPEND_TIME
+from zbroker.protocol.batch import APPEND_TIME, PayloadRecord
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
 from zbroker.streams.codec import unpack
-from zbroker.streams.events import Events, Origin
+from zbroker.streams.events import NO_TIME, Events, Origin
 from zbroker.streams.functions import Function, event_time
 from zbroker.streams.task.partition import FETCH_BYTES, Batch, RemotePartition
 from zbroker.streams.task.progress import Position, Skip, failure
 from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
+from zbroker.streams.task.sink import SERIAL_HEADER
 from zbroker.streams.task.watermarks import Marker
 from zbroker.streams.topology import StageInput
 
@@ -41,6 +42,7 @@ class Input:
         limit: records from this offset on may not be taken yet.
         required: a table is read up to this offset before any stream.
         has_gaps: whether the records of the last `peek` include `NO_VALUE`.
+        known_time: an event time that the task had seen before the records behind `position` were written.
         active_at: when records last moved the partition's clock.
         error: why nothing can be read behind the buffered records.
     """
@@ -62,6 +64,8 @@ class Input:
         self.limit: float = inf
         self.required = 0
         self.has_gaps = False
+        self.known_time = NO_TIME
+        self._serials = dict(position.serials)
         self.active_at = -inf
         self.error: AppFailed | None = None
         self.buffer_limit = FETCH_BYTES
@@ -73,6 +77,8 @@ class Input:
         self._epochs: deque[tuple[int, int]] = deque()
         """Base offset and leader epoch of the unpacked batches."""
         self._markers: deque[tuple[int, Marker]] = deque()
+        self._senders: deque[tuple[int, int, int]] = deque()
+        """Base offset, sender and serial number of the unpacked batches of a repartition topic."""
         self._taken = 0
         self._decoded, self._decoded_from = Events(), 0
 
@@ -182,6 +188,9 @@ class Input:
             position.epoch = self._fetched_epoch
         elif not self._taken or self._rows.values[self._taken - 1] + 1 != position.offset:
             position.epoch = -1  # the offset before it was not a record of these batches
+        while self._senders and self._senders[0][0] < position.offset:
+            offset, sender, serial = self._senders.popleft()
+            position.serials[sender] = serial, offset
         while self._markers and self._markers[0][0] < position.offset:
             self._markers.popleft()
         self._rows = self._rows.slice(self._taken, len(self._rows))
@@ -226,12 +235,27 @@ class Input:
                 for offset, time, record in zip(offsets, times, records, strict=True)
             ]
             return rows
+        if not records or self._is_repeated(batch.header.base_offset, records[-1]):
+            return Events()
         sent: list[Any] = [_decode_row(record.value or b"") for record in records]
         rows.origins = sent
-        if sent and type(sent[-1]) is Marker:  # a sender puts its marker last
+        if type(sent[-1]) is Marker:  # a sender puts its marker last
             self._markers.append((offsets[-1], sent[-1]))
             return rows.slice(0, len(rows) - 1)
         return rows
+
+    def _is_repeated(self, offset: int, last: PayloadRecord) -> bool:
+        """Whether a sender has delivered a batch before.
+
+        The broker cannot always tell. Processed batches are deleted, and a new replica knows nothing of them.
+        """
+        sender, serial = msgspec.msgpack.decode(dict(last.headers).get(SERIAL_HEADER) or b"", type=tuple[int, int])
+        newest, at = self._serials.get(sender, (-1, -1))
+        if serial <= newest and offset != at:
+            return True
+        self._serials[sender] = serial, offset
+        self._senders.append((offset, sender, serial))
+        return False
 
     def _decode(self, rows: Events, errors: dict[Origin, Exception]) -> Events:
         source, decoders = self.planned.source, self._decoders
@@ -247,7 +271,7 @@ class Input:
             except Exception as error:
                 errors[origin] = error
                 values.append(NO_VALUE)
-        rows.values, rows.unchanged = values, True
+        rows.values, rows.unchanged, rows.isolated = values, True, True
         if source is None:
             rows.watermarks = [origin.watermark for origin in rows.origins]
         elif source.time is not None:
@@ -257,7 +281,7 @@ class Input:
 
 def _read_times(function: Function, events: Events, errors: dict[Origin, Exception]) -> None:
     call, times, plausible = function.call, events.times, LIKELY_SECONDS.stop
-    for index, argument in enumerate(events.records() if function.takes_record else events.values):
+    for index, argument in enumerate(function.arguments(events)):
         try:
             time = 0 if events.values[index] is NO_VALUE else call(argument)
             times[index] = time if type(time) is int and plausible < time < TIMESTAMP_MAX else event_time(time)

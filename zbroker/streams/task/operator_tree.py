@@ -48,7 +48,7 @@ class OperatorTree:
             until = FLUSH if flush and not self.is_behind else operator.watermark
             done += operator.advance(until, limit - done)
             passed_on = max(NO_TIME, operator.watermark - operator.delay)
-            if operator.index is not None and operator.index.earliest <= until:
+            if operator.is_behind(until):
                 self.is_behind, passed_on = True, NO_TIME
             target = self._stage.steps[index].target
             reached[target] = min(passed_on, reached.get(target, END_OF_TIME))

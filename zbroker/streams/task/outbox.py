@@ -34,6 +34,7 @@ from zbroker.streams.task.commit_log import OUTPUT, CommitLog, TaskMigrated, enc
 from zbroker.streams.task.partition import Batch, RemotePartition
 from zbroker.streams.task.progress import OutputProgress, Skip, Undelivered, failure
 from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
+from zbroker.streams.topology import is_internal
 from zbroker.topics import DAY
 
 SLOTS = 5
@@ -128,8 +129,13 @@ class Outbox:
             output.epoch, output.sequence = epoch + 1, 0
         elif skip == Skip("output", name, output.sequence) and output.queue and expected <= output.sequence:
             self._scheduler.host.warn(f"skipping {self._pop(output)} results for {name}")
-        elif output.queue and ages[output.queue[0].key] > REMEMBERED_MS:
-            await self._search(name)
+        elif output.queue and not is_internal(output.topic):  # the next stage drops repeats by itself
+            if ages[output.queue[0].key] > REMEMBERED_MS:
+                await self._search(name)
+            elif not expected and 0 <= output.offset < (await self._partitions[name].offsets()).log_start_offset:
+                self._scheduler.host.warn(
+                    f"{name} gets {queued} results that it may have had already, among records that are deleted by now"
+                )
         if not output.queue or output.offset < 0:
             output.offset = (await self._partitions[name].offsets()).offset
 

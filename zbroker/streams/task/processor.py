@@ -5,7 +5,7 @@ An attempt that fails is undone as a whole, and the next attempt knows more:
 ==================================== =====================================================================
 the attempt                          the next attempt
 ==================================== =====================================================================
-an event raises, with `on_error`     sets the event aside, and ends soon after it
+an event raises, with `on_error`     sets the event aside, and ends after it
 an event raises, without             ends before the record; the task commits that much, and stops
 is too large for one batch           takes fewer records and windows; a single one counts as an exception
 ==================================== =====================================================================
@@ -19,13 +19,13 @@ from math import inf
 from typing import Any, NamedTuple
 
 from zbroker.errors import AppFailed, MessageTooLarge, SerializationError
-from zbroker.streams.events import NO_TIME, Events, EventsFailed, Origin
+from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
 from zbroker.streams.operators.base import Job
 from zbroker.streams.state_store import Changes, StateStore
 from zbroker.streams.task.input import NO_VALUE, Input
 from zbroker.streams.task.operator_tree import OperatorTree
 from zbroker.streams.task.outbox import Outputs
-from zbroker.streams.task.progress import Progress, Skip, TaskSettings, failure
+from zbroker.streams.task.progress import NO_GOAL, Progress, Skip, TaskSettings, failure
 from zbroker.streams.task.scheduler import Host
 from zbroker.streams.task.sink import Sink
 from zbroker.streams.task.watermarks import Marker, Watermarks
@@ -37,6 +37,8 @@ RECORDS_MAX = 100_000
 SLICE_MAX = 2000
 """The most records that pass through the operators at a time. More would not fit into the processor's cache."""
 CHANGE_OVERHEAD = 13
+ATTEMPTS_MAX = 20
+"""After so many failed attempts no event gets another chance, so that a transaction surely ends."""
 
 
 class Transaction(NamedTuple):
@@ -66,6 +68,7 @@ class Processor:
 
     Attributes:
         error: why the task must stop once the last transaction is committed.
+        last_late: describes the last late record.
         clock_moved: whether silence has moved a clock since the last transaction.
         idle_at: for each clock, a moment at which its input is known to have been idle.
         announced_at: when the last idle marker was delivered; infinite while it is on its way.
@@ -87,13 +90,17 @@ class Processor:
         self._tables = [one for one in inputs if one.planned.is_table]
         self._streams = [one for one in inputs if not one.planned.is_table]
         self.tree = OperatorTree(stage, self, sink.write, progress.operator_watermarks)
-        least = settings.concurrency if any(one.step.is_async for one in stage.steps) else 1
+        self._is_async = any(one.step.is_async for one in stage.steps)
+        least = settings.concurrency if self._is_async else 1
         self._slice = BatchSizer(TRANSACTION_SECONDS / 2, least, SLICE_MAX)
         self._due = BatchSizer(TRANSACTION_SECONDS * 2, max(least, 16), RECORDS_MAX)
         self._limit = RECORDS_MAX
         """The most records, and the most windows, of one transaction."""
         self._errors: dict[Origin, Exception] = {}
-        self._set_aside: list[Origin] = []
+        self._set_aside: dict[Origin, Exception] = {}
+        self._attempts = 0
+        self._ends_here = False
+        self.last_late = ""
         self._last_origin: Origin | None = None
         self._idle_marker_at: dict[str, float] = {}
         self._sent_watermark, self._sent_at = NO_TIME, -inf
@@ -123,13 +130,19 @@ class Processor:
                 if transaction := self._attempt(reads=not was_behind):
                     return transaction
             except EventsFailed as failed:
-                if failed.errors.keys() <= self._errors.keys():  # it cannot even be set aside
-                    origin, error = failed.errors.popitem()
-                    raise self._failure(origin, error) from error
-                self._errors |= failed.errors
+                self._learn(failed.errors)
             progress.clocks.update(clocks)
             progress.counts, progress.watermark, self._sent_watermark, self._sent_at, self.announced_at = saved
             self._undo()
+
+    def _learn(self, errors: dict[Origin, Exception]) -> None:
+        if errors.keys() <= self._errors.keys():  # they cannot even be set aside
+            origin, error = errors.popitem()
+            raise self._failure(origin, error) from error
+        self._attempts += 1
+        if self._attempts <= ATTEMPTS_MAX:  # later events get another chance: these may have made them fail
+            self._errors = {origin: error for origin, error in self._errors.items() if origin in self._set_aside}
+        self._errors |= errors
 
     def _undo(self) -> None:
         self.error = None
@@ -142,7 +155,9 @@ class Processor:
         self.tree = OperatorTree(self._stage, self, self._sink.write, self._progress.operator_watermarks)
 
     def _attempt(self, *, reads: bool) -> Transaction | None:
+        self._ends_here = False
         taken = self._read() if reads else 0
+        record = self._last_origin
         closed, finished = self._advance(0 if taken == self._limit == 1 else min(self._limit, self._due.size))
         self._progress.counts.written += self._sink.written
         outputs, items = self._sink.take(), max(taken, closed)
@@ -150,12 +165,15 @@ class Processor:
             changes = self.store.changes()
             self._check_size(changes, outputs, items)
         except (SerializationError, MessageTooLarge) as error:
-            if taken + closed <= 1 and self._last_origin is not None:
-                raise EventsFailed({self._last_origin: error}) from error
+            culprit = record if taken else self._last_origin
+            if taken + closed == 1 and culprit is not None:
+                raise EventsFailed({culprit: error}) from error
             if not items:
                 raise
             self._limit = max(1, items // 2)
             return None
+        if self._attempts:  # failures tend to come together, and each undoes a whole transaction
+            self._limit = max(1, items // 2)
         self._accept(changes, taken, finished)
         return Transaction(changes, outputs)
 
@@ -172,11 +190,11 @@ class Processor:
         keys, size = self.store.growth(changes)
         counts.state_keys, counts.state_bytes = counts.state_keys + keys, counts.state_bytes + size
         counts.processed += taken
-        counts.failed += len(self._set_aside)
         progress.operator_watermarks, progress.finished = self.tree.watermarks(), finished
-        for origin in dict.fromkeys(self._set_aside):
-            progress.error = _describe(origin, self._errors.pop(origin))
-        self._set_aside.clear()
+        if self._set_aside:
+            progress.skipped = [name for name in progress.skipped if name not in map(str, self._set_aside)]
+            progress.error = _describe(*self._set_aside.popitem())
+        self._errors, self._set_aside, self._attempts = {}, {}, 0
         self.clock_moved = False
         for one in self._inputs:
             one.accept()
@@ -202,7 +220,7 @@ class Processor:
             before, now = now, clock()
             self._slice.measured(count, now - before)
             is_full = taken >= self._limit or self._sink.size > self._commit_bytes // 2
-            if is_full or self._set_aside or self.error or now - began > TRANSACTION_SECONDS:
+            if is_full or self._ends_here or now - began > TRANSACTION_SECONDS:
                 break
         return taken
 
@@ -214,23 +232,21 @@ class Processor:
             heads.append((events.times[first] if first < len(events) else NO_TIME, number, events, first))
         (_, number, events, first), *others = sorted(heads)
         end = min(len(events), first + most)
-        if others and readable[number].planned.source:  # a repartition topic is not in the order of time anyway
+        # A repartition topic is not in the order of time anyway, and async calls overlap only within a slice.
+        if others and readable[number].planned.source and not self._is_async:
             end = next((index for index in range(first, end) if events.times[index] > others[0][0]), end)
         return readable[number], events.slice(first, end)
 
     def _process(self, source: Input, events: Events) -> int:
         """Passes records to the operators, and returns how many it has taken."""
         errors = self._errors
-        failed = [index for index, origin in enumerate(events.origins) if origin in errors] if errors else []
-        stops = bool(failed) and self._stage.pipeline.on_error is None
-        count = failed[0] if stops else len(events)
+        count = len(events)
+        if errors:
+            count = next((index for index, origin in enumerate(events.origins) if origin in errors), count)
+        if events.values and not count:
+            return self._pass_failed(source, events.origins[0], decoded=events.values[0] is not NO_VALUE)
         source.take(count)
-        if stops:
-            origin = events.origins[count]
-            self.error = self._failure(origin, errors[origin], Skip("input", source.name, source.offset + 1))
-            events = events.slice(0, count)
-        elif failed:
-            events = events.take([index for index, origin in enumerate(events.origins) if self.admit(origin, None)])
+        events = events.slice(0, count)
         if source.has_gaps:
             events = events.take([index for index, value in enumerate(events.values) if value is not NO_VALUE])
         if events.values:
@@ -240,8 +256,19 @@ class Processor:
             self.tree.process(source.planned.target, source.planned.side, events)
         return count
 
+    def _pass_failed(self, source: Input, origin: Origin, *, decoded: bool) -> int:
+        """Sets the next record aside, or stops before it. Returns how many records it has taken."""
+        if self.set_aside(origin, None, self._errors[origin]):
+            source.take(1)
+            self._ends_here = decoded
+            return 1
+        self.error = self._failure(origin, self._errors[origin], Skip("input", source.name, source.offset + 1))
+        self._ends_here = True
+        return 0
+
     def _failure(self, origin: Origin, error: Exception, skip: Skip | None = None) -> AppFailed:
-        advice = "" if self._stage.pipeline.on_error else '; with on_error="TOPIC" an app sets such records aside'
+        advice = '; correct the program, or have it set such records aside with on_error="TOPIC"'
+        advice = "" if self._stage.pipeline.on_error else advice
         place = {"topic": origin.topic, "partition": origin.partition, "offset": origin.offset}
         return failure(_describe(origin, error) + advice, skip, error, **place)
 
@@ -253,9 +280,11 @@ class Processor:
         for one in self._streams:
             for marker in one.markers():
                 name = f"{one.name}:{marker.task}"
-                self.watermarks.on_marker(name, marker)
+                self.watermarks.on_marker(one.name, marker, one.known_time)
                 if marker.idle:  # the sender has looked at its input after its previous marker
                     self.idle_at[name], self._idle_marker_at[name] = self._idle_marker_at.get(name, -inf), now
+                else:
+                    self.idle_at[name] = self._idle_marker_at[name] = -inf
         ended = self._ended()
         flush = self._settings.until_end and len(ended) == len(progress.clocks)
         progress.watermark = max(progress.watermark, self.watermarks.least(ended))
@@ -270,14 +299,14 @@ class Processor:
         """With `until_end`: the clocks whose inputs have reached the goal."""
         if not self._settings.until_end:
             return set()
-        senders = {name for name, clock in self._progress.clocks.items() if clock.ended >= self._progress.goal}
+        senders = {name for name, clock in self._progress.clocks.items() if clock.ended.covers(self._progress.goal)}
         return senders | {one.name for one in self._streams if one.offset >= one.limit}
 
     def _write_marker(self, finished: bool, now: float) -> None:
         to_all = self.marker_due() <= now or finished > self._progress.finished
         if to_all or self._stage.sends_watermarks:
             idle = to_all and self._is_idle()
-            marker = Marker(self._task, self.tree.output_watermark, idle, self._progress.goal if finished else -1)
+            marker = Marker(self._task, self.tree.output_watermark, idle, self._progress.goal if finished else NO_GOAL)
             self._sink.write_marker(marker, to_all=to_all)
             if to_all:
                 self._sent_watermark, self._sent_at = marker.watermark, now
@@ -302,19 +331,37 @@ class Processor:
     # The operators' context ---
 
     def report_late(self, events: Events, topic: str | None) -> None:
+        if not events.values:
+            return
         self._progress.counts.late += len(events)
-        if events.values and (topic := topic or self._stage.pipeline.late):
+        behind = max([self._progress.watermark, *(events.watermarks or [])[-1:]]) - events.times[-1]
+        if behind > END_OF_TIME // 2:
+            why = "is too far in the future; check the clock of its producer"
+        elif behind > 0:
+            why = f"is {behind / 1000:.3f} s behind event time; check grace=, and the clocks of all producers"
+        else:
+            why = "belongs to a window that a run with until_end has closed"
+        self.last_late = f"{events.origins[-1]}, key {events.keys[-1]!r}, whose time {events.times[-1]} {why}"
+        if topic := topic or self._stage.pipeline.late:
             self._sink.write_late(topic, events)
 
     def admit(self, origin: Origin, value: Any) -> bool:
         self._last_origin = origin
         if not self._errors or origin not in self._errors:
             return True
-        if self._stage.pipeline.on_error is None:
-            raise self._failure(origin, self._errors[origin])
-        self._sink.write_failed(self._stage.pipeline.on_error, origin, value, self._errors[origin])
-        self._set_aside.append(origin)
+        if not self.set_aside(origin, value, self._errors[origin]):
+            if str(origin) not in self._progress.skipped:
+                raise self._failure(origin, self._errors[origin], Skip("event", str(origin)))
+            self._set_aside[origin] = self._errors[origin]
         return False
+
+    def set_aside(self, origin: Origin, value: Any, error: Exception) -> bool:
+        if self._stage.pipeline.on_error is None:
+            return False
+        self._set_aside[origin] = error
+        self._progress.counts.failed += 1
+        self._sink.write_failed(self._stage.pipeline.on_error, origin, value, error)
+        return True
 
     def run_jobs(self, jobs: Sequence[Job]) -> None:
         self._host.run_jobs(jobs)

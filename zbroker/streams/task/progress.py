@@ -33,14 +33,33 @@ class TaskSettings(msgspec.Struct, frozen=True):
         return min(1.0, max(0.05, self.idle / 10))
 
 
+class Goal(msgspec.Struct, frozen=True, array_like=True):
+    """Where a run with `until_end` ends: a hash of the ids of a pipeline's inputs, and the sum of their end offsets."""
+
+    topics: int = -1
+    offsets: int = -1
+
+    def covers(self, other: Goal) -> bool:
+        """Whether this goal was set at the same time as the other, or later."""
+        return self.topics == other.topics and self.offsets >= other.offsets
+
+
+NO_GOAL = Goal()
+
+
 class Position(msgspec.Struct, array_like=True):
-    """The next offset to process in an input partition, and the leader epoch of the record before it."""
+    """The next offset to process in an input partition, and the leader epoch of the record before it.
+
+    Attributes:
+        serials: in a repartition topic, the serial number and the offset of each sender's last batch.
+    """
 
     topic: str
     topic_id: str
     partition: int
     offset: int
     epoch: int = -1
+    serials: dict[int, tuple[int, int]] = {}
 
 
 class InputClock(msgspec.Struct, array_like=True):
@@ -51,7 +70,8 @@ class InputClock(msgspec.Struct, array_like=True):
         silence: seconds for which the partition is known to have had no new record.
         floor: the time of other inputs that this idle input does not hold back.
         offered: the next `floor` of a sender, if it says again that it is idle.
-        ended: the goal that a sender has reached with `until_end`; else -1.
+        ended: the goal that a sender has reached with `until_end`.
+        gained: ms that an earlier silence has added to `highest`.
     """
 
     highest: int = NO_TIME
@@ -59,7 +79,8 @@ class InputClock(msgspec.Struct, array_like=True):
     idle: bool = False
     floor: int = NO_TIME
     offered: int = NO_TIME
-    ended: int = -1
+    ended: Goal = NO_GOAL
+    gained: int = 0
 
 
 class Undelivered(msgspec.Struct, array_like=True):
@@ -99,12 +120,13 @@ class Skip(msgspec.Struct, frozen=True):
     kind      name                  effect
     ========= ===================== ==================================================================
     input     an input partition    reading goes on at the offset `at`
+    event     its origin            a result or a timer that raises an exception is dropped
     output    an output partition   the batch with the sequence `at` is dropped
     sequences                       outputs that the commit log has forgotten may be written again
     ========= ===================== ==================================================================
     """
 
-    kind: Literal["input", "output", "sequences"]
+    kind: Literal["input", "event", "output", "sequences"]
     name: str = ""
     at: int = 0
 
@@ -125,7 +147,8 @@ class Progress(msgspec.Struct):
 
     Attributes:
         operator_watermarks: by the operator's prefix.
-        goal: with `until_end`, the sum of the end offsets of the pipeline's inputs. A later run has a higher goal.
+        serial: the number of the last batch for a repartition topic.
+        skipped: the names of events that `zbroker app skip` has given up, until they occur again.
         finished: whether the task has reached its goal, and has closed all windows.
         waiting: what holds the task up, for people.
         error: the latest error, and `stopped` whether it has stopped the task.
@@ -139,7 +162,9 @@ class Progress(msgspec.Struct):
     operator_watermarks: dict[bytes, int] = {}
     outputs: dict[str, OutputProgress] = {}
     counts: Counts = msgspec.field(default_factory=Counts)
-    goal: int = -1
+    serial: int = 0
+    skipped: list[str] = []
+    goal: Goal = NO_GOAL
     finished: bool = False
     waiting: str = ""
     error: str = ""

@@ -144,8 +144,6 @@ class Scheduler:
                 return outcome, frame
             if not (outcome.retriable and self.patient) or isinstance(outcome, TOPIC_GONE):
                 raise outcome
-            if known is None:
-                self.host.warn(f"waiting for {place}: {outcome}")
             self.problems[place] = known or f"{place}: {outcome}"
             await self.sleep(RETRY_PAUSE)
 

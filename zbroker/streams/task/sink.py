@@ -16,17 +16,22 @@ from zbroker.client.producer.partitioner import crc32
 from zbroker.client.records import Headers
 from zbroker.errors import InvalidRecord, MessageTooLarge
 from zbroker.protocol import messages
-from zbroker.protocol.batch import PayloadRecord, encode_batch
+from zbroker.protocol.batch import HEADER_SIZE, PayloadRecord, encode_batch
 from zbroker.protocol.timestamps import TIMESTAMP_MAX
 from zbroker.streams.codec import new_packer, unpack
 from zbroker.streams.events import NO_TIME, Events, EventsFailed, Origin, apply
 from zbroker.streams.task.outbox import Outputs
 from zbroker.streams.task.partition import max_batch
+from zbroker.streams.task.progress import Progress
 from zbroker.streams.task.watermarks import Marker
 from zbroker.streams.topology import Stage
 
 RECORD_OVERHEAD = 32
+DEAD_LETTER_MAX = 6 << 20
+"""Bytes of a failed record that are kept. It has to fit into a commit."""
 ERROR_TEXT_MAX = 500
+SERIAL_HEADER = "serial"
+"""The header of the last record of each batch in a repartition topic: the sender, and the batch's number."""
 
 _encode_json = msgspec.json.Encoder().encode
 _encode = msgspec.msgpack.Encoder().encode
@@ -45,7 +50,8 @@ class Sink:
         written: how many of them are results.
     """
 
-    def __init__(self, stage: Stage, task: int, topics: Mapping[str, messages.Topic]) -> None:
+    def __init__(self, stage: Stage, task: int, topics: Mapping[str, messages.Topic], progress: Progress) -> None:
+        self._progress = progress
         self.size = self.written = 0
         self._stage = stage
         self._output = stage.output
@@ -75,7 +81,10 @@ class Sink:
         watermarks = events.watermarks or repeat(NO_TIME)
         if not (events.unchanged and self._sends_bytes):
             rows = zip(origins, apply(new_packer(), events.values, origins), watermarks, strict=False)
-            return [replace(origin, value=value, packed=True, watermark=mark) for origin, value, mark in rows]
+            return [
+                replace(origin, value=value, packed=True, watermark=mark, number=number)
+                for number, (origin, value, mark) in enumerate(rows)
+            ]
         if events.watermarks is None:
             return origins
         return [replace(origin, watermark=mark) for origin, mark in zip(origins, watermarks, strict=True)]
@@ -93,8 +102,11 @@ class Sink:
         if value is None:
             value = _unpacked(origin.value) if origin.packed and origin.value else origin.value
         text = f"{type(error).__name__}: {error}"[:ERROR_TEXT_MAX].encode(errors="replace")
-        events = Events([origin.key], [value], [origin.timestamp], [origin])
-        self._add(topic, events, [_readable(value)], [(*_place_headers(origin), ("zbroker.error", text))])
+        headers, encoded = (*_place_headers(origin), ("zbroker.error", text)), _readable(value)
+        room = max(0, min(self._limits[topic], DEAD_LETTER_MAX) - len(_encode((origin.key, headers))) - 2 * HEADER_SIZE)
+        if encoded is not None and len(encoded) > room:
+            headers, encoded = (*headers, ("zbroker.truncated", b"%d" % len(encoded))), encoded[:room]
+        self._add(topic, Events([origin.key], [value], [origin.timestamp], [origin]), [encoded], [headers])
 
     def write_marker(self, marker: Marker, *, to_all: bool) -> None:
         """Puts a marker behind the records of the repartition topic: in all partitions, or in those with records."""
@@ -141,6 +153,9 @@ class Sink:
         base, latest, limit = times[0], max(times), self._limits[topic]
         for row, time in zip(rows, times, strict=True):
             row.timestamp_delta = time - base
+        if self._stage.repartitions and topic == self._output:
+            self._progress.serial += 1
+            rows[-1].headers = ((SERIAL_HEADER, _encode((self._task, self._progress.serial))),)
         batch = encode_batch(rows, base_timestamp=base, max_timestamp=latest, with_crc=False)
         if len(batch) <= limit and base >= 0 and latest <= TIMESTAMP_MAX:
             return [batch]

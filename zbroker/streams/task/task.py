@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from functools import partial
 from math import inf
 from typing import Literal
+from zlib import crc32
 
 import msgspec
 
@@ -25,7 +26,7 @@ from zbroker.streams.task.input import Input
 from zbroker.streams.task.outbox import Outbox, Outputs
 from zbroker.streams.task.partition import RemotePartition, describe, max_batch
 from zbroker.streams.task.processor import Processor
-from zbroker.streams.task.progress import InputClock, Position, Progress, Skip, TaskSettings, failure
+from zbroker.streams.task.progress import NO_GOAL, Goal, InputClock, Position, Progress, Skip, TaskSettings, failure
 from zbroker.streams.task.scheduler import TOPIC_GONE, Host, Scheduler
 from zbroker.streams.task.sink import Sink
 from zbroker.streams.topology import Stage, is_internal
@@ -63,7 +64,7 @@ PROGRESS_BYTES = 4096
 ENTRY_BYTES = 1000
 
 Offsets = Mapping[str, Mapping[int, int]]
-"""Offsets by topic and partition."""
+"""Offsets by topic id and partition."""
 
 
 class Task:
@@ -199,16 +200,20 @@ class Task:
         )
         self.outbox = Outbox(self.scheduler, self._log, progress.outputs)
         await self.outbox.open(outputs, skip)
-        entries = (*progress.outputs, *progress.positions, *progress.clocks)
+        if skip is not None and skip.kind == "event":
+            progress.skipped.append(skip.name)
+        elif skip is not None and skip.kind == "sequences":
+            progress.serial += 1 << 32  # beyond the lost commits, or the next stage would take new batches for repeats
+        entries = (*progress.skipped, *progress.outputs, *progress.positions, *progress.clocks)
         reserved = PROGRESS_BYTES + len(progress.fingerprint) + sum(ENTRY_BYTES + 2 * len(name) for name in entries)
         self.processor = Processor(
             self.stage, self.number, self._host, self._settings, progress=progress, inputs=self.inputs,
-            store=StateStore(self._log.local, self.memory // 2), sink=Sink(self.stage, self.number, outputs),
+            store=StateStore(self._log.local, self.memory // 2), sink=Sink(self.stage, self.number, outputs, progress),
             commit_bytes=max_batch(self._log.partition.topic) - reserved,
         )  # fmt: skip
         progress.stopped, progress.skip, progress.waiting = False, None, ""
         if not self._settings.until_end:
-            progress.goal, progress.finished = -1, False
+            progress.goal, progress.finished = NO_GOAL, False
         await self._commit({} if skip is None else {SKIP: None}, {})
 
     async def _open_inputs(self, topics: Mapping[str, messages.Topic], skip: Skip | None) -> None:
@@ -242,7 +247,7 @@ class Task:
         at = partial(Position, topic.name, topic.topic_id, partition.number)
         if skip is not None and (skip.kind, skip.name) == ("input", name):
             self._host.warn(f"task {self.name} skips to offset {skip.at} of {partition.name}")
-            return at(skip.at)
+            return at(skip.at, serials=position.serials if position else {})
         if position is not None and position.topic_id == topic.topic_id:
             return position
         earliest = (await partition.offsets()).log_start_offset
@@ -306,7 +311,7 @@ class Task:
                 progress.goal, progress.finished = goal_of(self.ends), False
             for one in self.inputs:
                 if one.planned.source is not None:
-                    one.limit = one.required = self.ends[one.position.topic].get(one.position.partition, 0)
+                    one.limit = one.required = self.ends.get(one.position.topic_id, {}).get(one.position.partition, 0)
         elif tables := [one for one in self.inputs if one.planned.is_table]:
             scheduler.spawn(self._read_tables_first(tables))
         for one in self.inputs:
@@ -314,8 +319,9 @@ class Task:
             scheduler.spawn(one.run(scheduler, skips_deleted=skips_deleted))
             if one.planned.sender is not None:
                 scheduler.spawn(self._purge(one))
-            elif self.stage.timed and not one.planned.is_table and not self._settings.until_end:
-                scheduler.spawn(self._measure_silence(one))
+            needs_end = one.name in progress.clocks or (one.planned.sender is not None and len(self.inputs) > 1)
+            if self.stage.timed and needs_end and not self._settings.until_end:
+                scheduler.spawn(self._confirm_end(one))
         scheduler.spawn(self._warn_of_dropped(progress.counts.late, progress.counts.failed))
 
     async def _transact(self) -> None:
@@ -375,7 +381,7 @@ class Task:
 
     # Beside the work ---
 
-    async def _measure_silence(self, one: Input) -> None:
+    async def _confirm_end(self, one: Input) -> None:
         """Asks a partition's leader in each tick whether everything is read."""
         processor, settings, clock = self.processor, self._settings, self._host.clock
         asked = clock()
@@ -385,7 +391,8 @@ class Task:
             asked = clock()
             end = (await one.partition.offsets()).offset
             await self.scheduler.until(partial(one.has_reached, end))
-            if one.active_at < asked:
+            one.known_time = newest
+            if one.planned.sender is None and one.active_at < asked:
                 seconds = asked - max(before, one.active_at)
                 processor.watermarks.on_silence(
                     one.name, seconds if settings.trusts_clock else min(seconds, 2 * settings.tick), newest
@@ -438,8 +445,7 @@ class Task:
             counts = self.progress.counts
             if counts.late > late:
                 self._host.warn(
-                    f"task {self.name}: late records: {counts.late - late}; they are further out of order than grace= "
-                    "allows, or their time is far in the future; late= names a topic that keeps them"
+                    f"task {self.name}: late records: {counts.late - late}; the last one is {self.processor.last_late}"
                 )
             if counts.failed > failed:
                 self._host.warn(
@@ -456,9 +462,9 @@ class _Stopped(Exception):
     """Ends all coroutines of a task that was asked to stop."""
 
 
-def goal_of(ends: Offsets) -> int:
+def goal_of(ends: Offsets) -> Goal:
     """The `Progress.goal` for the end offsets of a pipeline's inputs."""
-    return sum(sum(offsets.values()) for offsets in ends.values())
+    return Goal(crc32("".join(sorted(ends)).encode()), sum(sum(offsets.values()) for offsets in ends.values()))
 
 
 def describe_change(stage: Stage, stored: str, owner: str) -> str:

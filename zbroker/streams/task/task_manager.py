@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Mapping
 from functools import partial
 from math import inf
@@ -9,9 +10,9 @@ from math import inf
 from zbroker.errors import AppFailed
 from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.partition import RemotePartition, partitions_of
-from zbroker.streams.task.progress import TaskSettings
+from zbroker.streams.task.progress import Goal, TaskSettings
 from zbroker.streams.task.scheduler import Host, Scheduler
-from zbroker.streams.task.task import Offsets, Task, goal_of
+from zbroker.streams.task.task import WARN_INTERVAL, Offsets, Task, goal_of
 from zbroker.streams.topology import Pipeline
 
 REOPEN_PAUSE = 0.5
@@ -42,6 +43,14 @@ class TaskManager:
         self._open_at: dict[TaskId, float] = {}
         self._ends: dict[str, Offsets] = {}
         self._scheduler = Scheduler(host)
+        self._scheduler.spawn(self._report_outages())
+        for reader in pipelines:
+            for writer in pipelines:
+                if _feeds(writer, reader) and any(stage.timed for stage in reader.stages):
+                    host.warn(
+                        f"pipeline {reader.name} uses event time on the output of {writer.name}, which is not in the "
+                        "order of time while several tasks catch up; continue that stream instead of reading its topic"
+                    )
         if settings.until_end:
             self._scheduler.spawn(self._stop_at_end())
 
@@ -98,6 +107,20 @@ class TaskManager:
             elif task_id in self._assigned:
                 self._open_at[task_id] = self._host.clock() + REOPEN_PAUSE
 
+    async def _report_outages(self) -> None:
+        """Logs one line a minute for all requests that are being repeated, and one when that is over."""
+        said_at = None
+        while True:
+            await self._scheduler.sleep(1.0)
+            schedulers = (self._scheduler, *(task.scheduler for task in self.tasks.values()))
+            problems = {place: problem for one in schedulers for place, problem in one.problems.items()}
+            if problems and (said_at is None or self._host.clock() >= said_at + WARN_INTERVAL):
+                said_at, others = self._host.clock(), f"{len(problems)} partitions, such as " * (len(problems) > 1)
+                self._host.warn(f"waiting for {others}{problems[max(problems)]}")
+            elif said_at is not None and not problems and self.tasks:
+                said_at = None
+                self._host.warn("the cluster answers again, and the app goes on")
+
     # until_end ---
 
     async def _stop_at_end(self) -> None:
@@ -113,9 +136,9 @@ class TaskManager:
         self.stop()
 
     async def _run_to_end(self, pipeline: Pipeline) -> None:
-        ends: dict[str, dict[int, int]] = {source.topic: {} for source in pipeline.sources}
-        for partition in await partitions_of(self._scheduler, list(ends)):
-            ends[partition.topic.name][partition.number] = (await partition.offsets()).offset
+        ends: dict[str, dict[int, int]] = defaultdict(dict)
+        for partition in await partitions_of(self._scheduler, sorted({one.topic for one in pipeline.sources})):
+            ends[partition.topic.topic_id][partition.number] = (await partition.offsets()).offset
         self._ends[pipeline.name] = ends
         for task in self.tasks.values():
             task.scheduler.wake()
@@ -123,14 +146,16 @@ class TaskManager:
             while not await self._has_finished(log, goal_of(ends)):
                 await self._scheduler.sleep(END_POLL if (log.topic.name, log.number) in self.tasks else 3 * END_POLL)
 
-    async def _has_finished(self, log: RemotePartition, goal: int) -> bool:
+    async def _has_finished(self, log: RemotePartition, goal: Goal) -> bool:
         own = self.tasks.get((log.topic.name, log.number))
         if own is not None and not own.progress.finished:
             return False
         progress = await read_progress(log)
-        if own is None and progress.goal > goal and not progress.finished:
+        if not progress.goal.covers(goal):
+            return False
+        if own is None and progress.goal != goal and not progress.finished:
             return True  # a worker that started later wants more, and waits for the tasks of this one
-        return progress.finished and progress.goal >= goal and not any(one.queue for one in progress.outputs.values())
+        return progress.finished and not any(one.queue for one in progress.outputs.values())
 
 
 def _feeds(writer: Pipeline, reader: Pipeline) -> bool:

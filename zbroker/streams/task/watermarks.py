@@ -25,7 +25,7 @@ from collections.abc import Collection
 import msgspec
 
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
-from zbroker.streams.task.progress import InputClock, TaskSettings
+from zbroker.streams.task.progress import NO_GOAL, Goal, InputClock, TaskSettings
 
 
 class Marker(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -34,7 +34,7 @@ class Marker(msgspec.Struct, frozen=True, array_like=True, tag=1):
     task: int
     watermark: int
     idle: bool = False
-    ended: int = -1
+    ended: Goal = NO_GOAL
 
 
 class Watermarks:
@@ -62,7 +62,9 @@ class Watermarks:
                     events.watermarks.append(highest)
             if min(events.watermarks) == END_OF_TIME:
                 return False
-        self.clocks[name] = InputClock(highest)
+        self.clocks[name] = InputClock(
+            highest, gained=self._own_time(clock) - highest if highest == clock.highest else 0
+        )
         return True
 
     def on_silence(self, name: str, seconds: float, newest: int) -> None:
@@ -73,18 +75,23 @@ class Watermarks:
         if clock.idle:
             clock.floor = newest
 
-    def on_marker(self, name: str, marker: Marker) -> None:
-        """Moves a sender's clock."""
-        clock = self.clocks[name]
+    def on_marker(self, source: str, marker: Marker, known: int) -> None:
+        """Moves the clock of a sender to an input.
+
+        The marker may be old. Only the clocks of the same input are as old as it is. `known` is a time that other
+        inputs had reached before the marker was written.
+        """
+        clock = self.clocks[f"{source}:{marker.task}"]
         clock.highest, clock.idle, clock.ended = max(clock.highest, marker.watermark), marker.idle, marker.ended
         if marker.idle:
-            clock.floor, clock.offered = clock.offered, self.newest()
+            senders = (one.highest for name, one in self.clocks.items() if name.startswith(f"{source}:"))
+            clock.floor, clock.offered = clock.offered, max(known, *senders)
 
     def _own_time(self, clock: InputClock) -> int:
         if clock.idle and clock.silence and clock.highest != NO_TIME:
             # One tick behind, for the record that is just on its way from a producer.
-            return clock.highest + max(0, int((clock.silence - self._settings.tick) * 1000))
-        return clock.highest
+            return clock.highest + clock.gained + max(0, int((clock.silence - self._settings.tick) * 1000))
+        return clock.highest + clock.gained
 
     def _time(self, name: str) -> int:
         return max(self._own_time(self.clocks[name]), self.clocks[name].floor)

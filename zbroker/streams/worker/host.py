@@ -50,7 +50,8 @@ class JobRunner:
 
         async def work() -> None:
             for job in pending:
-                await job()
+                if self._loop is not None:  # else the worker has given up
+                    await job()
 
         async def run_all() -> None:
             await asyncio.gather(*(work() for _ in range(min(self._concurrency, len(jobs)))))

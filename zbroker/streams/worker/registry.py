@@ -111,9 +111,10 @@ def register(host: ClusterHost, pipelines: list[Pipeline], *, start: Any, tasks:
     app, topics = pipelines[0].app, _topics(host)
     used = {name for pipeline in pipelines for name in pipeline.topics}
     if missing := sorted(used - topics.keys()):
-        commands = " and ".join(f"`zbroker topic create {name}`" for name in missing)
         raise UnknownTopic(
-            f"app {app} uses topics that do not exist: {', '.join(missing)}; run {commands}", topic=missing[0]
+            f"app {app} uses topics that do not exist: {', '.join(missing)}; run `zbroker topic create {missing[0]}`"
+            + ", and the same for the others" * (len(missing) > 1),
+            topic=missing[0],
         )
     if internal_topic(app, REGISTRY) not in topics:
         _create_registry(host, app)
