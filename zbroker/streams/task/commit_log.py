@@ -19,13 +19,14 @@ All owners of a task write with the same producer id. Each takes a higher epoch,
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeVar
+from itertools import repeat
+from typing import Any, TypeVar
 
 import msgspec
 
 from zbroker.errors import Diverged, OffsetOutOfRange, OutOfOrderSequence, ProducerFenced, UnknownProducer
 from zbroker.protocol import messages
-from zbroker.protocol.batch import encode_batch, set_producer
+from zbroker.protocol.batch import PayloadRecord, encode_batch, set_producer
 from zbroker.streams.state_store import Changes, LocalStore
 from zbroker.streams.task.partition import CATCH_UP_WAIT_MS, Batch, RemotePartition
 from zbroker.streams.task.progress import Progress, failure
@@ -33,7 +34,6 @@ from zbroker.streams.task.scheduler import Scheduler
 
 IDENTITY, OPEN, OUTPUT, PROGRESS, SKIP = b"identity/", b"open", b"o/", b"progress", b"waive"
 _CHECKPOINT = b"checkpoint"
-RESTORE_BYTES = 4 << 20
 
 T = TypeVar("T")
 
@@ -54,7 +54,7 @@ class StoreCheckpoint(msgspec.Struct, array_like=True):
 
 def encode_records(records: Mapping[bytes, bytes | None]) -> bytearray:
     """One batch for a commit log, without its CRC. The topic gives records the time at which they are appended."""
-    rows = [(0, key, value, ()) for key, value in records.items()]
+    rows: list[Any] = list(map(PayloadRecord, repeat(0), records, records.values(), repeat(())))
     return encode_batch(rows, base_timestamp=0, max_timestamp=0, with_crc=False)
 
 
@@ -96,9 +96,7 @@ class CommitLog:
             offset = self.checkpoint.offset
             wait_ms = CATCH_UP_WAIT_MS * (offset < ends.offset)
             try:
-                reply, batches = await self.partition.fetch(
-                    offset, self.checkpoint.epoch, size=RESTORE_BYTES, wait_ms=wait_ms
-                )
+                reply, batches = await self.partition.fetch(offset, self.checkpoint.epoch, wait_ms=wait_ms)
             except (Diverged, OffsetOutOfRange) as error:
                 self._scheduler.host.warn(f"the local state is discarded, because the commit log has changed: {error}")
                 self._start_over()

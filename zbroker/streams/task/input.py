@@ -26,6 +26,7 @@ from zbroker.streams.task.watermarks import Marker
 from zbroker.streams.topology import StageInput
 
 FETCH_WAIT_MS = 2000
+BACKLOG_MIN = 1000
 NO_VALUE: Any = object()
 """In place of a value that is null, or cannot be decoded."""
 
@@ -139,6 +140,11 @@ class Input:
     def is_ready(self) -> bool:
         """Whether buffered offsets may be taken."""
         return self.offset < min(self.fetched, self.limit)
+
+    @property
+    def is_filling(self) -> bool:
+        """Whether a backlog is on its way into the buffer."""
+        return self.fetched + BACKLOG_MIN < self.end and self._buffered < self.buffer_limit
 
     @property
     def has_moved(self) -> bool:

@@ -11,7 +11,7 @@ from zbroker.protocol.batch import BatchHeader, Buffer, PayloadRecord, decode_pa
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.units import parse_size
 
-FETCH_BYTES = 1 << 20
+FETCH_BYTES = 4 << 20
 PRODUCE_TIMEOUT_MS = 4000
 READ_ATTEMPTS = 3
 CATCH_UP_WAIT_MS = 200

@@ -31,7 +31,7 @@ from zbroker.streams.task.sink import Sink
 from zbroker.streams.task.watermarks import Marker, Watermarks
 from zbroker.streams.topology import Stage
 
-TRANSACTION_SECONDS = 0.1
+TRANSACTION_SECONDS = 0.2
 """After so long a transaction takes no more input, so that other tasks get their turn."""
 RECORDS_MAX = 100_000
 SLICE_MAX = 2000

@@ -58,7 +58,9 @@ WARN_INTERVAL = 60.0
 STALLED_AFTER = 3.0
 STALLED_MAX = 3600.0
 """Seconds without a delivery after which the task is opened again, which checks the age of its outputs."""
-BUFFER_MAX = 4 << 20
+BUFFER_MAX = 12 << 20
+FILL_TIMEOUT = 0.1
+"""Seconds that a task with state waits for more of a backlog. A key costs once a commit, however often it changes."""
 PROGRESS_BYTES = 4096
 """Room in a commit for the `Progress`, besides its entries for each partition."""
 ENTRY_BYTES = 1000
@@ -325,6 +327,8 @@ class Task:
         scheduler.spawn(self._warn_of_dropped(progress.counts.late, progress.counts.failed))
 
     async def _transact(self) -> None:
+        if self.stage.has_state and self._is_filling():
+            await self.scheduler.until(lambda: not self._is_filling(), self._host.clock() + FILL_TIMEOUT)
         changes, outputs = self.processor.compute()
         if outputs and not self._commits_outputs:
             await self.outbox.send_uncommitted(outputs)
@@ -332,6 +336,9 @@ class Task:
         if changes or outputs or self.outbox.needs_commit or self._has_news():
             await self._commit(changes, outputs)
         self.processor.store.commit(changes)
+
+    def _is_filling(self) -> bool:
+        return any(one.is_filling for one in self.inputs)
 
     def _summary(self) -> bytes:
         """The progress without the clocks, which move all the time in silence."""

@@ -29,6 +29,9 @@ _SETUP = """
     CREATE TABLE IF NOT EXISTS state (key BLOB PRIMARY KEY, copy BLOB, crc INTEGER, value BLOB) WITHOUT ROWID;
     COMMIT;
 """
+_UPSERT = (
+    "INSERT INTO state VALUES (?, ?, ?, ?) ON CONFLICT (key) DO UPDATE SET crc = excluded.crc, value = excluded.value"
+)
 _SYSTEM_ERRORS = ("SQLITE_FULL", "SQLITE_IOERR", "SQLITE_CANTOPEN", "SQLITE_PERM", "SQLITE_READONLY_")
 
 
@@ -87,10 +90,13 @@ class SqliteStore:
 
     def write(self, changes: Mapping[bytes, bytes | None]) -> None:
         # sqlite3 binds a bytearray directly, and looks for an adapter for each bytes object.
-        rows = [(bytearray(key), crc32(value), bytearray(value)) for key, value in changes.items() if value is not None]
+        rows = (
+            (copy := bytearray(key), copy, crc32(value), bytearray(value))
+            for key, value in changes.items()
+            if value is not None
+        )
         with self._translated(), self._db:
-            self._db.executemany("INSERT OR REPLACE INTO state VALUES (?, ?, ?, ?)", ((row[0], *row) for row in rows))
-            if len(rows) < len(changes):
+            if self._db.executemany(_UPSERT, rows).rowcount < len(changes):
                 deleted = ((bytearray(key),) for key, value in changes.items() if value is None)
                 self._db.executemany("DELETE FROM state WHERE key = ?", deleted)
 
