@@ -203,7 +203,7 @@ class ProduceReply(Message, tag_field="op", tag="produce"):
     durability: Annotated[
         Durability, Meta(description="flushed: on disk, through fsync; written: in the operating system's cache")
     ] = "written"
-    copies: Annotated[int, Meta(description="replicas that have reached that durability")] = 1
+    copies: Annotated[int, Meta(description="a lower bound of the replicas with that durability; always 1")] = 1
     duplicate: Annotated[bool, Meta(description="the batch had been appended before, at this offset")] = False
 
 
