@@ -4,6 +4,8 @@
 
 Every scenario, if none is named. Each run measures every system once, in turn; the table gives medians, spread, and how
 many times better zbroker's best client is than each, run by run. Whoever loses, doubles or reorders a record fails.
+
+Stream processing has other peers and options: `python -m bench streams --help`.
 """
 
 from __future__ import annotations
@@ -16,14 +18,18 @@ from pathlib import Path
 
 from bench import harness, peers, results, scenarios, table, targets
 from bench.peers.base import System
+from bench.streams import command as streams
 from zbroker.units import parse_size
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Measures what it is told to; 1 where anything failed."""
-    args = arguments(argv)
+    argv = sys.argv[1:] if argv is None else list(argv)
     # Nodes that compile themselves at each start are not what users have.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    if argv[:1] == ["streams"]:
+        return streams.main(argv[1:])
+    args = arguments(argv)
     plan = harness.Plan(
         quick=args.quick,
         aimed=args.quick and args.clients != "all",
@@ -34,7 +40,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     found = results.Results()
     systems = choose(args.peers, found)
     versions = {system.name: system.version() for system in systems if system.name != "limit"}
-    command = ["python -m bench", *(argv if argv is not None else sys.argv[1:])]
+    command = ["python -m bench", *argv]
     found.head = results.head(command, versions, quick=plan.quick, runs=plan.runs)
     todo = [
         case

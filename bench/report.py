@@ -19,12 +19,15 @@ from typing import Any
 from bench import chart, targets
 from bench.chart import TITLES
 from bench.results import Results, better
+from bench.streams import targets as stream_targets
+from bench.streams.trial import ENGINES
 from bench.worker import ROOT
 
 RESULTS = ROOT / "bench" / "results"
 LATENCY, COMPARISON, RARE, STAGES, COSTS, MODEL = (
     RESULTS / f"{name}.json" for name in ("latency", "comparison", "rare", "stages", "costs", "model")
 )
+STREAMS, STREAMS_MEMORY = RESULTS / "streams.json", RESULTS / "streams-memory.json"
 COMPARED = {
     COMPARISON: "",
     LATENCY: "Latencies, for longer each: ",
@@ -226,6 +229,41 @@ def measured_model() -> str:
         + "\n"
         + table(("nodes", "replicas", "value", "network", "records/s", "MB/s", "bounded by"), carries)
     )
+
+
+def measured_streams() -> str:
+    """Stream processing: the targets, then a line for each case and engine."""
+    results, memory = Results.read(STREAMS), Results.read(STREAMS_MEMORY)
+    results.rows += memory.rows
+    results.failed += memory.failed
+    head = results.head
+    aims = [
+        [target.what, f"{target.bound} {said(target.aimed)}", said(found), "yes" if met else "**no**"]
+        for target, found, met in stream_targets.reached(results)
+    ]
+    figures: dict[tuple[str, str], list[str]] = {}
+    for row in results.rows:
+        spread = f" ({' to '.join(map(said, row.spread))})" * (len(row.values) > 1)
+        who = f"{ENGINES[row.system].title}, {row.client}"
+        figures.setdefault((row.case, who), []).append(f"**{said(row.median)}** {row.metric}{spread}")
+    for entry in results.failed:
+        figures.setdefault((entry["case"], entry["system"]), []).append(f"FAILED: {entry['why'].splitlines()[0]}")
+    return (
+        f"{conditions(head)} The load at the end, with the benchmark's own, was {head['machine']['load_after']}. "
+        f"Versions: zbroker {'; '.join(head['versions'].values())}.\n\nMemory: {conditions(memory.head)}\n\n"
+        + table(("what", "aimed at", "found", "reached"), aims)
+        + "\n"
+        + table(("case", "engine", "median (spread)"), ([*key, "; ".join(cells)] for key, cells in figures.items()))
+    )
+
+
+def measured_stream_profiles() -> str:
+    """Where a worker's time goes in the cases that miss a target."""
+    rows = [
+        [case, ", ".join(f"{share} % `{where}`" for where, share in shares.items())]
+        for case, shares in Results.read(STREAMS).head["profiles"].items()
+    ]
+    return table(("case", "share of the worker's samples, by function"), rows)
 
 
 # Writing ---

@@ -1,6 +1,6 @@
 """Installs the systems that zbroker is measured beside, each from its own packages by the ordinary clients.
 
-    bench/peers/install [kafka] [nats] [rabbitmq] [redis]
+    bench/peers/install [kafka] [nats] [rabbitmq] [redis] [quix] [bytewax] [faust] [kafka-streams]
 
 Everything goes into `bench/peers/.installed` (or `$ZBROKER_BENCH_PEERS`), but for Debian's packages of RabbitMQ and
 Redis, which take root. What cannot be installed is said in a sentence and is skipped later; how long it took and what
@@ -16,6 +16,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 LOAD = Path(__file__).with_name("load")
@@ -26,6 +27,9 @@ CLIENTS = {
     "nats": "nats-py==2.16.0",
     "rabbitmq": "rstream==1.1.1",
     "redis": "redis[hiredis]==8.1.0",
+    "quix": "quixstreams==3.28.1",
+    "bytewax": "bytewax[kafka]==0.21.1 orjson",
+    "faust": "faust-streaming[orjson,uvloop]==0.15.3 aiokafka<0.15",  # Faust cannot import a newer one
 }
 DEBIAN = {
     "rabbitmq": ("/usr/lib/rabbitmq/bin/rabbitmq-server", ["rabbitmq-server", "erlang-*"]),
@@ -64,7 +68,7 @@ def client(name: str) -> None:
     """Its Python client, in an environment of its own."""
     if not python_of(name).exists():
         run(sys.executable, "-m", "venv", HOME / name / "venv")
-    run(python_of(name), "-m", "pip", "install", "-q", CLIENTS[name])
+    run(python_of(name), "-m", "pip", "install", "-q", *CLIENTS[name].split())
 
 
 def debian(name: str) -> None:
@@ -84,7 +88,7 @@ def debian(name: str) -> None:
         subprocess.run(["systemctl", "stop", packages[0]], check=False, capture_output=True)
 
 
-def maven(name: str, source: str) -> None:
+def maven(name: str, source: str | Path) -> None:
     """Its jars, and the load generator compiled against them."""
     needs("java", "javac", "mvn")
     lib, classes = HOME / name / "lib", HOME / name / "classes"
@@ -123,6 +127,11 @@ def redis() -> None:
     client("redis")
 
 
+def kafka_streams() -> None:
+    """The library from Maven Central. Like the other stream processors, it runs on the server of `kafka`."""
+    maven("kafka-streams", LOAD.parents[1] / "streams" / "apps" / "StreamsApp.java")
+
+
 def size_of(name: str) -> int:
     """Bytes on disk of the server's part, without the clients in Python."""
     if name in DEBIAN:
@@ -131,8 +140,8 @@ def size_of(name: str) -> int:
             capture_output=True, text=True, check=False,
         ).stdout  # fmt: skip
         return 1024 * sum(int(row.split()[1]) for row in listed.splitlines() if row[:2] == "ii")
-    folder = HOME / name / ("lib" if name == "kafka" else "bin")
-    return sum(path.stat().st_size for path in folder.iterdir() if path.is_file() and path.name != "natsload")
+    folder = HOME / name / ("lib" if name.startswith("kafka") else "bin")
+    return sum(path.stat().st_size for path in folder.glob("*") if path.is_file() and path.name != "natsload")
 
 
 INSTALLERS: dict[str, Callable[[], None]] = {
@@ -140,6 +149,8 @@ INSTALLERS: dict[str, Callable[[], None]] = {
     "nats": nats,
     "rabbitmq": rabbitmq,
     "redis": redis,
+    **{name: partial(client, name) for name in ("quix", "bytewax", "faust")},
+    "kafka-streams": kafka_streams,
 }
 
 

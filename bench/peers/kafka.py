@@ -124,6 +124,8 @@ class KafkaServers(Servers):
                     f"log.dirs={self.folder}/data{number}", f"default.replication.factor={nodes}",
                     f"min.insync.replicas={min(2, nodes)}", f"offsets.topic.replication.factor={nodes}",
                     "message.max.bytes=4194304", "replica.fetch.max.bytes=4194304",
+                    f"transaction.state.log.replication.factor={nodes}",
+                    f"transaction.state.log.min.isr={min(2, nodes)}", "group.initial.rebalance.delay.ms=0",
                 ]
             ),
             encoding="utf-8",
