@@ -37,7 +37,7 @@ NOW = 1_790_000_000_000
 REPLIES = {kind.__struct_config__.tag: kind for kind in get_args(Reply) if kind is not messages.ErrorReply}
 SHARED = (
     messages.Topic, messages.Partition, messages.Node, messages.Finding, messages.PartitionStats,
-    messages.TopicPartitions, messages.GroupOffset, messages.GroupMember, messages.GroupListing,
+    messages.TopicPartitions, messages.GroupOffset, messages.GroupMember, messages.GroupListing, messages.User,
 )  # fmt: skip
 
 
@@ -62,7 +62,7 @@ def kind_of(kind: inspect.Type) -> str:
             return " or ".join(f"`{value}`" for value in kind.values)
         case inspect.StructType():
             return f"[{kind.cls.__name__}](#{kind.cls.__name__.lower()})"
-        case inspect.ListType():
+        case inspect.ListType() | inspect.VarTupleType():
             return f"array of {kind_of(kind.item_type)}"
         case inspect.TupleType():
             return f"[{', '.join(map(kind_of, kind.item_types))}]"
@@ -92,7 +92,7 @@ def rule_of(kind: inspect.Type) -> str:
             return f"({' / '.join(values)})"
         case inspect.StructType():
             return rule_name(kind.cls)
-        case inspect.ListType():
+        case inspect.ListType() | inspect.VarTupleType():
             return f"array-of {rule_of(kind.item_type)}"
         case inspect.TupleType():
             return f"array {' '.join(map(rule_of, kind.item_types))}"

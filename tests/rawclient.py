@@ -11,17 +11,25 @@ import zmq
 from zbroker.protocol import frames as wire
 from zbroker.protocol.batch import encode_batch
 from zbroker.protocol.messages import CreateTopic, ErrorReply, Message, Produce
+from zbroker.security.keys import KeyOption, find_key
+
+
+def use_key(socket: zmq.Socket[bytes], key: KeyOption = None) -> None:
+    """Gives a socket a key file's keys before it connects; those of `ZBROKER_KEY` by default, if that is set."""
+    if (found := find_key(key)) is not None:
+        found.connect(socket, found.cluster[0])
 
 
 class RawClient:
     """Speaks to one node."""
 
-    def __init__(self, servers: str, **options: int | bytes) -> None:
+    def __init__(self, servers: str, key: KeyOption = None, **options: int | bytes) -> None:
         self.context = zmq.Context()
         self.socket = self.context.socket(zmq.DEALER)
         self.socket.set(zmq.LINGER, 0)
         for name, value in options.items():
             self.socket.set(getattr(zmq, name.upper()), value)
+        use_key(self.socket, key)
         self.socket.connect(f"tcp://{servers}")
         self.servers = servers
         self._ids = itertools.count(1)

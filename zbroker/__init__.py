@@ -51,6 +51,7 @@ if TYPE_CHECKING:
         DeliveryTimeout,
         DiskFull,
         Diverged,
+        Forbidden,
         GroupNotEmpty,
         InternalError,
         InvalidApp,
@@ -60,6 +61,7 @@ if TYPE_CHECKING:
         InvalidSetting,
         InvalidTimestamp,
         InvalidTopic,
+        KeyRefused,
         LimitReached,
         MalformedMessage,
         MemberFenced,
@@ -91,10 +93,14 @@ if TYPE_CHECKING:
         UnknownTopic,
         UnsupportedAttribute,
         UnsupportedVersion,
+        UsersChanged,
         WaitTimedOut,
         ZBrokerError,
     )
+
     # end
+    # isort: split
+    from zbroker.protocol.messages import User
 
 _MODULES = {
     "Admin": "client.admin.admin",
@@ -120,6 +126,7 @@ _MODULES = {
     "TopicDescription": "client.records",
     "TopicPartition": "client.records",
     "UnhealthyPartition": "client.records",
+    "User": "protocol.messages",
 }
 
 
@@ -141,7 +148,7 @@ __all__ = [
     "Admin", "AsyncAdmin", "AsyncConsumer", "AsyncDelivery", "AsyncProducer", "ClusterDescription", "Consumer",
     "Delivery", "DeliveryGroup", "Finding", "GroupDescription", "GroupOffset", "GroupSummary", "MemberDescription",
     "NodeDescription", "OffsetChange", "PartitionDescription", "Producer", "Record", "RecordMetadata",
-    "TopicDescription", "TopicPartition", "UnhealthyPartition", "__version__",
+    "TopicDescription", "TopicPartition", "UnhealthyPartition", "User", "__version__",
 ]  # fmt: skip
 
 # generated: error_exports
@@ -159,6 +166,7 @@ __all__ += [
     "DeliveryTimeout",
     "DiskFull",
     "Diverged",
+    "Forbidden",
     "GroupNotEmpty",
     "InternalError",
     "InvalidApp",
@@ -168,6 +176,7 @@ __all__ += [
     "InvalidSetting",
     "InvalidTimestamp",
     "InvalidTopic",
+    "KeyRefused",
     "LimitReached",
     "MalformedMessage",
     "MemberFenced",
@@ -199,6 +208,7 @@ __all__ += [
     "UnknownTopic",
     "UnsupportedAttribute",
     "UnsupportedVersion",
+    "UsersChanged",
     "WaitTimedOut",
     "ZBrokerError",
 ]

@@ -88,6 +88,13 @@ class YamlValue:
             self.fail(f"found {self.describe()}, expected {expected}; put it in quotes")
         return text
 
+    def flag(self) -> bool:
+        """`true` or `false`."""
+        text = self.text("true or false")
+        if text not in ("true", "false"):
+            self.fail(f"found {text[:20]!r}, expected true or false")
+        return text == "true"
+
     def parsed(self, parse: Callable[[str], T], expected: str) -> T:
         """A scalar's text put through `parse`, whose `ValueError` becomes an error with its place."""
         text = self.text(expected)

@@ -83,6 +83,10 @@ class ClusterConfig(msgspec.Struct, frozen=True):
     """Parsed defaults for new topics, for `zbroker.topics.new_settings`."""
     session_timeout: int = SESSION_TIMEOUT
     """After so many milliseconds without a heartbeat, the controller fences a node."""
+    key: Path | None = None
+    """The absolute path of the cluster's key file. None: there are no keys and no rights."""
+    open: bool = False
+    """Whether a node without keys may listen where other machines reach it."""
 
     def to_strings(self) -> dict[str, str]:
         """The settings that must be the same in all nodes' files, by key, without those that have their default."""
@@ -167,20 +171,22 @@ def _config(root: YamlValue) -> Config:
     if node not in names:
         fields["node"].fail(f"node {node!r} is not among the cluster's nodes{topics.did_you_mean(node, names)}")
     hosts = _http_hosts(fields["http_hosts"]) if "http_hosts" in fields else ()
-    config = Config(node=node, data=_data(fields["data"]), cluster=cluster, http_hosts=hosts, limits=limits)
+    config = Config(
+        node=node, data=_path(fields["data"], "the path of a folder"), cluster=cluster, http_hosts=hosts, limits=limits
+    )
     if "http" not in fields:
         return config
     return msgspec.structs.replace(config, http=_http(fields["http"], config))
 
 
-def _data(item: YamlValue) -> Path:
-    text = item.text("the path of a folder")
+def _path(item: YamlValue, expected: str) -> Path:
+    text = item.text(expected)
     if not text or "\0" in text:
-        item.fail(f"found {text!r}, expected the path of a folder")
+        item.fail(f"found {text!r}, expected {expected}")
     try:
         return Path(os.path.abspath(item.file.parent / Path(text).expanduser()))
     except RuntimeError:
-        item.fail(f"found {text!r}, expected the path of a folder: there is no such user")
+        item.fail(f"found {text!r}, expected {expected}: there is no such user")
 
 
 def _http(item: YamlValue, config: Config) -> Address:
@@ -252,14 +258,14 @@ def _load_included(item: YamlValue) -> YamlValue:
             if name in ("cluster", "node", "data"):
                 key.fail(
                     f"found the key {name!r}, expected what stands under 'cluster' "
-                    "itself: name, nodes, voters, session_timeout, topics"
+                    "itself: name, nodes, voters, session_timeout, topics, key, open"
                 )
     return included
 
 
 def _cluster(item: YamlValue, limits: Limits) -> ClusterConfig:
     fields = item.fields(
-        ("name", "nodes", "voters", "session_timeout", "topics"),
+        ("name", "nodes", "voters", "session_timeout", "topics", "key", "open"),
         required=("name", "nodes"),
         expected="a cluster",
     )
@@ -268,7 +274,13 @@ def _cluster(item: YamlValue, limits: Limits) -> ClusterConfig:
     names = tuple(node.name for node in nodes)
     voters = _voters(fields["voters"], names) if "voters" in fields else default_voters(names)
     defaults = _topics(fields["topics"], len(nodes), limits) if "topics" in fields else {}
-    cluster = ClusterConfig(name=name, nodes=nodes, voters=voters, topics=MappingProxyType(defaults))
+    is_open = "open" in fields and fields["open"].flag()
+    if is_open and "key" in fields:
+        fields["open"].fail("found both 'key' and 'open: true', expected one: keys let only known users in")
+    key = _path(fields["key"], "the path of a key file") if "key" in fields else None
+    cluster = ClusterConfig(
+        name=name, nodes=nodes, voters=voters, topics=MappingProxyType(defaults), key=key, open=is_open
+    )
     if "session_timeout" not in fields:
         return cluster
     return msgspec.structs.replace(cluster, session_timeout=_session_timeout(fields["session_timeout"]))

@@ -102,6 +102,24 @@ class MessageTooLarge(ZBrokerError):
     code = "too_large"
 
 
+class KeyRefused(ZBrokerError):
+    """The client's key is missing, not wanted, unknown, or for another cluster; `details["reason"]` says which."""
+
+    code = "key_refused"
+
+
+class Forbidden(ZBrokerError):
+    """The user lacks a right; the sentence has the command that grants it."""
+
+    code = "forbidden"
+
+
+class UsersChanged(ZBrokerError):
+    """The users have changed since the version that the request names."""
+
+    code = "users_changed"
+
+
 class ClusterMismatch(ZBrokerError):
     """The node belongs to another cluster than the client expects."""
 

@@ -18,6 +18,9 @@ cluster:                         # the same on every machine of a cluster;
     # Add `advertised: HOST:PORT` if clients need another address for this node than the other nodes do, as in a
     # container or behind NAT.
 
+  # A node that others can reach needs `key: cluster.key`, from `zbroker key new`, or else has to be open to everybody.
+  # open: false
+
   # voters: [node1]              # the nodes that elect the controller
   # session_timeout: 1s          # a node without heartbeats for so long is fenced: 300ms to 60s
 

@@ -4,10 +4,11 @@
 #
 #     base, base+1        for clients and the other nodes     (5550, 5551)
 #     base+2, base+3      only for the other nodes            (5552, 5553)
-#
-# There is no authentication. Use this only in a LAN in which you trust all machines.
 
 name: lab                        # for people to read; nodes use the id that the cluster gets when it is formed
+
+key: cluster.key                 # make it once with `zbroker key new`, and copy it to every machine with this file.
+                                 # `open: true` in its place lets everybody in who reaches the ports
 
 nodes:
   # NAME: HOST:PORT. HOST may be a name. Nodes resolve it again for each new connection.

@@ -6,9 +6,9 @@ from typing import get_args
 
 from broker.simulated_node import SimulatedNode
 
-from zbroker.broker.request_handler import Operation, Resource
 from zbroker.protocol.messages import Request
 from zbroker.protocol.peer_messages import ControllerRequest
+from zbroker.security.rights import RIGHTS
 
 
 def test_every_request_is_in_the_table_with_the_right_that_it_takes() -> None:
@@ -16,7 +16,6 @@ def test_every_request_is_in_the_table_with_the_right_that_it_takes() -> None:
     of_clients, of_nodes = set(get_args(Request)), set(get_args(ControllerRequest))
     assert set(apis) == of_clients | of_nodes
     for kind, api in apis.items():
-        assert api.operation in get_args(Operation), kind
-        assert api.resource in get_args(Resource), kind
+        assert api.right in (*RIGHTS, "known", "admin"), kind
         assert (api.handle is not None) == (kind in of_clients), kind
         assert (api.decide is not None) == (kind in of_nodes), kind

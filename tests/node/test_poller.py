@@ -45,7 +45,7 @@ def test_what_was_not_read_to_the_end_is_looked_at_again(sockets: ZmqListener) -
             unsettled = {*sockets.to_poll}
             sockets.to_poll.clear()
             if sockets.router in poller.poll(1000, unsettled):
-                taken += [client for client, _ in sockets.requests(1, 0)]
+                taken += [client for client, *_ in sockets.requests(1, 0)]
     poller.close()
 
 
@@ -58,7 +58,7 @@ def test_a_request_that_came_while_a_reply_was_sent_is_seen(sockets: ZmqListener
         while not taken:  # its descriptor also tells of a connection that is being opened
             assert poller.poll(10_000, sockets.to_poll) == {sockets.router}
             sockets.to_poll.clear()
-            taken = [name for name, _ in sockets.requests(64, 0)]
+            taken = [name for name, *_ in sockets.requests(64, 0)]
         [name] = taken
         assert poller.poll(0, sockets.to_poll) == set()
         client.send(b"y")

@@ -11,6 +11,7 @@ from typing import Annotated, TypeVar
 
 import msgspec
 
+from zbroker.broker.authorizer import Authorizer
 from zbroker.broker.controller_channel import ControllerChannel
 from zbroker.broker.controller_service import ControllerResult
 from zbroker.broker.disk_space import DiskSpace
@@ -18,7 +19,15 @@ from zbroker.broker.fetch_handler import partition_stats
 from zbroker.broker.health_monitor import HealthMonitor
 from zbroker.broker.interfaces import BrokerSettings, ClientTransport, NewId, RequestContext, Response, SendReply
 from zbroker.broker.replica_manager import ReplicaManager
-from zbroker.errors import ClusterMismatch, InternalError, UnknownTopic, UnsupportedVersion, ZBrokerError
+from zbroker.errors import (
+    ClusterMismatch,
+    Forbidden,
+    InternalError,
+    InvalidRequest,
+    UnknownTopic,
+    UnsupportedVersion,
+    ZBrokerError,
+)
 from zbroker.metadata.controller import unclean_recovery
 from zbroker.metadata.controller.reassignment import count_leaderships
 from zbroker.metadata.controller.topic_lifecycle import find_topic
@@ -26,7 +35,8 @@ from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.metadata.records import NodeRegistered
 from zbroker.metadata.state import ClusterState, TopicState
 from zbroker.protocol import messages
-from zbroker.protocol.peer_messages import AllocateProducerIds, ControllerRequest
+from zbroker.protocol.peer_messages import AllocateProducerIds, ControllerRequest, ReadIndex
+from zbroker.security.rights import forbidden, may_describe
 from zbroker.topics import is_internal
 from zbroker.units import Address
 
@@ -92,6 +102,7 @@ class AdminHandler:
         transport: ClientTransport,
         reply: SendReply,
         new_id: NewId,
+        authorizer: Authorizer,
     ) -> None:
         self.started_at = 0
         self._settings = settings
@@ -103,6 +114,7 @@ class AdminHandler:
         self._transport = transport
         self._reply = reply
         self._new_id = new_id
+        self._authorizer = authorizer
         self._producer_ids = range(0)
 
     # This node ---
@@ -122,18 +134,18 @@ class AdminHandler:
         reply = messages.HelloReply(
             version=messages.PROTOCOL_VERSION, cluster_id=cluster, node=settings.node,
             max_frame_bytes=settings.frame_max, max_in_flight=settings.in_flight_max,
-            software=settings.software,
+            software=settings.software, cluster_keys=list(settings.cluster_keys),
         )  # fmt: skip
         self._reply(to, reply)
 
     def status(self, to: RequestContext, _: messages.Status, now: int, _wall: int) -> None:
         """Says how this node is."""
         replica_manager = self._replica_manager
-        partitions = list(replica_manager)
+        partitions, names = list(replica_manager), self._quorum.cluster_state.topic_ids
         reply = messages.StatusReply(
             node=self._settings.node, software=self._settings.software,
             uptime=now - self.started_at, clients=self._transport.client_count(),
-            topics=sum(not is_internal(topic.name) for topic in self._quorum.cluster_state.topics.values()),
+            topics=sum(not is_internal(name) and may_describe(to.principal, name) for name in names),
             partitions=len(partitions),
             leading=sum(partition.leads for partition in partitions),
             under_replicated=sum(partition.under_replicated for partition in partitions),
@@ -165,39 +177,47 @@ class AdminHandler:
 
     def metadata(self, to: RequestContext, request: messages.Metadata, now: int, _wall: int) -> None:
         """Answers with the cluster, and the topics asked for; says of none that it is not there before that is sure."""
-        if all(self._quorum.cluster_state.topic_by_name(name) is not None for name in request.topics or ()):
-            self._describe(to, request, UnknownTopic.code)
+        names = self._quorum.cluster_state.topic_ids
+        if all(name in names and may_describe(to.principal, name) for name in request.topics or ()):
+            self._describe(to, request, UnknownTopic.code, now)
         else:
 
             def caught_up(error: ZBrokerError | None) -> None:
-                self._describe(to, request, UnknownTopic.code if error is None else error.code)
+                self._describe(to, request, UnknownTopic.code if error is None else error.code, now)
 
             self._controller_channel.when_caught_up(caught_up, now)
 
-    def _describe(self, to: RequestContext, request: messages.Metadata, error_if_unknown: str) -> None:
+    def _describe(self, to: RequestContext, request: messages.Metadata, error_if_unknown: str, now: int) -> None:
         """
         Args:
             error_if_unknown: the error code of a topic that is not known here.
         """
         state = self._quorum.cluster_state
+        user = self._authorizer.as_of_now(to.principal)
         if request.topics is None:
             topics = [
                 _describe_topic(state, topic)
                 for topic in state.topics.values()
-                if request.include_internal or not is_internal(topic.name)
+                if (request.include_internal or not is_internal(topic.name)) and may_describe(user, topic.name)
             ]
         else:
             named = {name: state.topic_by_name(name) for name in request.topics}
             topics = [
                 messages.Topic(name=name, error=error_if_unknown) if topic is None else _describe_topic(state, topic)
                 for name, topic in named.items()
+                if may_describe(user, name)
             ]
+            if hidden := [name for name in named if not may_describe(user, name)]:
+                topics += [messages.Topic(name=name, error=Forbidden.code) for name in hidden]
+                self._authorizer.on_forbidden("metadata", forbidden(user.name, "read", hidden[0]), now)
         reply = messages.MetadataReply(
             cluster_id=state.cluster_id or "", cluster_name=state.cluster_name,
             metadata_offset=self._quorum.version, controller=self._quorum.leader, topics=topics,
             nodes=[_describe_node(state, node) for node in state.nodes.values()],
         )  # fmt: skip
-        if request.include_findings:
+        if self._settings.cluster_keys:
+            reply.user, reply.cluster_keys = user.name, list(self._settings.cluster_keys)
+        if request.include_findings and user.admin:  # findings name topics
             reply.findings = self._health.findings()
             reply.can_lose, reply.limited_by = self._health.tolerance()
         self._reply(to, reply)
@@ -241,6 +261,31 @@ class AdminHandler:
             return _describe_change(self._quorum.cluster_state, request, result)
 
         self._ask_controller(to, request, changed, now)
+
+    def describe_users(self, to: RequestContext, _: messages.DescribeUsers, now: int, _wall: int) -> None:
+        """Answers with the users, including every change that was acknowledged before."""
+
+        def describe(_result: ControllerResult) -> messages.Reply:
+            state = self._quorum.cluster_state
+            return messages.DescribeUsersReply(
+                users=[state.users[name] for name in sorted(state.users)], version=state.users_version
+            )
+
+        self._require_keys()
+        self._ask_controller(to, ReadIndex(), describe, now)
+
+    def alter_users(self, to: RequestContext, request: messages.AlterUsers, now: int, _wall: int) -> None:
+        """Has users changed; answers once that holds here."""
+        self._require_keys()
+        self._ask_controller(to, request, lambda _: messages.AlterUsersReply(), now)
+
+    def _require_keys(self) -> None:
+        """Anybody could add a user to an open cluster, and would keep its rights once keys are turned on."""
+        if not self._settings.cluster_keys:
+            raise InvalidRequest(
+                "this cluster has no keys, and so no users; run `zbroker key new`, add `key: cluster.key` to the "
+                "cluster's file, and start all nodes again"
+            )
 
     def init_producer_id(self, to: RequestContext, _: messages.InitProducerId, now: int, _wall: int) -> None:
         """Gives a producer id out of this node's block, or of the next."""

@@ -5,14 +5,19 @@ Owns no behaviour. `zbroker.node` implements these over ZeroMQ, `zbroker.testing
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, Protocol
 
 import msgspec
 
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.batch import Buffer
-from zbroker.protocol.messages import ClusterChange, Push, Reply
+from zbroker.protocol.messages import ClusterChange, Push, Reply, User
+from zbroker.security.rights import ANONYMOUS
+
+Response = Reply | ZBrokerError
+"""What a request is answered with."""
+Screen = Callable[[Response], Response]
 
 
 class RequestContext(NamedTuple):
@@ -21,13 +26,15 @@ class RequestContext(NamedTuple):
     Attributes:
         client: the client's route. `delimited`: whether it sends a delimiter before each message.
         id: the request's correlation number.
-        principal: who asks, by name; `anonymous` without a key.
+        principal: the client's user.
+        screen: makes the response one that the user may see.
     """
 
     client: bytes
     delimited: bool
     id: int
-    principal: str = "anonymous"
+    principal: User = ANONYMOUS
+    screen: Screen | None = None
 
 
 class ClientTransport(Protocol):
@@ -70,10 +77,6 @@ class PeerTransport(Protocol):
 
     def connection_problem(self, node: str) -> str:
         """Where a node is looked for and what came back, in words for people; empty where nothing is known yet."""
-
-
-Response = Reply | ZBrokerError
-"""What a request is answered with."""
 
 
 class Respond(Protocol):
@@ -150,6 +153,8 @@ class BrokerSettings(msgspec.Struct, frozen=True, kw_only=True):
     offsets_retention: int = 7 * 86_400_000
     """How long the positions of a group without members are kept."""
     software: str = "zbroker"
+    cluster_keys: tuple[str, ...] = ()
+    """The cluster's public keys. Without any, everybody may do everything."""
 
     @property
     def election_timeout(self) -> int:

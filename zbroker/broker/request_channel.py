@@ -55,6 +55,8 @@ class RequestChannel:
 
     def send(self, to: RequestContext, response: Response, body: Buffer | None = None) -> None:
         """Answers a request that is not in flight: one that was never counted, or is held."""
+        if to.screen is not None:
+            response = to.screen(response)
         message = to_error_reply(response, to.id) if isinstance(response, ZBrokerError) else response
         message.id = to.id
         self._transport.reply(to, message, body)

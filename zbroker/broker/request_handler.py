@@ -2,8 +2,8 @@
 
 Owns when a client's request is taken at all, and finds the partition that a request for records means. A request is
 answered at most once, now or later. What only the controller decides has a `decide` in the table: clients' requests,
-which the node that they come to passes on, and what nodes ask for themselves. Operations and resources are those of
-Kafka's ACLs; everybody may do everything for now.
+which the node that they come to passes on, and what nodes ask for themselves. In a cluster with keys, the
+`Authorizer` checks the right before the handler is called.
 
 A refusal that rests on the metadata, such as that there is no such topic, is given once the metadata here are known to
 have been as new as the request.
@@ -13,9 +13,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 from zbroker.broker.admin_handler import AdminHandler
+from zbroker.broker.authorizer import Authorizer, Need
 from zbroker.broker.controller_channel import ControllerChannel
 from zbroker.broker.controller_service import ControllerService, Decide
 from zbroker.broker.fetch_handler import PendingFetch, list_offsets
@@ -26,6 +27,7 @@ from zbroker.broker.produce_handler import delete_records, produce, restore
 from zbroker.broker.replica_manager import ReplicaManager
 from zbroker.broker.request_channel import RequestChannel
 from zbroker.errors import (
+    Forbidden,
     InvalidRecord,
     MalformedMessage,
     MessageTooLarge,
@@ -40,6 +42,7 @@ from zbroker.metadata.controller import partition_leaders, unclean_recovery
 from zbroker.metadata.controller.node_removal import forget_node
 from zbroker.metadata.controller.reassignment import drain_node, reassign_partitions
 from zbroker.metadata.controller.topic_lifecycle import allocate_producer_ids, delete_topic, find_topic
+from zbroker.metadata.controller.users import alter_users
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.protocol import frames as wire
 from zbroker.protocol import messages, peer_messages
@@ -50,24 +53,18 @@ from zbroker.topics import check_not_internal
 METADATA_ERRORS = (UnknownTopic, UnknownPartition, TopicChanged, MessageTooLarge, InvalidRecord)
 """Errors that metadata may be the reason of: what topics there are, and how they are set."""
 
-Operation = Literal[
-    "read", "write", "create", "delete", "alter", "describe", "cluster_action", "alter_configs", "idempotent_write"
-]
-Resource = Literal["topic", "group", "cluster"]
-
 
 class Api(NamedTuple):
     """What is done with one type of request.
 
     Attributes:
-        operation, resource: the right that it takes.
+        right: what its user needs. Requests of nodes come over ports that take only the cluster's key.
         handle: takes a client's request, with the time (monotonic, then since the epoch; ms), and before that the batch
             that comes with some; None where only nodes send such a request.
         decide: makes the controller's decision, where there is one to make.
     """
 
-    operation: Operation
-    resource: Resource
+    right: Need
     handle: Callable[..., None] | None = None
     decide: Decide | None = None
 
@@ -91,6 +88,7 @@ class RequestHandler:
         controller_channel: ControllerChannel,
         *,
         request_channel: RequestChannel,
+        authorizer: Authorizer,
         recover_quorum: Callable[[RequestContext, RecoverQuorum, int, int], None],
         why_closed: Callable[[], ZBrokerError],
     ) -> None:
@@ -105,63 +103,66 @@ class RequestHandler:
         self._replica_manager = replica_manager
         self._controller_channel = controller_channel
         self._request_channel = request_channel
+        self._authorizer = authorizer
         self._why_closed = why_closed
         self.apis: dict[type[Any], Api] = {
             # Records ---
-            Produce: Api("write", "topic", self._produce),
-            RestoreRecords: Api("write", "topic", self._restore_records),
-            Fetch: Api("read", "topic", self._fetch),
-            ListOffsets: Api("describe", "topic", self._list_offsets),
-            DeleteRecords: Api("delete", "topic", self._delete_records),
-            messages.InitProducerId: Api("idempotent_write", "cluster", admin.init_producer_id),
+            Produce: Api("write", self._produce),
+            RestoreRecords: Api("manage", self._restore_records),
+            Fetch: Api("read", self._fetch),
+            ListOffsets: Api("read", self._list_offsets),
+            DeleteRecords: Api("manage", self._delete_records),
+            messages.InitProducerId: Api("known", admin.init_producer_id),
             # Groups ---
-            messages.FindCoordinator: Api("describe", "group", groups.find_coordinator),
-            messages.GroupHeartbeat: Api("read", "group", groups.handle),
-            messages.CommitOffsets: Api("read", "group", groups.handle),
-            messages.FetchOffsets: Api("describe", "group", groups.handle),
-            messages.DescribeGroup: Api("describe", "group", groups.handle),
-            messages.ListGroups: Api("describe", "group", groups.list_groups),
-            messages.DeleteGroup: Api("delete", "group", groups.handle),
+            messages.FindCoordinator: Api("known", groups.find_coordinator),
+            messages.GroupHeartbeat: Api("group", groups.handle),
+            messages.CommitOffsets: Api("group", groups.handle),
+            messages.FetchOffsets: Api("group", groups.handle),
+            messages.DescribeGroup: Api("group", groups.handle),
+            messages.ListGroups: Api("known", groups.list_groups),
+            messages.DeleteGroup: Api("group", groups.handle),
             # The node and the cluster as they are ---
-            messages.Hello: Api("describe", "cluster", admin.hello),
-            messages.Status: Api("describe", "cluster", admin.status),
-            messages.Metadata: Api("describe", "topic", admin.metadata),
-            messages.Stats: Api("describe", "topic", admin.stats),
+            messages.Hello: Api("known", admin.hello),
+            messages.Status: Api("known", admin.status),
+            messages.Metadata: Api("known", admin.metadata),
+            messages.Stats: Api("read", admin.stats),
             # Changes of the cluster, which the controller decides ---
-            messages.CreateTopic: Api("create", "topic", admin.change_topic, controller.create_topic),
-            messages.AlterTopic: Api("alter_configs", "topic", admin.change_topic, controller.alter_topic),
+            messages.CreateTopic: Api("manage", admin.change_topic, controller.create_topic),
+            messages.AlterTopic: Api("manage", admin.change_topic, controller.alter_topic),
             messages.DeleteTopic: Api(
-                "delete", "topic", admin.change_cluster, lambda state, _, request: delete_topic(state, request)
+                "manage", admin.change_cluster, lambda state, _, request: delete_topic(state, request)
             ),
             messages.ReassignPartitions: Api(
-                "alter", "cluster", admin.change_topic, lambda state, _, request: reassign_partitions(state, request)
+                "manage", admin.change_topic, lambda state, _, request: reassign_partitions(state, request)
             ),
-            messages.AcceptLoss: Api("alter", "cluster", admin.change_topic, controller.accept_loss),
+            messages.AcceptLoss: Api("admin", admin.change_topic, controller.accept_loss),
             messages.DrainNode: Api(
-                "alter", "cluster", admin.change_cluster,
+                "admin", admin.change_cluster,
                 lambda state, _, request: drain_node(state, request.node, undo=request.undo),
             ),
             messages.ForgetNode: Api(
-                "alter", "cluster", admin.change_cluster, lambda state, _, request: forget_node(state, request.node)
+                "admin", admin.change_cluster, lambda state, _, request: forget_node(state, request.node)
             ),
-            messages.ChangeVoters: Api("alter", "cluster", admin.change_cluster, controller.change_voters),
-            RecoverQuorum: Api("alter", "cluster", recover_quorum),
+            messages.ChangeVoters: Api("admin", admin.change_cluster, controller.change_voters),
+            RecoverQuorum: Api("admin", recover_quorum),
+            messages.DescribeUsers: Api("admin", admin.describe_users),
+            messages.AlterUsers: Api("admin", admin.alter_users, lambda state, _, request: alter_users(state, request)),
             # What nodes ask the controller for ---
-            peer_messages.RegisterNode: Api("cluster_action", "cluster", None, controller.register_node),
-            peer_messages.RenewDiskToken: Api("cluster_action", "cluster", None, controller.renew_disk_token),
-            peer_messages.ControlledShutdown: Api("cluster_action", "cluster", None, controller.shut_down_node),
-            peer_messages.ChangeIsr: Api("cluster_action", "cluster", None, partition_leaders.change_isr),
-            peer_messages.ReplaceLeader: Api("cluster_action", "cluster", None, partition_leaders.replace_leader),
-            peer_messages.ReportLogEnds: Api("cluster_action", "cluster", None, unclean_recovery.report_log_ends),
-            peer_messages.CreateInternalTopic: Api("cluster_action", "cluster", None, controller.create_internal_topic),
+            peer_messages.RegisterNode: Api("admin", None, controller.register_node),
+            peer_messages.RenewDiskToken: Api("admin", None, controller.renew_disk_token),
+            peer_messages.ControlledShutdown: Api("admin", None, controller.shut_down_node),
+            peer_messages.ChangeIsr: Api("admin", None, partition_leaders.change_isr),
+            peer_messages.ReplaceLeader: Api("admin", None, partition_leaders.replace_leader),
+            peer_messages.ReportLogEnds: Api("admin", None, unclean_recovery.report_log_ends),
+            peer_messages.CreateInternalTopic: Api("admin", None, controller.create_internal_topic),
             peer_messages.AllocateProducerIds: Api(
-                "cluster_action", "cluster", None, lambda state, node, _: [allocate_producer_ids(state, node)]
+                "admin", None, lambda state, node, _: [allocate_producer_ids(state, node)]
             ),
-            peer_messages.ReadIndex: Api("cluster_action", "cluster", None, lambda *_: ()),
+            peer_messages.ReadIndex: Api("admin", None, lambda *_: ()),
         }  # fmt: skip
 
-    def on_message(self, client: bytes, frames: Sequence[Frame], now: int, wall: int) -> None:
-        """A request from a client; whatever it holds, at most one reply comes of it."""
+    def on_message(self, client: bytes, frames: Sequence[Frame], now: int, wall: int, key: str = "") -> None:
+        """A request from a client with a public key, or without; whatever it holds, at most one reply comes of it."""
         delimited, number = False, 0
         try:
             delimited, head, bodies = wire.split_request(frames)
@@ -171,9 +172,33 @@ class RequestHandler:
                 number = wire.correlation_id(head)
                 raise
             number = request.id
-            self._handle(RequestContext(client, delimited, number), request, bodies, now, wall)
+            to: RequestContext | None = RequestContext(client, delimited, number)
+            if to and self._settings.cluster_keys:
+                to = self._authorize(to, key, request, now)
+            if to:
+                self._handle(to, request, bodies, now, wall)
         except ZBrokerError as error:
             self._request_channel.send(RequestContext(client, delimited, number), error)
+
+    def _authorize(self, to: RequestContext, key: str, request: messages.Request, now: int) -> RequestContext | None:
+        """The context with its user, or None if the request is refused."""
+        authorizer, right = self._authorizer, self.apis[type(request)].right
+
+        def refuse(_: ZBrokerError | None) -> None:
+            try:
+                authorizer.authorize(key, request, right)
+                raise NotReady("this node's metadata were behind; try again")
+            except ZBrokerError as error:
+                if isinstance(error, Forbidden):
+                    authorizer.on_forbidden(str(request.__struct_config__.tag), error, now)
+                self._request_channel.reply(to, error)
+
+        try:
+            return RequestContext(*to[:3], authorizer.user_of(key), authorizer.authorize(key, request, right))
+        except Forbidden:
+            self._request_channel.add(to.client, wants_reply=True)
+        self._controller_channel.when_caught_up(refuse, now)  # another node may just have granted the right
+        return None
 
     def _handle(
         self, to: RequestContext, request: messages.Request, bodies: Sequence[Frame], now: int, wall: int
@@ -264,7 +289,7 @@ class RequestHandler:
         partitions = self._replica_manager.partitions.get(request.topic_id or "")
         if partitions is not None:
             partition = partitions.get(number)
-            if partition is not None:
+            if partition is not None and request.topic in (partition.topic, None):
                 partition.wake(now)
                 return partition
         topic = find_topic(self._quorum.cluster_state, request.topic, request.topic_id)

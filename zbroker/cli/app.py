@@ -25,7 +25,7 @@ from zbroker.cli.formatting import (
     format_size,
     format_timestamp,
 )
-from zbroker.cli.parsing import WholeNumber, client_options, epilog, json_option, watch_option, yes_option
+from zbroker.cli.parsing import WholeNumber, client_options, epilog, json_option, key_option, watch_option, yes_option
 from zbroker.cli.terminal import (
     confirm,
     log_to_stderr,
@@ -76,6 +76,7 @@ def _open_admin(servers: str, timeout: float) -> AppAdmin:
 @click.option("--workers", metavar="N", type=WholeNumber(1), default=1, help="Processes to run. Each uses one core.")
 @click.option("--until-end", is_flag=True, help="Process the records that are there, close all windows, and exit.")
 @click.option("--servers", metavar="HOST:PORT[,…]", help="Nodes to connect to, in place of those in the program.")
+@key_option
 @click.option("--worker-number", type=int, hidden=True)
 def run(target: str, workers: int, until_end: bool, servers: str | None, worker_number: int | None) -> None:
     """Run a stream app until Ctrl-C.

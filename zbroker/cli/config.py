@@ -31,9 +31,10 @@ def check(file: Path) -> None:
     is called new, `data:` names the wrong folder.
     """
     from zbroker.config import load
-    from zbroker.node.listeners import ephemeral_ports
+    from zbroker.node.listeners import bind_address, ephemeral_ports
 
     found = load(file)
+    bind_address.key_for(found, bind_address.choose(found.this_node))
     cluster = found.cluster
     click.echo(
         f"{file}: ok: node {found.node} at {found.this_node.address}, one of "

@@ -22,6 +22,7 @@ import json
 import logging
 import os
 import queue
+import shlex
 import signal
 import subprocess
 import sys
@@ -53,6 +54,7 @@ STOP_TIMEOUT_S = 40
 
 STOP_SIGNALS = [getattr(signal, name) for name in ("SIGTERM", "SIGINT", "SIGHUP") if hasattr(signal, name)]
 
+DEV_KEY = "cluster.key"
 FILE_HEADER = "# Written by `zbroker dev`, anew at each start.\n"
 COLOURS = ("cyan", "green", "yellow", "magenta", "blue", "red")
 
@@ -115,8 +117,9 @@ def _stop_when_stdin_closes() -> None:
     show_default=True,
     help="First of the four ports of the first node. Further nodes are at +10, +20, …",
 )
+@click.option("--keys", is_flag=True, help="Make a cluster key, and let only users with keys in.")
 @_log_options
-def dev(nodes: int, data: Path | None, port: int, log_format: LogFormat, log_level: str) -> int:
+def dev(nodes: int, data: Path | None, port: int, keys: bool, log_format: LogFormat, log_level: str) -> int:
     """Run a broker to try things out, until Ctrl-C.
 
     It needs no configuration, and listens on this machine only. With --nodes, it runs a cluster with a process for each
@@ -136,9 +139,11 @@ def dev(nodes: int, data: Path | None, port: int, log_format: LogFormat, log_lev
             print_info(f"{what}, until Ctrl-C; its data will be deleted then")
         else:
             print_info(f"{what}, until Ctrl-C; its data will stay in {data}")
+        if keys:
+            _make_dev_key(data.absolute() / DEV_KEY, port)
         if nodes == 1:
-            return _run_node(_dev_config(data.absolute(), port), log_format, log_level)
-        return _run_cluster(data.absolute(), nodes, port, log_format, log_level)
+            return _run_node(_dev_config(data.absolute(), port, keys), log_format, log_level)
+        return _run_cluster(data.absolute(), nodes, port, keys, log_format, log_level)
 
 
 def _write_stderr_by_thread() -> None:
@@ -148,13 +153,24 @@ def _write_stderr_by_thread() -> None:
     stderr_writer.replace_stderr()
 
 
-def _dev_config(folder: Path, port: int) -> Config:
+def _make_dev_key(file: Path, port: int) -> None:
+    from zbroker.security.keys import cluster_key
+
+    if not file.exists():
+        file.parent.mkdir(parents=True, exist_ok=True)
+        cluster_key(file, servers=f"localhost:{port}").write()
+    print_info(
+        f"keys are on; to be the administrator in another shell, run `export ZBROKER_KEY={shlex.quote(str(file))}`"
+    )
+
+
+def _dev_config(folder: Path, port: int, keys: bool) -> Config:
     from zbroker.config import loads
 
     settings = {
         "node": "node1",
         "data": "node1",
-        "cluster": {"name": "dev", "nodes": {"node1": f"127.0.0.1:{port}"}},
+        "cluster": {"name": "dev", "nodes": {"node1": f"127.0.0.1:{port}"}, **({"key": DEV_KEY} if keys else {})},
     }
     return loads(json.dumps(settings), folder / "dev.yaml")  # JSON is YAML
 
@@ -168,9 +184,9 @@ def _run_node(config: Config, log_format: LogFormat, log_level: str) -> int:
 # Clusters of child processes ----------------------------------------------------------------------
 
 
-def _run_cluster(folder: Path, nodes: int, port: int, log_format: str, log_level: str) -> int:
+def _run_cluster(folder: Path, nodes: int, port: int, keys: bool, log_format: str, log_level: str) -> int:
     """Runs a cluster until a signal stops it, and returns the exit status."""
-    files = write_configs(folder, nodes, port)
+    files = write_configs(folder, nodes, port, keys=keys)
     servers = ",".join(f"localhost:{port + PORT_STEP * number}" for number in range(nodes))
     with DevCluster(files, ChildLogs(log_format, log_level, list(files))) as cluster:
         for child in cluster.children.values():
@@ -181,7 +197,7 @@ def _run_cluster(folder: Path, nodes: int, port: int, log_format: str, log_level
         return cluster.run(f"all {nodes} nodes serve, on {servers}")
 
 
-def write_configs(folder: Path, nodes: int, port: int) -> dict[str, Path]:
+def write_configs(folder: Path, nodes: int, port: int, *, keys: bool = False) -> dict[str, Path]:
     """Writes the YAML files of a cluster on this machine, and returns each node's file by the node's name.
 
     Raises:
@@ -189,7 +205,9 @@ def write_configs(folder: Path, nodes: int, port: int) -> dict[str, Path]:
     """
     files = {f"node{number}": folder / f"node{number}.yaml" for number in range(1, nodes + 1)}
     addresses = [f"  {node}: 127.0.0.1:{port + PORT_STEP * number}" for number, node in enumerate(files)]
-    _write_config(folder / "cluster.yaml", "\n".join(["name: dev", "nodes:", *addresses, ""]))
+    _write_config(
+        folder / "cluster.yaml", "\n".join(["name: dev", *[f"key: {DEV_KEY}"] * keys, "nodes:", *addresses, ""])
+    )
     for node, file in files.items():
         _write_config(file, f"node: {node}\ndata: {node}\ncluster: cluster.yaml\n")
     return files

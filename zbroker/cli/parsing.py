@@ -308,11 +308,39 @@ def _complete(
 
 # Options ------------------------------------------------------------------------------------------
 
+
+def _use_key(ctx: click.Context, _param: click.Parameter, file: str | None) -> None:
+    """Names the key file in the environment, where all clients of this process and its children look for it."""
+    if file is not None:
+        before = os.environ.get("ZBROKER_KEY", "")
+        ctx.call_on_close(lambda: os.environ.update(ZBROKER_KEY=before))
+        os.environ["ZBROKER_KEY"] = file
+
+
+def _servers_of_key(ctx: click.Context, _param: click.Parameter, servers: str) -> str:
+    """The key file's nodes take the place of the default."""
+    if os.environ.get("ZBROKER_KEY") and ctx.get_parameter_source("servers") is click.core.ParameterSource.DEFAULT:
+        from zbroker.security.keys import find_key
+
+        key = find_key(None)
+        return (key.servers if key else "") or servers
+    return servers
+
+
+key_option = click.option(
+    "--key",
+    metavar="FILE",
+    callback=_use_key,
+    expose_value=False,
+    is_eager=True,
+    help="Your key file, if the cluster has keys. It also names the servers.  [env var: ZBROKER_KEY]",
+)
 _servers = click.option(
     "--servers",
     metavar="HOST:PORT[,…]",
     type=ParsedText(lambda text: ",".join(map(str, parse_servers(text)))),
     default=DEFAULT_SERVERS,
+    callback=_servers_of_key,
     envvar="ZBROKER_SERVERS",
     show_envvar=True,
     show_default=True,
@@ -329,8 +357,8 @@ _timeout = click.option(
 
 
 def client_options(command: F) -> F:
-    """Adds `--servers` and `--timeout`, which every command that asks a server has."""
-    return _servers(_timeout(command))
+    """Adds `--servers`, `--key` and `--timeout`, which every command that asks a server has."""
+    return _servers(key_option(_timeout(command)))
 
 
 def with_admin(command: Callable[..., R]) -> Callable[..., R]:

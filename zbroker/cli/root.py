@@ -39,6 +39,8 @@ COMMANDS = {
     "group": "zbroker.cli.group:group",
     "app": "zbroker.cli.app:app",
     "cluster": "zbroker.cli.cluster:cluster",
+    "key": "zbroker.cli.key:key",
+    "user": "zbroker.cli.user:user",
     "backup": "zbroker.cli.backup:backup",
     "restore": "zbroker.cli.backup:restore",
     "log": "zbroker.cli.log:log",

@@ -36,6 +36,7 @@ from zbroker.client.latch import client_threads, on_client_thread
 from zbroker.client.logger import log
 from zbroker.client.network.connection import Connection, orphans
 from zbroker.errors import ClientClosed, InvalidRequest
+from zbroker.security.keys import KeyFile
 from zbroker.units import Address, UnitError, parse_servers
 
 EXIT_TIMEOUT = 5.0
@@ -199,8 +200,10 @@ def require(condition: bool, sentence: str) -> None:
         raise InvalidRequest(sentence)
 
 
-def parse_server_argument(servers: str | Iterable[str]) -> tuple[Address, ...]:
-    """Parses the `servers` of a constructor (`InvalidRequest` if they are wrong)."""
+def parse_server_argument(servers: str | Iterable[str] | None, key: KeyFile | None = None) -> tuple[Address, ...]:
+    """Parses the `servers` of a constructor (`InvalidRequest` if they are wrong). None: those of the key file."""
+    if servers is None:
+        servers = (key.servers if key else "") or "localhost:5550"
     try:
         return parse_servers(servers)
     except (UnitError, TypeError, AttributeError) as error:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from zbroker.errors import UnsupportedVersion
+from zbroker.protocol.messages import User
 from zbroker.topics import TopicSettings
 
 FEATURE_LEVEL = 2
@@ -241,6 +242,20 @@ class RunTimeAdvanced(msgspec.Struct, tag_field="kind", tag="run_time_advanced",
     run_time: int
 
 
+class UsersAltered(msgspec.Struct, tag_field="kind", tag="users_altered", frozen=True):
+    """Users were added or replaced, and others were removed."""
+
+    users: tuple[User, ...]
+    removed: tuple[str, ...]
+
+    def applied_to(self, users: dict[str, User]) -> dict[str, User]:
+        """The users after this change, in a new dict."""
+        removed = set(self.removed)
+        return {name: user for name, user in users.items() if name not in removed} | {
+            user.name: user for user in self.users
+        }
+
+
 MetadataRecord = (
     ClusterCreated
     | NodeRegistered
@@ -264,6 +279,7 @@ MetadataRecord = (
     | NodeForgotten
     | ProducerIdsAllocated
     | RunTimeAdvanced
+    | UsersAltered
 )
 
 encode = msgspec.msgpack.Encoder().encode

@@ -38,10 +38,12 @@ from zbroker.metadata.records import (
     TopicDeleted,
     UncleanLeaderElected,
     UncleanRecoveryStarted,
+    UsersAltered,
     VoterRemoved,
     VoterReplacementChanged,
     VotersChanged,
 )
+from zbroker.protocol.messages import User
 from zbroker.topics import TopicSettings
 
 MAX_DELETION_REQUESTS = 1000
@@ -144,6 +146,9 @@ class ClusterState:
         """The cluster's run time in the last `RunTimeAdvanced`, in ms."""
         self.deletion_requests: dict[str, str] = {}
         """The ids of deleted topics by the request that deleted them, for the latest requests."""
+        self.users: dict[str, User] = {}
+        """Users by name. A change replaces the dict."""
+        self.users_version = 0
         self.records_applied = 0
         """How many records have been applied."""
         self.changed_partitions = ChangedPartitions()
@@ -236,6 +241,9 @@ class ClusterState:
                 self.next_producer_id = max(self.next_producer_id, record.first + record.count)
             case RunTimeAdvanced():
                 self.run_time = max(self.run_time, record.run_time)
+            case UsersAltered():
+                self.users = record.applied_to(self.users)
+                self.users_version += 1
             case ClusterCreated():
                 self._cluster_created(record)
             case FeatureLevelRaised():

@@ -7,6 +7,7 @@ bytes sent and received. So this module can act where libzmq cannot:
 - Few descriptors are left: the node accepts no new connections. If one address has more connections than all others
   together, the node closes a quarter of them, those with the least traffic.
 - Endless messages fill the memory: the node closes the connection that sends most.
+- With keys, the memory grows: the node closes all connections that send much without having finished a handshake.
 
 A client whose connection was closed by mistake reconnects by itself, as after any broken connection.
 """
@@ -34,6 +35,11 @@ CLOSED_SHARE = 4
 """One of so many connections of the address is closed at a time."""
 FAST_BYTES = 8 << 20
 """Bytes that a connection must have sent between two checks, 100 ms apart, to be blamed for the full memory."""
+
+WELCOME_BYTES = 250
+"""A CURVE server sends less before it accepts a client: its greeting (64), WELCOME (170), and perhaps ERROR (12)."""
+HANDSHAKE_BYTES = 4096
+"""No client sends so much before it is accepted."""
 
 _TRAFFIC = struct.Struct("=120xQQ")
 """Two fields of Linux' `tcp_info`: bytes that the other end has acknowledged, and bytes received."""
@@ -105,7 +111,7 @@ class ConnectionLimiter:
         self._connections_below, self._soft = allowance.connections_below, allowance.soft
         self._set_paused = set_paused
         self._is_paused = False
-        self._check_at = self._report_at = self._closed_at = 0
+        self._check_at = self._report_at = self._closed_at = self._report_strangers_at = 0
         self._last_seen: list[Connection] = []
 
     def enforce_limit(self, now: int) -> None:
@@ -137,6 +143,20 @@ class ConnectionLimiter:
                 "descriptors_gone", connections=len(connections), ended=len(surplus),
                 addresses=", ".join(addresses) or "nobody",
             )  # fmt: skip
+
+    def close_strangers(self, now: int) -> bool:
+        """Closes the connections whose CURVE handshake is far too long. Returns whether there were any."""
+        strangers = [
+            one for one in self._list_connections() if one.sent <= WELCOME_BYTES and one.received > HANDSHAKE_BYTES
+        ]
+        for one in strangers:
+            close_connection(one)
+        if strangers and now >= self._report_strangers_at:
+            self._report_strangers_at = now + REPORT_MS
+            self.report(
+                "strangers_closed", connections=len(strangers), peer=strangers[0].address.removeprefix("::ffff:")
+            )
+        return bool(strangers)
 
     def close_fastest(self) -> Literal["looked", "ended", "nobody"]:
         """Closes the connection that sends most.

@@ -148,6 +148,14 @@ EVENTS: dict[str, tuple[int, str]] = {
         logging.WARNING,
         "{limit} file descriptors are enough for {possible} clients, not for {clients}; raise `ulimit -n`",
     ),
+    "refused": (logging.WARNING, "refused a connection from {peer}: its key {key}… is not known on that port"),
+    "forbidden": (logging.WARNING, "forbidden: user {user} sent {request} for {object!r} without a right to"),
+    "changed": (logging.INFO, "changed: user {user} sent {request} for {object!r} ({outcome})"),
+    "strangers_closed": (
+        logging.WARNING,
+        "closed {connections} connections, such as from {peer}, that sent much data in place of a handshake",
+    ),
+    "key_exposed": (logging.WARNING, "every user of this machine can read {file}; run `chmod 600 {file}`"),
     "http": (logging.INFO, "metrics and health on http://{address}"),
     "http_host_refused": (
         logging.WARNING,

@@ -25,6 +25,9 @@ PAUSE_MS = 300
 GROWTH_A_MS = 2 << 20
 """The fastest growth of the process's memory, in bytes a millisecond: faster than libzmq can read from any network."""
 
+GROWTH_BYTES = 4 << 20
+"""Growth beyond the peak so far that makes the node look for strangers."""
+
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
@@ -54,6 +57,7 @@ class MemoryGuard:
         self._measure = measure
         self._baseline = measure()
         self._check_at = 0
+        self._peak = 0
 
     def is_exceeded(self, now: int) -> bool:
         """Whether connections must be closed to free memory.
@@ -71,6 +75,20 @@ class MemoryGuard:
             return True
         self._check_at = now + (self.allowed - used) // GROWTH_A_MS
         return False
+
+    def has_grown(self) -> bool:
+        """Whether the memory has reached a new peak since the last call, or is beyond the limit."""
+        used = self.used()
+        if used < min(self._peak + GROWTH_BYTES, self.allowed):
+            return False
+        self._peak = used
+        return True
+
+    def on_strangers_closed(self, now: int) -> None:
+        """Their memory is about to be freed, and does not count as a peak."""
+        self._peak = 0
+        if self.used() < 2 * self.allowed:  # a stream of strangers must not cover for an endless message
+            self.pause(now)
 
     def used(self) -> int:
         """Memory beyond the baseline, in bytes."""

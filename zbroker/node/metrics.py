@@ -47,6 +47,7 @@ class NodeMetrics(msgspec.Struct, frozen=True):
     subscriptions: int
     partitions: tuple[PartitionMetrics, ...]
     counters: dict[str, int]
+    audit_events: dict[str, int]
     disk_full: bool
     controller: bool
     epoch: int
@@ -96,6 +97,7 @@ def collect(broker: Broker, sockets: ZmqListener, links: ZmqPeerTransport) -> No
     return NodeMetrics(
         node=broker.settings.node, state=broker.state, clients=sockets.client_count(),
         subscriptions=sockets.subscription_count(), partitions=tuple(partitions),
+        audit_events=dict(broker.authorizer.counts),
         counters=dict(sockets.counters + links.counters + broker.peers.dropped),
         controller=broker.quorum.is_controller, epoch=broker.quorum.replica.epoch,
         metadata_applied=broker.quorum.applied_offset,
@@ -214,6 +216,10 @@ def families(metrics: NodeMetrics) -> Iterator[Any]:
     for reason, count in sorted(metrics.counters.items()):
         dropped.add_metric((reason,), count)
     yield dropped
+    audit = CounterMetricFamily("zbroker_audit_events", "refused keys, forbidden requests, changes", labels=("event",))
+    for event, count in sorted(metrics.audit_events.items()):
+        audit.add_metric((event,), count)
+    yield audit
 
 
 def group_families(metrics: NodeMetrics) -> Iterator[Any]:

@@ -5,9 +5,11 @@ Sending never blocks. A message that cannot be sent now is lost, and the broker 
 
 from __future__ import annotations
 
+import contextlib
 import selectors
 import socket
 import struct
+import time
 from collections.abc import Sequence
 from typing import Literal, get_args
 
@@ -15,10 +17,12 @@ import zmq
 
 from zbroker.dns import is_numeric
 from zbroker.node.failure_detector import FailureDetector, PeerEvent, Probe
-from zbroker.node.listeners.zeromq import COPY_MAX, HANDSHAKE_MS, MORE, NOBLOCK
+from zbroker.node.listeners.zap import HANDSHAKE_MS
+from zbroker.node.listeners.zeromq import COPY_MAX, MORE, NOBLOCK
 from zbroker.node.peer_address import PeerAddress
 from zbroker.node.resolver import Resolution, Resolver
 from zbroker.protocol.batch import Buffer
+from zbroker.security.keys import KeyFile
 from zbroker.units import Address
 
 Lane = Literal["control", "data"]
@@ -38,6 +42,12 @@ RESOLVE_MS = 2000
 
 LINKED = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
 LOST = (int(zmq.EVENT_DISCONNECTED), int(zmq.EVENT_CONNECT_RETRIED))
+CLOSED, BROKEN = int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL), int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL)
+"""The peer has closed a handshake, as it does with another key; libzmq has given a connection up for good."""
+CLOSED_MAX = 4
+"""After so many closed handshakes in a row, the peer's key is suspected."""
+STUCK_S = 5.0
+"""With keys, a lane that takes nothing for so long is connected again. One forged packet ends it for good in libzmq."""
 _EVENT = struct.Struct("=Hi")
 
 
@@ -54,7 +64,15 @@ class PeerSender:
         address: Address,
         selector: selectors.BaseSelector,
         resolver: Resolver,
+        key: KeyFile | None = None,
     ) -> None:
+        self._key = key
+        self._key_index = 0
+        """Which of the cluster's keys the peer is taken to have. Nodes differ during a rotation."""
+        self._failed_handshakes = 0
+        self._mechanisms_differ = False
+        self._reconnect_at: int | None = None
+        self._stuck_since: dict[Lane, float] = {}
         self.address = address
         self._peer_address = PeerAddress(address)
         self._events: list[PeerEvent] = []
@@ -111,9 +129,17 @@ class PeerSender:
                     send(_received_frame(frame) or frame, flags, copy=False)
             except zmq.Again:
                 if number == 0:
+                    self._on_stuck(lane)
                     return False
                 # The connection was lost within the message. libzmq drops the rest, but must be given all frames.
+        if self._stuck_since:
+            self._stuck_since.pop(lane, None)
         return True
+
+    def _on_stuck(self, lane: Lane) -> None:
+        now = time.monotonic()
+        if self._key is not None and self._connected_host and now > self._stuck_since.setdefault(lane, now) + STUCK_S:
+            self._connect(self._connected_host)
 
     def close(self, linger_ms: int) -> None:
         """Closes the sockets. Queued messages are still sent for up to `linger_ms` while the context lives."""
@@ -129,14 +155,18 @@ class PeerSender:
     @property
     def due(self) -> int | None:
         """When to call `on_tick`, monotonic ms; None if nothing is due."""
-        due, resolve_at = self._detector.due, self._resolve_at
-        if resolve_at is None or self._detector.is_linked:
-            return due
-        return resolve_at if due is None else min(due, resolve_at)
+        resolve_at = None if self._detector.is_linked else self._resolve_at
+        return min(
+            (due for due in (self._detector.due, resolve_at, self._reconnect_at) if due is not None), default=None
+        )
 
     def on_tick(self, now: int) -> None:
         """Resolves the name, begins a probe, or ends one that takes too long, if that is due."""
         detector = self._detector
+        if self._reconnect_at is not None and now >= self._reconnect_at:
+            self._reconnect_at, self._key_index = None, self._key_index + 1
+            if self._connected_host is not None:
+                self._connect(self._connected_host)
         if self._resolve_at is not None and now >= self._resolve_at and not detector.is_linked:
             self._resolve_at = now + RESOLVE_MS
             self._resolver.request(self.address.host)
@@ -182,7 +212,18 @@ class PeerSender:
         name_hint = "" if is_numeric(name) else f", which is {name} here"
         if self._detector.last_outcome == "refused":
             return f"nothing listens on {addresses}{name_hint}"
+        if self._detector.last_outcome != "nothing" and (
+            self._mechanisms_differ or self._failed_handshakes >= CLOSED_MAX
+        ):
+            return f"{self.address} {self._key_problem()}; all nodes need the same `key:`, or none"
         return f"nothing answers at {addresses}{name_hint}" if self._detector.last_outcome == "nothing" else ""
+
+    def _key_problem(self) -> str:
+        if self._mechanisms_differ:
+            return "has keys, and this node has none" if self._key is None else "has no keys, and this node has"
+        return "closes every handshake, as a node does that has " + (
+            "keys" if self._key is None else "another key or none"
+        )
 
     def take_events(self) -> list[PeerEvent]:
         """The peer's events since the last call."""
@@ -195,9 +236,12 @@ class PeerSender:
         """Connects both lanes to a numeric address. Messages queued for the old address are dropped."""
         self._disconnect()
         self._connected_host = host
+        self._stuck_since.clear()
         for lane, push in self._pushes.items():
             self._endpoints[lane] = f"tcp://{Address(host, self.address.port + PORT_OFFSETS[lane])}"
             push.set(zmq.IPV6, ":" in host)
+            if self._key is not None:
+                self._key.connect(push, self._key.cluster[self._key_index % len(self._key.cluster)])
             try:
                 push.connect(self._endpoints[lane])
             except zmq.ZMQError:  # not a valid address, such as one with an impossible zone
@@ -205,7 +249,8 @@ class PeerSender:
 
     def _disconnect(self) -> None:
         for lane, endpoint in self._endpoints.items():
-            self._pushes[lane].disconnect(endpoint)
+            with contextlib.suppress(zmq.ZMQError):  # libzmq has given it up already
+                self._pushes[lane].disconnect(endpoint)
         self._endpoints.clear()
 
     def _on_monitor(self, _: object, now: int) -> None:
@@ -214,13 +259,24 @@ class PeerSender:
                 frames = self._monitor.recv_multipart(NOBLOCK)
             except zmq.Again:
                 return
-            number, _value = _EVENT.unpack(frames[0])
-            if number != LINKED:
+            number, value = _EVENT.unpack(frames[0])
+            if number in (CLOSED, BROKEN):
+                self._on_failed_handshake(number, value, now)
+            elif number != LINKED:
                 self._detector.on_lost(now)
             elif self._is_open("control"):
+                self._failed_handshakes, self._mechanisms_differ, self._reconnect_at = 0, False, None
                 self._end_probe()
                 self._known_host = self._connected_host
                 self._add_event(self._detector.on_linked(now))
+
+    def _on_failed_handshake(self, event: int, value: int, now: int) -> None:
+        self._failed_handshakes += event == CLOSED and value != zmq.EAGAIN  # EAGAIN: a frozen peer has not answered
+        self._mechanisms_differ |= event == BROKEN and value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH
+        has_other_keys = self._key is not None and len(self._key.cluster) > 1
+        if self._reconnect_at is None and (event == BROKEN or has_other_keys):
+            is_hopeful = event == CLOSED and self._failed_handshakes < CLOSED_MAX
+            self._reconnect_at = now + (RECONNECT_MS // 2 if is_hopeful else RECONNECT_MAX_MS)
 
     def _is_open(self, lane: Lane) -> bool:
         """Whether a message can be sent now. The monitor may still report a connection that `_connect` has closed.
@@ -240,6 +296,8 @@ class PeerSender:
             return
         outcome, host = self._probe.result
         self._probe = None
+        if outcome == "refused":  # the next process may have other keys
+            self._failed_handshakes, self._mechanisms_differ = 0, False
         # If the lane has connected meanwhile, the probe's result is out of date and must not disturb the connection.
         self._on_monitor(None, now)
         if not self._detector.is_probing:
@@ -281,7 +339,7 @@ def _open_push(context: zmq.Context[zmq.Socket[bytes]]) -> zmq.Socket[bytes]:
 def _open_monitor(context: zmq.Context[zmq.Socket[bytes]], push: zmq.Socket[bytes]) -> zmq.Socket[bytes]:
     """A socket that receives the events of a PUSH socket's connection."""
     endpoint = f"inproc://zbroker-link-{int(push.get(zmq.FD))}"
-    push.monitor(endpoint, LINKED | sum(LOST))
+    push.monitor(endpoint, LINKED | CLOSED | BROKEN | sum(LOST))
     monitor = context.socket(zmq.PAIR)
     monitor.set(zmq.LINGER, 0)
     # No limit: libzmq's I/O thread would block on a full queue, and with it every heartbeat.

@@ -18,11 +18,13 @@ import zmq
 from zbroker.node import descriptors
 from zbroker.node.listeners import bind_address
 from zbroker.node.listeners.acceptor import attach
-from zbroker.node.listeners.zeromq import HANDSHAKE_MS, NOBLOCK, SMALL_FRAME
+from zbroker.node.listeners.zap import HANDSHAKE_MS, PEERS
+from zbroker.node.listeners.zeromq import NOBLOCK, SMALL_FRAME
 from zbroker.node.peer_sender import LANES, PORT_OFFSETS, Lane, PeerSender
 from zbroker.node.resolver import Resolver
 from zbroker.protocol.batch import Buffer
 from zbroker.protocol.frames import Frame
+from zbroker.security.keys import KeyFile
 from zbroker.units import Address
 
 FRAMES_MAX = 80
@@ -53,6 +55,7 @@ class ZmqPeerTransport:
         peers: Mapping[str, Address],
         *,
         frame_max: int,
+        key: KeyFile | None = None,
     ) -> None:
         """Binds both lanes, and connects to the peers.
 
@@ -71,6 +74,7 @@ class ZmqPeerTransport:
         self.due: int | None = None
         self.to_poll: set[zmq.Socket[bytes]] = set()
         self._context = context
+        self._key = key
         self._frame_max = frame_max
         self._server_sockets: dict[Lane, socket.socket] = {}
         self._pulls: dict[Lane, zmq.Socket[bytes]] = {}
@@ -104,7 +108,7 @@ class ZmqPeerTransport:
         """
         for lane, server_socket in self._server_sockets.items():
             # Open the new socket first: if that fails, the old one stays in use.
-            pull = _open_pull(self._context, server_socket, self._frame_max)
+            pull = _open_pull(self._context, server_socket, self._frame_max, self._key)
             old = self._pulls.get(lane)
             self._pulls[lane] = pull
             if old is not None:
@@ -144,7 +148,7 @@ class ZmqPeerTransport:
         self._waiting_for_sockets.pop(node, None)
         try:
             self._peers[node] = descriptors.with_reserve(
-                lambda: PeerSender(self._context, address, self._selector, self._resolver)
+                lambda: PeerSender(self._context, address, self._selector, self._resolver, self._key)
             )
         except (OSError, zmq.ZMQError):
             self._waiting_for_sockets[node] = address
@@ -253,7 +257,7 @@ class ZmqPeerTransport:
 
 
 def _open_pull(
-    context: zmq.Context[zmq.Socket[bytes]], server_socket: socket.socket, frame_max: int
+    context: zmq.Context[zmq.Socket[bytes]], server_socket: socket.socket, frame_max: int, key: KeyFile | None
 ) -> zmq.Socket[bytes]:
     pull = context.socket(zmq.PULL)
     pull.set(zmq.LINGER, 0)
@@ -263,7 +267,7 @@ def _open_pull(
     pull.set(zmq.MAXMSGSIZE, 2 * frame_max)
     pull.set(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
     try:
-        attach(pull, server_socket)
+        attach(pull, server_socket, PEERS, key)
     except BaseException:
         pull.close(0)
         raise

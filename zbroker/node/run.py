@@ -10,6 +10,7 @@ import contextlib
 import gc
 import random
 import secrets
+import stat
 import sys
 import threading
 import time
@@ -31,6 +32,7 @@ from zbroker.node.peer_transport import ZmqPeerTransport
 from zbroker.node.reactor import Reactor, monotonic_ms
 from zbroker.node.signals import Signals
 from zbroker.node.storage import ThreadedStorage
+from zbroker.security.keys import KeyFile
 from zbroker.units import Address
 from zbroker.version import __version__
 
@@ -57,7 +59,7 @@ def run_node(config: Config, *, log_format: event_log.LogFormat = "human", log_l
         The exit status: 0 after an orderly stop, 1 after a failure.
 
     Raises:
-        DataFolderError, AddressInUse, UnsupportedVersion: the node could not start; the sentence gives the reason.
+        ConfigError, DataFolderError, AddressInUse, UnsupportedVersion: the node could not start.
     """
     event_log.configure(log_format, log_level)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
@@ -65,6 +67,7 @@ def run_node(config: Config, *, log_format: event_log.LogFormat = "human", log_l
     gc.set_threshold(*GC_THRESHOLDS)
     own = config.this_node
     listen = bind_address.choose(own)
+    key = bind_address.key_for(config, listen)
     address = str(Address(listen, own.address.port))
     report = event_log.reporter(node=config.node, cluster=config.cluster.name, address=address, data=str(config.data))
     report(
@@ -73,6 +76,8 @@ def run_node(config: Config, *, log_format: event_log.LogFormat = "human", log_l
         data=str(config.data),
         contents=data_folder_info.summarize(config.data),
     )
+    if key is not None and key.path.stat().st_mode & stat.S_IROTH:
+        report("key_exposed", file=str(key.path))
     others = [each for each in config.cluster.nodes if each is not own]
     address_check.start_check(own, others, listen, report)
     allowance = descriptors.set_limit(config.limits.clients, report)
@@ -84,17 +89,19 @@ def run_node(config: Config, *, log_format: event_log.LogFormat = "human", log_l
             listen, own.address.port, frame_max=limits.frame,
             clients_max=min(limits.clients, allowance.clients),
             limited_by="limits: clients" if limits.clients <= allowance.clients else "its `ulimit -n`",
-            backlog=allowance.backlog,
+            backlog=allowance.backlog, key=key,
         )  # fmt: skip
         stack.callback(lambda: listener.close(LINGER_MS))
         peers = {each.name: each.address for each in config.cluster.nodes if each.name != config.node}
-        peer_transport = ZmqPeerTransport(listener.context, listen, own.address.port, peers, frame_max=limits.frame)
+        peer_transport = ZmqPeerTransport(
+            listener.context, listen, own.address.port, peers, frame_max=limits.frame, key=key
+        )
         stack.callback(lambda: peer_transport.close(LINGER_MS))
         files = RealFiles(str(config.data), allowance.files, folder.reserve)
         storage = ThreadedStorage(files)
         stack.callback(storage.close)
         broker = Broker(
-            _broker_settings(config, folder),
+            _broker_settings(config, folder, key),
             storage=storage,
             transport=listener,
             peer_transport=peer_transport,
@@ -212,7 +219,7 @@ def _http_names(config: Config) -> set[str]:
     return names.union(config.http_hosts)
 
 
-def _broker_settings(config: Config, folder: DataFolder) -> BrokerSettings:
+def _broker_settings(config: Config, folder: DataFolder, key: KeyFile | None) -> BrokerSettings:
     own = config.this_node
     return BrokerSettings(
         node=config.node,
@@ -232,4 +239,5 @@ def _broker_settings(config: Config, folder: DataFolder) -> BrokerSettings:
         batch_max=config.limits.frame - FRAME_OVERHEAD,
         memory_max=config.limits.memory,
         software=f"zbroker {__version__}",
+        cluster_keys=() if key is None else key.cluster,
     )

@@ -27,7 +27,7 @@ PartitionNumber = Annotated[int, Meta(ge=0, le=2**31 - 1)]
 TopicName = Annotated[str, Meta(max_length=1000)]
 Id = Annotated[str, Meta(max_length=64)]
 
-TopicByName = Annotated[TopicName | None, Meta(description="topic by name; where both are given the id counts")]
+TopicByName = Annotated[TopicName | None, Meta(description="topic by name; if the id is given too, both must agree")]
 TopicById = Annotated[Id | None, Meta(description="topic by id, which is safer than by name")]
 PartitionField = Annotated[PartitionNumber, Meta(description="partition number, from 0")]
 TopicId = Annotated[str, Meta(description="the topic's id", max_length=64)]
@@ -41,6 +41,9 @@ RestoredFrom = Annotated[
 HighWatermark = Annotated[int, Meta(description="first offset that is not committed yet")]
 LogStartOffset = Annotated[int, Meta(description="first offset that is kept")]
 LeaderEpoch = Annotated[int, Meta(description="the partition's leader epoch")]
+ClusterKeys = Annotated[
+    list[str], Meta(description="with keys: the cluster's public keys in Z85, the node's own first")
+]
 
 
 class Message(msgspec.Struct, omit_defaults=True, kw_only=True):
@@ -74,6 +77,7 @@ class HelloReply(Message, tag_field="op", tag="hello"):
     max_frame_bytes: Annotated[int, Meta(description="largest frame the node takes, bytes")] = 0
     max_in_flight: Annotated[int, Meta(description="requests a client may have unanswered")] = 0
     software: Annotated[str, Meta(description="the node's software and version")] = ""
+    cluster_keys: ClusterKeys = []
 
 
 class Node(msgspec.Struct, omit_defaults=True, kw_only=True):
@@ -167,6 +171,8 @@ class MetadataReply(Message, tag_field="op", tag="metadata"):
         Meta(description="with the findings: how many more machines can be lost now without anybody noticing; else -1"),
     ] = -1
     limited_by: Annotated[str, Meta(description="why it is not one more")] = ""
+    user: Annotated[str, Meta(description="with keys: the client's user")] = ""
+    cluster_keys: ClusterKeys = []
 
 
 # Producing ---
@@ -748,6 +754,45 @@ class StatusReply(Message, tag_field="op", tag="status"):
     disk_full_in: Annotated[int | None, Meta(description="ms until the disk is full at the present rate")] = None
 
 
+# Users ---
+
+
+class User(msgspec.Struct, omit_defaults=True, frozen=True, kw_only=True):
+    """A user with its keys and rights. Each right is on a name, or on a prefix that ends in `*`."""
+
+    name: Annotated[str, Meta(description="the user's name")]
+    keys: Annotated[tuple[str, ...], Meta(description="up to four public keys in Z85, the newest last")] = ()
+    read: Annotated[tuple[str, ...], Meta(description="topics that it may read")] = ()
+    write: Annotated[tuple[str, ...], Meta(description="topics that it may write")] = ()
+    manage: Annotated[tuple[str, ...], Meta(description="topics that it may create, change and delete")] = ()
+    group: Annotated[tuple[str, ...], Meta(description="groups that it may use")] = ()
+    admin: Annotated[bool, Meta(description="it may do everything")] = False
+
+
+class DescribeUsers(Message, tag_field="op", tag="describe_users"):
+    """Asks for all users; any node answers."""
+
+
+class DescribeUsersReply(Message, tag_field="op", tag="describe_users"):
+    """The users, by name."""
+
+    users: Annotated[list[User], Meta(description="all but the holder of the cluster's key")] = []
+    version: Annotated[Uint, Meta(description="grows with each change")] = 0
+
+
+class AlterUsers(Message, tag_field="op", tag="alter_users"):
+    """Adds, replaces and removes users, all at once."""
+
+    users: Annotated[list[User], Meta(description="new users, and the new state of existing ones")] = []
+    removed: Annotated[list[str], Meta(description="names of users to remove")] = []
+    version: Annotated[Uint, Meta(description="as `describe_users` gave it; refused if it is another by now")] = 0
+    request_id: RequestId = ""
+
+
+class AlterUsersReply(Message, tag_field="op", tag="alter_users"):
+    """The change is committed."""
+
+
 # Errors ---
 
 
@@ -791,7 +836,7 @@ Request = (
     | RecoverQuorum
     | AcceptLoss | DeleteRecords | Stats | Status
     | FindCoordinator | GroupHeartbeat | CommitOffsets | FetchOffsets
-    | DescribeGroup | ListGroups | DeleteGroup
+    | DescribeGroup | ListGroups | DeleteGroup | DescribeUsers | AlterUsers
 )  # fmt: skip
 Reply = (
     HelloReply | MetadataReply | InitProducerIdReply | ProduceReply | RestoreRecordsReply
@@ -800,5 +845,5 @@ Reply = (
     | DrainNodeReply | ForgetNodeReply | ChangeVotersReply | RecoverQuorumReply | AcceptLossReply | DeleteRecordsReply
     | StatsReply | StatusReply
     | FindCoordinatorReply | GroupHeartbeatReply | CommitOffsetsReply | FetchOffsetsReply
-    | DescribeGroupReply | ListGroupsReply | DeleteGroupReply | ErrorReply
+    | DescribeGroupReply | ListGroupsReply | DeleteGroupReply | DescribeUsersReply | AlterUsersReply | ErrorReply
 )  # fmt: skip

@@ -23,6 +23,7 @@ from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import (
     AcceptLoss,
     AlterTopic,
+    AlterUsers,
     ChangeVoters,
     CreateTopic,
     DeleteTopic,
@@ -434,6 +435,7 @@ ControllerRequest = (
     RegisterNode | RenewDiskToken | ChangeIsr | ReplaceLeader | ControlledShutdown | ReportLogEnds
     | AllocateProducerIds | ReadIndex | CreateInternalTopic
     | CreateTopic | AlterTopic | DeleteTopic | ReassignPartitions | DrainNode | ForgetNode | ChangeVoters | AcceptLoss
+    | AlterUsers
 )  # fmt: skip
 """Requests that only the controller decides, from nodes and from clients."""
 

@@ -18,6 +18,7 @@ from zbroker.client.admin.admin import parse_offset_spec
 from zbroker.client.base_client import parse_server_argument
 from zbroker.client.serializers import Deserializer, Serializer
 from zbroker.errors import InvalidApp
+from zbroker.security.keys import KeyOption
 from zbroker.streams.aggregates import Field, field_name, getter
 from zbroker.streams.functions import Function
 from zbroker.streams.operators.batches import Batches, FrameFormat, load_library
@@ -50,7 +51,8 @@ class App:
 
     Args:
         name: up to 64 letters, digits, `_` and `-`. Processes with the same name share the work and the state.
-        servers: `"host:port"` of any nodes; `ZBROKER_SERVERS` or `localhost:5550` if left out.
+        servers: `"host:port"` of any nodes; if left out, `ZBROKER_SERVERS`, those in the key file, or `localhost:5550`.
+        key: the path of a key file; that in `ZBROKER_KEY` if left out.
 
         start: where a new pipeline begins: `"earliest"`, `"latest"` or a `datetime`. Tables are always read whole.
         on_out_of_range: `"earliest"` goes on, with a warning, if records were deleted before they were processed.
@@ -78,6 +80,7 @@ class App:
         name: str,
         servers: str | Iterable[str] | None = None,
         *,
+        key: KeyOption = None,
         start: Literal["earliest", "latest"] | datetime = "earliest",
         on_out_of_range: OutOfRange = "raise",
         on_error: str | None = None,
@@ -110,7 +113,8 @@ class App:
             skips_deleted=on_out_of_range == "earliest", concurrency=concurrency, memory=memory_bytes,
         )  # fmt: skip
         self.settings = WorkerSettings(
-            servers=_servers(servers or os.environ.get("ZBROKER_SERVERS") or "localhost:5550"),
+            servers=_servers(servers or os.environ.get("ZBROKER_SERVERS")), key=None if key is None else os.fspath(key),
+
             start=parse_offset_spec(start), tasks=tasks,
             state_dir=None if state_dir is None else Path(state_dir).expanduser(),
             session_timeout=_seconds("session_timeout", session_timeout, 1000),
@@ -296,7 +300,7 @@ class App:
             name: a function with `State`, a table's topic, or a pipeline with an `aggregate`. With windows, a key's
                 value is the list of its open windows.
         """
-        return StateView(self.pipelines(), name, self._state_reader(self._last_servers).open_stores)
+        return StateView(self.pipelines(), name, self._state_reader(self._last_servers, self.settings.key).open_stores)
 
     def _worker(self, servers: str | None, until_end: bool) -> Worker:
         self._last_servers = _servers(servers or self.settings.servers)
@@ -306,8 +310,8 @@ class App:
         return worker
 
 
-def _servers(servers: str | Iterable[str]) -> str:
-    return ",".join(map(str, parse_server_argument(servers)))
+def _servers(servers: str | Iterable[str] | None) -> str | None:
+    return ",".join(map(str, parse_server_argument(servers))) if servers else None
 
 
 def _seconds(option: str, duration: Duration, least_ms: int = 1) -> float:

@@ -11,6 +11,7 @@ from typing import Any
 
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.errors import InvalidApp
+from zbroker.security.keys import KeyOption
 from zbroker.streams.events import key_bytes
 from zbroker.streams.operators.base import KeyedOperator
 from zbroker.streams.state_store import LocalStore
@@ -78,9 +79,9 @@ def key_text(key: bytes | None) -> str | bytes | None:
 class StateReader:
     """Follows commit logs into temporary stores. So it sees all keys, whichever workers have their tasks."""
 
-    def __init__(self, servers: str) -> None:
+    def __init__(self, servers: str | None, key: KeyOption) -> None:
         self._resources = contextlib.ExitStack()
-        self._host = ClusterHost(self._resources.enter_context(StreamsClient(servers)))
+        self._host = ClusterHost(self._resources.enter_context(StreamsClient(servers, key=key)))
         self._stores: dict[str, LocalStore] = {}
         self._lock = threading.Lock()
         weakref.finalize(self, self._resources.close)

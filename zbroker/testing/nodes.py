@@ -128,12 +128,14 @@ class NodeProcess:
         log_format: str = "human",
         name: str = "node1",
         cluster: Mapping[str, Any] | None = None,
+        key: Path | str | None = None,
     ) -> None:
         """
         Args:
             topics: defaults for new topics, as in the configuration.
             http: whether it serves metrics and health, on the port behind its own four.
             cluster: the whole of `cluster:` in its configuration; a cluster of its own, if left out.
+            key: the cluster's key file, or `""` for none. That in `ZBROKER_TEST_KEY`, if left out.
         """
         folder.mkdir(parents=True, exist_ok=True)
         self.name = name
@@ -147,6 +149,9 @@ class NodeProcess:
         self._process: subprocess.Popen[bytes] | None = None
         self._log_begins = 0
         told = dict(cluster or {"name": "test", "nodes": {name: self.servers}})
+        self.key = str(told.get("key", os.environ.get("ZBROKER_TEST_KEY", "") if key is None else key))
+        if told.keys().isdisjoint(("key", "open")):
+            told |= {"key": os.path.abspath(self.key)} if self.key else {"open": True}
         if topics:
             told["topics"] = dict(topics)
         config: dict[str, Any] = {"node": name, "data": str(self.data), "cluster": told}
@@ -275,12 +280,14 @@ class ClusterProcesses:
         session_timeout: str | None = None,
         http: bool = False,
         log_format: str = "human",
+        key: Path | str | None = None,
     ) -> None:
         """
         Args:
             folder: takes a folder of each node's, with its configuration, its data and its log.
             nodes: how many.
             topics, limits, voters, session_timeout: as in the configuration.
+            key: as in `NodeProcess`.
             racks: where nodes stand, by name.
             http: whether each serves metrics and health, on the port behind its own four.
         """
@@ -303,7 +310,7 @@ class ClusterProcesses:
         self.nodes = {
             name: NodeProcess(
                 folder / name, port=port, topics=topics, limits=limits, http=http, log_format=log_format,
-                name=name, cluster=cluster,
+                name=name, cluster=cluster, key=key,
             )
             for name, port in ports.items()
         }  # fmt: skip
@@ -359,7 +366,7 @@ class ClusterProcesses:
         from zbroker import Admin
 
         if self._admin is None:
-            self._admin = Admin(self.servers)
+            self._admin = Admin(self.servers, key=next(iter(self.nodes.values())).key)
         return self._admin
 
     def leader_of(self, topic: str, partition: int = 0) -> str | None:

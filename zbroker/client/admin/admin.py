@@ -10,13 +10,15 @@ import datetime
 import random
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
+from pathlib import Path
 from time import monotonic
 from types import TracebackType
 from typing import Any, Self
 
-from zbroker.client.admin import group_operations, operations
+from zbroker.client.admin import group_operations, operations, user_operations
 from zbroker.client.admin.operations import OffsetSpec, Operation, Result, VoterAction
 from zbroker.client.admin.requests import AdminRequest, AdminRequests
+from zbroker.client.admin.user_operations import Grants, new_user
 from zbroker.client.base_client import BaseClient, parse_server_argument, require
 from zbroker.client.consumer.consumer_settings import check_time, parse_start
 from zbroker.client.latch import check_timeout
@@ -33,6 +35,8 @@ from zbroker.client.records import (
 )
 from zbroker.client.waiter import Waiter, run, thread_waiter
 from zbroker.errors import InvalidRequest, ZBrokerError, clone_error
+from zbroker.protocol.messages import User
+from zbroker.security.keys import KeyOption, find_key, read_key
 
 REPLY_MARGIN = 2.0
 """Seconds beyond the timeout that the client's thread has to report the outcome."""
@@ -47,19 +51,21 @@ class BaseAdmin(BaseClient):
 
     def __init__(
         self,
-        servers: str | Iterable[str] = "localhost:5550",
+        servers: str | Iterable[str] | None = None,
         timeout: float = 10.0,
         *,
+        key: KeyOption = None,
         client_id: str = "zbroker-admin",
     ) -> None:
-        addresses = parse_server_argument(servers)
+        key_file = find_key(key)
+        addresses = parse_server_argument(servers, key_file)
         check_timeout(timeout)
         self._timeout = timeout
         random_float = random.Random().random
         network = NetworkClient()
         metadata = MetadataCache(addresses, network, random_float, follow_changes=self._follows_changes)
         self._requests = AdminRequests(network, metadata, random_float)
-        super().__init__(Connection(self._requests, client_id))
+        super().__init__(Connection(self._requests, client_id, key=key_file))
 
     async def _call(self, operation: Operation[Result]) -> Result:
         """Runs an operation: the client's thread sends its requests, and this one waits for the outcomes."""
@@ -120,7 +126,9 @@ class Admin(BaseAdmin):
             print(admin.describe_topic("sales").partitions[0].leader)
 
     Args:
-        servers: `"host:port"` of any of the cluster's nodes; several with commas, or as a list.
+        servers: `"host:port"` of any of the cluster's nodes; several with commas, or as a list. If left out, those
+            in the key file, or `localhost:5550`.
+        key: the path of a key file; that in `ZBROKER_KEY` if left out. `""` means no key.
         timeout: seconds that each call takes at most.
 
     Every call raises `ServersUnreachable` if no node answered in time, and the node's error if it refused.
@@ -319,6 +327,52 @@ class Admin(BaseAdmin):
             GroupNotEmpty, UnknownGroup
         """
         return self._run(group_operations.delete_group(name))
+
+    def users(self) -> list[User]:
+        """All users, by name. This and the other calls for users take the right `admin`, and a cluster with keys."""
+        return self._run(user_operations.users())
+
+    def add_user(self, /, name: str, file: str | Path, *, admin: bool = False, **rights: Grants) -> User:
+        """Adds a user, and writes its key file, which must not exist.
+
+            admin.add_user("robot7", "robot7.key", write="sensors.*", read=["commands.robot7", "maps"])
+
+        Args:
+            rights: `read`, `write` and `manage` with topics, `group` with groups: names, or prefixes that end in `*`.
+
+        Raises:
+            InvalidRequest: the user exists, or a name is malformed.
+            ConfigError: the file cannot be written.
+        """
+        return self._run(user_operations.add_key(name, Path(file), new_user(name, admin, rights)))
+
+    def allow(self, /, name: str, *, admin: bool = False, **rights: Grants) -> User:
+        """Gives a user more rights; see `add_user`."""
+        return self._run(user_operations.allow(new_user(name, admin, rights)))
+
+    def deny(self, /, name: str, *, admin: bool = False, **rights: Grants) -> User:
+        """Takes rights from a user. Raises `InvalidRequest` if a wider right would still grant them."""
+        return self._run(user_operations.deny(new_user(name, admin, rights)))
+
+    def remove_user(self, name: str) -> None:
+        """Removes a user. Its keys stop working within a second."""
+        return self._run(user_operations.remove_user(name))
+
+    def apply_users(self, users: Iterable[User]) -> None:
+        """Makes these the only users. Existing users keep their keys, and new ones have none until `add_key`."""
+        return self._run(user_operations.apply_users(list(users)))
+
+    def add_key(self, name: str, file: str | Path) -> User:
+        """Gives a user another key, and writes its key file."""
+        return self._run(user_operations.add_key(name, Path(file), None))
+
+    def retire_keys(self, name: str) -> User:
+        """Removes all keys of a user but the newest."""
+        return self._run(user_operations.retire_keys(name))
+
+    def refresh_key(self, file: str | Path) -> None:
+        """Writes the cluster's present public keys and addresses into a user's key file. Any user may do so."""
+        return self._run(user_operations.refresh_key(read_key(Path(file))))
 
     def _run(self, operation: Operation[Result]) -> Result:
         return run(self._call, operation)

@@ -23,8 +23,9 @@ from zbroker.client.records import (
     TopicPartition,
     UnhealthyPartition,
 )
-from zbroker.errors import InvalidRequest, NotReady, UnknownTopic, ZBrokerError, error_from_code
+from zbroker.errors import Forbidden, InvalidRequest, NotReady, UnknownTopic, ZBrokerError, error_from_code
 from zbroker.protocol import messages
+from zbroker.security.rights import Right, forbidden
 from zbroker.topics import is_internal
 from zbroker.units import Address
 
@@ -78,8 +79,8 @@ def metadata(topics: list[str] | None) -> Operation[messages.MetadataReply]:
     return (yield from ask(messages.Metadata(topics=topics), messages.MetadataReply))
 
 
-def find_topic(name: str) -> Operation[tuple[messages.MetadataReply, messages.Topic]]:
-    """One topic's metadata.
+def find_topic(name: str, right: Right = "read") -> Operation[tuple[messages.MetadataReply, messages.Topic]]:
+    """One topic's metadata; `right` is the one that the caller needs on it.
 
     Raises:
         UnknownTopic: it does not exist. A node only says so if its metadata are new enough.
@@ -88,6 +89,8 @@ def find_topic(name: str) -> Operation[tuple[messages.MetadataReply, messages.To
     reply = yield from metadata([name])
     if any(topic.error == NotReady.code for topic in reply.topics):
         reply = yield from metadata([name])  # other nodes are known by now, and asked as well
+    if any(topic.error == Forbidden.code for topic in reply.topics):
+        raise forbidden(reply.user, right, name)
     topic = _find_in(reply, name)
     if topic is None:
         raise UnknownTopic(f"there is no topic {name!r}", topic=name)
@@ -112,7 +115,7 @@ def create_topic(name: str, settings: dict[str, Any]) -> Operation[TopicDescript
 
 def alter_topic(name: str, settings: dict[str, Any]) -> Operation[TopicDescription]:
     """See `Admin.alter_topic`. The request has the topic's id, so it cannot change a later topic of the same name."""
-    _, topic = yield from find_topic(name)
+    _, topic = yield from find_topic(name, "manage")
     message = messages.AlterTopic(
         name=name, topic_id=topic.topic_id, request_id=new_request_id(), settings=encode_settings(settings)
     )
@@ -122,7 +125,7 @@ def alter_topic(name: str, settings: dict[str, Any]) -> Operation[TopicDescripti
 
 def delete_topic(name: str) -> Operation[None]:
     """See `Admin.delete_topic`. The request has the topic's id, too."""
-    _, topic = yield from find_topic(name)
+    _, topic = yield from find_topic(name, "manage")
     message = messages.DeleteTopic(name=name, topic_id=topic.topic_id, request_id=new_request_id())
     yield from ask(message, messages.DeleteTopicReply)
 
@@ -227,7 +230,7 @@ def _lost_from(part: messages.Partition) -> int | None:
 
 def move_partitions(name: str, partition: int | None, to: list[str]) -> Operation[TopicDescription]:
     """See `Admin.move_partitions`."""
-    _, topic = yield from find_topic(name)
+    _, topic = yield from find_topic(name, "manage")
     message = messages.ReassignPartitions(
         name=name, topic_id=topic.topic_id, partition=partition, nodes=to, request_id=new_request_id()
     )
@@ -275,7 +278,7 @@ def recover_quorum(*, accept: bool) -> Operation[tuple[tuple[str, ...], tuple[st
 
 def delete_records(topic: str, partition: int, before: int) -> Operation[int]:
     """See `Admin.delete_records`."""
-    _, found = yield from find_topic(topic)
+    _, found = yield from find_topic(topic, "manage")
     message = messages.DeleteRecords(
         topic=topic, topic_id=found.topic_id, partition=partition, before_offset=before, request_id=new_request_id()
     )

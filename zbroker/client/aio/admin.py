@@ -47,6 +47,15 @@ class AsyncAdmin(BaseAdmin):
     reset_group = _awaited(Admin.reset_group)
     delete_offsets = _awaited(Admin.delete_offsets)
     delete_group = _awaited(Admin.delete_group)
+    users = _awaited(Admin.users)
+    add_user = _awaited(Admin.add_user)
+    allow = _awaited(Admin.allow)
+    deny = _awaited(Admin.deny)
+    remove_user = _awaited(Admin.remove_user)
+    apply_users = _awaited(Admin.apply_users)
+    add_key = _awaited(Admin.add_key)
+    retire_keys = _awaited(Admin.retire_keys)
+    refresh_key = _awaited(Admin.refresh_key)
 
     _run = BaseAdmin._call
     _new_waiter = staticmethod(task_waiter)

@@ -66,7 +66,7 @@ class AsyncProducer:
         print((await delivery).offset)
     """
 
-    def __init__(self, servers: str | Iterable[str] = "localhost:5550", **options: Any) -> None:
+    def __init__(self, servers: str | Iterable[str] | None = None, **options: Any) -> None:
         self._bridge = Bridge()
         self._sends = 0
         """Sends since the last check of the time."""

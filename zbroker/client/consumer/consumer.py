@@ -49,6 +49,7 @@ from zbroker.client.serializers import Deserializer
 from zbroker.client.topic_patterns import matches
 from zbroker.client.waiter import Waiter, run, thread_waiter
 from zbroker.errors import ClientClosed, InvalidRequest, ZBrokerError, clone_error
+from zbroker.security.keys import KeyOption, find_key
 
 BUFFER_BYTES = 32 << 20
 FETCH_BYTES = 1 << 20
@@ -66,7 +67,7 @@ class BaseConsumer(BaseClient):
 
     def __init__(
         self,
-        servers: str | Iterable[str] = "localhost:5550",
+        servers: str | Iterable[str] | None = None,
         *topics: str,
         group: str | None = None,
         instance: str | None = None,
@@ -90,9 +91,11 @@ class BaseConsumer(BaseClient):
         deserializer: Deserializer = None,
         key_deserializer: Deserializer = None,
         sub_rcvhwm: int = 1000,
+        key: KeyOption = None,
         client_id: str = "zbroker-consumer",
     ) -> None:
-        addresses, names = parse_server_argument(servers), parse_topics(topics)
+        key_file = find_key(key)
+        addresses, names = parse_server_argument(servers, key_file), parse_topics(topics)
         if on_out_of_range is not None:
             check_choice("on_out_of_range", on_out_of_range, OffsetResetPolicy)
         check_bytes(buffer_bytes=buffer_bytes, fetch_bytes=fetch_bytes)
@@ -138,7 +141,7 @@ class BaseConsumer(BaseClient):
                 member, self._fetcher, self._subscription, metadata, random_float, lambda: secrets.token_hex(16)
             )
         self._handler = ConsumerLoop(self._fetcher, metadata, network, self._coordinator)
-        self._connection = connection = Connection(self._handler, client_id, sub_rcvhwm=sub_rcvhwm)
+        self._connection = connection = Connection(self._handler, client_id, key=key_file, sub_rcvhwm=sub_rcvhwm)
         super().__init__(connection)
         self._collector = FetchCollector(
             self._subscription, self._fetcher.buffer, connection.wake, monotonic, deserializer, key_deserializer
@@ -450,7 +453,9 @@ class Consumer(BaseConsumer):
     A consumer belongs to one thread. Only `wakeup()` and `close()` may be called from others.
 
     Args:
-        servers: `"host:port"` of any of the cluster's nodes; several with commas, or as a list.
+        servers: `"host:port"` of any of the cluster's nodes; several with commas, or as a list. If left out, those
+            in the key file, or `localhost:5550`.
+        key: the path of a key file; that in `ZBROKER_KEY` if left out. `""` means no key.
         topics: names, or patterns in which `*` stands for any characters, such as `"sensors.*"`.
 
         start: where each partition begins: `"earliest"`, `"latest"` (records committed after the first `poll` began),

@@ -23,6 +23,7 @@ from zbroker.client.logger import log
 from zbroker.client.network.loop_handler import LoopHandler
 from zbroker.client.network.sockets import ClientSockets
 from zbroker.errors import ClientClosed, InternalError, ZBrokerError
+from zbroker.security.keys import KeyFile
 
 STOP_TIMEOUT = 2.0
 """Seconds that `stop` waits for the thread's end. An `on_delivery` that does not return delays it."""
@@ -39,7 +40,8 @@ orphans: dict[Connection, None] = {}
 class Connection:
     """One client's connection to the cluster: its thread, which owns the sockets. The first use starts it."""
 
-    def __init__(self, handler: LoopHandler, name: str, *, sub_rcvhwm: int = 1000) -> None:
+    def __init__(self, handler: LoopHandler, name: str, *, sub_rcvhwm: int = 1000, key: KeyFile | None = None) -> None:
+        self._key = key
         self.handler = handler
         self.name = name
         self.error: ZBrokerError | None = None
@@ -220,9 +222,10 @@ class Connection:
         self._thread, self._ident = threading.current_thread(), threading.get_ident()
         client_threads.add(self._ident)
         log.start()
-        sockets = ClientSockets(self.handler, self.name, self.post, self._sub_rcvhwm)
+        sockets = ClientSockets(self.handler, self.name, self.post, self._sub_rcvhwm, self._key)
         try:
             self._loop(sockets)
+            self.error = self.error or sockets.refusal
         except Exception as error:
             log.error("%s: the client's thread failed", self.name, cause=error)
             self.error = InternalError(
@@ -267,7 +270,7 @@ class Connection:
         wakeup_fd = wakeup_socket.fileno()
         wake_at: float | None = monotonic()
         finishing = False
-        while not self._stopping:
+        while not self._stopping and sockets.refusal is None:
             self._sleep_until = math.inf if wake_at is None else wake_at
             if self._woken:
                 timeout: int | None = 0

@@ -28,9 +28,10 @@ from zbroker.client.network.network_client import NetworkClient, ReplyOrError, S
 from zbroker.client.network.node_addresses import NodeAddresses
 from zbroker.client.network.request_size import names_fit
 from zbroker.client.network.routed_request import UNKNOWN_GRACE, RoutedRequest
-from zbroker.errors import NotReady, ServersUnreachable, UnknownTopic, ZBrokerError
+from zbroker.errors import Forbidden, NotReady, ServersUnreachable, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.frames import CLUSTER_SUBJECT
+from zbroker.security.rights import Right, forbidden
 from zbroker.units import Address, UnitError, parse_size
 
 REFRESH_INTERVAL = 30.0
@@ -85,7 +86,10 @@ class MetadataCache:
         *,
         all_topics: bool = False,
         follow_changes: bool = True,
+        right: Right = "read",
     ) -> None:
+        self._right = right
+        """The right that the client needs on its topics, for errors."""
         self.bootstrap_servers = tuple(bootstrap_servers)
         self.nodes: dict[str, Address] = {}
         self.topics: dict[str, TopicView] = {}
@@ -387,6 +391,10 @@ class MetadataCache:
         self.update_count += 1
         found = {topic.name: topic for topic in reply.topics if topic.error is None}
         uncertain = {topic.name for topic in reply.topics if topic.error not in (None, UNKNOWN_TOPIC)}
+        for topic in reply.topics:
+            # A known topic stays known, so that sequences and positions are kept. Its requests are refused one by one.
+            if topic.error == Forbidden.code and topic.name in self._tracked and topic.name not in self.topics:
+                self.unknown_topics[topic.name] = forbidden(reply.user, self._right, topic.name)
         for name, topic in found.items():
             if not self._all_topics and name not in self._tracked:
                 continue

@@ -12,22 +12,26 @@ its beacons do not arrive.
 
 from __future__ import annotations
 
+import contextlib
 import struct
 import sys
 import threading
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from time import monotonic
 from typing import Any
 
 import zmq
 
 from zbroker.client.logger import log
+from zbroker.client.network.handshakes import Handshakes, Reason, read_mechanism
 from zbroker.client.network.loop_handler import LoopHandler
 from zbroker.client.network.network_client import Body, Disconnect, SubjectSubscription, Transmit
 from zbroker.dns import is_numeric, resolve_host
-from zbroker.errors import ZBrokerError
+from zbroker.errors import Forbidden, KeyRefused, ZBrokerError
 from zbroker.protocol import frames, messages
+from zbroker.security.keys import KeyFile
 from zbroker.units import Address
 from zbroker.version import __version__
 
@@ -43,8 +47,9 @@ CONNECT_TIMEOUT = 2000
 
 _MONITORED_EVENTS = (
     zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
-    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_SUCCEEDED
 )  # fmt: skip
+_NAMES_KEYS = (messages.HelloReply, messages.MetadataReply)
 _EVENT_STRUCT = struct.Struct("=hi")
 
 
@@ -77,13 +82,22 @@ class ClientSockets:
     """
 
     def __init__(
-        self, handler: LoopHandler, name: str, post: Callable[[Callable[[float], None]], object], sub_rcvhwm: int = 1000
+        self,
+        handler: LoopHandler,
+        name: str,
+        post: Callable[[Callable[[float], None]], object],
+        sub_rcvhwm: int = 1000,
+        key: KeyFile | None = None,
     ) -> None:
         self.poller = zmq.Poller()
         self.readers: dict[Any, tuple[ServerSockets, str]] = {}
         """The open sockets, each with its node and its kind."""
         self.check_subs_at = 0.0
         """When to call `reopen_silent_subs`; 0 while there is no SUB."""
+        self.refusal: KeyRefused | None = None
+        """Why the client cannot go on with its key, or without one."""
+        self._handshakes = Handshakes(key)
+        self._has_warned = False
         self._handler = handler
         self._name = name
         self._post = post
@@ -128,6 +142,10 @@ class ClientSockets:
                 log.warning("%s: %s sent what is not a reply: %s", self._name, address, error)
                 continue
             body = _frame_content(parts[1]) if len(parts) > 1 else None
+            if isinstance(reply, _NAMES_KEYS):
+                self._handshakes.on_announced(address, reply.cluster_keys)
+            elif isinstance(reply, messages.ErrorReply) and self._on_denied(server, reply, now):
+                return
             if reply.id == 0 and isinstance(reply, messages.ErrorReply):
                 network.hellos.setdefault(address, messages.HelloReply())
                 # To the hello. A node that is starting says so to every request too, which is then repeated.
@@ -137,6 +155,16 @@ class ClientSockets:
             network.on_reply(address, reply, body, now)
             if sock.closed:
                 return
+
+    def _on_denied(self, server: ServerSockets, reply: messages.ErrorReply, now: float) -> bool:
+        """Looks at an error for a missing right or a removed key. Returns whether it has closed the connection."""
+        if reply.code == Forbidden.code and reply.id not in self._handler.network.requests and not self._has_warned:
+            self._has_warned = True  # with `acks="none"`, nobody else would hear of it
+            log.warning("%s: %s", self._name, reply.message)
+        if reply.code == KeyRefused.code:  # the key file may have a new key by now
+            self._drop_connection(server, reply.message, now)
+            self._reopen_sub(server, now)
+        return reply.code == KeyRefused.code
 
     def _read_sub(self, sock: zmq.Socket[bytes], server: ServerSockets, now: float) -> None:
         handler = self._handler
@@ -159,24 +187,60 @@ class ClientSockets:
                 log.warning("%s: %s pushed what is not known here: %s", self._name, server.address, error)
 
     def _read_monitor(self, sock: zmq.Socket[bytes], server: ServerSockets, now: float) -> None:
-        lost = None
+        lost, is_closed = None, False
+        refusal: Reason | None = None
         for _ in range(MESSAGES_PER_TURN):
             try:
                 head, *_ = sock.recv_multipart(zmq.NOBLOCK)
             except zmq.Again:
                 break
             event, value = _EVENT_STRUCT.unpack_from(head)
-            if event == zmq.EVENT_DISCONNECTED:
+            if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+                if self._handshakes.on_success(server.address):
+                    self._reopen_sub(server, now)
+            elif event == zmq.EVENT_DISCONNECTED:
                 lost = "the connection was lost"
             elif event == zmq.EVENT_CONNECT_RETRIED:
                 slow = now - server.opened_at >= CONNECT_TIMEOUT / 1000
                 lost = lost or ("nobody answers" if slow else "the connection was refused")
             elif event & _MONITORED_EVENTS:
                 lost = f"the server does not speak ZeroMQ as expected (event {value})"
+                is_closed = event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and value != zmq.EAGAIN
+                if (event, value) == (zmq.EVENT_HANDSHAKE_FAILED_AUTH, 400):
+                    refusal = "unknown_key"
+                elif value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
+                    refusal = self._handshakes.mismatch()
         if lost is not None:
+            if refusal or not is_closed:
+                self._on_failure(server, refusal)
+            elif self._handshakes.on_closed(server.address):
+                self._look_at_greeting(server)
             if server.dealer is not None:  # the node may have answered before the connection was lost
                 self._read_dealer(server.dealer, server, now, sys.maxsize)
-            self._drop_connection(server, lost, now)
+            if self.refusal is None:
+                self._drop_connection(server, self._handshakes.sentence(server.address) or lost, now)
+
+    def _on_failure(self, server: ServerSockets, refusal: Reason | None = None) -> None:
+        self._handshakes.on_failure(server.address, refusal)
+        self._check_refusals()
+
+    def _check_refusals(self) -> None:
+        metadata = self._handler.metadata
+        self.refusal = self._handshakes.final_error((*metadata.bootstrap_servers, *metadata.addresses()))
+
+    def _look_at_greeting(self, server: ServerSockets) -> None:
+        """Finds out, in a thread, why a server closes handshakes."""
+        host = server.addresses[server.address_index % len(server.addresses)]
+
+        def on_greeting(mechanism: bytes, _now: float) -> None:
+            self._handshakes.on_greeting(server.address, mechanism)
+            self._check_refusals()
+
+        def look() -> None:
+            self._post(partial(on_greeting, read_mechanism(host, server.address.port)))
+
+        with contextlib.suppress(RuntimeError):  # there are too many threads, or the interpreter exits
+            threading.Thread(target=look, name="zbroker-client-greeting", daemon=True).start()
 
     def _drop_connection(self, server: ServerSockets, reason: str, now: float) -> None:
         """The connection to a node is lost, or could not be made."""
@@ -201,6 +265,7 @@ class ClientSockets:
                     self._transmit(effect, now)
                 elif isinstance(effect, Disconnect):
                     self._disconnect(self._server(effect.address))
+                    self._on_failure(self._server(effect.address))
                 else:
                     self._subscribe(effect, now)
         return self._sent_oneway
@@ -261,6 +326,7 @@ class ClientSockets:
         dealer.handshake_ivl = 5000
         dealer.tcp_keepalive = 1
         dealer.ipv6 = True
+        self._handshakes.prepare(dealer, server.address)
         server.monitor = dealer.get_monitor_socket(_MONITORED_EVENTS)
         self.readers[dealer] = (server, "dealer")
         self.readers[server.monitor] = (server, "monitor")
@@ -268,7 +334,7 @@ class ClientSockets:
         self.poller.register(server.monitor, zmq.POLLIN)
         dealer.connect(self._endpoint(server, 0))
         hello = messages.Hello(software=f"zbroker-python {__version__}")
-        dealer.send(frames.encode(hello), zmq.NOBLOCK)
+        _send(dealer, frames.encode(hello), None)  # fails only if the node has refused already, which the monitor tells
 
     @staticmethod
     def _endpoint(server: ServerSockets, port_offset: int) -> str:
@@ -310,9 +376,12 @@ class ClientSockets:
             if not server.subjects:
                 self._close_sub(server)
         else:
-            self._close_sub(server)
-            if server.subjects and self._is_resolved(server):
-                self._open_sub(server, now)
+            self._reopen_sub(server, now)
+
+    def _reopen_sub(self, server: ServerSockets, now: float) -> None:
+        self._close_sub(server)
+        if server.subjects and self._is_resolved(server):
+            self._open_sub(server, now)
 
     def _open_sub(self, server: ServerSockets, now: float) -> None:
         """Opens a SUB. If that fails, `reopen_silent_subs` tries again."""
@@ -333,6 +402,7 @@ class ClientSockets:
         sub.reconnect_ivl_max = 1000
         sub.handshake_ivl = 5000
         sub.ipv6 = True
+        self._handshakes.prepare(sub, server.address)
         for subject in server.subjects:
             sub.subscribe(subject)
         sub.connect(self._endpoint(server, 1))
@@ -378,6 +448,7 @@ class ClientSockets:
         self._handler.network.resolving.discard(server.address)
         if isinstance(found, str):
             server.outbox.clear()
+            self._on_failure(server)
             self._handler.network.on_disconnect(server.address, found, now)
             return
         server.addresses = found

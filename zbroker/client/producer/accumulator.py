@@ -37,10 +37,12 @@ from zbroker.errors import (
     BufferFull,
     ClientClosed,
     InvalidRequest,
+    KeyRefused,
     MessageTooLarge,
     UnknownPartition,
     WaitTimedOut,
     ZBrokerError,
+    clone_error,
 )
 
 UNKNOWN_PARTITION = -1
@@ -104,6 +106,8 @@ class Accumulator:
         self.sealed: list[ProducerBatch] = []
         """Sealed batches, in order, for the client's thread."""
         self.incomplete: dict[ProducerBatch, None] = {}
+        self.refusal: KeyRefused | None = None
+        """The error for every send, once the cluster has refused the key."""
         self.closed_reason: str | None = None
         self.running_callback: OnDelivery | None = None
         """The `on_delivery` that the client's thread is running."""
@@ -295,7 +299,7 @@ class Accumulator:
     def batches_of(self, topic: str) -> TopicBatches:
         """The topic's open batches. The lock is held."""
         if self.closed_reason is not None:
-            raise ClientClosed(self.closed_reason)
+            raise ClientClosed(self.closed_reason) if self.refusal is None else clone_error(self.refusal)
         batches = self.topics.get(topic)
         if batches is None:
             batches = self.topics.setdefault(topic, TopicBatches(topic, 1, False, self._record_max, self._sealed_batch))

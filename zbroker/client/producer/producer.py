@@ -35,6 +35,7 @@ from zbroker.client.serializers import Serializer, checked_headers, make_seriali
 from zbroker.errors import BufferFull, InvalidRequest, InvalidTopic, WaitTimedOut, ZBrokerError
 from zbroker.protocol import timestamps
 from zbroker.protocol.compression import CODECS, Compression
+from zbroker.security.keys import KeyOption, find_key
 
 BATCH_BYTES = 512 * 1024
 BUFFER_BYTES = 64 << 20
@@ -52,7 +53,9 @@ class Producer(BaseClient):
             print(delivery.result(timeout=5).offset)
 
     Args:
-        servers: `"host:port"` of any of the cluster's nodes; several with commas, or as a list.
+        servers: `"host:port"` of any of the cluster's nodes; several with commas, or as a list. If left out, those
+            in the key file, or `localhost:5550`.
+        key: the path of a key file; that in `ZBROKER_KEY` if left out. `""` means no key.
         acks: when a record counts as delivered. `"all"`: once it is committed; retries neither duplicate nor reorder
             records. `"leader"`: once it is in the leader's log; a retry may duplicate it. `"none"`: once the socket has
             it.
@@ -77,7 +80,7 @@ class Producer(BaseClient):
 
     def __init__(
         self,
-        servers: str | Iterable[str] = "localhost:5550",
+        servers: str | Iterable[str] | None = None,
         *,
         acks: Literal["all", "leader", "none"] = "all",
         linger_ms: float = 5,
@@ -90,6 +93,7 @@ class Producer(BaseClient):
         max_block: float | None = None,
         serializer: Serializer = None,
         key_serializer: Serializer = None,
+        key: KeyOption = None,
         client_id: str = "zbroker-producer",
     ) -> None:
         require(acks in ("all", "leader", "none"), f"acks is all, leader or none, not {acks!r}")
@@ -109,7 +113,8 @@ class Producer(BaseClient):
             f"linger_ms is 0 or more, and less than delivery_timeout ({delivery_timeout} s), not {linger_ms!r}",
         )
         check_timeout(max_block, "max_block")
-        addresses = parse_server_argument(servers)
+        key_file = find_key(key)
+        addresses = parse_server_argument(servers, key_file)
         random_float = random.Random().random
         self._accumulator = accumulator = Accumulator(
             batch_bytes=batch_bytes, buffer_bytes=buffer_bytes, linger=linger_ms / 1000,
@@ -117,10 +122,10 @@ class Producer(BaseClient):
             first_partition=int(random_float() * 4096),
         )  # fmt: skip
         network = NetworkClient()
-        metadata = MetadataCache(addresses, network, random_float)
+        metadata = MetadataCache(addresses, network, random_float, right="write")
         settings = SenderSettings(acks=acks, codec=CODECS.index(compression), request_timeout=request_timeout)
         sender = ProducerLoop(settings, accumulator, network, metadata, random_float)
-        connection = Connection(sender, client_id)
+        connection = Connection(sender, client_id, key=key_file)
         accumulator.wake = connection.wake
         accumulator.stall_reason = sender.stall_reason
         super().__init__(connection)

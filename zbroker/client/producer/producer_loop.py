@@ -20,7 +20,7 @@ from zbroker.client.producer.failure_reporter import FailureReporter
 from zbroker.client.producer.partitioner import crc32
 from zbroker.client.producer.sender import Sender, SenderContext, SenderSettings
 from zbroker.client.records import TopicPartition
-from zbroker.errors import ClientClosed, UnknownPartition, ZBrokerError
+from zbroker.errors import ClientClosed, KeyRefused, UnknownPartition, ZBrokerError, clone_error
 
 SUSPENSION_MAX = 86_400.0
 """Longest stop of the process, in seconds, that does not count against `delivery_timeout`. Partitions forget a producer
@@ -110,6 +110,7 @@ class ProducerLoop(LoopHandler):
 
     def on_failure(self, error: ZBrokerError) -> None:
         """Fails every unfinished batch."""
+        refusal = self._accumulator.refusal = error if isinstance(error, KeyRefused) else None
         self._accumulator.close(str(error))
         reason = "; ".join(filter(None, (str(error), self.stall_reason())))
         for queue in self._active:
@@ -117,7 +118,9 @@ class ProducerLoop(LoopHandler):
         ended = set(self._context.finished)
         for batch in self._accumulator.seal_all():
             if batch not in ended:
-                self._context.fail(batch, ClientClosed(reason, outcome_unknown=batch.maybe_appended))
+                failure = ClientClosed(reason) if refusal is None else clone_error(refusal)
+                failure.outcome_unknown = batch.maybe_appended
+                self._context.fail(batch, failure)
         self.queues.clear()  # only deliveries keep the batches alive now
         self._active.clear()
         self._awaiting_partitions.clear()

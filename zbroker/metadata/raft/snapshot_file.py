@@ -24,6 +24,7 @@ from zbroker.metadata.records import FEATURE_LEVEL, NodeRegistered
 from zbroker.metadata.replace_node_hint import REPLACE_NODE
 from zbroker.metadata.state import ClusterState, TopicState
 from zbroker.protocol.batch import Buffer
+from zbroker.protocol.messages import User
 
 MAGIC = b"ZBMS"
 NAME = "snapshot"
@@ -48,6 +49,8 @@ class SnapshotState(msgspec.Struct, forbid_unknown_fields=True):
     run_time: int
     deletion_requests: dict[str, str]
     topic_defaults: dict[str, str] | None = None
+    users: dict[str, User] = {}
+    users_version: int = 0
 
 
 class Snapshot(msgspec.Struct, frozen=True):

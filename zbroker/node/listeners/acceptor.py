@@ -16,6 +16,7 @@ import sys
 import zmq
 
 from zbroker.node.listeners.zap import require_zap
+from zbroker.security.keys import KeyFile
 from zbroker.units import Address
 
 BACKLOG = 1024
@@ -26,11 +27,13 @@ _DROP_ALL = ctypes.create_string_buffer(struct.pack("=HBBI", 6, 0, 0, 0))
 """A packet filter (BPF) of one instruction, which lets no packet in."""
 
 
-def attach(zmq_socket: zmq.Socket[bytes], server_socket: socket.socket) -> None:
+def attach(zmq_socket: zmq.Socket[bytes], server_socket: socket.socket, domain: bytes, key: KeyFile | None) -> None:
     """Has a ZeroMQ socket accept what comes to a listener, each connection once the node has let it in."""
     host, port = server_socket.getsockname()[:2]
     zmq_socket.set(zmq.IPV6, ":" in host)
-    require_zap(zmq_socket)
+    require_zap(zmq_socket, domain)
+    if key is not None:
+        key.pair.serve(zmq_socket)
     descriptor = os.dup(server_socket.fileno())
     zmq_socket.set(zmq.USE_FD, descriptor)
     try:

@@ -17,15 +17,17 @@ not of this machine            all addresses: something else leads there, such a
 from __future__ import annotations
 
 import fcntl
+import ipaddress
 import socket
 import struct
 import sys
 from typing import Literal
 
-from zbroker.config import NodeConfig
+from zbroker.config import Config, NodeConfig
 from zbroker.dns import is_numeric
-from zbroker.errors import AddressInUse
+from zbroker.errors import AddressInUse, ConfigError
 from zbroker.node.listeners import ephemeral_ports
+from zbroker.security.keys import KeyFile, read_cluster_key
 from zbroker.units import Address
 
 Setting = Literal["listen", "http"]
@@ -46,6 +48,23 @@ def choose(node: NodeConfig) -> str:
     if host.lower().removesuffix(".") == "localhost":
         return "127.0.0.1"
     return host if is_numeric(host) and is_local(host) else any_address()
+
+
+def key_for(config: Config, listen: str) -> KeyFile | None:
+    """The key with which a node listens on an address.
+
+    Raises:
+        ConfigError: the key file is wrong, or strangers could reach a node that has none and is not declared open.
+    """
+    if config.cluster.key is not None:
+        return read_cluster_key(config.cluster.key)
+    if not config.cluster.open and not ipaddress.ip_address(listen).is_loopback:
+        shown = f"{config.node}, which listens on all addresses ({listen})," if listen in (ANY, ANY_IPV4) else listen
+        raise ConfigError(
+            f"{shown} can be reached by others, and this cluster has no key; make one with 'zbroker key new' and write "
+            "'key: cluster.key' beside the cluster's name, or write 'open: true' there to let everybody in"
+        )
+    return None
 
 
 def any_address() -> str:

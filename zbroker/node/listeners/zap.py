@@ -1,22 +1,61 @@
 """Who may connect: the node's ZAP handler, which libzmq asks about each new connection (ZeroMQ's RFC 27).
 
-Owns the answer. There are no keys, so it is the same for everybody: welcome, as the user `anonymous`. It is asked all
-the same, because libzmq refuses peers of ZMTP 1.0 and 2.0 only where a socket has a ZAP domain. Without one it takes
-any first byte but 0xFF for ZMTP 1.0, and reads an HTTP request as frames: a web page could post a command to a port
-on loopback.
+========================== ======================================= ==================================================
+the connection's key       on a port for clients                   on a port for nodes
+========================== ======================================= ==================================================
+none, in an open cluster   let in                                  let in
+the cluster's              let in                                  let in
+a user's                   let in, once the node serves            300: the peer tries again
+unknown                    400, unless it becomes known meanwhile  300
+========================== ======================================= ==================================================
 
-Has no thread of its own: the reactor polls `socket`, and a connection waits for a turn of its loop. A ROUTER, so that
-an answer that takes long need not delay the next.
+libzmq is asked to consult the handler without keys too, because only then does it refuse ZMTP 1.0 and 2.0. Otherwise it
+reads an HTTP request as frames, and a web page could post a command to a port on loopback.
+
+The handler has no thread: the reactor polls `socket`. That is a ROUTER, so that one answer need not wait for another.
 """
 
 from __future__ import annotations
 
+from collections import deque
+from typing import NamedTuple, Protocol
+
 import zmq
+from zmq.utils import z85
+
+from zbroker.security.keys import KeyFile
 
 ENDPOINT = "inproc://zeromq.zap.01"
 """Where libzmq looks for the handler of a context."""
 VERSION = b"1.0"
 ANONYMOUS = b"anonymous"
+CLIENTS, PEERS = b"zbroker", b"zbroker-peers"
+"""The ZAP domains."""
+KEY_SIZE = 40
+"""A message's `User-Id` is so many characters of its sender's public key, and then the number of its connection."""
+HANDSHAKE_MS = 3000
+"""How long a handshake may take before its connection is dropped."""
+UNKNOWN_MS = 300
+"""How long an unknown key waits for its refusal. Another node may just have added its user."""
+WAITING_MAX = 10_000
+
+
+class Users(Protocol):
+    """What the handler needs of the broker."""
+
+    def knows(self, key: str) -> bool:
+        """Whether a user has a public key."""
+
+    def on_refused(self, address: str, key: str, now: int) -> None:
+        """A connection was refused."""
+
+
+class _Question(NamedTuple):
+    session: bytes
+    request_id: bytes
+    domain: bytes
+    address: str
+    key: str
 
 
 class ZapHandler:
@@ -28,31 +67,64 @@ class ZapHandler:
     Attributes:
         socket: readable when connections wait for an answer.
         admitted: how many connections were let in so far.
+        users: None until the node knows the present users.
     """
 
-    def __init__(self, context: zmq.Context[zmq.Socket[bytes]]) -> None:
+    def __init__(self, context: zmq.Context[zmq.Socket[bytes]], key: KeyFile | None = None) -> None:
         self.admitted = 0
+        self.users: Users | None = None
+        self._key = key
+        self._waiting: deque[tuple[int, _Question]] = deque(maxlen=WAITING_MAX)
+        self._now = 0
         self.socket = context.socket(zmq.ROUTER)
         self.socket.set(zmq.LINGER, 0)
         self.socket.bind(ENDPOINT)
 
     def answer_requests(self, limit: int) -> int:
-        """Answers up to `limit` of the connections that wait, and returns how many."""
+        """Takes up to `limit` of the connections that wait, and returns how many."""
         for count in range(limit):
             try:
-                session, _, _, request_id, *_ = self.socket.recv_multipart(zmq.NOBLOCK)
+                session, _, _, request_id, domain, address, _, mechanism, *keys = self.socket.recv_multipart(
+                    zmq.NOBLOCK
+                )
             except zmq.Again:
                 return count
-            self.admitted += 1
-            # Status, its text, the user, and metadata, of which there are none.
-            verdict = (b"200", b"", ANONYMOUS, b"")
-            # Where the connection has ended meanwhile, libzmq drops the answer.
-            self.socket.send_multipart((session, b"", VERSION, request_id, *verdict), zmq.NOBLOCK)
+            key = z85.encode(keys[0]).decode() if mechanism == b"CURVE" else ""
+            question = _Question(session, request_id, domain, address.decode().removeprefix("::ffff:"), key)
+            if not self._admit(question):
+                self._waiting.append((self._now, question))
         return limit
 
+    def on_tick(self, now: int) -> bool:
+        """Decides on the connections with unknown keys. Returns whether there were any."""
+        self._now, waiting = now, list(self._waiting)
+        self._waiting.clear()
+        for since, question in waiting:
+            if self._admit(question):
+                continue
+            if self.users is not None and now >= since + UNKNOWN_MS:
+                self.users.on_refused(question.address, question.key, now)
+                self._answer(question, b"400" if question.domain == CLIENTS else b"300", b"")
+            elif now < since + HANDSHAKE_MS:
+                self._waiting.append((since, question))
+        return bool(waiting)
 
-def require_zap(socket: zmq.Socket[bytes]) -> None:
+    def _admit(self, question: _Question) -> bool:
+        is_user = question.domain == CLIENTS and self.users is not None and self.users.knows(question.key)
+        if self._key is not None and not is_user and question.key not in self._key.cluster:
+            return False
+        self.admitted += 1
+        self._answer(question, b"200", f"{question.key}{self.admitted}".encode() if question.key else ANONYMOUS)
+        return True
+
+    def _answer(self, question: _Question, status: bytes, user: bytes) -> None:
+        """If the connection has ended meanwhile, libzmq drops the answer."""
+        frames = question.session, b"", VERSION, question.request_id, status, b"", user, b""
+        self.socket.send_multipart(frames, zmq.NOBLOCK)
+
+
+def require_zap(socket: zmq.Socket[bytes], domain: bytes) -> None:
     """Has libzmq ask the handler about each connection to a socket. To be called before the socket is bound."""
-    socket.set(zmq.ZAP_DOMAIN, b"zbroker")
+    socket.set(zmq.ZAP_DOMAIN, domain)
     # Else libzmq lets everybody in where there is no handler.
     socket.set(zmq.ZAP_ENFORCE_DOMAIN, 1)

@@ -7,10 +7,11 @@ cannot be sent is dropped and counted, for the log is the truth and clients ask 
 
 from __future__ import annotations
 
+import os
 import socket
 import time
 from collections import Counter, OrderedDict, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import zmq
 
@@ -20,11 +21,13 @@ from zbroker.node.listeners import acceptor, bind_address, routing_ids
 from zbroker.node.listeners.acceptor import BACKLOG
 from zbroker.node.listeners.connection_counter import ConnectionCounter
 from zbroker.node.listeners.routing_ids import RoutingIds
-from zbroker.node.listeners.zap import ZapHandler
+from zbroker.node.listeners.subscriptions import Subscriptions
+from zbroker.node.listeners.zap import CLIENTS, HANDSHAKE_MS, KEY_SIZE, ZapHandler
 from zbroker.protocol import frames as wire
 from zbroker.protocol.batch import Buffer
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import ClusterChange, ErrorReply, Push, Reply
+from zbroker.security.keys import KeyFile
 
 REPLIES_MAX = 1000
 """Replies that may wait for one client before more are dropped."""
@@ -36,8 +39,6 @@ SMALL_FRAME = 1024
 """Frames up to this size are copied out of libzmq's buffers: a head, or a batch that is not worth a view."""
 COPY_MAX = 128 << 10
 """Bodies up to this size are copied into the message: cheaper than to be told when a larger one is sent."""
-HANDSHAKE_MS = 3000
-"""How long a TCP connection may stay silent before it is dropped."""
 CLIENT_IDLE_MS = 60_000
 """How long a silent client counts towards the limit on clients."""
 ADMIT_EVERY = 16
@@ -67,6 +68,7 @@ class ZmqListener:
         clients_max: int,
         limited_by: str = "limits: clients",
         backlog: int = BACKLOG,
+        key: KeyFile | None = None,
     ) -> None:
         """Binds both sockets.
 
@@ -77,7 +79,9 @@ class ZmqListener:
         Raises:
             AddressInUse: one of the ports is taken, or the address is not one of this machine's.
         """
-        self._context = zmq.Context(io_threads=1)
+        self._key = key
+        # libzmq's threads do the encryption.
+        self._context = zmq.Context(io_threads=2 if key is not None and (os.cpu_count() or 1) > 2 else 1)
         self._context.set(zmq.MAX_SOCKETS, 1023)
         self._frame_max = frame_max
         self._clients_max = clients_max
@@ -86,8 +90,6 @@ class ZmqListener:
         self._unread: dict[bytes, deque[tuple[zmq.MessageTracker, int]]] = {}
         self._unread_total = 0
         self._unread_updated_at = 0.0
-        self._subscriptions: Counter[bytes] = Counter()
-        self._subscribed: dict[bytes, bool] = {}
         self.to_poll: set[zmq.Socket[bytes]] = set()
         """Sockets that were sent through or not read to the end, until a poller has looked at them."""
         self.counters: Counter[str] = Counter()
@@ -96,11 +98,11 @@ class ZmqListener:
         self._server_sockets: list[socket.socket] = []
         self._connection_counter: ConnectionCounter | None = None
         try:
-            self.zap = ZapHandler(self._context)
+            self.zap = ZapHandler(self._context, key)
             """Asked about each connection to any socket of the context."""
             self._server_sockets += [bind_address.open_server_socket(host, each, backlog) for each in (port, port + 1)]
             self.router, self._routing_ids, self._connection_counter = self._open_router()
-            self.xpub = self._open_xpub()
+            self.xpub, self._subscriptions = self._open_xpub()
         except BaseException:
             self.close(0)
             raise
@@ -121,7 +123,7 @@ class ZmqListener:
         """
         router, ids, counter = self._open_router()
         try:
-            xpub = self._open_xpub()
+            self.reopen_pushes()
         except BaseException:
             counter.close()
             router.close(linger=0)
@@ -129,20 +131,28 @@ class ZmqListener:
         if self._connection_counter is not None:
             self._connection_counter.close()
         self.router.close(linger=0)
-        self.xpub.close(linger=0)
-        self.router, self._routing_ids, self._connection_counter, self.xpub = (
-            router,
-            ids,
-            counter,
-            xpub,
-        )
+        self.router, self._routing_ids, self._connection_counter = router, ids, counter
         self._last_request_at.clear()
         self._unread.clear()
         self._unread_total = 0
-        self._subscriptions.clear()
-        self._subscribed.clear()
         self.to_poll.clear()
         self.counters["sockets_reopened"] += 1
+
+    def reopen_pushes(self) -> None:
+        """Ends all subscriptions: libzmq cannot end a single one. Subscribers come back, and fetch what they missed.
+
+        Raises as `reopen` does. Nothing is pushed until another call has succeeded.
+        """
+        old = self.xpub
+        self._subscriptions.must_end = True
+        self.xpub, self._subscriptions = self._open_xpub()
+        self.to_poll.discard(old)
+        old.close(linger=0)
+
+    @property
+    def must_reopen_pushes(self) -> bool:
+        """Whether `reopen_pushes` is due."""
+        return self._subscriptions.must_end
 
     def set_paused(self, paused: bool) -> None:
         """Lets no new connections come, or lets them again; those that there are notice nothing."""
@@ -164,8 +174,8 @@ class ZmqListener:
         if self.zap.answer_requests(limit) == limit:
             self.to_poll.add(self.zap.socket)
 
-    def requests(self, limit: int, now: int) -> Iterator[tuple[bytes, list[Frame]]]:
-        """Up to `limit` requests that have arrived: client and frames, the routing id apart."""
+    def requests(self, limit: int, now: int) -> Iterator[tuple[bytes, list[Frame], str]]:
+        """Up to `limit` requests that have arrived: the routing id, the other frames, and the public key."""
         receive = self.router.recv
         for number in range(1, limit + 1):
             if number % ADMIT_EVERY == 0:
@@ -185,28 +195,16 @@ class ZmqListener:
             client = bytes(frames.pop(0))
             refusal = self._check_client(client, now)
             if refusal is None:
-                yield client, frames
+                yield client, frames, "" if self._key is None else str(frame.get("User-Id"))[:KEY_SIZE]
             else:
                 self._reject(client, frames, refusal)
         self.to_poll.add(self.router)
 
-    def subscriptions(self, limit: int) -> Iterator[bytes]:
-        """Subjects that were newly subscribed to; endings are taken note of on the way."""
-        for _ in range(limit):
-            try:
-                message = self.xpub.recv(zmq.NOBLOCK)
-            except zmq.Again:
-                return
-            if message[:1] == b"\x01":
-                self._subscriptions[message[1:]] += 1
-                self._subscribed.clear()
-                yield message[1:]
-            elif message[:1] == b"\x00":
-                self._subscriptions[message[1:]] -= 1
-                if self._subscriptions[message[1:]] <= 0:
-                    del self._subscriptions[message[1:]]
-                self._subscribed.clear()
-        self.to_poll.add(self.xpub)
+    def subscriptions(self, limit: int, allows: Callable[[str, bytes], bool] = lambda *_: False) -> Iterator[bytes]:
+        """Subjects that were newly subscribed to. With keys, `allows` decides on each public key and subject."""
+        yield from self._subscriptions.read(limit, allows)
+        if self._subscriptions.has_more:
+            self.to_poll.add(self.xpub)
 
     # The broker's Transport ---
 
@@ -238,6 +236,8 @@ class ZmqListener:
 
     def publish(self, subject: bytes, head: Push | ClusterChange, batch: Buffer | None = None) -> None:
         """Pushes to those who subscribed; those who do not read miss it."""
+        if self._key is not None and (subject.startswith(b"__") or self._subscriptions.must_end):
+            return  # the empty prefix of a user who may read `*` would match an internal topic too
         send = self.xpub.send
         self.to_poll.add(self.xpub)
         send(subject, MORE)
@@ -253,11 +253,7 @@ class ZmqListener:
 
     def has_subscribers(self, subject: bytes) -> bool:
         """Whether anybody subscribed to the subject or a prefix of it."""
-        found = self._subscribed.get(subject)
-        if found is None:
-            found = any(subject[:size] in self._subscriptions for size in range(len(subject) + 1))
-            self._subscribed[subject] = found
-        return found
+        return self._subscriptions.match(subject)
 
     def unread_bytes(self, client: bytes | None) -> int:
         """Bytes of chunks that a client, or (None) all together, have yet to take."""
@@ -272,7 +268,7 @@ class ZmqListener:
 
     def subscription_count(self) -> int:
         """How many subscriptions there are."""
-        return self._subscriptions.total()
+        return self._subscriptions.counts.total()
 
     # Within ---
 
@@ -346,16 +342,16 @@ class ZmqListener:
             raise
         return router, ids, counter
 
-    def _open_xpub(self) -> zmq.Socket[bytes]:
+    def _open_xpub(self) -> tuple[zmq.Socket[bytes], Subscriptions]:
         xpub = self._context.socket(zmq.XPUB)
         try:
-            xpub.set(zmq.XPUB_VERBOSER, 1)
+            subscriptions = Subscriptions(xpub, manual=self._key is not None)
             xpub.set(zmq.SNDHWM, PUSHES_MAX)
             self._bind(xpub, self._server_sockets[1])
         except BaseException:
             xpub.close(linger=0)
             raise
-        return xpub
+        return xpub, subscriptions
 
     def _bind(self, zmq_socket: zmq.Socket[bytes], server_socket: socket.socket) -> None:
         zmq_socket.set(zmq.LINGER, 0)
@@ -368,4 +364,4 @@ class ZmqListener:
         zmq_socket.set(zmq.HEARTBEAT_IVL, 5000)
         zmq_socket.set(zmq.HEARTBEAT_TIMEOUT, 15_000)
         zmq_socket.set(zmq.HEARTBEAT_TTL, 15_000)
-        acceptor.attach(zmq_socket, server_socket)
+        acceptor.attach(zmq_socket, server_socket, CLIENTS, self._key)

@@ -26,7 +26,7 @@ from math import inf
 
 import msgspec
 
-from zbroker.errors import AppFailed, OutOfOrderSequence, ProducerFenced, UnknownProducer, ZBrokerError
+from zbroker.errors import AppFailed, Forbidden, OutOfOrderSequence, ProducerFenced, UnknownProducer, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.batch import NO_PRODUCER, Buffer, read_header, set_producer
 from zbroker.streams.state_store import Changes
@@ -71,6 +71,7 @@ class Outbox:
         """Committed outputs, by their key in the commit log."""
         self._delivered_keys: list[bytes] = []
         self._committed_epochs: dict[str, int] = {}
+        self._may_read: dict[str, bool] = {}
         self._sending: set[str] = set()
         self._staged: tuple[dict[bytes, list[Buffer]], dict[str, int]] = ({}, {})
 
@@ -132,12 +133,21 @@ class Outbox:
         elif output.queue and not is_internal(output.topic):  # the next stage drops repeats by itself
             if ages[output.queue[0].key] > REMEMBERED_MS:
                 await self._search(name)
-            elif not expected and 0 <= output.offset < (await self._partitions[name].offsets()).log_start_offset:
+            elif not expected and 0 <= output.offset < (await self._ends(name)).log_start_offset:
                 self._scheduler.host.warn(
                     f"{name} gets {queued} results that it may have had already, among records that are deleted by now"
                 )
         if not output.queue or output.offset < 0:
-            output.offset = (await self._partitions[name].offsets()).offset
+            output.offset = (await self._ends(name)).offset
+
+    async def _ends(self, name: str) -> messages.ListOffsetsReply:
+        """A partition's start and end; -1 if the app may only write it."""
+        if self._may_read.get(topic := self._outputs[name].topic, True):
+            try:
+                return await self._partitions[name].offsets()
+            except Forbidden:
+                self._may_read[topic] = False
+        return messages.ListOffsetsReply(offset=-1, log_start_offset=-1)
 
     async def _probe(self, name: str) -> tuple[int, int]:
         """The epoch and the sequence that a partition expects from this task."""
@@ -243,7 +253,7 @@ class Outbox:
         try:
             output.offset = (await self._partitions[name].append(batch)).base_offset + read_header(batch).span
         except UnknownProducer:
-            if (await self._partitions[name].offsets()).offset < output.offset:
+            if 0 <= (await self._ends(name)).offset < output.offset:
                 self._scheduler.host.warn(f"{name} has lost results that it had acknowledged; going on behind them")
             return False
         except OutOfOrderSequence as error:

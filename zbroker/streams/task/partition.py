@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from zbroker.errors import CorruptBatch
+from zbroker.errors import CorruptBatch, Forbidden
 from zbroker.protocol import messages
 from zbroker.protocol.batch import BatchHeader, Buffer, PayloadRecord, decode_payload_records, iter_batches
+from zbroker.security.rights import Right, forbidden
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.units import parse_size
 
@@ -93,9 +94,12 @@ class RemotePartition:
         await self._scheduler.request(messages.DeleteRecords(**self._place, before_offset=offset))
 
 
-async def describe(scheduler: Scheduler, names: list[str]) -> dict[str, messages.Topic]:
-    """Those of the topics that exist."""
+async def describe(scheduler: Scheduler, names: list[str], right: Right = "read") -> dict[str, messages.Topic]:
+    """Those of the topics that exist. Raises `Forbidden`, and asks for `right`, if the user may not know."""
     reply = await scheduler.request(messages.Metadata(topics=names))
+    for topic in reply.topics:
+        if topic.error == Forbidden.code:
+            raise forbidden(reply.user, right, topic.name)
     return {topic.name: topic for topic in reply.topics if topic.error is None}
 
 

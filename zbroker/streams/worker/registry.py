@@ -15,11 +15,12 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import msgspec
 
-from zbroker.errors import InvalidApp, TopicExists, UnknownGroup, UnknownTopic
+from zbroker.errors import Forbidden, InvalidApp, TopicExists, UnknownGroup, UnknownTopic
 from zbroker.protocol import messages
 from zbroker.protocol.batch import NO_PRODUCER, set_producer
 from zbroker.streams.task.commit_log import encode_records
@@ -109,6 +110,7 @@ def register(host: ClusterHost, pipelines: list[Pipeline], *, start: Any, tasks:
         InvalidApp: an internal topic is missing, or the stored state is that of another program.
     """
     app, topics = pipelines[0].app, _topics(host)
+    _check_rights(host, pipelines)
     used = {name for pipeline in pipelines for name in pipeline.topics}
     if missing := sorted(used - topics.keys()):
         raise UnknownTopic(
@@ -131,6 +133,22 @@ def register(host: ClusterHost, pipelines: list[Pipeline], *, start: Any, tasks:
             f"`zbroker app reset {app} --pipeline {name}`"
         )
     return {name: registration.starts for name, registration in known.items()}
+
+
+def _check_rights(host: ClusterHost, pipelines: list[Pipeline]) -> None:
+    """A topic on which the user has no right would look as if it did not exist."""
+    app = pipelines[0].app
+    try:
+        host.call(partial(describe, names=[internal_topic(app, REGISTRY)]))
+    except Forbidden as error:
+        user = error.details["user"]
+        sentence = (
+            f"user {user} may not run app {app}; an administrator can run `zbroker user allow {user} --app {app}`"
+        )
+        raise Forbidden(sentence, **error.details) from None
+    for pipeline in pipelines:
+        host.call(partial(describe, names=[source.topic for source in pipeline.sources]))
+        host.call(partial(describe, names=sorted(pipeline.outputs), right="write"))
 
 
 def _topics(host: ClusterHost) -> dict[str, messages.Topic]:

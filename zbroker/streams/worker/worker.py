@@ -31,7 +31,8 @@ INTERRUPT_AFTER = 7.0
 class WorkerSettings(msgspec.Struct, frozen=True):
     """The options of `App` that do not concern tasks. Times are seconds."""
 
-    servers: str
+    servers: str | None
+    key: str | None
     start: Any
     tasks: int | None
     state_dir: Path | None
@@ -53,7 +54,9 @@ class Worker:
         self._app, self._settings = pipelines[0].app, settings
         self._logs = [stage.commit_log for pipeline in pipelines for stage in pipeline.stages]
         with contextlib.ExitStack() as resources:
-            client = resources.enter_context(StreamsClient(settings.servers, client_id=f"zbroker-app-{self._app}"))
+            client = resources.enter_context(
+                StreamsClient(settings.servers, key=settings.key, client_id=f"zbroker-app-{self._app}")
+            )
             self._host = host = ClusterHost(client, task_settings.concurrency)
             resources.callback(host.jobs.close)
             starts = register(host, pipelines, start=settings.start, tasks=settings.tasks)
@@ -75,7 +78,7 @@ class Worker:
         host, manager, settings = self._host, self._manager, self._settings
         open_consumer = partial(
             Consumer, settings.servers, *self._logs, group=self._app, auto_commit=False,
-            session_timeout=settings.session_timeout, client_id=host.name,
+            session_timeout=settings.session_timeout, client_id=host.name, key=settings.key,
         )  # fmt: skip
 
         def follow_group() -> None:

@@ -1,0 +1,247 @@
+"""Checks rights: the one place for requests, their replies, and subscriptions. Only a cluster with keys uses it.
+
+The transport says which public key has sent a message. The key's user is looked up for every message, in the committed
+metadata, so that a change holds for open connections too.
+
+============== ==================================================== ==================================================
+a request's    before its handler                                   when it is answered
+============== ==================================================== ==================================================
+`known`        the key has a user                                   topics and groups without a right are left out
+`read`         the right on the topic, by name and by id            the same again: a fetch may have waited
+`write`        the same
+`manage`       the same                                             a change is logged
+`group`        the right on the group; topics are narrowed to those the same again; other topics are left out
+               that the user may read
+`admin`        the user is an administrator                         a change is logged
+============== ==================================================== ==================================================
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Literal
+
+from msgspec.structs import replace
+
+from zbroker.broker.interfaces import BrokerSettings, ReportEvent, Response, Screen
+from zbroker.errors import Forbidden, InvalidRequest, KeyRefused, ZBrokerError
+from zbroker.metadata.state import ClusterState
+from zbroker.protocol import messages
+from zbroker.protocol.messages import GroupOffset, TopicPartitions, User
+from zbroker.security.rights import ADMIN, ANONYMOUS, Right, forbidden, may, may_subscribe, readable_part
+
+Need = Right | Literal["known", "admin"]
+
+REPORT_MS = 1000
+"""Each user's refusals are logged at most so often."""
+PATTERNS_MAX = 20
+"""The most patterns in the subscription of a user who is no administrator. Each is compared with each right."""
+REFUSED_OFFSETS_MAX = 10_000
+
+
+class Authorizer:
+    """The rights of one node's clients.
+
+    Attributes:
+        revisions: how often the keys or rights of an existing user have changed. Subscriptions are checked again then.
+        counts: audit events by name, including those that were not logged.
+    """
+
+    def __init__(self, settings: BrokerSettings, metadata: Callable[[], ClusterState], report: ReportEvent) -> None:
+        self.revisions = 0
+        self.counts: Counter[str] = Counter(refused=0, forbidden=0, changed=0)
+        self._metadata, self._report = metadata, report
+        self._administrators = dict.fromkeys(settings.cluster_keys, ADMIN)
+        self._by_key = self._administrators
+        self._users: dict[str, User] = {}
+        self._reported_at: dict[str, int] = {}
+
+    def on_metadata(self) -> bool:
+        """Takes the committed users. Returns whether an existing one has changed."""
+        before, self._users = self._users, self._metadata().users
+        if self._users is before:
+            return False
+        self._by_key = {key: user for user in self._users.values() for key in user.keys} | self._administrators
+        has_changed = any(self._users.get(name) != user for name, user in before.items())
+        self.revisions += has_changed
+        return has_changed
+
+    def knows(self, key: str) -> bool:
+        """Whether a public key may connect."""
+        return key in self._by_key
+
+    def user_of(self, key: str) -> User:
+        """The user of a public key. Raises `KeyRefused`."""
+        user = self._by_key.get(key)
+        if user is None:
+            raise KeyRefused(
+                f"the key {key[:8]}… was removed; ask an administrator for a new one", reason="unknown_key"
+            )
+        return user
+
+    def as_of_now(self, user: User) -> User:
+        """The present rights of the user of a request that has waited."""
+        return user if user is ADMIN or user is ANONYMOUS else self._users.get(user.name, User(name=user.name))
+
+    # Audit ---
+
+    def on_refused(self, address: str, key: str, now: int) -> None:
+        """A connection was refused."""
+        self._audit("refused", "", now, peer=address, key=key[:8])
+
+    def on_forbidden(self, request: str, error: Forbidden, now: int) -> None:
+        """A request was refused."""
+        user, right, name = (error.details[fact] for fact in ("user", "right", "name"))
+        self._audit("forbidden", user, now, user=user, request=request, right=right, object=name)
+
+    def _audit(self, event: str, source: str, now: int, /, **facts: str) -> None:
+        self.counts[event] += 1
+        if now >= self._reported_at.get(source, now - REPORT_MS) + REPORT_MS:
+            self._reported_at[source] = now
+            self._report(event, **facts)
+
+    def _log_change(self, user: User, request: Any, response: Response) -> Response:
+        if not isinstance(response, ZBrokerError) or response.outcome_unknown:
+            if isinstance(request, messages.AlterUsers):
+                names = [*(one.name for one in request.users), *request.removed]
+            else:
+                names = [getattr(request, field, None) or "" for field in ("name", "topic", "group", "node")]
+            self.counts["changed"] += 1
+            self._report(
+                "changed", user=user.name, request=request.__struct_config__.tag,
+                object=", ".join(filter(None, names))[:500] or getattr(request, "topic_id", ""),
+                outcome="outcome unknown" if isinstance(response, ZBrokerError) else "done",
+            )  # fmt: skip
+        return response
+
+    # Checks ---
+
+    def allows_subscription(self, key: str, subject: bytes, now: int) -> bool:
+        """Whether a key may get the pushes whose subjects begin so."""
+        user = self._by_key.get(key)
+        if user is not None and not may_subscribe(user, subject):
+            self.on_forbidden("subscribe", forbidden(user.name, "read", subject[:260].decode("latin-1")), now)
+            return False
+        return user is not None
+
+    def authorize(self, key: str, request: Any, need: Need) -> Screen | None:
+        """Checks a request, and may narrow it. Returns the function that its response has to pass through, if any.
+
+        Raises:
+            Forbidden, KeyRefused: the request is as it was.
+        """
+        user = self.user_of(key)
+        self._check(user, request, need)
+        refused = self._narrow(user, request) if need == "group" and not user.admin else []
+        screen = (
+            None
+            if user is ADMIN or need in ("write", "manage", "admin")
+            else partial(self._screen, key, request, need, refused)
+        )
+        if _is_management(request, need):
+            return lambda response: self._log_change(user, request, screen(response) if screen else response)
+        return screen
+
+    def _check(self, user: User, request: Any, need: Need) -> None:
+        if user.admin or need == "known":
+            return
+        if need == "admin":
+            raise forbidden(user.name, need, request.__struct_config__.tag)
+        if need == "group":
+            name, allowed = request.group, may(user, need, request.group)
+        else:
+            name = request.topic if hasattr(request, "topic") else request.name
+            allowed = self._may_use(user, need, name, getattr(request, "topic_id", None))
+            if not allowed and name and may(user, need, name):
+                name = ""  # the id is that of another topic
+        if not allowed:
+            raise forbidden(user.name, need, name or "")
+
+    def _may_use(self, user: User, right: Right, name: str | None, topic_id: str | None) -> bool:
+        """Whether a user has a right on the topic with the name and on that with the id. Handlers go by either."""
+        by_id = self._metadata().topics.get(topic_id or "")
+        if by_id is not None and by_id.name != name and not may(user, right, by_id.name):
+            return False
+        return may(user, right, name) if name else by_id is not None
+
+    def _may_read(self, user: User, one: GroupOffset | TopicPartitions) -> bool:
+        return self._may_use(user, "read", one.topic, one.topic_id)
+
+    def _narrow(self, user: User, request: Any) -> list[GroupOffset]:
+        """Takes the topics that a user may not read out of a group's request. Returns the offsets that it took out."""
+        refused = []
+        if isinstance(request, messages.GroupHeartbeat):
+            request.subscribed_topics = _readable_subscription(user, request.subscribed_topics)
+        elif isinstance(request, messages.CommitOffsets):
+            refused = [replace(one, error=Forbidden.code) for one in request.offsets if not self._may_read(user, one)]
+            request.offsets = [one for one in request.offsets if self._may_read(user, one)]
+        elif isinstance(request, messages.FetchOffsets) and request.partitions is not None:
+            others = [one for one in request.partitions if not self._may_read(user, one)]
+            if sum(len(one.partitions) for one in others) > REFUSED_OFFSETS_MAX:
+                raise forbidden(user.name, "read", others[0].topic)
+            refused = [
+                GroupOffset(topic=one.topic, topic_id=one.topic_id, partition=number, error=Forbidden.code)
+                for one in others
+                for number in one.partitions
+            ]
+            request.partitions = [one for one in request.partitions if self._may_read(user, one)]
+        return refused
+
+    def _screen(self, key: str, request: Any, need: Need, refused: list[GroupOffset], response: Response) -> Response:
+        """A response as its user may see it now. A change that was made is confirmed in any case."""
+        if isinstance(response, messages.CommitOffsetsReply):
+            return replace(response, refused=response.refused + refused)
+        if isinstance(response, ZBrokerError | messages.DeleteGroupReply):
+            return response
+        try:
+            user = self.user_of(key)
+            self._check(user, request, need)
+        except ZBrokerError as error:
+            return error
+        return response if user.admin and not refused else self._filter(user, response, refused)
+
+    def _filter(self, user: User, reply: messages.Reply, refused: list[GroupOffset]) -> Response:
+        def readable(items: list[Any]) -> list[Any]:
+            return [one for one in items if self._may_read(user, one)]
+
+        match reply:
+            case messages.ListGroupsReply():
+                return replace(reply, groups=[one for one in reply.groups if may(user, "group", one.group)])
+            case messages.FetchOffsetsReply():
+                return replace(reply, offsets=readable(reply.offsets) + refused)
+            case messages.DescribeGroupReply():
+                members = [
+                    replace(
+                        one, subscribed_topics=[name for name in one.subscribed_topics if may(user, "read", name)],
+                        assignment=readable(one.assignment), target=readable(one.target),
+                    )
+                    for one in reply.members
+                ]  # fmt: skip
+                return replace(reply, members=members, offsets=readable(reply.offsets))
+            case messages.GroupHeartbeatReply(assignment=list() as assigned):
+                if any(one.topic and not self._may_read(user, one) for one in assigned):
+                    return forbidden(user.name, "read", "")  # the member has subscribed with rights that it has lost
+        return reply
+
+
+def _readable_subscription(user: User, topics: list[str]) -> list[str]:
+    if sum("*" in topic for topic in topics) > PATTERNS_MAX:
+        raise InvalidRequest(f"a subscription has at most {PATTERNS_MAX} patterns")
+    found: dict[str, None] = {}
+    for topic in topics:
+        readable = readable_part(user, topic) if "*" in topic else [topic] * may(user, "read", topic)
+        if not readable:
+            raise forbidden(user.name, "read", "".join(topic.partition("*")[:2]))
+        found |= dict.fromkeys(readable)
+    return list(found)
+
+
+def _is_management(request: Any, need: Need) -> bool:
+    if need == "group":
+        return isinstance(request, messages.DeleteGroup) or (
+            isinstance(request, messages.CommitOffsets) and not request.member_id
+        )
+    changes = need in ("manage", "admin") and not isinstance(request, messages.DescribeUsers)
+    return changes and getattr(request, "accept", True)

@@ -1,0 +1,206 @@
+"""`zbroker user`: users, their keys and their rights."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from zbroker.cli.errors import CommandGroup
+from zbroker.cli.formatting import escape_text
+from zbroker.cli.parsing import epilog, json_option, with_admin, yes_option
+from zbroker.cli.terminal import confirm, print_info, print_json, print_table
+from zbroker.errors import ZBrokerError
+
+if TYPE_CHECKING:
+    from zbroker import Admin, User
+
+_OPTIONS = {
+    "read": ("TOPIC", "Read this topic. A * at the end stands for any rest. Each option may be repeated."),
+    "write": ("TOPIC", "Write this topic."),
+    "manage": ("TOPIC", "Create, alter, move and delete this topic, and delete its records."),
+    "group": ("GROUP", "Join, describe, reset and delete this consumer group."),
+    "app": ("APP", "Run this stream app: stands for the rights on its group and its internal topics."),
+}
+
+_user_argument = click.argument("name", metavar="USER")
+_out_option = click.option(
+    "--out", metavar="FILE", type=click.Path(path_type=Path), help="The new key file; ./USER.key by default."
+)
+
+
+def _rights_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Adds an option for each right, and gives the command `rights`: keyword arguments for `Admin.allow`."""
+
+    @functools.wraps(command)
+    def run(*arguments: Any, **options: Any) -> None:
+        rights = _expand_apps({right: options.pop(right) for right in _OPTIONS}) | {"admin": options.pop("admin")}
+        command(*arguments, rights=rights, **options)
+
+    click.option("--admin", is_flag=True, help="Do everything, including managing nodes and users.")(run)
+    for right, (metavar, text) in reversed(_OPTIONS.items()):
+        click.option(f"--{right}", metavar=metavar, multiple=True, help=text)(run)
+    return run
+
+
+def _expand_apps(given: dict[str, Iterable[str]]) -> dict[str, Any]:
+    rights = {right: list(given.get(right, ())) for right in _OPTIONS}
+    for app in rights.pop("app"):
+        from zbroker.streams.topology import check_app_name, internal_topic
+
+        for right, names in rights.items():
+            names.append(app if right == "group" else internal_topic(check_app_name(app), "*"))
+    return rights
+
+
+def _grants(user: User) -> list[str]:
+    return ["admin"] * user.admin + [f"{right} {name}" for right in _OPTIONS for name in getattr(user, right, ())]
+
+
+def _describe(user: User) -> str:
+    return escape_text(", ".join(_grants(user))) or "none"
+
+
+@click.group(cls=CommandGroup, epilog=epilog("zbroker user add robot7 --write 'sensors.*'", "zbroker user list"))
+def user() -> None:
+    """Manage users, their keys and their rights."""
+
+
+@user.command(epilog=epilog("zbroker user add robot7 --write 'sensors.*' --read commands.robot7 --group 'robot7*'"))
+@_user_argument
+@_out_option
+@_rights_options
+@with_admin
+def add(admin: Admin, name: str, out: Path | None, rights: dict[str, Any]) -> None:
+    """Add a user, and write its key file.
+
+    The secret key is made here. The cluster gets only the public key.
+    """
+    admin.add_user(name, file := out or Path(f"{name}.key"), **rights)
+    print_info(f"wrote {file}; give it to {name} and to nobody else")
+
+
+def _check_any(rights: dict[str, Any]) -> dict[str, Any]:
+    if not any(rights.values()):
+        raise click.UsageError("name a right, such as --read TOPIC")
+    return rights
+
+
+@user.command(epilog=epilog("zbroker user allow robot7 --read 'maps.*'"))
+@_user_argument
+@_rights_options
+@with_admin
+def allow(admin: Admin, name: str, rights: dict[str, Any]) -> None:
+    """Give a user more rights."""
+    print_info(f"rights of {name}: {_describe(admin.allow(name, **_check_any(rights)))}")
+
+
+@user.command(epilog=epilog("zbroker user deny robot7 --read 'maps.*'"))
+@_user_argument
+@_rights_options
+@with_admin
+def deny(admin: Admin, name: str, rights: dict[str, Any]) -> None:
+    """Take rights from a user.
+
+    This holds within a second, for open connections too. It cannot make an exception to a wider right.
+    """
+    _check_any(rights)
+    before, left = admin.users(), admin.deny(name, **rights)
+    if left in before:
+        raise click.ClickException(f"{name} has no such right; its rights are: {_describe(left)}")
+    print_info(f"rights of {name}: {_describe(left)}")
+
+
+@user.command(epilog=epilog("zbroker user remove robot7"))
+@_user_argument
+@yes_option
+@with_admin
+def remove(admin: Admin, name: str, yes: bool) -> None:
+    """Remove a user. Its keys stop working within a second."""
+    confirm(lambda: f"remove user {name}, so that its key files no longer work?", yes=yes)
+    admin.remove_user(name)
+    print_info(f"removed user {name}")
+
+
+@user.command("list", epilog=epilog("zbroker user list"))
+@json_option
+@with_admin
+def list_users(admin: Admin, as_json: bool) -> None:
+    """List users, with the beginnings of their public keys and their rights."""
+    if as_json:
+        print_json([{field: getattr(one, field) for field in one.__struct_fields__} for one in admin.users()])
+    else:
+        rows = [[one.name, " ".join(key[:8] for key in one.keys) or "-", _describe(one)] for one in admin.users()]
+        print_table(["user", "keys", "rights"], rows)
+
+
+@user.command(epilog=epilog("zbroker user rotate robot7 --out robot7-new.key"))
+@_user_argument
+@_out_option
+@with_admin
+def rotate(admin: Admin, name: str, out: Path | None) -> None:
+    """Give a user another key. The old ones work until `retire`."""
+    has_others = len(admin.add_key(name, file := out or Path(f"{name}.key")).keys) > 1
+    advice = f"put it in place of the old file, then run `zbroker user retire {name}`"
+    print_info(f"wrote {file}; {advice if has_others else f'give it to {name} and to nobody else'}")
+
+
+@user.command(epilog=epilog("zbroker user retire robot7"))
+@_user_argument
+@with_admin
+def retire(admin: Admin, name: str) -> None:
+    """Remove all keys of a user but the newest."""
+    admin.retire_keys(name)
+    print_info(f"only the newest key of {name} works now")
+
+
+@user.command(epilog=epilog("zbroker user apply users.yaml --dry-run", "zbroker user apply users.yaml"))
+@click.argument("file", type=click.Path(path_type=Path))
+@click.option("--dry-run", is_flag=True, help="Only show the difference.")
+@yes_option
+@with_admin
+def apply(admin: Admin, file: Path, dry_run: bool, yes: bool) -> None:
+    """Make the users and rights those of a file.
+
+    FILE is YAML with an entry for each user, such as `robot7: {write: [sensors.*]}`. Users that it lacks are removed.
+    New users get a key file in the current folder. The command shows the difference first, and on a terminal it asks.
+    """
+    wanted = _read_users(file)
+    old, new = (
+        {f"{one.name}: {line}" for one in users for line in ("(user)", *_grants(one))}
+        for users in (admin.users(), wanted)
+    )
+    for line in sorted(old ^ new):
+        click.echo(f"{'+' if line in new else '-'} {escape_text(line)}")
+    if old == new:
+        print_info(f"the users are as in {file}")
+    if dry_run:
+        return
+    if old != new:
+        confirm(lambda: "make these changes?", yes=yes)
+        admin.apply_users(wanted)
+    for one in admin.users():
+        if not one.keys:
+            admin.add_key(one.name, f"{one.name}.key")
+            print_info(f"wrote {one.name}.key; give it to {one.name} and to nobody else")
+
+
+def _read_users(file: Path) -> list[User]:
+    from zbroker import _yaml
+    from zbroker.client.admin.user_operations import new_user
+
+    users = []
+    for name, (place, entry) in _yaml.read(file).entries("a mapping of user names to their rights").items():
+        fields = entry.fields((*_OPTIONS, "admin"), expected="rights, such as {read: [orders]}")
+        is_admin = "admin" in fields and fields.pop("admin").flag()
+        names: dict[str, Iterable[str]] = {
+            right: [one.text("a name") for one in items.elements("a list of names")] for right, items in fields.items()
+        }
+        try:
+            users.append(new_user(name, is_admin, _expand_apps(names)))
+        except ZBrokerError as error:
+            place.fail(str(error))
+    return users

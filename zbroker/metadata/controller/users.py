@@ -1,0 +1,37 @@
+"""The controller's decision about users."""
+
+from __future__ import annotations
+
+from zbroker.errors import InvalidRequest, UsersChanged
+from zbroker.metadata.records import UsersAltered
+from zbroker.metadata.state import ClusterState
+from zbroker.protocol.messages import AlterUsers
+from zbroker.security.rights import check_user
+
+USERS_MAX = 10_000
+
+
+def alter_users(state: ClusterState, request: AlterUsers) -> list[UsersAltered]:
+    """The record for a change of users; none if the change is made already.
+
+    The request names the version that it is based on. So neither a second administrator nor a delayed retry can bring
+    back a right that was taken away meanwhile.
+
+    Raises:
+        UsersChanged: the version is not the present one.
+        InvalidRequest: a user is malformed, or two have the same key.
+    """
+    for user in request.users:
+        check_user(user)
+    record = UsersAltered(tuple(request.users), tuple(request.removed))
+    users = record.applied_to(state.users)
+    if users == state.users:
+        return []
+    if request.version != state.users_version:
+        raise UsersChanged(f"the users are at version {state.users_version}, not {request.version}; read them again")
+    keys = [key for user in users.values() for key in user.keys]
+    if len(set(keys)) < len(keys):
+        raise InvalidRequest("a key belongs to one user, and stands there once")
+    if len(users) > USERS_MAX:
+        raise InvalidRequest(f"a cluster has at most {USERS_MAX} users")
+    return [record]

@@ -1,0 +1,134 @@
+"""What a user may do. Pure.
+
+A right is given on a name, or on all names with a prefix (`sensors.*`). Rights only allow, and nothing denies. A prefix
+never covers an internal topic.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterable
+from typing import Literal, get_args
+
+from zbroker.errors import Forbidden, InvalidRequest
+from zbroker.protocol.frames import CLUSTER_SUBJECT
+from zbroker.protocol.messages import User
+from zbroker.topics import GROUPS_TOPIC, is_internal
+
+Right = Literal["read", "write", "manage", "group"]
+RIGHTS: tuple[Right, ...] = get_args(Right)
+
+ADMIN = User(name="admin", admin=True)
+"""The holder of the cluster's key."""
+ANONYMOUS = User(name="anonymous", admin=True)
+"""Everybody, in a cluster without keys."""
+
+KEYS_MAX = 4
+GRANTS_MAX = 200
+KEY = re.compile(r"[0-9a-zA-Z.\-:+=^!/*?&<>()\[\]{}@%$#]{40}")
+"""32 bytes in Z85 (ZeroMQ's RFC 32)."""
+_USER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+_TOPIC_GRANT = re.compile(r"[A-Za-z0-9._-]{1,249}|(?!__)[A-Za-z0-9._-]{0,248}\*")
+_GROUP_GRANT = re.compile(r"[^*\x00-\x1f]{1,255}|[^*\x00-\x1f]{0,254}\*")
+_VERBS = {"read": "read topic", "write": "write topic", "manage": "manage topic", "group": "use group"}
+
+
+def may(user: User, right: Right, name: str) -> bool:
+    """Whether a user has a right on a topic or a group.
+
+    >>> robot = User(name="robot7", read=("*",), write=("sensors.*",))
+    >>> may(robot, "write", "sensors.hall1"), may(robot, "write", "sensors"), may(robot, "read", "__groups")
+    (True, False, False)
+    """
+    grants = getattr(user, right)
+    if user.admin or name in grants:
+        return True
+    return (right == "group" or not is_internal(name)) and name.startswith(_prefixes(grants))
+
+
+def _prefixes(grants: Iterable[str]) -> tuple[str, ...]:
+    return tuple(grant[:-1] for grant in grants if grant[-1] == "*")
+
+
+def may_describe(user: User, topic: str) -> bool:
+    """Whether a user may know that a topic exists, and where its partitions are. Listing groups takes `__groups`."""
+    return any(may(user, right, topic) for right in RIGHTS[:3]) or (topic == GROUPS_TOPIC and bool(user.group))
+
+
+def may_subscribe(user: User, subject: bytes) -> bool:
+    """Whether a user may read everything that is pushed under a prefix. With keys, no internal topic is pushed.
+
+    >>> robot = User(name="robot7", read=("orders", "sensors.*"))
+    >>> [may_subscribe(robot, subject) for subject in (b"orders/", b"orders", b"sensors.", b"sensors", b"")]
+    [True, False, True, False, False]
+    """
+    if user.admin or subject == CLUSTER_SUBJECT:
+        return True
+    topic, slash, _ = subject.decode("latin-1").partition("/")
+    return may(user, "read", topic) if slash else topic.startswith(_prefixes(user.read))
+
+
+def readable_part(user: User, pattern: str) -> list[str]:
+    """Names and patterns that together match those topics of a pattern that a user may read.
+
+    >>> readable_part(User(name="robot7", read=("hall1.*", "oven.temp", "orders")), "*.temp")
+    ['hall1.*.temp', 'hall1.temp', 'oven.temp']
+    """
+    found = []
+    for grant in user.read:
+        rests = _rests(pattern, prefix := grant.removesuffix("*"))
+        if prefix != grant:
+            found += [prefix + rest for rest in rests]
+        elif not is_internal(grant) and any(not rest.strip("*") for rest in rests):
+            found.append(grant)
+    return sorted({one for one in found if not is_internal(one)})
+
+
+def _rests(pattern: str, prefix: str) -> list[str]:
+    """The patterns that the rest of a name has to match, if the name begins with a prefix and matches a pattern."""
+    head, star, tail = pattern.partition("*")
+    if head.startswith(prefix):
+        return [pattern[len(prefix) :]]
+    if not star or not prefix.startswith(head):
+        return []
+    # Taking each part at its first occurrence leaves the most room for the later parts.
+    *parts, last = tail.split("*")
+    left = prefix[len(head) :]
+    while parts and parts[0] in left:
+        left = left[left.index(parts[0]) + len(parts.pop(0)) :]
+    rest, following = "*".join([*parts, last]), (parts or [last])[0]
+    overlaps = range(1, min(len(following), len(left)) + 1)
+    return [f"*{rest}", *(rest[size:] for size in overlaps if left.endswith(following[:size]))]
+
+
+def forbidden(user: str, right: Right | Literal["admin"], name: str) -> Forbidden:
+    """The error for a missing right, with the command that grants it. For `admin`, the name is the request's."""
+    name = name[:260]
+    if right == "admin":
+        what, option = f"send {name}, which takes the right admin", "--admin"
+    elif name:
+        what, option = f"{_VERBS[right]} {name!r}", f"--{right} {shlex.quote(name)}"
+    else:
+        what, option = _VERBS[right].replace(" ", " that "), f"--{right} NAME"
+    sentence = f"user {user} may not {what}; an administrator can run `zbroker user allow {user} {option}`"
+    return Forbidden(sentence, user=user, right=right, name=name)
+
+
+def check_user(user: User) -> None:
+    """Raises `InvalidRequest` if a user's name, keys or rights are malformed."""
+    if not _USER.fullmatch(user.name) or user.name.lower() in (ADMIN.name, ANONYMOUS.name):
+        raise InvalidRequest(
+            f"found the user name {user.name[:70]!r}, expected up to 63 letters, digits, dots, underscores and "
+            "hyphens, and neither admin nor anonymous"
+        )
+    if len(user.keys) > KEYS_MAX:
+        raise InvalidRequest(f"a user has at most {KEYS_MAX} keys; run `zbroker user retire {user.name}` first")
+    if not all(map(KEY.fullmatch, user.keys)):
+        raise InvalidRequest(f"user {user.name}: a public key has 40 characters of Z85")
+    if sum(len(getattr(user, right)) for right in RIGHTS) > GRANTS_MAX:
+        raise InvalidRequest(f"a user has at most {GRANTS_MAX} rights; use prefixes such as 'sensors.*'")
+    for right in RIGHTS:
+        for grant in getattr(user, right):
+            if not (_GROUP_GRANT if right == "group" else _TOPIC_GRANT).fullmatch(grant):
+                raise InvalidRequest(f"{right}: found {grant[:70]!r}, expected a name, or a prefix that ends in *")
