@@ -23,11 +23,15 @@ from zmq.utils import z85
 from zmq.utils.monitor import recv_monitor_message
 
 from zbroker import Admin, ConfigError, Consumer, KeyRefused, Producer
+from zbroker.client.network.handshakes import Handshakes
 from zbroker.node.listeners.subscriptions import Subscriptions
+from zbroker.node.peer_transport import _checksum
 from zbroker.protocol import messages as m
-from zbroker.protocol.frames import decode_reply, encode
+from zbroker.protocol.batch import stamp
+from zbroker.protocol.frames import body_crc, decode_push, decode_reply, encode
 from zbroker.security.keys import KeyPair, read_key
 from zbroker.testing.nodes import running_node, wait_for
+from zbroker.units import Address
 
 pytestmark = pytest.mark.slow
 
@@ -229,9 +233,82 @@ def test_a_message_that_is_no_subscription_does_not_win_the_subscription_of_anot
     listener.send(b"secret/0/")
     assert not thief.poll(0)
     honest = lab.subscriber(lab.key, f"{secret}/")  # a real node opens the port again
-    lab.subscriber(lab.user()).send(b"junk")
+    lab.subscriber(rogue := lab.user()).send(b"junk")
+    wait_for(lambda: not handshake_succeeds(lab, 1, rogue, handshake_ivl=700), PATIENCE, "the sender is barred")
     lab.pushed(honest)
     wait_for(lambda: secret in lab.pushed(honest), PATIENCE)
+
+
+def test_nothing_is_pushed_after_a_grant_to_a_connection_that_has_ended(lab: Lab) -> None:
+    """Another connection may have its address in libzmq's memory by then."""
+    listener, leaving = lab.socket(zmq.XPUB, ""), lab.socket(zmq.XSUB, "")
+    subscriptions = Subscriptions(listener, manual=True)
+    listener.bind("inproc://leaving")
+    leaving.connect("inproc://leaving")
+    leaving.send(b"\x01secret/")
+    assert listener.poll(int(PATIENCE * 1000))
+    leaving.close()
+    assert (list(subscriptions.read(1, lambda *_: True)), subscriptions.is_safe) == ([], False)
+    assert listener.poll(int(PATIENCE * 1000))
+    assert (list(subscriptions.read(10, lambda *_: True)), subscriptions.must_end) == ([], True)
+
+
+def test_a_huge_subscription_ends_its_connection(lab: Lab) -> None:
+    rogue = lab.subscriber(lab.user())
+    with rogue, rogue.get_monitor_socket(zmq.EVENT_DISCONNECTED) as monitor:
+        rogue.send(b"\x01" + b"a" * 2000)
+        assert monitor.poll(int(PATIENCE * 1000))
+        rogue.disable_monitor()
+
+
+def test_the_head_of_one_message_is_not_taken_with_the_records_of_another(lab: Lab) -> None:
+    """A man in the middle can drop the frames between them."""
+    topic, weather, recipe = lab.topic(), batch(b"weather"), batch(b"the recipe")
+    client, subscriber = lab.raw(lab.key), lab.subscriber(lab.key, f"{topic}/")
+    assert client.ask(m.Produce(topic=topic, body_crc=body_crc(weather)), recipe).code == "corrupt_batch"
+    assert client.ask(m.Produce(topic=topic, body_crc=body_crc(weather)), weather).base_offset == 0
+    assert client.ask(m.Fetch(topic=topic)).body_crc == body_crc(weather)
+    pushed = next(frames for frames in iter(subscriber.recv_multipart, None) if len(frames) == 3)
+    assert decode_push(pushed[1]).body_crc == body_crc(weather)
+    assert _checksum([b"head", weather]) != _checksum([b"head", recipe])
+
+
+def test_a_fetch_that_is_refused_after_it_has_waited_has_no_records(lab: Lab) -> None:
+    topic = lab.topic()
+    lab.raw(lab.key).produce(topic, bytes(900_000))
+    thief = lab.raw(key := lab.user(read=topic, write=topic), rcvhwm=1, rcvbuf=1 << 16)
+    for _ in range(60):  # it does not read, so that most of these wait for its quota
+        thief.send(m.Fetch(topic=topic, max_bytes=4 << 20))
+    thief.send(m.Produce(topic=topic, acks="none"), batch(b"all fetches have arrived"))
+    wait_for(lambda: lab.admin.offsets(topic) == {0: 2}, PATIENCE)
+    lab.admin.remove_user(key.stem)
+    replies = [thief.receive(PATIENCE) for _ in range(60)]
+    assert {len(bodies) for reply, bodies in replies if isinstance(reply, m.ErrorReply)} == {0}
+
+
+def test_a_restore_cannot_use_up_the_offsets_and_crash_the_node(lab: Lab) -> None:
+    client, saved = lab.raw(lab.user(manage="restored")), batch(b"1")
+    client.ask(m.CreateTopic(name="restored", restored_from="a" * 32))
+    stamp(saved, base_offset=2**63 - 2, append_time=1, run_time=0, leader_epoch=0)
+    assert client.ask(m.RestoreRecords(topic="restored"), saved).code == "invalid_batch"
+
+
+def test_a_forged_refusal_does_not_end_a_running_client(lab: Lab) -> None:
+    handshakes, node = Handshakes(read_key(lab.user())), Address("127.0.0.1", 1)
+    handshakes.on_success(node)
+    handshakes.on_failure(node, "unknown_key")
+    assert handshakes.final_error([node]) is None
+
+
+def test_a_running_client_stops_trusting_a_key_that_has_left_its_file(lab: Lab) -> None:
+    key, node, client, new = read_key(lab.user()), Address("127.0.0.1", 1), lab.socket(zmq.DEALER, ""), KeyPair().public
+    handshakes = Handshakes(key)
+    replace(key, cluster=(new,)).write(replace=True)
+    for _ in range(2):
+        handshakes.on_announced(node, list(key.cluster))
+        handshakes.on_closed(node)
+        handshakes.prepare(client, node)
+        assert client.curve_serverkey.decode() == new
 
 
 def test_nobody_can_cancel_the_subscription_of_another(lab: Lab) -> None:

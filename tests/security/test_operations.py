@@ -167,3 +167,15 @@ def test_the_session_of_the_guide_runs_on_a_dev_node(tmp_path: Path) -> None:
                 )
         finally:
             node.terminate()
+
+
+def test_a_backup_keeps_what_its_user_may_no_longer_see(lab: Lab, tmp_path: Path) -> None:
+    hidden, visible = lab.topic(), lab.topic()
+    lab.admin.reset_group("readers", "latest", [visible])
+    key = lab.user(read="*", group="*")
+    zbroker(tmp_path, f"backup saved --key {key}")
+    lab.admin.deny(key.stem, read="*", group="*")
+    lab.admin.allow(key.stem, read=visible)
+    assert f"{hidden} stays in the backup" in zbroker(tmp_path, f"backup saved --prune --yes --key {key}", 1)
+    manifest = (tmp_path / "saved" / "manifest.json").read_text()
+    assert (f'"{hidden}"' in manifest, '"readers"' in manifest) == (True, True)

@@ -175,7 +175,7 @@ def test_a_delayed_change_does_not_bring_a_removed_user_back(lab: Lab) -> None:
     assert [type(client.ask(change)) for _ in range(2)] == [m.AlterUsersReply] * 2
     lab.admin.remove_user("late")
     assert client.ask(change).code == "users_changed"
-    wait_for(lambda: "changed: user admin sent alter_users for 'late' (done)" in lab.node.said(), PATIENCE)
+    wait_for(lambda: "changed: user admin sent alter_users for 'late (removed)' (done)" in lab.node.said(), PATIENCE)
 
 
 def test_a_stream_app_runs_with_the_least_rights(lab: Lab) -> None:

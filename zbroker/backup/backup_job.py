@@ -20,6 +20,7 @@ from zbroker.client.topic_patterns import matches
 from zbroker.errors import (
     BackupError,
     ClientClosed,
+    Forbidden,
     ServersUnreachable,
     TopicChanged,
     UnknownTopic,
@@ -73,6 +74,7 @@ class BackupJob:
         self._folder = folder
         self._manifest = manifest = self._load()
         self._copier = PartitionCopier(client, folder, manifest, self.report, progress)
+        self._has_user = False
         self._timeouts = 0
         self._restored_from: set[str] = set()
         """Ids of saved topics that a restore is reading. They are kept, although the cluster has deleted them."""
@@ -93,7 +95,8 @@ class BackupJob:
         """Saves the topics that match a pattern, or all topics."""
         manifest, folder, report = self._manifest, self._folder, self.report
         # The first answer named the controller, which answers now: a topic that it does not name does not exist.
-        found = self._client.metadata().topics
+        cluster = self._client.metadata()
+        found, self._has_user = cluster.topics, bool(cluster.user)
         chosen = [topic for topic in found if not patterns or matches(patterns, topic.name)]
         if patterns and not chosen:
             raise UnknownTopic(f"no topic matches {', '.join(patterns)}")
@@ -106,7 +109,11 @@ class BackupJob:
         self._restored_from = {topic.restored_from for topic in found if topic.restoring}
         present = {topic.topic_id for topic in found}
         for saved in manifest.topics:
-            if saved.topic_id not in present:
+            if (
+                saved.topic_id not in present
+                and not saved.deleted
+                and not self._is_hidden(self._client.describe_topic, saved.name)
+            ):
                 self._mark_deleted(saved)
         self._save(prune=prune)  # before anything is copied: the disk may be full, and pruning makes room
         report.problems += [
@@ -141,6 +148,18 @@ class BackupJob:
             self._prune()
         self._folder.save(self._manifest)
         self._folder.remove_unlisted(self._manifest)
+
+    def _is_hidden(self, describe: Callable[[str], object], name: str) -> bool:
+        """Whether a saved topic or group is not listed because the user has no right on it. It may still exist."""
+        try:
+            if self._has_user:
+                describe(name)
+        except Forbidden as error:
+            self.report.problems.append(f"{name} stays in the backup as it was: {error}")
+            return True
+        except UnknownTopic:
+            pass
+        return False
 
     # Topics ---
 
@@ -197,7 +216,11 @@ class BackupJob:
             if kept:
                 groups[name] = kept
         try:
-            for group in self._client.groups():
+            listed = self._client.groups()
+            for name in sorted(self._manifest.groups.keys() - {group.name for group in listed}):
+                if self._is_hidden(self._client.committed, name):
+                    groups[name] = self._manifest.groups[name]
+            for group in listed:
                 for one in self._client.committed(group.name):
                     if one.topic_id in chosen and one.offset >= 0:
                         saved = SavedOffset(one.topic_id, one.partition, one.offset, one.metadata)

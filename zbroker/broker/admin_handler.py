@@ -36,7 +36,7 @@ from zbroker.metadata.records import NodeRegistered
 from zbroker.metadata.state import ClusterState, TopicState
 from zbroker.protocol import messages
 from zbroker.protocol.peer_messages import AllocateProducerIds, ControllerRequest, ReadIndex
-from zbroker.security.rights import forbidden, may_describe
+from zbroker.security.rights import describable, forbidden
 from zbroker.topics import is_internal
 from zbroker.units import Address
 
@@ -145,7 +145,7 @@ class AdminHandler:
         reply = messages.StatusReply(
             node=self._settings.node, software=self._settings.software,
             uptime=now - self.started_at, clients=self._transport.client_count(),
-            topics=sum(not is_internal(name) and may_describe(to.principal, name) for name in names),
+            topics=sum(not is_internal(name) for name in filter(describable(to.principal), names)),
             partitions=len(partitions),
             leading=sum(partition.leads for partition in partitions),
             under_replicated=sum(partition.under_replicated for partition in partitions),
@@ -177,8 +177,8 @@ class AdminHandler:
 
     def metadata(self, to: RequestContext, request: messages.Metadata, now: int, _wall: int) -> None:
         """Answers with the cluster, and the topics asked for; says of none that it is not there before that is sure."""
-        names = self._quorum.cluster_state.topic_ids
-        if all(name in names and may_describe(to.principal, name) for name in request.topics or ()):
+        names, may_describe = self._quorum.cluster_state.topic_ids, describable(to.principal)
+        if all(name in names and may_describe(name) for name in request.topics or ()):
             self._describe(to, request, UnknownTopic.code, now)
         else:
 
@@ -194,20 +194,21 @@ class AdminHandler:
         """
         state = self._quorum.cluster_state
         user = self._authorizer.as_of_now(to.principal)
+        may_describe = describable(user)
         if request.topics is None:
             topics = [
                 _describe_topic(state, topic)
                 for topic in state.topics.values()
-                if (request.include_internal or not is_internal(topic.name)) and may_describe(user, topic.name)
+                if (request.include_internal or not is_internal(topic.name)) and may_describe(topic.name)
             ]
         else:
             named = {name: state.topic_by_name(name) for name in request.topics}
             topics = [
                 messages.Topic(name=name, error=error_if_unknown) if topic is None else _describe_topic(state, topic)
                 for name, topic in named.items()
-                if may_describe(user, name)
+                if may_describe(name)
             ]
-            if hidden := [name for name in named if not may_describe(user, name)]:
+            if hidden := [name for name in named if not may_describe(name)]:
                 topics += [messages.Topic(name=name, error=Forbidden.code) for name in hidden]
                 self._authorizer.on_forbidden("metadata", forbidden(user.name, "read", hidden[0]), now)
         reply = messages.MetadataReply(

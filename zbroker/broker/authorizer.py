@@ -30,7 +30,7 @@ from zbroker.errors import Forbidden, InvalidRequest, KeyRefused, ZBrokerError
 from zbroker.metadata.state import ClusterState
 from zbroker.protocol import messages
 from zbroker.protocol.messages import GroupOffset, TopicPartitions, User
-from zbroker.security.rights import ADMIN, ANONYMOUS, Right, forbidden, may, may_subscribe, readable_part
+from zbroker.security.rights import ADMIN, ANONYMOUS, Right, forbidden, grants_of, may, may_subscribe, readable_part
 
 Need = Right | Literal["known", "admin"]
 
@@ -105,13 +105,13 @@ class Authorizer:
     def _log_change(self, user: User, request: Any, response: Response) -> Response:
         if not isinstance(response, ZBrokerError) or response.outcome_unknown:
             if isinstance(request, messages.AlterUsers):
-                names = [*(one.name for one in request.users), *request.removed]
+                names = [*map(_describe_user, request.users), *(f"{name} (removed)" for name in request.removed)]
             else:
                 names = [getattr(request, field, None) or "" for field in ("name", "topic", "group", "node")]
             self.counts["changed"] += 1
             self._report(
                 "changed", user=user.name, request=request.__struct_config__.tag,
-                object=", ".join(filter(None, names))[:500] or getattr(request, "topic_id", ""),
+                object=", ".join(filter(None, names))[:4000] or getattr(request, "topic_id", ""),
                 outcome="outcome unknown" if isinstance(response, ZBrokerError) else "done",
             )  # fmt: skip
         return response
@@ -224,6 +224,10 @@ class Authorizer:
                 if any(one.topic and not self._may_read(user, one) for one in assigned):
                     return forbidden(user.name, "read", "")  # the member has subscribed with rights that it has lost
         return reply
+
+
+def _describe_user(user: User) -> str:
+    return f"{user.name} ({', '.join([*grants_of(user), *(f'key {key[:8]}' for key in user.keys)])})"
 
 
 def _readable_subscription(user: User, topics: list[str]) -> list[str]:

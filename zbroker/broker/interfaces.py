@@ -15,6 +15,9 @@ from zbroker.protocol.batch import Buffer
 from zbroker.protocol.messages import ClusterChange, Push, Reply, User
 from zbroker.security.rights import ANONYMOUS
 
+KEY_ADVICE = "all nodes need the same `key:`, or none"
+"""The end of a `PeerTransport.connection_problem` with a node that runs, but with other keys."""
+
 Response = Reply | ZBrokerError
 """What a request is answered with."""
 Screen = Callable[[Response], Response]

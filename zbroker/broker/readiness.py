@@ -6,7 +6,7 @@ reads what the others know.
 
 from __future__ import annotations
 
-from zbroker.broker.interfaces import BrokerSettings, PeerTransport
+from zbroker.broker.interfaces import KEY_ADVICE, BrokerSettings, PeerTransport
 from zbroker.broker.node_identity import NodeIdentity, name_taken_error
 from zbroker.broker.peer_connections import PeerConnections
 from zbroker.metadata.bootstrap import ClusterBootstrap
@@ -124,6 +124,8 @@ class Readiness:
     def quorum_loss_advice(self) -> tuple[str, str]:
         """What to do where a majority of the voters does not answer, and the command if there is one."""
         settings = self._settings
+        if any(self._peer_transport.connection_problem(node).endswith(KEY_ADVICE) for node in settings.peers):
+            return "give all nodes the same key file, and restart those that had another", ""
         if settings.node not in self._quorum.voter_set.reachable(()):
             # Only a voter can go on without them, and says so itself.
             return "start the others with the data folders that they had", ""

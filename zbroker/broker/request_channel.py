@@ -57,6 +57,7 @@ class RequestChannel:
         """Answers a request that is not in flight: one that was never counted, or is held."""
         if to.screen is not None:
             response = to.screen(response)
+            body = None if isinstance(response, ZBrokerError) else body
         message = to_error_reply(response, to.id) if isinstance(response, ZBrokerError) else response
         message.id = to.id
         self._transport.reply(to, message, body)

@@ -27,6 +27,7 @@ from zbroker.broker.produce_handler import delete_records, produce, restore
 from zbroker.broker.replica_manager import ReplicaManager
 from zbroker.broker.request_channel import RequestChannel
 from zbroker.errors import (
+    CorruptBatch,
     Forbidden,
     InvalidRecord,
     MalformedMessage,
@@ -174,6 +175,8 @@ class RequestHandler:
             number = request.id
             to: RequestContext | None = RequestContext(client, delimited, number)
             if to and self._settings.cluster_keys:
+                if bodies and wire.has_foreign_body(request, bodies[0]):
+                    raise CorruptBatch("the frame behind the head is not the one that was sent with it (body_crc)")
                 to = self._authorize(to, key, request, now)
             if to:
                 self._handle(to, request, bodies, now, wall)

@@ -24,6 +24,9 @@ from zbroker.protocol.batch import (
 )
 from zbroker.protocol.frames import Frame
 
+OFFSET_MAX = 1 << 61
+"""Behind a restored batch there has to be room for all the records that may follow."""
+
 
 def saved_batches(chunk: Frame, *, max_length: int) -> Iterator[tuple[memoryview, BatchHeader]]:
     """The batches that stand back to back in a chunk, each checked, in bytes that may be changed.
@@ -49,6 +52,8 @@ def saved_batches(chunk: Frame, *, max_length: int) -> Iterator[tuple[memoryview
             raise InvalidBatch(
                 f"saved batches come in order, and one at offset {header.base_offset} follows offset {offset - 1}"
             )
+        if header.next_offset > OFFSET_MAX:
+            raise InvalidBatch(f"a saved batch is at offset {header.base_offset}, which no log reaches")
         check_attributes(header)
         validate_batch(batch, max_length=max_length)
         yield batch, header

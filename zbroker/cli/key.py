@@ -97,6 +97,8 @@ def retire(file: Path) -> None:
 @with_admin
 def refresh(admin: Admin, files: tuple[Path, ...]) -> None:
     """Write the cluster's present public keys and addresses into users' key files."""
+    from zbroker.security.keys import read_key
+
     for file in files:
         admin.refresh_key(file)
-        print_info(f"refreshed {file}")
+        print_info(f"{file} trusts these keys of the cluster: {' '.join(key[:8] for key in read_key(file).cluster)}")

@@ -311,6 +311,10 @@ def _complete(
 
 def _use_key(ctx: click.Context, _param: click.Parameter, file: str | None) -> None:
     """Names the key file in the environment, where all clients of this process and its children look for it."""
+    if file and ctx.info_name == "produce" and not (os.path.exists(file) or file.endswith(".key")):
+        raise click.UsageError(
+            "--key takes a key file, and there is no such file; for records' keys, use --key-separator"
+        )
     if file is not None:
         before = os.environ.get("ZBROKER_KEY", "")
         ctx.call_on_close(lambda: os.environ.update(ZBROKER_KEY=before))

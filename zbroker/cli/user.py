@@ -57,7 +57,9 @@ def _expand_apps(given: dict[str, Iterable[str]]) -> dict[str, Any]:
 
 
 def _grants(user: User) -> list[str]:
-    return ["admin"] * user.admin + [f"{right} {name}" for right in _OPTIONS for name in getattr(user, right, ())]
+    from zbroker.security.rights import grants_of
+
+    return grants_of(user)
 
 
 def _describe(user: User) -> str:
@@ -168,10 +170,9 @@ def apply(admin: Admin, file: Path, dry_run: bool, yes: bool) -> None:
     FILE is YAML with an entry for each user, such as `robot7: {write: [sensors.*]}`. Users that it lacks are removed.
     New users get a key file in the current folder. The command shows the difference first, and on a terminal it asks.
     """
-    wanted = _read_users(file)
+    wanted, known = _read_users(file), admin.users()
     old, new = (
-        {f"{one.name}: {line}" for one in users for line in ("(user)", *_grants(one))}
-        for users in (admin.users(), wanted)
+        {f"{one.name}: {line}" for one in users for line in ("(user)", *_grants(one))} for users in (known, wanted)
     )
     for line in sorted(old ^ new):
         click.echo(f"{'+' if line in new else '-'} {escape_text(line)}")
@@ -179,13 +180,17 @@ def apply(admin: Admin, file: Path, dry_run: bool, yes: bool) -> None:
         print_info(f"the users are as in {file}")
     if dry_run:
         return
+    keyless = sorted({one.name for one in wanted} - {one.name for one in known if one.keys})
+    if in_the_way := [f"{name}.key" for name in keyless if Path(f"{name}.key").exists()]:
+        raise click.ClickException(
+            f"nothing was changed: new users need the files {', '.join(in_the_way)}; move the old ones away"
+        )
     if old != new:
-        confirm(lambda: "make these changes?", yes=yes)
+        confirm(lambda: "make these changes? Removed users lose their keys for good", yes=yes)
         admin.apply_users(wanted)
-    for one in admin.users():
-        if not one.keys:
-            admin.add_key(one.name, f"{one.name}.key")
-            print_info(f"wrote {one.name}.key; give it to {one.name} and to nobody else")
+    for name in keyless:
+        admin.add_key(name, f"{name}.key")
+        print_info(f"wrote {name}.key; give it to {name} and to nobody else")
 
 
 def _read_users(file: Path) -> list[User]:

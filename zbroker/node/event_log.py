@@ -148,7 +148,10 @@ EVENTS: dict[str, tuple[int, str]] = {
         logging.WARNING,
         "{limit} file descriptors are enough for {possible} clients, not for {clients}; raise `ulimit -n`",
     ),
-    "refused": (logging.WARNING, "refused a connection from {peer}: its key {key}… is not known on that port"),
+    "refused": (
+        logging.WARNING,
+        "refused a connection from {peer}: its key {key}… is unknown, removed, or not for that port",
+    ),
     "forbidden": (logging.WARNING, "forbidden: user {user} sent {request} for {object!r} without a right to"),
     "changed": (logging.INFO, "changed: user {user} sent {request} for {object!r} ({outcome})"),
     "strangers_closed": (

@@ -15,6 +15,7 @@ from typing import Literal, get_args
 
 import zmq
 
+from zbroker.broker.interfaces import KEY_ADVICE
 from zbroker.dns import is_numeric
 from zbroker.node.failure_detector import FailureDetector, PeerEvent, Probe
 from zbroker.node.listeners.zap import HANDSHAKE_MS
@@ -215,7 +216,7 @@ class PeerSender:
         if self._detector.last_outcome != "nothing" and (
             self._mechanisms_differ or self._failed_handshakes >= CLOSED_MAX
         ):
-            return f"{self.address} {self._key_problem()}; all nodes need the same `key:`, or none"
+            return f"{self.address} {self._key_problem()}; {KEY_ADVICE}"
         return f"nothing answers at {addresses}{name_hint}" if self._detector.last_outcome == "nothing" else ""
 
     def _key_problem(self) -> str:

@@ -22,7 +22,7 @@ from zbroker.node.listeners.zap import HANDSHAKE_MS, PEERS
 from zbroker.node.listeners.zeromq import NOBLOCK, SMALL_FRAME
 from zbroker.node.peer_sender import LANES, PORT_OFFSETS, Lane, PeerSender
 from zbroker.node.resolver import Resolver
-from zbroker.protocol.batch import Buffer
+from zbroker.protocol.batch import FLUSH_MARK_AT, MAGIC, Buffer, crc32c
 from zbroker.protocol.frames import Frame
 from zbroker.security.keys import KeyFile
 from zbroker.units import Address
@@ -171,6 +171,8 @@ class ZmqPeerTransport:
     def send(self, node: str, lane: Literal["control", "data"], frames: Sequence[Buffer]) -> None:
         """Sends a message, or drops it if the lane has no room. The frames must not change afterwards."""
         peer = self._peers.get(node)
+        if self._key is not None:
+            frames = [*frames, _checksum(frames)]
         if peer is None or not peer.send(lane, frames):
             self.counters[f"{lane}_messages_dropped"] += 1
 
@@ -192,6 +194,9 @@ class ZmqPeerTransport:
             if count > FRAMES_MAX:
                 # No node sends such a message. Its first frames alone could pass for another valid message.
                 self.counters["messages_of_too_many_frames"] += 1
+                continue
+            if self._key is not None and frames.pop() != _checksum(frames):
+                self.counters["messages_with_missing_frames"] += 1
                 continue
             yield frames
         self.to_poll.add(self._pulls[lane])
@@ -272,6 +277,14 @@ def _open_pull(
         pull.close(0)
         raise
     return pull
+
+
+def _checksum(frames: Sequence[Buffer]) -> bytes:
+    """The last frame of a message with keys: it shows that the others belong together, as `frames.body_crc` does."""
+    crc = len(frames)
+    for frame in frames:  # a log may still write a batch's flush mark while the batch is being sent
+        crc = crc32c(frame[:FLUSH_MARK_AT] if frame[:4] == MAGIC else frame[:SMALL_FRAME], crc)
+    return crc.to_bytes(4)
 
 
 def _frame_content(frame: zmq.Frame) -> Frame:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TypeVar, get_args
 import msgspec
 
 from zbroker.errors import MalformedMessage, MessageTooLarge, UnknownOperation, ZBrokerError, error_from_code
-from zbroker.protocol.batch import DECODE_ERRORS
+from zbroker.protocol.batch import DECODE_ERRORS, STAMP_AT, Buffer, crc32c
 from zbroker.protocol.messages import PROTOCOL_VERSION, ClusterChange, ErrorReply, Push, Reply, Request
 
 HEAD_MAX = 64 * 1024
@@ -152,6 +152,21 @@ def from_error_reply(reply: ErrorReply) -> ZBrokerError:
         reply.code, reply.message, reply.details,
         outcome_unknown=reply.outcome_unknown, hint=reply.hint,
     )  # fmt: skip
+
+
+def body_crc(body: Buffer | None) -> int:
+    """What a head says of the batches behind it. The bytes that it covers include the first batch's own CRC.
+
+    CURVE seals each frame by itself, and libzmq does not notice missing frames. Without this check, a man in the middle
+    could join the head of one message to the records of the next.
+    """
+    return -1 if body is None else crc32c(body[:STAMP_AT])
+
+
+def has_foreign_body(head: object, body: Buffer | None) -> bool:
+    """Whether a head names other batches than those behind it."""
+    said = getattr(head, "body_crc", -1)
+    return said >= 0 and said != body_crc(body)
 
 
 def subject(topic: str, partition: int) -> bytes:

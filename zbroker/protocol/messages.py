@@ -44,6 +44,7 @@ LeaderEpoch = Annotated[int, Meta(description="the partition's leader epoch")]
 ClusterKeys = Annotated[
     list[str], Meta(description="with keys: the cluster's public keys in Z85, the node's own first")
 ]
+BodyCrc = Annotated[int, Meta(description="with keys: CRC-32C of the next frame's first 60 bytes; -1: not given")]
 
 
 class Message(msgspec.Struct, omit_defaults=True, kw_only=True):
@@ -197,6 +198,7 @@ class Produce(Message, tag_field="op", tag="produce"):
     partition: PartitionField = 0
     acks: Annotated[Acks, Meta(description="all: committed; leader: in the leader's log; none: no reply")] = "all"
     timeout: Annotated[Uint, Meta(description="ms that the node may take to answer")] = 30_000
+    body_crc: BodyCrc = -1
 
 
 class ProduceReply(Message, tag_field="op", tag="produce"):
@@ -228,6 +230,7 @@ class RestoreRecords(Message, tag_field="op", tag="restore_records"):
         Meta(description="the end of the batches that were sent before these; refused where the log does not reach it"),
     ] = 0
     timeout: Annotated[Uint, Meta(description="ms that the node may take to answer")] = 30_000
+    body_crc: BodyCrc = -1
 
 
 class RestoreRecordsReply(Message, tag_field="op", tag="restore_records"):
@@ -272,6 +275,7 @@ class FetchReply(Message, tag_field="op", tag="fetch"):
         int,
         Meta(description="tombstones below this offset may be gone: compaction removes them after `tombstone_grace`"),
     ] = 0
+    body_crc: BodyCrc = -1
 
 
 class ListOffsets(Message, tag_field="op", tag="list_offsets"):
@@ -818,6 +822,7 @@ class Push(msgspec.Struct, omit_defaults=True, kw_only=True):
     leader_epoch: LeaderEpoch = -1
     high_watermark: HighWatermark = 0
     log_start_offset: LogStartOffset = 0
+    body_crc: BodyCrc = -1
 
 
 class ClusterChange(msgspec.Struct, omit_defaults=True, kw_only=True):

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterable
+from collections.abc import Callable
+from functools import lru_cache
 from typing import Literal, get_args
 
 from zbroker.errors import Forbidden, InvalidRequest
@@ -47,13 +48,18 @@ def may(user: User, right: Right, name: str) -> bool:
     return (right == "group" or not is_internal(name)) and name.startswith(_prefixes(grants))
 
 
-def _prefixes(grants: Iterable[str]) -> tuple[str, ...]:
+@lru_cache(maxsize=4096)
+def _prefixes(grants: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(grant[:-1] for grant in grants if grant[-1] == "*")
 
 
-def may_describe(user: User, topic: str) -> bool:
-    """Whether a user may know that a topic exists, and where its partitions are. Listing groups takes `__groups`."""
-    return any(may(user, right, topic) for right in RIGHTS[:3]) or (topic == GROUPS_TOPIC and bool(user.group))
+def describable(user: User) -> Callable[[str], bool]:
+    """Tells whether a user may know a topic and its leaders. Listing groups takes `__groups`."""
+    if user.admin:
+        return lambda _topic: True
+    grants = user.read + user.write + user.manage
+    names, prefixes = {*grants, *[GROUPS_TOPIC] * bool(user.group)}, _prefixes(grants)
+    return lambda topic: topic in names or (topic.startswith(prefixes) and not is_internal(topic))
 
 
 def may_subscribe(user: User, subject: bytes) -> bool:
@@ -113,6 +119,11 @@ def forbidden(user: str, right: Right | Literal["admin"], name: str) -> Forbidde
         what, option = _VERBS[right].replace(" ", " that "), f"--{right} NAME"
     sentence = f"user {user} may not {what}; an administrator can run `zbroker user allow {user} {option}`"
     return Forbidden(sentence, user=user, right=right, name=name)
+
+
+def grants_of(user: User) -> list[str]:
+    """A user's rights for people, such as `read orders`."""
+    return ["admin"] * user.admin + [f"{right} {name}" for right in RIGHTS for name in getattr(user, right)]
 
 
 def check_user(user: User) -> None:

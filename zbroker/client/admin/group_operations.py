@@ -22,6 +22,7 @@ from zbroker.client.records import (
     TopicPartition,
 )
 from zbroker.errors import (
+    Forbidden,
     GroupNotEmpty,
     InvalidRequest,
     UnknownGroup,
@@ -45,8 +46,8 @@ def groups() -> Operation[list[GroupSummary]]:
     """See `Admin.groups`. Each partition of the internal topic has a coordinator, which lists its groups."""
     try:
         _, topic = yield from find_topic(GROUPS_TOPIC)
-    except UnknownTopic:
-        return []  # the internal topic is created with the first group
+    except (UnknownTopic, Forbidden):
+        return []  # there has been no group yet, or the user has a right on none
     outcomes = yield [
         AdminRequest(messages.ListGroups(partition=part.partition), TopicPartition(GROUPS_TOPIC, part.partition))
         for part in topic.partitions

@@ -44,6 +44,8 @@ def alter(change: Callable[[Users], Users]) -> Operation[Users]:
         found = yield from ask(messages.DescribeUsers(), messages.DescribeUsersReply)
         before = {user.name: user for user in found.users}
         after = change(before)
+        if after == before:
+            return after
         request, room = messages.AlterUsers(version=found.version, request_id=new_request_id()), HEAD_MAX - 1000
         changed = [one for one in after.values() if before.get(one.name) != one]
         for item in sorted(before.keys() - after.keys()) + changed:

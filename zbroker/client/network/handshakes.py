@@ -1,13 +1,16 @@
 """A client's key, and why handshakes with it fail.
 
-=============== ===================================================== =================================================
-reason          what libzmq reports                                   when the client gives up
-=============== ===================================================== =================================================
-`no_key`        the mechanisms differ, and the client has no key      once no node that it knows can be reached
-`unwanted_key`  the mechanisms differ, and the client has a key       the same
-`unknown_key`   ZAP's status 400                                      the same
-`other_cluster` the node closes every handshake, with any of the keys the same, and only if it has never been connected
-=============== ===================================================== =================================================
+=============== ==========================================================
+reason          what libzmq reports
+=============== ==========================================================
+`no_key`        the mechanisms differ, and the client has no key
+`unwanted_key`  the mechanisms differ, and the client has a key
+`unknown_key`   ZAP's status 400
+`other_cluster` the node closes every handshake, with each of the keys
+=============== ==========================================================
+
+A new client gives up once no node that it knows is left to try. Anybody on the network can forge these reports. So a
+client that has been connected gives up only after a node has said, encrypted, that its key is removed.
 
 One node's refusal is not final: it may be cut off, and not know a new user. A client with a key never tries without it.
 """
@@ -33,8 +36,8 @@ SENTENCES: dict[Reason, str] = {
     "unwanted_key": "the cluster has no keys, and {file} was given; leave out --key, ZBROKER_KEY or key=",
     "unknown_key": "the cluster does not know the key in {file}, or has removed it; ask an administrator, who can look "
     "for user {user} in `zbroker user list`",
-    "other_cluster": "{file} is for another cluster, or older than this cluster's key; check the servers, or ask an "
-    "administrator for a new file",
+    "other_cluster": "{file} is for another cluster, or older than this cluster's key; check the servers, or have an "
+    "administrator run `zbroker key refresh` on a user's file",
 }
 ROUNDS = 3
 """How often each of the cluster's keys is tried before the node's greeting is looked at."""
@@ -48,9 +51,12 @@ class Handshakes:
 
     def __init__(self, key: KeyFile | None) -> None:
         self._key = key
+        self.is_removed = False
         self._modified = 0
         self._announced: dict[Address, list[str]] = {}
         """The cluster's public keys, as each node has last named them. They change during a rotation."""
+        self._retired: set[str] = set()
+        """Keys that the key file has had. They may be stolen."""
         self._server_keys: dict[Address, str] = {}
         self._closed: Counter[Address] = Counter()
         """Handshakes that each node has closed without a reason, since the last one that succeeded."""
@@ -70,11 +76,15 @@ class Handshakes:
         """Takes a key file that was replaced. While it is missing or half copied, the old key stays."""
         with contextlib.suppress(OSError, ConfigError):
             if self._key is not None and (modified := self._key.path.stat().st_ctime_ns) != self._modified:
-                self._key, self._modified = read_key(self._key.path), modified
+                old, self._key, self._modified = self._key, read_key(self._key.path), modified
+                self.is_removed &= self._key.pair.public == old.pair.public
+                self._retired = (self._retired | set(old.cluster)) - set(self._key.cluster)
+                if self._key.cluster != old.cluster:
+                    self._announced.clear()
                 self._failed.clear()
 
     def _candidates(self) -> list[str]:
-        announced = (key for keys in self._announced.values() for key in keys)
+        announced = (key for keys in self._announced.values() for key in keys if key not in self._retired)
         return [] if self._key is None else list(dict.fromkeys((*self._key.cluster, *announced)))
 
     def on_announced(self, address: Address, keys: list[str]) -> None:
@@ -119,7 +129,7 @@ class Handshakes:
         """The error with which the client ends, if none of the nodes is left to try."""
         if all(address in self._failed for address in nodes):
             for address, reason in self._failed.items():
-                if reason and (reason == "unknown_key" or not self._has_connected):
+                if reason and ((reason == "unknown_key" and self.is_removed) or not self._has_connected):
                     return KeyRefused(f"{address}: {self.sentence(address)}", reason=reason)
         return None
 

@@ -22,8 +22,8 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from zbroker.errors import InternalError, RequestTimedOut, ServersUnreachable, ZBrokerError
-from zbroker.protocol.frames import encode, from_error_reply
-from zbroker.protocol.messages import ErrorReply, HelloReply, Message, Reply
+from zbroker.protocol.frames import body_crc, encode, from_error_reply
+from zbroker.protocol.messages import ErrorReply, HelloReply, Message, Produce, Reply, RestoreRecords
 from zbroker.units import Address
 
 Body = bytes | bytearray | memoryview | None
@@ -76,6 +76,7 @@ class NetworkClient:
 
     def __init__(self) -> None:
         self.effects: list[Effect] = []
+        self.has_key = False
         self.requests: dict[int, InFlightRequest] = {}
         self.in_flight_counts: dict[Address, int] = {}
         self.connected: dict[Address, HelloReply] = {}
@@ -110,6 +111,8 @@ class NetworkClient:
         self._last_id += 1
         request_id = self._last_id
         message.id = request_id
+        if self.has_key and isinstance(message, Produce | RestoreRecords):
+            message.body_crc = body_crc(body)
         request = InFlightRequest(request_id, address, message, now + timeout, on_complete)
         self.requests[request_id] = request
         self.in_flight_counts[address] = self.in_flight_counts.get(address, 0) + 1

@@ -41,6 +41,8 @@ MESSAGES_PER_TURN = 200
 """Most messages that are read from one socket in one turn of the loop."""
 BEACON_TIMEOUT = 3.0
 """Seconds without a message after which a SUB is reopened. Nodes send a beacon every 0.5 s."""
+HELD_MIN = 2.5
+"""A handshake that fails after so many seconds has timed out, as at a node that does not know its users yet."""
 SEND_HWM = 1000
 CONNECT_TIMEOUT = 2000
 """Milliseconds that a node has to accept a connection before the name's next address is tried."""
@@ -98,6 +100,7 @@ class ClientSockets:
         """Why the client cannot go on with its key, or without one."""
         self._handshakes = Handshakes(key)
         self._has_warned = False
+        handler.network.has_key = key is not None
         self._handler = handler
         self._name = name
         self._post = post
@@ -142,6 +145,9 @@ class ClientSockets:
                 log.warning("%s: %s sent what is not a reply: %s", self._name, address, error)
                 continue
             body = _frame_content(parts[1]) if len(parts) > 1 else None
+            if body is not None and frames.has_foreign_body(reply, body):
+                self._drop_connection(server, "frames were removed on their way here", now)
+                return
             if isinstance(reply, _NAMES_KEYS):
                 self._handshakes.on_announced(address, reply.cluster_keys)
             elif isinstance(reply, messages.ErrorReply) and self._on_denied(server, reply, now):
@@ -162,6 +168,7 @@ class ClientSockets:
             self._has_warned = True  # with `acks="none"`, nobody else would hear of it
             log.warning("%s: %s", self._name, reply.message)
         if reply.code == KeyRefused.code:  # the key file may have a new key by now
+            self._handshakes.is_removed = True
             self._drop_connection(server, reply.message, now)
             self._reopen_sub(server, now)
         return reply.code == KeyRefused.code
@@ -182,7 +189,8 @@ class ClientSockets:
                     handler.metadata.on_change(frames.decode_cluster_change(head), now)
                 else:
                     body = _frame_content(parts[2]) if len(parts) > 2 else None
-                    handler.on_push(server.address, frames.decode_push(head), body, now)
+                    if not frames.has_foreign_body(push := frames.decode_push(head), body):
+                        handler.on_push(server.address, push, body, now)
             except ZBrokerError as error:
                 log.warning("%s: %s pushed what is not known here: %s", self._name, server.address, error)
 
@@ -205,7 +213,7 @@ class ClientSockets:
                 lost = lost or ("nobody answers" if slow else "the connection was refused")
             elif event & _MONITORED_EVENTS:
                 lost = f"the server does not speak ZeroMQ as expected (event {value})"
-                is_closed = event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and value != zmq.EAGAIN
+                is_closed = event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and now - server.opened_at < HELD_MIN
                 if (event, value) == (zmq.EVENT_HANDSHAKE_FAILED_AUTH, 400):
                     refusal = "unknown_key"
                 elif value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:

@@ -29,7 +29,7 @@ ENDPOINT = "inproc://zeromq.zap.01"
 """Where libzmq looks for the handler of a context."""
 VERSION = b"1.0"
 ANONYMOUS = b"anonymous"
-CLIENTS, PEERS = b"zbroker", b"zbroker-peers"
+REQUESTS, PUSHES, PEERS = b"requests", b"pushes", b"peers"
 """The ZAP domains."""
 KEY_SIZE = 40
 """A message's `User-Id` is so many characters of its sender's public key, and then the number of its connection."""
@@ -38,6 +38,7 @@ HANDSHAKE_MS = 3000
 UNKNOWN_MS = 300
 """How long an unknown key waits for its refusal. Another node may just have added its user."""
 WAITING_MAX = 10_000
+BARRED_MS = 60_000
 
 
 class Users(Protocol):
@@ -76,6 +77,7 @@ class ZapHandler:
         self._key = key
         self._waiting: deque[tuple[int, _Question]] = deque(maxlen=WAITING_MAX)
         self._now = 0
+        self._barred_until: dict[str, int] = {}
         self.socket = context.socket(zmq.ROUTER)
         self.socket.set(zmq.LINGER, 0)
         self.socket.bind(ENDPOINT)
@@ -104,13 +106,22 @@ class ZapHandler:
                 continue
             if self.users is not None and now >= since + UNKNOWN_MS:
                 self.users.on_refused(question.address, question.key, now)
-                self._answer(question, b"400" if question.domain == CLIENTS else b"300", b"")
+                self._answer(question, b"300" if question.domain == PEERS or self.knows(question.key) else b"400", b"")
             elif now < since + HANDSHAKE_MS:
                 self._waiting.append((since, question))
         return bool(waiting)
 
+    def knows(self, key: str) -> bool:
+        """Whether a user has a public key."""
+        return self.users is not None and self.users.knows(key)
+
+    def bar_from_pushes(self, key: str) -> None:
+        """Keeps a user's key off the port for pushes for a while. Its consumers still fetch."""
+        self._barred_until[key] = self._now + BARRED_MS
+
     def _admit(self, question: _Question) -> bool:
-        is_user = question.domain == CLIENTS and self.users is not None and self.users.knows(question.key)
+        is_barred = question.domain == PUSHES and self._now < self._barred_until.get(question.key, 0)
+        is_user = question.domain != PEERS and not is_barred and self.knows(question.key)
         if self._key is not None and not is_user and question.key not in self._key.cluster:
             return False
         self.admitted += 1

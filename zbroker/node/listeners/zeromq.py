@@ -22,11 +22,11 @@ from zbroker.node.listeners.acceptor import BACKLOG
 from zbroker.node.listeners.connection_counter import ConnectionCounter
 from zbroker.node.listeners.routing_ids import RoutingIds
 from zbroker.node.listeners.subscriptions import Subscriptions
-from zbroker.node.listeners.zap import CLIENTS, HANDSHAKE_MS, KEY_SIZE, ZapHandler
+from zbroker.node.listeners.zap import HANDSHAKE_MS, KEY_SIZE, PUSHES, REQUESTS, ZapHandler
 from zbroker.protocol import frames as wire
 from zbroker.protocol.batch import Buffer
 from zbroker.protocol.frames import Frame
-from zbroker.protocol.messages import ClusterChange, ErrorReply, Push, Reply
+from zbroker.protocol.messages import ClusterChange, ErrorReply, FetchReply, Push, Reply
 from zbroker.security.keys import KeyFile
 
 REPLIES_MAX = 1000
@@ -35,6 +35,8 @@ PUSHES_MAX = 200
 """Pushed messages that may wait for one subscriber before more are dropped; it fetches what it missed."""
 PUSHED_BATCH_MAX = 640 << 10
 """Larger batches are announced by a beacon and fetched: so a subscriber that does not read holds 125 MiB at most."""
+SUBSCRIPTION_MAX = 1024
+"""Bytes of a frame to the XPUB, with room for a handshake. Each byte of a subject costs libzmq 70 bytes."""
 SMALL_FRAME = 1024
 """Frames up to this size are copied out of libzmq's buffers: a head, or a batch that is not worth a view."""
 COPY_MAX = 128 << 10
@@ -144,6 +146,8 @@ class ZmqListener:
         Raises as `reopen` does. Nothing is pushed until another call has succeeded.
         """
         old = self.xpub
+        if self._subscriptions.offender:
+            self.zap.bar_from_pushes(self._subscriptions.offender)
         self._subscriptions.must_end = True
         self.xpub, self._subscriptions = self._open_xpub()
         self.to_poll.discard(old)
@@ -193,9 +197,12 @@ class ZmqListener:
                     # A batch is stamped where libzmq received it, and sent on to subscribers from there.
                     frames.append(frame.bytes if len(frame) <= SMALL_FRAME else frame.buffer)
             client = bytes(frames.pop(0))
-            refusal = self._check_client(client, now)
+            key = "" if self._key is None else str(frame.get("User-Id"))[:KEY_SIZE]
+            # A removed user's connections take nobody's place, and the cluster's key always gets in.
+            counts = self._key is None or (key not in self._key.cluster and self.zap.knows(key))
+            refusal = self._check_client(client, now) if counts else self._check_routing_id(client)
             if refusal is None:
-                yield client, frames, "" if self._key is None else str(frame.get("User-Id"))[:KEY_SIZE]
+                yield client, frames, key
             else:
                 self._reject(client, frames, refusal)
         self.to_poll.add(self.router)
@@ -210,6 +217,8 @@ class ZmqListener:
 
     def reply(self, to: RequestContext, message: Reply, body: Buffer | None = None) -> None:
         """Sends a reply, or drops it where the client is gone or does not read."""
+        if self._key is not None and isinstance(message, FetchReply):
+            message.body_crc = wire.body_crc(body)
         frames: list[Buffer] = (
             [to.client, b"", wire.encode(message)] if to.delimited else [to.client, wire.encode(message)]
         )
@@ -236,8 +245,10 @@ class ZmqListener:
 
     def publish(self, subject: bytes, head: Push | ClusterChange, batch: Buffer | None = None) -> None:
         """Pushes to those who subscribed; those who do not read miss it."""
-        if self._key is not None and (subject.startswith(b"__") or self._subscriptions.must_end):
+        if self._key is not None and (subject.startswith(b"__") or not self._subscriptions.is_safe):
             return  # the empty prefix of a user who may read `*` would match an internal topic too
+        if self._key is not None and isinstance(head, Push):
+            head.body_crc = wire.body_crc(None if batch is None or len(batch) > PUSHED_BATCH_MAX else batch)
         send = self.xpub.send
         self.to_poll.add(self.xpub)
         send(subject, MORE)
@@ -297,13 +308,18 @@ class ZmqListener:
                 self._update_unread(client)
             self._unread_updated_at = time.monotonic()
 
+    def _check_routing_id(self, client: bytes) -> ZBrokerError | None:
+        if self._routing_ids.was_issued(client):
+            return None
+        self.counters["routing_ids_refused"] += 1
+        return InvalidRequest(_CHOSEN_ID)
+
     def _check_client(self, client: bytes, now: int) -> ZBrokerError | None:
         """Why a client's requests are not taken; None where they are, and then it counts as one that spoke."""
         seen = self._last_request_at
         if client not in seen:
-            if not self._routing_ids.was_issued(client):
-                self.counters["routing_ids_refused"] += 1
-                return InvalidRequest(_CHOSEN_ID)
+            if refusal := self._check_routing_id(client):
+                return refusal
             if len(seen) >= self._clients_max:
                 # Silent ones make room.
                 oldest, last = next(iter(seen.items()))
@@ -364,4 +380,7 @@ class ZmqListener:
         zmq_socket.set(zmq.HEARTBEAT_IVL, 5000)
         zmq_socket.set(zmq.HEARTBEAT_TIMEOUT, 15_000)
         zmq_socket.set(zmq.HEARTBEAT_TTL, 15_000)
-        acceptor.attach(zmq_socket, server_socket, CLIENTS, self._key)
+        domain = PUSHES if zmq_socket.type == zmq.XPUB else REQUESTS
+        if domain == PUSHES and self._key is not None:
+            zmq_socket.set(zmq.MAXMSGSIZE, SUBSCRIPTION_MAX)
+        acceptor.attach(zmq_socket, server_socket, domain, self._key)
