@@ -50,6 +50,8 @@ def of(kind: inspect.Type) -> st.SearchStrategy[Any]:
             return ANY
         case inspect.ListType():
             return st.lists(of(kind.item_type), max_size=3)
+        case inspect.VarTupleType():
+            return st.lists(of(kind.item_type), max_size=3).map(tuple)
         case inspect.TupleType():
             return st.tuples(*map(of, kind.item_types))
         case inspect.DictType():

@@ -23,7 +23,7 @@ def sockets() -> Iterator[ZmqListener]:
     made.close(0)
 
 
-def received(sockets: ZmqListener) -> list[tuple[bytes, list[Frame]]]:
+def received(sockets: ZmqListener) -> list[tuple[bytes, list[Frame], str]]:
     """The next request, once its client has been let in."""
     sockets.admit(10)
     return list(sockets.requests(1, 0))
@@ -42,7 +42,7 @@ class Reader:
         self.socket.set(zmq.RCVHWM, 1)
         self.socket.connect(sockets.router.get(zmq.LAST_ENDPOINT).decode().rstrip("\0"))
         self.socket.send(b"x")
-        [(self.name, _)] = wait_for(lambda: received(sockets), 10)
+        [(self.name, _, _)] = wait_for(lambda: received(sockets), 10)
         self._sockets, self._to = sockets, RequestContext(self.name, False, 1)
 
     def is_sent(self, chunks: int) -> None:
