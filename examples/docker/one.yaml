@@ -6,7 +6,7 @@ services:
   zbroker:
     build: {context: ../.., dockerfile: examples/docker/Dockerfile}
     image: zbroker
-    ports: ["5550:5550", "5551:5551"]      # requests, and pushed records
+    ports: ["127.0.0.1:5550:5550", "127.0.0.1:5551:5551"]   # requests, and pushed records
     volumes: ["data:/data"]
     configs: [{source: node, target: /etc/zbroker/node.yaml}]
     restart: unless-stopped
@@ -25,6 +25,8 @@ configs:
       http: 127.0.0.1:5554                 # for the health check
       cluster:
         name: lab
+        # No keys, so the ports above are published to this machine only. For other machines, see docs/docker.md.
+        open: true
         nodes:
           # `zbroker` is the service above. `advertised` is the address for clients. If clients run on other machines,
           # use this machine's address, such as 192.168.1.11:5550

@@ -15,17 +15,17 @@ x-node: &node
 services:
   node1:
     <<: *node
-    ports: ["5550:5550", "5551:5551"]
+    ports: ["127.0.0.1:5550:5550", "127.0.0.1:5551:5551"]
     volumes: ["data1:/data"]
     configs: [{source: node1, target: /etc/zbroker/node.yaml}, {source: cluster, target: /etc/zbroker/cluster.yaml}]
   node2:
     <<: *node
-    ports: ["5560:5550", "5561:5551"]
+    ports: ["127.0.0.1:5560:5550", "127.0.0.1:5561:5551"]
     volumes: ["data2:/data"]
     configs: [{source: node2, target: /etc/zbroker/node.yaml}, {source: cluster, target: /etc/zbroker/cluster.yaml}]
   node3:
     <<: *node
-    ports: ["5570:5550", "5571:5551"]
+    ports: ["127.0.0.1:5570:5550", "127.0.0.1:5571:5551"]
     volumes: ["data3:/data"]
     configs: [{source: node3, target: /etc/zbroker/node.yaml}, {source: cluster, target: /etc/zbroker/cluster.yaml}]
 
@@ -41,6 +41,8 @@ configs:
   cluster:
     content: |
       name: lab
+      # No keys, so the ports above are published to this machine only. For other machines, see docs/docker.md.
+      open: true
       nodes:
         node1: {address: node1:5550, advertised: localhost:5550}
         node2: {address: node2:5550, advertised: localhost:5560}

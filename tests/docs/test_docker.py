@@ -8,6 +8,7 @@ import pytest
 import yaml
 
 from zbroker import config
+from zbroker.node.listeners import bind_address
 from zbroker.node.listeners.http import host_name
 
 FOLDER = Path(__file__).parents[2] / "examples/docker"
@@ -23,7 +24,9 @@ def test_each_service_has_a_configuration_that_fits_it(name: str, tmp_path: Path
         read = config.load(tmp_path / "node.yaml")
         assert read.data == Path(told["volumes"][0].partition(":")[2])
         assert host_name(str(read.this_node.address)) == service, "its name in the containers' network"
-        published = dict(pair.split(":")[::-1] for pair in told["ports"])
+        assert bind_address.key_for(read, bind_address.choose(read.this_node)) is None, "it starts without a key"
+        assert all(pair.startswith("127.0.0.1:") for pair in told["ports"]), "so it is not for other machines"
+        published = dict(pair.split(":")[:0:-1] for pair in told["ports"])
         assert read.this_node.advertised is not None, "the service's name means nothing outside"
         outside = read.this_node.advertised.port
         assert published == {"5550": str(outside), "5551": str(outside + 1)}
