@@ -13,12 +13,20 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
+from typing import TypedDict
 
 import click
 from simulation.faults import PROFILES
 from simulation.run import Result, Simulation, simulate
 
 PROGRESS_SECONDS = 10.0
+
+
+class Flags(TypedDict):
+    """Options that a replay needs too."""
+
+    streams: bool
+    keys: bool
 
 
 @click.command()
@@ -31,43 +39,52 @@ PROGRESS_SECONDS = 10.0
 )  # fmt: skip
 @click.option("--jobs", default=1, show_default=True, help="Processes to run seeds in.")
 @click.option("--streams", is_flag=True, help="Run a stream app on each cluster.")
+@click.option("--keys", is_flag=True, help="Check rights; clients are a user who is no administrator.")
 @click.option("--replay", type=int, metavar="SEED", help="Run one seed again, and show all of it.")
 def main(
-    seeds: int, start: int, minutes: float | None, profile: str, jobs: int, streams: bool, replay: int | None
+    seeds: int,
+    start: int,
+    minutes: float | None,
+    profile: str,
+    jobs: int,
+    streams: bool,
+    keys: bool,
+    replay: int | None,
 ) -> None:
     """Runs simulated clusters in which everything goes wrong, and says what was wrong with the brokers."""
     logging.disable()  # what clients warn of is the point of all this
+    flags = Flags(streams=streams, keys=keys)
     if replay is not None:
-        sys.exit(_replay(replay, "mixed" if profile == "all" else profile, streams))
+        sys.exit(_replay(replay, "mixed" if profile == "all" else profile, flags))
     names = list(PROFILES) if profile == "all" else [profile]
     until = None if minutes is None else time.monotonic() + 60 * minutes
     count = seeds if minutes is None else sys.maxsize
     work = ((seed, names[seed % len(names)]) for seed in range(start, start + count))
-    sys.exit(_run(work, until, jobs, streams))
+    sys.exit(_run(work, until, jobs, flags))
 
 
-def _replay(seed: int, profile: str, streams: bool) -> int:
-    result = Simulation(seed, profile, keep=None, streams=streams).run()
+def _replay(seed: int, profile: str, flags: Flags) -> int:
+    result = Simulation(seed, profile, keep=None, **flags).run()
     for line in result.transcript:
         click.echo(line)
     if result.place:
         click.echo(result.place)
-    _show(result, streams)
+    _show(result, flags)
     click.echo(f"digest {result.digest}")
     return bool(result.problems)
 
 
-def _run(work: Iterator[tuple[int, str]], until: float | None, jobs: int, streams: bool) -> int:
+def _run(work: Iterator[tuple[int, str]], until: float | None, jobs: int, flags: Flags) -> int:
     began = said = time.monotonic()
     total, failed, simulated = 0, 0, 0.0
     faults: Counter[str] = Counter()
-    for result in _results(work, until, jobs, streams):
+    for result in _results(work, until, jobs, flags):
         total += 1
         simulated += result.seconds
         faults.update(result.faults)
         if result.problems:
             failed += 1
-            _show(result, streams)
+            _show(result, flags)
         now = time.monotonic()
         if now - said >= PROGRESS_SECONDS:
             said = now
@@ -77,20 +94,20 @@ def _run(work: Iterator[tuple[int, str]], until: float | None, jobs: int, stream
     return bool(failed)
 
 
-def _results(work: Iterator[tuple[int, str]], until: float | None, jobs: int, streams: bool) -> Iterator[Result]:
+def _results(work: Iterator[tuple[int, str]], until: float | None, jobs: int, flags: Flags) -> Iterator[Result]:
     def more() -> bool:
         return until is None or time.monotonic() < until
 
     if jobs == 1:
         for seed, profile in work:
-            yield simulate(seed, profile, streams=streams)
+            yield simulate(seed, profile, **flags)
             if not more():
                 return
         return
     with ProcessPoolExecutor(jobs, initializer=logging.disable) as pool:
         waiting: set[Future[Result]] = set()
         for seed, profile in work:
-            waiting.add(pool.submit(simulate, seed, profile, streams=streams))
+            waiting.add(pool.submit(simulate, seed, profile, **flags))
             if len(waiting) >= 2 * jobs:
                 done, waiting = wait(waiting, return_when=FIRST_COMPLETED)
                 for each in done:
@@ -105,14 +122,16 @@ def _progress(total: int, failed: int, simulated: float, seconds: float) -> str:
     return f"{total} seeds in {seconds:.0f} s, {simulated / 3600:.2f} simulated hours, {failed} failed"
 
 
-def _show(result: Result, streams: bool) -> None:
+def _show(result: Result, flags: Flags) -> None:
     if not result.problems:
         click.echo(f"seed {result.seed} ({result.profile}): all is well")
         return
     click.echo(f"seed {result.seed} ({result.profile}):")
     for problem in result.problems:
         click.echo(f"    {problem}")
-    options = f"--profile {result.profile} --replay {result.seed}" + " --streams" * streams
+    options = f"--profile {result.profile} --replay {result.seed}" + "".join(
+        f" --{name}" for name, on in flags.items() if on
+    )
     click.echo(f"    again: PYTHONPATH=tests python -m simulation {options}")
 
 

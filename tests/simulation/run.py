@@ -103,6 +103,7 @@ class Simulation:
         keep: int | None = 400,
         group: bool | None = None,
         streams: bool = False,
+        keys: bool | None = None,
     ) -> None:
         """
         Args:
@@ -110,6 +111,7 @@ class Simulation:
             seconds: for how long faults happen; by the seed.
             group: whether there is a consumer group; by the seed.
             streams: whether a stream app runs, in place of the other producers and consumers.
+            keys: whether brokers check rights, and clients are a user with few of them; as `pytest --keys` says.
         """
         rng = self.rng = random.Random(f"{seed} simulation")
         chosen = rng.choices((3, 5, 1), (80, 14, 6))[0]
@@ -121,7 +123,7 @@ class Simulation:
         self.name = profile if isinstance(profile, str) else "custom"
         self.invariants = Invariants()
         self.cluster = SimulatedCluster(
-            seed, nodes or chosen, observer=self.invariants, keep=keep,
+            seed, nodes or chosen, observer=self.invariants, keep=keep, keys=keys,
             session_timeout=rng.choice((400, 1000, 1000)), stall_timeout=STALL_TIMEOUT,
         )  # fmt: skip
         self.faults = Faults(self.cluster, self.profile)
@@ -187,6 +189,9 @@ class Simulation:
         cluster, rng = self.cluster, self.rng
         cluster.form()
         self.admin = SimulatedAdmin("admin", cluster)
+        if cluster.keys:
+            topics = ("*",) if self._with_streams else ("a", "b", EXPIRING)
+            self.admin.limit_clients(read=topics, write=topics, manage=("_streams.*",), group=("*",))
         self._make_topic("a", partitions=rng.choice((1, 2, 3)))
         if self.profile.churn:
             self._make_topic("b", partitions=1)

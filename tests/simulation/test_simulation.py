@@ -24,10 +24,18 @@ SEEDS = 2
 
 @pytest.mark.parametrize("seed", range(1000, 1000 + SEEDS))
 @pytest.mark.parametrize("profile", PROFILES)
-def test_a_cluster_keeps_its_promises_whatever_happens(profile: str, seed: int) -> None:
+def test_a_cluster_keeps_its_promises_whatever_happens(profile: str, seed: int, pytestconfig: pytest.Config) -> None:
     result = simulate(seed, profile)
     again = f"PYTHONPATH=tests python -m simulation --profile {profile} --replay {seed}"
+    again += " --keys" * pytestconfig.getoption("keys")
     assert not result.problems, "\n".join([*result.problems, result.place, again])
+
+
+def test_a_cluster_with_keys_serves_a_user_with_few_rights() -> None:
+    simulation = Simulation(1000, nodes=3, seconds=3.0, group=True, keys=True)
+    assert not simulation.run().problems
+    for machine in simulation.cluster.up:
+        assert not machine.broker.authorizer.user_of(simulation.producers[0].key).admin
 
 
 def test_every_check_is_made_and_every_outcome_is_met() -> None:

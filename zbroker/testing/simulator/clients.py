@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from zbroker.broker.partition import partition_folder
 from zbroker.client.consumer.consumer_settings import (
@@ -43,14 +43,11 @@ from zbroker.errors import (
 from zbroker.protocol import frames as wire
 from zbroker.protocol import messages
 from zbroker.protocol.batch import decode_records, encode_batch, iter_batches
-from zbroker.testing.simulator.cluster import BASE_PORT
+from zbroker.testing.simulator.cluster import BASE_PORT, CLUSTER_KEY, USER_KEY, SimulatedCluster
 from zbroker.testing.simulator.errors import InvariantViolated
 from zbroker.testing.simulator.history import History, Poll, ReportedEnd, Send
 from zbroker.testing.simulator.timeline import MS, SECOND
 from zbroker.units import Address
-
-if TYPE_CHECKING:
-    from zbroker.testing.simulator.cluster import SimulatedCluster
 
 REQUEST_TIMEOUT = 1.5
 """Seconds within which a node has to answer."""
@@ -69,6 +66,7 @@ class SimulatedClient:
 
     def __init__(self, name: str, cluster: SimulatedCluster) -> None:
         self.name = name
+        self.key = cluster.client_key
         self.cluster = cluster
         self.rng = random.Random(f"{cluster.seed} {name}")
         self.network = NetworkClient()
@@ -570,6 +568,7 @@ class SimulatedAdmin(SimulatedClient):
 
     def __init__(self, name: str, cluster: SimulatedCluster) -> None:
         super().__init__(name, cluster)
+        self.key = CLUSTER_KEY if cluster.keys else ""
         self._numbers = 0
 
     def request(
@@ -617,6 +616,12 @@ class SimulatedAdmin(SimulatedClient):
         request = messages.CreateTopic(name=name, settings=settings, request_id=f"{self.name} {self._numbers}")
         topic_id: str = self.call(request).topic.topic_id
         return topic_id
+
+    def limit_clients(self, **rights: Any) -> None:
+        """Adds a user with these fields of `User`. Later clients, except admin clients, have its key."""
+        user = messages.User(name="client", keys=(USER_KEY,), **rights)
+        self.call(messages.AlterUsers(users=[user], request_id=f"{self.name} user"))
+        self.cluster.client_key = USER_KEY
 
     def delete_topic(self, name: str) -> None:
         """Deletes a topic."""

@@ -20,6 +20,7 @@ running   the broker has failed          absent    its error is kept on the mach
 
 from __future__ import annotations
 
+import os
 import random
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -54,6 +55,8 @@ TURNS_MAX = 100
 """Most calls that a broker may ask for within one millisecond. One that asks for more would keep a real node busy."""
 WALL_START_MS = 1_790_000_000_000
 BASE_PORT = 5550
+CLUSTER_KEY, USER_KEY = "cluster".ljust(40, "0"), "user".ljust(40, "0")
+"""Public keys. The simulated network says who has sent a message, and encrypts nothing."""
 DISK_STARTS = 1_000_000
 """Most starts on one disk, so that no two disks share an incarnation."""
 
@@ -107,6 +110,7 @@ class ClusterClient(Protocol):
     """A client outside of the nodes."""
 
     name: str
+    key: str
 
     def receive(self, node: str, lane: str, content: Any) -> None:
         """A reply or a push arrives."""
@@ -481,9 +485,12 @@ class Process:
         """A message arrives."""
         if lane == "request":
             route, frames = content
+            key = self.cluster.clients[sender].key
+            if key and not self.broker.authorizer.knows(key):
+                return  # the node has not read of this user yet, so there is no connection
             self.cluster.observer.on_request(self, route, frames[0])
             self.broker.requests.on_message(
-                route, [bytes(frame) for frame in frames], self.now, self.machine.wall_clock()
+                route, [bytes(frame) for frame in frames], self.now, self.machine.wall_clock(), key
             )
         elif lane == "subscribe":
             subject, wanted = content
@@ -571,10 +578,14 @@ class Process:
         encoded = wire.encode(head)
         content = (subject, encoded, None if batch is None else bytes(batch))
         for client, subjects in self.subscribers.items():
-            if any(subject.startswith(wanted) for wanted in subjects):
+            if any(subject.startswith(wanted) and self._grants(client, wanted) for wanted in subjects):
                 if self.cluster.rng.random() < self.cluster.push_loss:
                     continue
                 self.cluster.network.send(self.name, client, "push", content, len(batch or b"") + 100)
+
+    def _grants(self, client: str, subject: bytes) -> bool:
+        key = self.cluster.clients[client].key
+        return not key or self.broker.authorizer.allows_subscription(key, subject, self.now)
 
     def has_subscribers(self, subject: bytes) -> bool:
         """`Transport.has_subscribers`."""
@@ -615,6 +626,7 @@ class SimulatedCluster:
         observer: Observer | None = None,
         keep: int | None = 400,
         steady: bool = False,
+        keys: bool | None = None,
         **settings: Any,
     ) -> None:
         """
@@ -623,6 +635,7 @@ class SimulatedCluster:
             voters: names of the voters; the first three where there are more than three nodes, else all.
             observer: is told of every step.
             keep: how many of the trace's last lines to keep, None for all.
+            keys: whether brokers check rights. If left out, whether `ZBROKER_TEST_KEY` is set.
             settings: fields of `BrokerSettings`, for every node.
         """
         self.seed = seed
@@ -635,7 +648,10 @@ class SimulatedCluster:
         self.push_loss = 0.0
         self.names = [f"n{number + 1}" for number in range(nodes)]
         self.voters = tuple(voters if voters is not None else self.names[:3])
-        self.settings: Mapping[str, Any] = settings
+        self.keys = bool(os.environ.get("ZBROKER_TEST_KEY")) if keys is None else keys
+        self.client_key = CLUSTER_KEY if self.keys else ""
+        """The public key of new clients; see `SimulatedAdmin.limit_clients`."""
+        self.settings: Mapping[str, Any] = {"cluster_keys": (CLUSTER_KEY,) * self.keys, **settings}
         self.clients: dict[str, ClusterClient] = {}
         self._ids = random.Random(f"{seed} ids")
         self.machines = {name: Machine(self, name, number) for number, name in enumerate(self.names)}
