@@ -1,18 +1,19 @@
-"""What all tests share: how hypothesis searches, and a node to test on."""
+"""What all tests share: how hypothesis searches, whether there are keys, and a node to test on."""
 
 from __future__ import annotations
 
 import gc
 import logging
 import signal
-from collections.abc import Iterator
+import tempfile
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 from transitions import check_transitions
 
-from zbroker.testing.nodes import NodeProcess, running_node
+from zbroker.testing.nodes import NodeProcess, running_node, set_test_key
 
 # Tests run side by side on small machines: how long one example takes says nothing there.
 settings.register_profile("zbroker", deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True)
@@ -33,6 +34,26 @@ logging.getLogger("zbroker").addHandler(logging.NullHandler())
 
 SUMMARY_WIDTH = 400
 """Characters of a line of pytest's summary where no terminal sets a width: a failure's reason is not cut off."""
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--keys", action="store_true", help="give keys to all real, fake and simulated nodes and clients")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    folder = tempfile.TemporaryDirectory(prefix="zbroker-keys-")
+    config.add_cleanup(folder.cleanup)
+    set_test_key(Path(folder.name, "cluster.key") if config.getoption("keys") else None)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Takes the keys from a `keyless` test. Such a test must not share a node with others."""
+    with pytest.MonkeyPatch.context() as patch:
+        if item.get_closest_marker("keyless"):
+            patch.delenv("ZBROKER_TEST_KEY", raising=False)
+            patch.delenv("ZBROKER_KEY", raising=False)
+        return (yield)
 
 
 def pytest_collection_finish() -> None:

@@ -22,6 +22,7 @@ from zbroker.errors import (
 )
 from zbroker.protocol import frames, messages
 from zbroker.protocol.batch import iter_batches, read_header, stamp
+from zbroker.security.keys import find_key
 
 Interceptor = Callable[["FakeBroker", Any, Any], Any]
 
@@ -36,6 +37,9 @@ def bind_base(context: Any) -> tuple[Any, Any, int]:
         port = picks.randrange(20000, 32000) & ~3
         router, pub = context.socket(zmq.ROUTER), context.socket(zmq.XPUB)
         router.linger = pub.linger = 0
+        if key := find_key(os.environ.get("ZBROKER_TEST_KEY", "")):
+            key.pair.serve(router)
+            key.pair.serve(pub)
         try:
             router.bind(f"tcp://127.0.0.1:{port}")
             pub.bind(f"tcp://127.0.0.1:{port + 1}")

@@ -7,6 +7,7 @@ Every request must be answered exactly once, unless its node ended first.
 from __future__ import annotations
 
 import itertools
+import os
 import random
 from collections.abc import Sequence
 from typing import Any
@@ -18,6 +19,7 @@ from zbroker.broker.interfaces import BrokerSettings, RequestContext
 from zbroker.protocol import frames as wire
 from zbroker.protocol.batch import Buffer, decode_records, encode_batch, iter_batches
 from zbroker.protocol.messages import ClusterChange, CreateTopic, ErrorReply, Fetch, Message, Produce, Push, Reply
+from zbroker.testing.simulator.cluster import CLUSTER_KEY
 from zbroker.testing.simulator.disk import PowerLost, SimulatedDisk, SimulatedStorage
 
 NODE, DISK = "node1", "d" * 32
@@ -82,6 +84,8 @@ class SimulatedNode:
         self.disk = SimulatedDisk(self.rng)
         self.now, self.wall = 1000, 1_790_000_000_000
         self.orderly = seed is None
+        self.key = CLUSTER_KEY if os.environ.get("ZBROKER_TEST_KEY") else ""
+        settings.setdefault("cluster_keys", (self.key,) if self.key else ())
         self.settings = BrokerSettings(
             node=NODE, cluster_name="test", disk_id=DISK, host="127.0.0.1", port=5550, voters=(NODE,), **settings
         )  # fmt: skip
@@ -156,12 +160,12 @@ class SimulatedNode:
         """A request on its way; its number."""
         request.id = next(self.ids)
         self.asked.add((client, request.id))
-        self.broker.requests.on_message(client, [wire.encode(request), *bodies], self.now, self.wall)
+        self.broker.requests.on_message(client, [wire.encode(request), *bodies], self.now, self.wall, self.key)
         return request.id
 
     def send_frames(self, *frames: bytes, client: bytes = b"c") -> None:
         """Frames as they come."""
-        self.broker.requests.on_message(client, list(frames), self.now, self.wall)
+        self.broker.requests.on_message(client, list(frames), self.now, self.wall, self.key)
 
     def answer(self, number: int, client: bytes = b"c") -> Any:
         """The one reply to a request, None while there is none."""

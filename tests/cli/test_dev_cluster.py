@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -33,6 +34,10 @@ class Dev:
         self.port = port or free_ports(10 * nodes)
         self.data = folder / "data"
         self.log = folder / "dev.log"
+        if key := os.environ.get("ZBROKER_TEST_KEY"):
+            self.data.mkdir(exist_ok=True)
+            shutil.copy(key, self.data / "cluster.key")
+            options = (*options, "--keys")
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(
                 [

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 import zmq
 import zmtp
-from rawclient import RawClient, batch
+from rawclient import RawClient, batch, use_key
 
 from zbroker.protocol import frames as wire
 from zbroker.protocol.batch import iter_batches
@@ -73,7 +73,10 @@ FLOODING = """
 import sys, zmq
 from zbroker.protocol import frames
 from zbroker.protocol.messages import Status
+from zbroker.security.keys import find_key
 socket = zmq.Context().socket(zmq.DEALER)
+if key := find_key(None):
+    key.connect(socket, key.cluster[0])
 for option, value in (zmq.SNDHWM, 0), (zmq.RCVHWM, 1), (zmq.HEARTBEAT_IVL, 1), (zmq.HEARTBEAT_TIMEOUT, 600_000):
     socket.set(option, value)
 socket.connect("tcp://" + sys.argv[1])
@@ -128,6 +131,7 @@ def test_a_thousand_silent_connections_are_dropped_and_their_descriptors_freed(
 
 @needs_proc
 @pytest.mark.slow
+@pytest.mark.keyless("`zmtp` shakes hands without CURVE")
 def test_a_flood_of_connections_leaves_room_for_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each shakes hands, and does nothing. The node keeps descriptors back for its files, and ends some of these."""
     few = partial(resource.setrlimit, resource.RLIMIT_NOFILE, (400, 400))
@@ -169,7 +173,10 @@ def test_a_frozen_subscriber_neither_delays_the_others_nor_fills_the_memory(node
     script = tmp_path / "frozen.py"
     script.write_text(
         "import sys, zmq\n"
-        "s = zmq.Context().socket(zmq.SUB); s.subscribe(b't/0/'); s.connect(sys.argv[1])\n"
+        "from zbroker.security.keys import find_key\n"
+        "s = zmq.Context().socket(zmq.SUB)\n"
+        "if key := find_key(None): key.connect(s, key.cluster[0])\n"
+        "s.subscribe(b't/0/'); s.connect(sys.argv[1])\n"
         "s.recv_multipart(); print('first', flush=True)\n"
         "while True: s.recv_multipart()\n",
         encoding="utf-8",
@@ -181,6 +188,7 @@ def test_a_frozen_subscriber_neither_delays_the_others_nor_fills_the_memory(node
             healthy = context.socket(zmq.SUB)
             healthy.set(zmq.LINGER, 0)
             healthy.subscribe(b"t/0/")
+            use_key(healthy)
             healthy.connect(address)
             assert frozen.stdout is not None
             frozen.stdout.readline()  # it has seen a beacon: it is subscribed
@@ -222,6 +230,7 @@ def test_a_frame_of_twice_the_limit_ends_that_connection_only(node: NodeProcess)
 
 
 @needs_proc
+@pytest.mark.keyless("`zmtp` shakes hands without CURVE")
 def test_a_message_that_never_ends_costs_bounded_memory(tmp_path: Path) -> None:
     with (
         running_node(tmp_path, limits={"memory": "64MiB"}) as node,

@@ -105,6 +105,22 @@ def wait_for(condition: Callable[[], Any], timeout: float = 10.0, what: str = ""
     return result
 
 
+def set_test_key(file: Path | None) -> None:
+    """Writes a new cluster key, which this process and its children then use for test nodes and for clients.
+
+    With None they use no key, whatever the shell has set.
+    """
+    from zbroker.security.keys import cluster_key
+
+    if file is not None:
+        cluster_key(file).write()
+    for name in ("ZBROKER_TEST_KEY", "ZBROKER_KEY"):
+        if file is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = str(file.absolute())
+
+
 class NodeProcess:
     """One node as a process of its own, on loopback and with a data folder of its own.
 

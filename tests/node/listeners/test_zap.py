@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import pytest
 import zmq
 import zmtp
-from rawclient import RawClient, batch
+from rawclient import RawClient, batch, use_key
 
 from zbroker.node import peer_transport as node_links
 from zbroker.node.listeners import zeromq as node_sockets
@@ -168,6 +168,7 @@ def test_bare_clients_work_as_ever(node_for_module: NodeProcess) -> None:
         for kind in (zmq.DEALER, zmq.REQ):
             with context.socket(kind) as bare:
                 bare.set(zmq.LINGER, 0)
+                use_key(bare)
                 bare.connect(f"tcp://{node.servers}")
                 bare.send(head)
                 assert bare.poll(10_000)
@@ -175,6 +176,7 @@ def test_bare_clients_work_as_ever(node_for_module: NodeProcess) -> None:
         with context.socket(zmq.SUB) as subscriber:
             subscriber.set(zmq.LINGER, 0)
             subscriber.subscribe(b"bare/0/")
+            use_key(subscriber)
             subscriber.connect(f"tcp://127.0.0.1:{node.port + 1}")
             assert subscriber.poll(10_000), "a beacon answers a subscription"
 
