@@ -7,9 +7,12 @@ partitions from the committed offsets on, commits the new offsets, and leaves th
 the section "Groups" in docs/protocol.md.
 """
 
+import os
+import re
 import sys
 import time
 import uuid
+from pathlib import Path
 
 import msgpack
 import zmq
@@ -50,6 +53,10 @@ def patiently(socket, op, **fields):
 def connect(to):
     socket = context.socket(zmq.REQ)
     socket.ipv6 = to.startswith("[")
+    if file := os.environ.get("ZBROKER_KEY"):
+        key = dict(re.findall(rb'(?m)^(\w+): \[?"(.*?)"', Path(file).read_bytes()))  # each line's first string
+        socket.curve_serverkey = key[b"cluster"]
+        socket.curve_publickey, socket.curve_secretkey = key[b"public"], key[b"secret"]
     socket.connect(f"tcp://{to}")
     return socket
 

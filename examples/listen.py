@@ -6,7 +6,10 @@ Some records may be missing: the node never waits for a slow subscriber, but dro
 node's base port, and the node publishes on the next port. Needs pyzmq and msgpack.
 """
 
+import os
+import re
 import sys
+from pathlib import Path
 
 import msgpack
 import zmq
@@ -15,6 +18,10 @@ _, address, topic = sys.argv
 host, _, port = address.rpartition(":")
 socket = zmq.Context().socket(zmq.SUB)
 socket.ipv6 = host.startswith("[")
+if file := os.environ.get("ZBROKER_KEY"):
+    key = dict(re.findall(rb'(?m)^(\w+): \[?"(.*?)"', Path(file).read_bytes()))  # each line's first string
+    socket.curve_serverkey = key[b"cluster"]
+    socket.curve_publickey, socket.curve_secretkey = key[b"public"], key[b"secret"]
 socket.connect(f"tcp://{host}:{int(port) + 1}")
 socket.subscribe(f"{topic}/")  # every partition; without the slash, `sales` would also match `sales2`
 while True:

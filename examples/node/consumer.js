@@ -11,7 +11,7 @@
 import { parseArgs } from 'node:util'
 import { decode } from '@msgpack/msgpack'
 import { Subscriber } from 'zeromq'
-import { Cluster, decodeBatches, placeOf } from './wire.js'
+import { Cluster, decodeBatches, keyOptions, placeOf } from './wire.js'
 
 /** Reads one partition, and keeps its position. */
 class Reader {
@@ -70,7 +70,7 @@ const SILENCE = 5000 // ms. Beacons come every 500 ms, so the connection is dead
 async function subscribe (cluster, readers) {
   for (;;) {
     const places = cluster.nodes.map(node => placeOf(node, 1)) // any of them may become the leader
-    const socket = new Subscriber({ linger: 0, ipv6: places.some(place => place.startsWith('[')) })
+    const socket = new Subscriber({ linger: 0, ipv6: places.some(place => place.startsWith('[')), ...keyOptions() })
     for (const place of places) socket.connect(`tcp://${place}`)
     for (const { partition } of readers) socket.subscribe(`${cluster.topic}/${partition}/`)
     let heard = Date.now()

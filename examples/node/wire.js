@@ -3,6 +3,7 @@
 // It has three parts, named after the sections of docs/protocol.md that they implement: "The record batch",
 // "Requests and replies", and "Reliability" (finding leaders, and retries).
 
+import { readFileSync } from 'node:fs'
 import { crc32 } from 'node:zlib'
 import { decode, encode } from '@msgpack/msgpack'
 import * as zstd from '@bokuweb/zstd-wasm'
@@ -108,6 +109,18 @@ export class BrokerError extends Error {
   }
 }
 
+/** Socket options from the key file in ZBROKER_KEY, if that is set. See docs/security.md. */
+export function keyOptions (file = process.env.ZBROKER_KEY) {
+  if (!file) return {}
+  const lines = [...readFileSync(file, 'utf8').matchAll(/^(\w+): (.*)$/gm)] // name: JSON
+  try {
+    const key = Object.fromEntries(lines.map(([, name, value]) => [name, JSON.parse(value)]))
+    return { curveServerKey: key.cluster[0], curvePublicKey: key.public, curveSecretKey: key.secret }
+  } catch {
+    throw new Error(`${file} is no key file`) // the parser's own error could quote the secret
+  }
+}
+
 /** A DEALER socket to one node. Several requests may be open at a time; the `id` matches replies to requests. */
 class Connection {
   constructor (address) {
@@ -117,7 +130,7 @@ class Connection {
   }
 
   open () {
-    this.socket = new Dealer({ linger: 0, sendHighWaterMark: 100, ipv6: this.address.startsWith('[') })
+    this.socket = new Dealer({ linger: 0, sendHighWaterMark: 100, ipv6: this.address.startsWith('['), ...keyOptions() })
     this.socket.connect(`tcp://${this.address}`)
     this.waiting = new Map() // request id → function that handles the reply
     this.sending = Promise.resolve() // the socket accepts one message at a time

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 from rawclient import RawClient
+from security.lab import Lab
 
 from zbroker import Consumer, Producer
 from zbroker.client.producer.partitioner import partition_of
@@ -125,6 +126,24 @@ def test_javascript_produces(compression: str, javascript: Path, shared: NodePro
         assert [tuple(record[3:]) for record in found] == expected
     assert total == len(keyed)
     assert "records at offset 0" in done.stdout
+
+
+def test_examples_take_a_key_file(javascript: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with Lab(tmp_path) as lab:
+        topic, other = lab.topic(), lab.topic()
+        monkeypatch.setenv("ZBROKER_KEY", str(lab.user(read=[topic, other], write=topic, group="g")))
+        produce = ["node", "producer.js", "--servers", lab.servers]
+        with (
+            Lines(["node", "consumer.js", "--servers", lab.servers, "--from", "earliest", topic], javascript) as reader,
+            Lines([sys.executable, "listen.py", lab.servers, topic], EXAMPLES) as listener,
+        ):
+            assert listener.next() == f"{topic}/0/ 0 []"
+            for value in ("first", "second"):
+                done = run([*produce, topic], javascript, f"{value}\n")
+                assert done.returncode == 0, done.stderr
+                assert json.loads(reader.next())["value"] == value
+        assert run([sys.executable, "bare_member.py", lab.servers, topic, "g"], EXAMPLES).stdout == "first\nsecond\n"
+        assert "(forbidden)" in run([*produce, other], javascript, "no\n").stderr
 
 
 @pytest.mark.parametrize("codec", range(3), ids=CODECS)
@@ -264,18 +283,21 @@ def test_both_languages_share_a_topic(
 # Python, without zbroker ---
 
 
-def test_the_bare_client(shared: NodeProcess, client: RawClient) -> None:
-    client.create_topic("bare")
+@pytest.mark.keyless("the shortest example takes no key")
+def test_the_bare_client(node: NodeProcess) -> None:
+    with RawClient(node.servers) as client:
+        client.create_topic("bare")
     for round_ in range(2):
-        done = run([sys.executable, EXAMPLES / "bare_client.py", shared.servers, "bare"], EXAMPLES)
+        done = run([sys.executable, EXAMPLES / "bare_client.py", node.servers, "bare"], EXAMPLES)
         assert done.returncode == 0, done.stderr
         first, *lines = done.stdout.splitlines()
         assert first == f"written at offset {round_}"
         assert len(lines) == round_ + 1
         assert lines[-1] == f"{round_} b'store-7' b'17.50' [['unit', b'EUR']]"
-    [first_record, _] = read(client, "bare", 0)
+    with RawClient(node.servers) as client:
+        [first_record, _] = read(client, "bare", 0)
     assert first_record[3:] == (b"store-7", b"17.50", (("unit", b"EUR"),))
-    done = run([sys.executable, EXAMPLES / "bare_client.py", shared.servers, "nowhere"], EXAMPLES)
+    done = run([sys.executable, EXAMPLES / "bare_client.py", node.servers, "nowhere"], EXAMPLES)
     assert done.returncode == 1
     assert "unknown_topic" in done.stderr
 
