@@ -16,7 +16,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench import harness, peers, results, scenarios, table, targets
+from bench import harness, keys, peers, results, scenarios, table, targets
 from bench.peers.base import System
 from bench.streams import command as streams
 from zbroker.units import parse_size
@@ -30,6 +30,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if argv[:1] == ["streams"]:
         return streams.main(argv[1:])
     args = arguments(argv)
+    keys.choose(args.keys)
     plan = harness.Plan(
         quick=args.quick,
         aimed=args.quick and args.clients != "all",
@@ -73,6 +74,7 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--runs", type=int, help="3; 1 with --quick")
     parser.add_argument("--quick", action="store_true", help="few cases, each short: five minutes")
     parser.add_argument("--clients", choices=["all"], help="of peers; in a quick run only those that a target names")
+    parser.add_argument("--keys", action="store_true", help=keys.HELP)
     parser.add_argument("--json", type=Path, help="where every value goes")
     parser.add_argument("--case", default="", help="only cases whose name has this in it")
     parser.add_argument("--seconds", type=float, help="how long a producer sends: 2; 0.6 with --quick")

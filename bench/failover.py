@@ -1,6 +1,6 @@
 """How long a producer waits when the leader of its partition is gone: the gap between two acknowledgements.
 
-    python -m bench.failover [--rounds 20] [--only kill,stop,freeze,cable]
+    python -m bench.failover [--rounds 20] [--only kill,stop,freeze,cable] [--keys]
 
 Three nodes with everything at its default; a producer that sends a record every 2 ms, without lingering. In turn the
 leader is a follower of the metadata and the controller itself. Four ways to go: `kill` (-9), `stop` (SIGTERM, with its
@@ -23,6 +23,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple
 
+from bench import keys
 from zbroker import Producer, ZBrokerError
 from zbroker.testing.lan import Lan, LanCluster, why_not
 from zbroker.testing.nodes import ClusterProcesses, wait_for
@@ -202,6 +203,7 @@ def measure(way: str, rounds: int) -> None:
     with tempfile.TemporaryDirectory() as folder:
         where = on_a_lan if way == "cable" else on_loopback
         with where(Path(folder)) as (cluster, lan):
+            keys.become_user(cluster)
             prepare(cluster)
             sender = Sender(cluster.servers)
             do: dict[str, tuple[Callable[[str], None], Callable[[str], None]]] = {
@@ -237,7 +239,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--only", default=",".join(WAYS))
+    parser.add_argument("--keys", action="store_true", help=keys.HELP)
     args = parser.parse_args()
+    keys.choose(args.keys)
     for way in args.only.split(","):
         reason = why_not() if way == "cable" else None
         if reason:

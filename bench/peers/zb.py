@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 import zbroker
+from bench import keys
 from bench.peers.base import FSYNC, Client, Deployment, Servers, load_command
 from bench.worker import ROOT
 from zbroker import Admin, ZBrokerError
@@ -97,12 +98,14 @@ class ZBrokerServers(Servers):
     def __enter__(self) -> ZBrokerServers:
         if self._wait:
             self._cluster.start()
+            keys.become_user(self._cluster)
         else:
             for node in self._cluster.nodes.values():
                 node.spawn()
         return self
 
     def __exit__(self, *_: object) -> None:
+        keys.become_admin()
         self._cluster.close()
 
     @property
