@@ -35,7 +35,9 @@ if TYPE_CHECKING:
         TopicPartition,
         UnhealthyPartition,
     )
+    from zbroker.protocol.messages import User
 
+    # isort: split
     # generated: error_imports
     from zbroker.errors import (
         AddressInUse,
@@ -97,10 +99,7 @@ if TYPE_CHECKING:
         WaitTimedOut,
         ZBrokerError,
     )
-
     # end
-    # isort: split
-    from zbroker.protocol.messages import User
 
 _MODULES = {
     "Admin": "client.admin.admin",
