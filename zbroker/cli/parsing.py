@@ -300,7 +300,7 @@ def _complete(
 
     servers = ctx.params.get("servers") or os.environ.get("ZBROKER_SERVERS") or DEFAULT_SERVERS
     try:
-        with open_admin(servers, COMPLETION_TIMEOUT) as admin:
+        with open_admin(_servers_of_key(ctx, servers), COMPLETION_TIMEOUT) as admin:
             return [CompletionItem(prefix + name) for name in names(admin) if name.startswith(incomplete)]
     except Exception:
         return []
@@ -321,7 +321,7 @@ def _use_key(ctx: click.Context, _param: click.Parameter, file: str | None) -> N
         os.environ["ZBROKER_KEY"] = file
 
 
-def _servers_of_key(ctx: click.Context, _param: click.Parameter, servers: str) -> str:
+def _servers_of_key(ctx: click.Context, servers: str) -> str:
     """The key file's nodes take the place of the default."""
     if os.environ.get("ZBROKER_KEY") and ctx.get_parameter_source("servers") is click.core.ParameterSource.DEFAULT:
         from zbroker.security.keys import find_key
@@ -344,7 +344,8 @@ _servers = click.option(
     metavar="HOST:PORT[,…]",
     type=ParsedText(lambda text: ",".join(map(str, parse_servers(text)))),
     default=DEFAULT_SERVERS,
-    callback=_servers_of_key,
+    # Completion reads the key file only if it asks a server: that loads ZeroMQ.
+    callback=lambda ctx, _, servers: servers if ctx.resilient_parsing else _servers_of_key(ctx, servers),
     envvar="ZBROKER_SERVERS",
     show_envvar=True,
     show_default=True,
