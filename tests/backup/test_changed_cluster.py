@@ -56,6 +56,9 @@ class Cluster:
     def metadata(self) -> MetadataReply:
         return MetadataReply(cluster_id="c", cluster_name="lab", topics=self.topics)
 
+    def describe_topic(self, name: str) -> Topic:
+        raise AssertionError(f"without users, nothing can hide {name}")
+
     def groups(self) -> list[Any]:
         return [SimpleNamespace(name="g")]
 

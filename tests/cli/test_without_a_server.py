@@ -17,6 +17,7 @@ from shell_completion import complete
 
 from zbroker import __version__
 from zbroker.cli.root import COMMANDS, cli
+from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import free_ports
 
 ENVIRONMENT = {"ZBROKER_DEBUG": "", "ZBROKER_SERVERS": None}
@@ -57,7 +58,11 @@ IDS = [" ".join(path) or "zbroker" for path, _ in EVERY]
 
 
 @pytest.mark.parametrize(("path", "command"), EVERY, ids=IDS)
-def test_help_ends_with_an_example(path: tuple[str, ...], command: click.Command) -> None:
+def test_help_ends_with_an_example(
+    path: tuple[str, ...], command: click.Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    cluster_key(tmp_path / "robot7.key").write()
     result = invoke(*path, "--help")
     assert result.exit_code == 0
     assert not result.stderr
@@ -82,7 +87,7 @@ def check_example(example: str) -> None:
         found = command.get_command(context, arguments.pop(0))
         assert found is not None, example
         command = found
-    command.make_context(command.name, arguments)
+    command.make_context(command.name, arguments).close()
 
 
 def test_help_names_every_command_and_version() -> None:

@@ -70,6 +70,7 @@ class SimulatedClient:
         self.cluster = cluster
         self.rng = random.Random(f"{cluster.seed} {name}")
         self.network = NetworkClient()
+        self.network.has_key = cluster.keys
         self.addresses = {machine.name: Address(machine.host, BASE_PORT) for machine in cluster.machines.values()}
         self.nodes = {address: node for node, address in self.addresses.items()}
         servers = self.rng.sample(list(self.nodes), len(self.nodes))
