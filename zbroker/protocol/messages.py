@@ -44,7 +44,9 @@ LeaderEpoch = Annotated[int, Meta(description="the partition's leader epoch")]
 ClusterKeys = Annotated[
     list[str], Meta(description="with keys: the cluster's public keys in Z85, the node's own first")
 ]
-BodyCrc = Annotated[int, Meta(description="with keys: CRC-32C of the next frame's first 60 bytes; -1: not given")]
+BodyCrc = Annotated[
+    int, Meta(ge=-1, le=2**32 - 1, description="with keys: CRC-32C of the next frame's first 60 bytes; -1: not given")
+]
 
 
 class Message(msgspec.Struct, omit_defaults=True, kw_only=True):
