@@ -18,6 +18,7 @@ import zmq
 import zmtp
 from rawclient import RawClient, batch, use_key
 
+from zbroker import Admin
 from zbroker.protocol import frames as wire
 from zbroker.protocol.batch import iter_batches
 from zbroker.protocol.messages import (
@@ -261,9 +262,15 @@ def test_a_message_that_never_ends_costs_bounded_memory(tmp_path: Path) -> None:
 
 def test_too_many_clients_are_told_so(tmp_path: Path) -> None:
     with running_node(tmp_path, limits={"clients": 10}) as node, contextlib.ExitStack() as stack:
+        key = tmp_path / "user.key" if node.key else None
+        if key:  # the cluster's own key is let in beyond the limit
+            with Admin(node.servers) as admin:
+                admin.add_user("user", key)
+            node.stop()  # so that it forgets this client
+            node.start()
         for _ in range(10):
-            assert stack.enter_context(RawClient(node.servers)).ask(Status()).node == "node1"
-        refused = stack.enter_context(RawClient(node.servers)).ask(Status())
+            assert stack.enter_context(RawClient(node.servers, key)).ask(Status()).node == "node1"
+        refused = stack.enter_context(RawClient(node.servers, key)).ask(Status())
         assert isinstance(refused, ErrorReply)
         assert refused.code == "overloaded"
         assert "limits: clients" in refused.message

@@ -10,6 +10,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -301,7 +302,7 @@ def test_a_forged_refusal_does_not_end_a_running_client(lab: Lab) -> None:
 
 
 def test_a_running_client_stops_trusting_a_key_that_has_left_its_file(lab: Lab) -> None:
-    key, node, client, new = read_key(lab.user()), Address("127.0.0.1", 1), lab.socket(zmq.DEALER, ""), KeyPair().public
+    key, node, client, new = read_key(lab.user()), Address("127.0.0.1", 1), SimpleNamespace(), KeyPair().public
     handshakes = Handshakes(key)
     replace(key, cluster=(new,)).write(replace=True)
     for _ in range(2):
