@@ -26,7 +26,10 @@ def said(line: str) -> str:
         ("sales consume", "did you mean `zbroker consume sales`?"),
         ("create topic sales", "did you mean `zbroker topic create sales`?"),
         ("topic sales create", "did you mean `zbroker topic create sales`?"),
-        ("list", "did you mean `zbroker topic list` or `zbroker group list` or `zbroker app list`?"),
+        (
+            "list",
+            "did you mean `zbroker topic list` or `zbroker group list` or `zbroker app list` or `zbroker user list`?",
+        ),
         ("status", "did you mean `zbroker cluster status`?"),
         ("topic delet sales", "did you mean 'delete'?"),
         ("publish sales", "did you mean 'produce'?"),
