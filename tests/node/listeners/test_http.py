@@ -19,6 +19,7 @@ from zbroker.node.metrics import NodeMetrics, with_age
 from zbroker.testing.nodes import NodeProcess, free_ports, wait_for
 
 SNAPSHOT = NodeMetrics(
+    audit_events={"refused": 2},
     node="node1", state="serving", clients=0, subscriptions=0, partitions=(), counters={}, disk_full=False,
     controller=True, epoch=0, metadata_applied=0, peers={}, leaderless=0, nodes_down=0, groups=0, group_members=0,
     group_rebalances=0, group_commits=0, lags=(),
