@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from client.tracing import traced_by
+from client.tracing import interrupted
 from fakebroker import FakeBroker
 from fakegroups import FakeGroups
 
@@ -22,27 +21,6 @@ def broker() -> Iterator[FakeBroker]:
             for _ in range(3):
                 producer.send_many("t", [b""] * 2).result(10)
         yield broker
-
-
-def interrupted(call: Callable[[], object], at: int) -> bool:
-    """Whether Ctrl-C came in a call: Python looks for it where a function begins, and this is the so manieth one."""
-    left = at
-
-    def each_call(frame: Any, _event: str, _arg: Any) -> None:
-        nonlocal left
-        left -= "/zbroker/client/" in frame.f_code.co_filename.replace("\\", "/")
-        if left == 0:
-            sys.settrace(None)
-            raise KeyboardInterrupt
-
-    try:
-        with traced_by(each_call):
-            call()
-    except KeyboardInterrupt:
-        return True
-    except OffsetOutOfRange:
-        pass
-    return False
 
 
 def take(consumer: Consumer, last: int) -> list[int]:
@@ -104,6 +82,24 @@ def test_seek_pause_and_resume(broker: FakeBroker) -> None:
     with Consumer(broker.server, "t", start="earliest") as consumer:
         take(consumer, 5)
         everywhere(once, 20)
+
+
+def test_a_poll_that_takes_a_lone_batch() -> None:
+    with (
+        FakeBroker({"t": 1}) as broker,
+        Producer(broker.server) as producer,
+        Consumer(broker.server, "t", start="earliest") as consumer,
+    ):
+
+        def once(at: int) -> bool:
+            take(consumer, producer.send("t", b"").result(10).offset)
+            offset, records = producer.send("t", b"").result(10).offset, []
+            wait_for(lambda: consumer._fetcher.ready, 10, "the batch")
+            found = interrupted(lambda: records.extend(consumer.poll(5)), at)
+            assert ([record.offset for record in records] or take(consumer, offset)) == [offset], at
+            return found
+
+        everywhere(once, 15)
 
 
 def test_the_first_record_that_is_sent(broker: FakeBroker) -> None:

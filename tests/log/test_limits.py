@@ -11,6 +11,7 @@ from log.world import SMALL, World, fail_at
 from zbroker.errors import LimitReached, StorageFailed
 from zbroker.log import Log
 from zbroker.log.events import AppendFailed, LogClosed, LogFailed, LogOpened
+from zbroker.log.os_errors import full_error
 
 NAMED = {
     errno.EMFILE: "LimitNOFILE",
@@ -34,7 +35,7 @@ def test_a_record_that_a_limit_keeps_out_is_refused_by_its_name(simulated: World
     assert isinstance(event, AppendFailed)
     assert isinstance(event.error, LimitReached)
     assert NAMED[code] in str(event.error)
-    assert NAMED[code] in str(world.log.full_error())
+    assert NAMED[code] in str(full_error(world.log.limit_error))
     assert "fsync-failed" not in world.names()
     world.appended.pop()
     world.tick(2000)

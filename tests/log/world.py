@@ -46,6 +46,9 @@ class Inline:
     def submit(self, request: StorageRequest) -> None:
         self.waiting.append(request)
 
+    def write_now(self, *_: object) -> bool:
+        return False
+
     def step(self) -> bool:
         if not self.waiting:
             return False

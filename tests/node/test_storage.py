@@ -215,3 +215,31 @@ def test_a_crowded_lane_gets_more_threads(disk: Disk) -> None:
     for _ in range(64):
         disk.storage.submit(Work(owner="a", lane="write", small=False, takes=together.wait))
     assert not [each.error for each in disk.elsewhere(64) if each.error]
+
+
+def test_only_the_first_batch_of_a_turn_is_written_at_once(disk: Disk, tmp_path: Path) -> None:
+    (tmp_path / "a").mkdir()
+    assert disk.storage.write_now("a", 0, 0, b"one")
+    assert not disk.storage.write_now("a", 0, 3, b"not")
+    disk.here()
+    assert disk.storage.write_now("a", 0, 3, b"two")
+    assert (tmp_path / path("a", 0, LOG)).read_bytes() == b"onetwo"
+
+
+def test_nothing_is_written_at_once_to_a_disk_that_fails_or_is_busy_or_slow(
+    disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def in_a_turn() -> bool:
+        disk.here()
+        return disk.storage.write_now("a", 0, 0, b"x")
+
+    assert not in_a_turn()
+    (tmp_path / "a").mkdir()
+    disk.work("flush", small=False)
+    assert not in_a_turn()
+    disk.elsewhere()
+    monkeypatch.setattr(RealFiles, "write", lambda *_: setattr(disk, "now", disk.now + 2 * INLINE_MAX_S))
+    assert in_a_turn()
+    assert not in_a_turn()
+    disk.now += INLINE_PAUSE_S
+    assert in_a_turn()

@@ -132,11 +132,11 @@ def read_all(data: bytes) -> None:
 
 def take(parts: list[bytes]) -> None:
     """What a node does with a message."""
-    incoming = frames.split_request(parts)
-    frames.correlation_id(incoming.head)
-    frames.request_op(incoming.head)
-    frames.decode_request(incoming.head)
-    for body in incoming.bodies:
+    _, head, bodies = frames.split_request(parts)
+    frames.correlation_id(head)
+    frames.request_op(head)
+    frames.decode_request(head)
+    for body in bodies:
         validate_batch(body, max_length=MAX_BATCH)
 
 

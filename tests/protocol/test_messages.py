@@ -185,7 +185,7 @@ def test_frames_come_apart() -> None:
     assert frames.split_request([b"", h]) == (True, h, [])
     assert frames.split_request([b"", h, b, c]) == (True, h, [b, c])
     assert frames.split_request([h, b""]) == (False, h, [b""])
-    assert frames.split_request([memoryview(b""), memoryview(h)]).delimited
+    assert frames.split_request([memoryview(b""), memoryview(h)])[0]
 
 
 @pytest.mark.parametrize(

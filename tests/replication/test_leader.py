@@ -37,7 +37,7 @@ class StubLog:
     def end_of_epoch(self, epoch: int) -> tuple[int, int]:
         return self.epochs.end_of(epoch, self.end_offset)
 
-    def append(self, _batch: Buffer, header: Any) -> None:
+    def append(self, _batch: Buffer, header: Any, **_: bool) -> None:
         self.end_offset = header.next_offset
 
     def read_for_replica(self, token: Any, offset: int, max_bytes: int) -> None:

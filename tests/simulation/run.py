@@ -207,8 +207,10 @@ class Simulation:
         if self._with_streams:
             self.streams = StreamWorkload(cluster, self.admin)
             return
-        for number in range(2):
-            self.producers.append(SimulatedProducer(f"p{number}", cluster, self.history, dict(self.topics)))
+        for number, linger in enumerate((0.005, 0.0)):
+            self.producers.append(
+                SimulatedProducer(f"p{number}", cluster, self.history, dict(self.topics), linger=linger)
+            )
             consumer = SimulatedConsumer(f"c{number}", cluster, self.history, tuple(self.topics))
             consumer.is_slow = rng.choice((0.0, 0.3))
             self.consumers.append(consumer)

@@ -12,13 +12,15 @@ from typing import Any
 import msgspec
 import pytest
 from simulation.faults import PROCESS, Profile
-from simulation.run import simulate
+from simulation.run import Simulation, simulate
 from simulation.scenario import Scenario, cut_off_with_a_record
 
 from zbroker.broker import node_identity
 from zbroker.broker import peer_connections as mesh_module
 from zbroker.broker.partition import Partition
 from zbroker.broker.watermark_history import PastWatermark, WatermarkHistory
+from zbroker.client.consumer.fetch_merger import FetchMerger
+from zbroker.client.producer.direct_sender import DirectSender
 from zbroker.log import recovery as log_recovery
 from zbroker.log.log import Log
 from zbroker.log.producer_state import ProducerStates
@@ -30,10 +32,12 @@ from zbroker.metadata.raft.election import Election
 from zbroker.metadata.raft.vote_state import LoadVoteState, SaveVoteState, VoteState
 from zbroker.metadata.records import LeaderChanged
 from zbroker.metadata.state import ClusterState
+from zbroker.protocol.batch import read_header
 from zbroker.protocol.peer_messages import VoteRequest
 from zbroker.replication import leader as leader_module
 from zbroker.replication.follower import Follower
 from zbroker.replication.leader import Leader
+from zbroker.testing.simulator.cluster import DelayedStorage
 from zbroker.testing.simulator.errors import InvariantViolated
 
 Patch = pytest.MonkeyPatch
@@ -257,6 +261,35 @@ def take_torn_writes_for_damage(patch: Patch) -> None:
     patch.setattr(log_recovery._Recovery, "_is_torn", lambda *_: False)
 
 
+def write_now_without_writing(patch: Patch) -> None:
+    """The fast path says that a batch is written, and it is not."""
+    patch.setattr(DelayedStorage, "write_now", lambda *_: True)
+
+
+def count_an_interrupted_send_as_unsent(patch: Patch) -> None:
+    """A record that the application may have sent itself is sent again with a new sequence."""
+    real = DirectSender.reclaim
+
+    def reclaim(self: DirectSender, now: float) -> None:
+        pending = self._pending
+        real(self, now)
+        if pending is not None and not pending.is_sent:
+            pending.sender._bump_epoch()
+
+    patch.setattr(DirectSender, "reclaim", reclaim)
+
+
+def take_any_push_for_the_next(patch: Patch) -> None:
+    """The consumer's fast path overlooks a gap."""
+    real = FetchMerger.take_next_batch
+
+    def take(self: FetchMerger, push: Any, data: bytes) -> Any:
+        self.position = max(self.position, read_header(data).base_offset)
+        return real(self, push, data)
+
+    patch.setattr(FetchMerger, "take_next_batch", take)
+
+
 DEPOSED = Profile(about="leaders die and hang", weights={"kill_leader": 5, "freeze": 6, "restart": 3})
 MISTAKES: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
     (forget_votes, "process", 0),
@@ -278,6 +311,9 @@ MISTAKES: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
     (count_age_by_wall_clocks, "clocks", 0),
     (tell_the_log_start_with_records_only, "clocks", 0),
     (take_torn_writes_for_damage, "dark", 0),
+    (write_now_without_writing, "dark", 0),
+    (count_an_interrupted_send_as_unsent, "calm", 0),
+    (take_any_push_for_the_next, "network", 0),
 ]
 """Each with a profile that meets it, and the seed to begin with: one that noticed when it was looked for."""
 RARE: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
@@ -308,6 +344,19 @@ def test_a_mistake_is_noticed(
         if problems:
             return
     pytest.fail(f"nobody noticed in {SEEDS} seeds: {mistake.__doc__}")
+
+
+@pytest.mark.slow
+def test_mistakes_are_noticed_where_all_topics_take_the_fast_path(monkeypatch: Patch) -> None:
+    real = Simulation._make_topic
+    monkeypatch.setattr(
+        Simulation, "_make_topic", lambda self, name, **more: real(self, name, **more | {"fsync": "never"})
+    )
+    monkeypatch.setattr("zbroker.testing.simulator.cluster.WRITES_NOW", 1.0)
+    assert not simulate(0, "network", nodes=3).problems
+    for mistake in (commit_without_the_slowest, acknowledge_before_commit, forget_sequences):
+        with monkeypatch.context() as patch:
+            test_a_mistake_is_noticed(patch, mistake, "network", 0)
 
 
 @pytest.mark.slow

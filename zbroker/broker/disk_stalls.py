@@ -27,6 +27,7 @@ from zbroker.broker.controller_channel import ControllerChannel
 from zbroker.broker.interfaces import BrokerSettings, ReportEvent
 from zbroker.log.storage import DiskEvidence, Lane, Storage, StorageRequest
 from zbroker.metadata.quorum import MetadataQuorum
+from zbroker.protocol.batch import Buffer
 from zbroker.protocol.peer_messages import ControlledShutdown
 
 Kind = tuple[Lane, DiskEvidence]
@@ -62,6 +63,13 @@ class WatchedStorage:
         if request.lane in WATCHED_LANES:
             self._waiting[request.lane, request.disk_evidence] += 1
         self._storage.submit(request)
+
+    def write_now(self, folder: str, base: int, position: int, batch: Buffer) -> bool:
+        """See `Storage`."""
+        if not self._storage.write_now(folder, base, position, batch):
+            return False
+        self._silent["write", "writes"] = 0
+        return True
 
     def on_done(self, request: StorageRequest) -> None:
         """A request has ended, well or not."""

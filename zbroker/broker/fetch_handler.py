@@ -145,7 +145,7 @@ def _check_position(partition: Partition, offset: int, epoch: int) -> None:
     if log.start_offset <= offset <= log.end_offset:
         return
     if offset > log.end_offset:
-        partition.check_end_known()
+        check_end_known(partition)
     if high_watermark > log.start_offset:
         there = f"holds offsets {log.start_offset} to {high_watermark - 1}"
     else:
@@ -162,7 +162,7 @@ def list_offsets(partition: Partition, request: ListOffsets, respond: Respond, w
     """Answers with the offset of the first record kept, of the next to be committed, or by time."""
     partition.check_readable()
     partition.check_not_restoring()
-    partition.check_end_known()
+    check_end_known(partition)
     if request.ago and request.at == "latest":
         _list_past_end(partition, request.ago, respond, wall)
     elif request.at == "time":
@@ -244,3 +244,13 @@ def partition_stats(partition: Partition, on_stats: Callable[[PartitionStats | N
         on_stats(stats)
 
     partition.when_leadership_confirmed(on_confirmed, STATS_MS)
+
+
+def check_end_known(partition: Partition) -> None:
+    """That the partition's leader knows all that is committed.
+
+    Raises:
+        NotEnoughReplicas: too few are in sync to say.
+    """
+    if partition.leader is not None and not partition.leader.knows_end:
+        raise partition.not_enough_replicas_error()

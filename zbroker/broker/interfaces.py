@@ -6,7 +6,7 @@ Owns no behaviour. `zbroker.node` implements these over ZeroMQ, `zbroker.testing
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import Any, Literal, Protocol
 
 import msgspec
 
@@ -23,7 +23,7 @@ Response = Reply | ZBrokerError
 Screen = Callable[[Response], Response]
 
 
-class RequestContext(NamedTuple):
+class RequestContext(msgspec.Struct, frozen=True):
     """One request of a client: who asks, and the way back for the reply.
 
     Attributes:

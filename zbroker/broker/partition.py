@@ -58,6 +58,7 @@ from zbroker.log.events import (
     ReadDone,
 )
 from zbroker.log.log import Log
+from zbroker.log.os_errors import full_error
 from zbroker.log.settings import LogSettings
 from zbroker.log.storage import Completion, Storage
 from zbroker.metadata.cluster_clock import ClusterClock
@@ -345,20 +346,11 @@ class Partition:
                 f"a backup is being restored into topic {self.topic!r}: it can be written and read once that is done"
             )
 
-    def check_end_known(self) -> None:
-        """That this leader knows all that is committed.
-
-        Raises:
-            NotEnoughReplicas: too few are in sync to say.
-        """
-        if self.leader is not None and not self.leader.knows_end:
-            raise self.not_enough_replicas_error()
-
     def not_leader_error(self, *, outcome_unknown: bool = False) -> ZBrokerError:
         """Why a request is refused where another node leads, or none."""
         if self.replica.state == "opening":
             if self.log.limit_error is not None:
-                return self.log.full_error()
+                return full_error(self.log.limit_error)
             return NotReady(f"{self.name} is being opened; try again in a moment")
         leader_and_isr = self.replica.leader_and_isr
         leader = None if leader_and_isr is None else leader_and_isr.leader
@@ -416,8 +408,12 @@ class Partition:
 
     # Appending and committing ---
 
-    def append(self, batch: Frame, wall: int) -> BatchHeader:
-        """Stamps a batch, in place where its frame allows that, and appends it; the header as stamped."""
+    def append(self, batch: Frame, wall: int, *, write_now: bool = False) -> BatchHeader:
+        """Stamps a batch, in place where its frame allows that, and appends it; the header as stamped.
+
+        Args:
+            write_now: as for `Log.append`. If the batch is written, the caller calls `on_written_now`.
+        """
         log = self.log
         if isinstance(batch, memoryview) and not batch.readonly:
             stamped: bytearray | memoryview = batch
@@ -432,14 +428,14 @@ class Partition:
             stamp_attributes=APPEND_TIME if self.settings.timestamp == "append" else 0,
         )
         header = read_header(stamped)
-        self.append_stamped(stamped, header)
+        self.append_stamped(stamped, header, write_now=write_now)
         return header
 
-    def append_stamped(self, batch: bytearray | memoryview, header: BatchHeader) -> None:
+    def append_stamped(self, batch: bytearray | memoryview, header: BatchHeader, *, write_now: bool = False) -> None:
         """Appends a stamped batch, and counts it."""
         leader = self.replica.leader
         assert leader is not None
-        leader.append(batch, header)
+        leader.append(batch, header, write_now=write_now)
         self._count_uncommitted(len(batch))
         self.ingest_meter.records += header.span
         self.ingest_meter.size += len(batch)
@@ -498,6 +494,12 @@ class Partition:
         self._on_replica_changed()
         if event is not None:
             self._finish_closing()
+
+    def on_written_now(self) -> None:
+        """The log has written a batch during its append. Pushes and replies go first, the log's upkeep last."""
+        self.replica.advance(self.now)
+        self._on_replica_changed()
+        self.log.on_tick(self.now)
 
     def _on_log_event(self, event: LogEvent) -> None:
         match event:

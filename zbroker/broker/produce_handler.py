@@ -6,11 +6,13 @@ now or later, or raises the error to answer with.
 
 from __future__ import annotations
 
+from zbroker.broker.fetch_handler import check_end_known
 from zbroker.broker.interfaces import Respond
 from zbroker.broker.partition import Partition
 from zbroker.broker.restored_batches import restamp, saved_batches
 from zbroker.errors import InvalidRecord, InvalidRequest, MessageTooLarge, OffsetOutOfRange, Overloaded, ZBrokerError
 from zbroker.log.events import LogStartMoved
+from zbroker.log.os_errors import full_error
 from zbroker.protocol.batch import BatchHeader, payload_intact, read_header, validate_batch
 from zbroker.protocol.compacted_batch import require_keys
 from zbroker.protocol.frames import Frame
@@ -47,19 +49,22 @@ def produce(partition: Partition, batch: Frame, *, acks: Acks, deadline: int, re
             partition.produce_purgatory.add(respond, reply, duplicate.base_offset + header.span, deadline, commit=True)
             partition.acknowledge()
             return
-    header = partition.append(batch, wall)
+    header = partition.append(batch, wall, write_now=True)
+    end = partition.log.end_offset
     if acks != "none":
         reply = ProduceReply(
             partition=partition.number, base_offset=header.base_offset,
             append_time=header.append_time, leader_epoch=leader.epoch,
         )  # fmt: skip
-        partition.produce_purgatory.add(respond, reply, header.next_offset, deadline, commit=acks == "all")
+        partition.produce_purgatory.add(respond, reply, end, deadline, commit=acks == "all")
+    if partition.log.written_offset == end:
+        partition.on_written_now()
 
 
 def _check_room(partition: Partition, size: int) -> None:
     """That there is room for so many bytes, on the disk and in memory."""
     if partition.log.full:
-        raise partition.log.full_error()
+        raise full_error(partition.log.limit_error)
     quota = partition.memory_quota
     if quota.used + size > quota.limit:
         raise Overloaded(
@@ -130,7 +135,7 @@ def delete_records(partition: Partition, before_offset: int, respond: Respond) -
     partition.check_writable()
     log = partition.log
     if before_offset > partition.high_watermark:
-        partition.check_end_known()
+        check_end_known(partition)
         error = OffsetOutOfRange(
             f"{partition.name} holds offsets {log.start_offset} to {partition.high_watermark - 1}; "
             f"records before {before_offset} cannot be deleted yet",

@@ -8,18 +8,20 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
+import msgspec
+
 from zbroker.broker.interfaces import Respond
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.messages import ProduceReply, RestoreRecordsReply
 
 
-class _DelayedProduce:
+class _DelayedProduce(msgspec.Struct, eq=False):
     """A producer that waits until all below `offset` is safe."""
 
-    __slots__ = ("deadline", "offset", "reply", "respond")
-
-    def __init__(self, respond: Respond, reply: ProduceReply | RestoreRecordsReply, offset: int, deadline: int) -> None:
-        self.respond, self.reply, self.offset, self.deadline = respond, reply, offset, deadline
+    respond: Respond
+    reply: ProduceReply | RestoreRecordsReply
+    offset: int
+    deadline: int
 
 
 class ProducePurgatory:

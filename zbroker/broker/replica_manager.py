@@ -243,7 +243,10 @@ class ReplicaManager:
             self._peers.send(sender, answer)
         elif partition.life == "open":
             partition.wake(now)
+            written = partition.log.written_offset
             partition.replica.on_append_entries(sender, message, batches, now)
+            if partition.log.written_offset != written:
+                partition.on_written_now()
 
     def on_append_entries_reply(self, sender: str, incarnation: int, message: AppendEntriesReply, now: int) -> None:
         """A follower answers."""

@@ -78,6 +78,7 @@ from zbroker.errors import (
     ZBrokerError,
 )
 from zbroker.log.events import ReadDone
+from zbroker.log.os_errors import full_error
 from zbroker.protocol.batch import EncodedRecord, decode_records, encode_batch, iter_batches
 from zbroker.replication.leader import Leader
 
@@ -188,7 +189,7 @@ class ReplicatedState:
         """Why no records can be appended now."""
         partition = self._partition
         if partition.log.full:
-            return partition.log.full_error()
+            return full_error(partition.log.limit_error)
         if partition.leader is not None and len(partition.leader.isr) < partition.settings.min_insync:
             return partition.not_enough_replicas_error()
         return None

@@ -51,6 +51,7 @@ from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import DeleteRecords, Fetch, ListOffsets, Produce, RecoverQuorum, RestoreRecords
 from zbroker.topics import check_not_internal
 
+WITH_BATCH = (Produce, RestoreRecords)
 METADATA_ERRORS = (UnknownTopic, UnknownPartition, TopicChanged, MessageTooLarge, InvalidRecord)
 """Errors that metadata may be the reason of: what topics there are, and how they are set."""
 
@@ -197,7 +198,8 @@ class RequestHandler:
                 self._request_channel.reply(to, error)
 
         try:
-            return RequestContext(*to[:3], authorizer.user_of(key), authorizer.authorize(key, request, right))
+            user, screen = authorizer.user_of(key), authorizer.authorize(key, request, right)
+            return RequestContext(to.client, to.delimited, to.id, user, screen)
         except Forbidden:
             self._request_channel.add(to.client, wants_reply=True)
         self._controller_channel.when_caught_up(refuse, now)  # another node may just have granted the right
@@ -213,13 +215,13 @@ class RequestHandler:
             return
         if not self.is_open:
             raise self._why_closed()
-        largest = max(map(len, bodies), default=0)
+        largest = max(map(len, bodies)) if bodies else 0
         if largest > self._settings.frame_max:
             raise MessageTooLarge(
                 f"a frame has {largest} bytes, and this node takes {self._settings.frame_max} (limits: frame)",
                 size=largest, limit=self._settings.frame_max,
             )  # fmt: skip
-        has_batch = isinstance(request, Produce | RestoreRecords)
+        has_batch = isinstance(request, WITH_BATCH)
         if len(bodies) != has_batch:
             raise MalformedMessage(
                 f"{len(bodies)} frames follow the head, expected {'one batch' if has_batch else 'none'}"

@@ -5,7 +5,6 @@ Owns the list of the clients' threads, which must not wait for each other.
 
 from __future__ import annotations
 
-import contextlib
 import sys
 import threading
 import types
@@ -41,8 +40,10 @@ class Latch:
     def set(self) -> None:
         """The event has happened."""
         self.is_set = True
-        with contextlib.suppress(RuntimeError):  # it was set before
+        try:
             self._lock.release()
+        except RuntimeError:
+            return  # it was set before
 
     def wait(self, seconds: float) -> bool:
         """Waits for at most so many seconds; True if the event has happened."""

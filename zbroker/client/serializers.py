@@ -84,8 +84,8 @@ def checked_headers(headers: Any) -> Headers:
         for name, content in pairs:
             if not isinstance(name, str):
                 raise SerializationError(f"a header's name is a str, not {name!r}")
-            name.encode()
-            checked.append((name, to_bytes(content, f"header {name!r}")))
+            text = name.encode().decode()  # refuses lone surrogates, and makes a plain str of a subclass
+            checked.append((text, to_bytes(content, f"header {name!r}")))
     except (TypeError, ValueError) as error:
         raise SerializationError(f"headers are (name, bytes) pairs: {error}") from None
     return tuple(checked)

@@ -3,7 +3,7 @@
 `Log` owns the offsets, the log's state, and the order in which requests go to the storage. At most one write and one
 maintenance request (a flush, a checkpoint, a truncation) are outstanding. Batches that are appended during a write go
 out together with the next one, and share its flush where the topic has `fsync: always`. The log never reads a clock and
-never waits.
+never waits. A small batch that finds the log at rest may be written during its append (`append`, `write_now`).
 
 Callers use the log's parts directly: `log.reader` reads, `log.retention` moves the log start offset, `log.cleaner`
 compacts, `log.producers` tells duplicates, and `log.epochs` says where leader epochs begin. `tail` and `checkpointer`
@@ -60,6 +60,7 @@ from zbroker.log.settings import LogSettings
 from zbroker.log.storage import Completion, Storage, StorageRequest
 from zbroker.log.tail import LogTail, PendingWrite
 from zbroker.log.write_requests import (
+    INLINE_MAX,
     ImmediateResult,
     Maintenance,
     ProbeDisk,
@@ -205,7 +206,7 @@ class Log:
 
     # Appending ---
 
-    def append(self, batch: Buffer, header: BatchHeader, *, defer_flush: bool = False) -> None:
+    def append(self, batch: Buffer, header: BatchHeader, *, defer_flush: bool = False, write_now: bool = False) -> None:
         """Appends a stamped batch, whose bytes may not change from now on.
 
         Args:
@@ -214,12 +215,14 @@ class Log:
                 log that the batch is copied from. Leader epoch and run time do not fall.
             defer_flush: nobody waits for this batch to be flushed, so it may be flushed later, with many others, even
                 under `fsync: always`.
+            write_now: the batch may be written at once, without a request and its completion: the fast path for a lone
+                record. If `written_offset` has moved, the caller passes the news on, and then calls `on_tick`.
         """
         size, run_time, settings = len(batch), header.run_time, self.settings
         assert self.state == "open", self.state
         assert not self.full, "a full log takes nothing"
         assert self._truncation is None, "a log that is being truncated takes nothing"
-        assert header.continues(self.end_offset), (header.base_offset, self.end_offset)
+        assert header.base_offset == self.end_offset or header.continues(self.end_offset), (header, self.end_offset)
         assert header.payload_length + HEADER_SIZE == size, (header.payload_length, size)
         assert run_time >= self.last_run_time, (run_time, self.last_run_time)
         if header.leader_epoch != self.last_epoch:
@@ -231,8 +234,28 @@ class Log:
         self.end_offset = header.base_offset + header.span
         self.last_run_time = run_time
         self.pending_bytes += size
-        if self.tail.current is None:
+        if self.tail.current is None and not (write_now and self._write_now()):
             self._write_next()
+
+    def _write_now(self) -> bool:
+        """Does what `_write_next` and `_on_written` would do, if the only write is one batch and nothing else."""
+        tail = self.tail
+        write = tail.writes[0]
+        segment = write.segment
+        if (
+            write is not tail.open_write or segment is None or write.create
+            or write.batch_count != 1 or write.size > INLINE_MAX
+            or self.settings.fsync == "always" or self._epochs_unsaved
+            or self.flushed_offset != self._marked_flushed_offset
+            or not self.checkpointer.is_marked_in_use
+            or not self._storage.write_now(self.folder, segment.base_offset, write.position, write.buffers[0])
+        ):  # fmt: skip
+            return False
+        tail.writes.clear()
+        tail.open_write = None
+        self._written_epochs = write.epoch_count
+        self._apply_write(write, segment, flushed=False)
+        return True
 
     def record_epochs(self, epochs: list[tuple[int, int]]) -> None:
         """Records epochs (epoch, start offset) that begin in a gap that compaction left before the next batch.
@@ -412,8 +435,9 @@ class Log:
         """Starts the next requests, as far as what is outstanding allows it."""
         if self.state not in ("open", "closing"):
             return
-        self._write_next()
         tail, cleaner = self.tail, self.cleaner
+        if tail.writes:
+            self._write_next()
         cleaner.proceed()
         if self._maintenance is not None:
             return
@@ -674,8 +698,3 @@ class Log:
         if isinstance(error, OSError):
             error = StorageFailed(f"the log in {self.folder} failed: {error}")
         return LogFailed(error)
-
-    def full_error(self) -> ZBrokerError:
-        """The error for records that the log refuses while it is `full`."""
-        known = self.limit_error or DiskFull("the node's disk is full")
-        return type(known)(f"{known}; the node takes records again as soon as it can write them")

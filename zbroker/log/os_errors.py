@@ -80,3 +80,9 @@ def describe_failure(error: OSError) -> str:
     """Describes an error that no log survives."""
     known = FAILURES.get(error.errno or 0)
     return str(error) if known is None else f"{error}: {known}"
+
+
+def full_error(cause: ZBrokerError | None) -> ZBrokerError:
+    """The error for records that a log refuses while it is full, from its `limit_error`."""
+    known = cause or DiskFull("the node's disk is full")
+    return type(known)(f"{known}; the node takes records again as soon as it can write them")

@@ -134,6 +134,13 @@ class Storage(Protocol):
         """Never blocks, and never completes the request before it returns."""
         ...
 
+    def write_now(self, folder: str, base: int, position: int, batch: Buffer) -> bool:
+        """Writes a small batch into an existing segment, without a flush, unless that might have to wait.
+
+        Returns False if the batch is not written, or only in part. The log then submits a `Write` of the same bytes.
+        """
+        ...
+
 
 def execute(files: Files, request: StorageRequest) -> Completion:
     """Runs a request. Whatever goes wrong becomes the completion's error: the log waits for a completion."""

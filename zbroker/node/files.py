@@ -101,7 +101,7 @@ class RealFiles:
     def _write(self, path: str, position: int, buffers: Sequence[Buffer]) -> None:
         file = self._acquire(path, writable=True)
         try:
-            for group in _groups(buffers):
+            for group in (buffers,) if len(buffers) == 1 else _groups(buffers):
                 position += _write_whole(file.fd, position, group)
         finally:
             self._release(file)

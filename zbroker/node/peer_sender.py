@@ -19,12 +19,13 @@ from zbroker.broker.interfaces import KEY_ADVICE
 from zbroker.dns import is_numeric
 from zbroker.node.failure_detector import FailureDetector, PeerEvent, Probe
 from zbroker.node.listeners.zap import HANDSHAKE_MS
-from zbroker.node.listeners.zeromq import COPY_MAX, MORE, NOBLOCK
+from zbroker.node.listeners.zeromq import COPY_MAX
 from zbroker.node.peer_address import PeerAddress
 from zbroker.node.resolver import Resolution, Resolver
 from zbroker.protocol.batch import Buffer
 from zbroker.security.keys import KeyFile
 from zbroker.units import Address
+from zbroker.zmq_calls import MORE, NOBLOCK, send
 
 Lane = Literal["control", "data"]
 LANES: tuple[Lane, ...] = get_args(Lane)
@@ -119,15 +120,15 @@ class PeerSender:
 
     def send(self, lane: Lane, frames: Sequence[Buffer]) -> bool:
         """Sends a message, whose frames must not change afterwards. Returns False if the lane has no room for it."""
-        send = self._pushes[lane].send
+        push = self._pushes[lane]
         last = len(frames) - 1
         for number, frame in enumerate(frames):
             flags = MORE if number < last else NOBLOCK
             try:
                 if len(frame) <= COPY_MAX:
-                    send(frame, flags)
+                    send(push, frame, flags)
                 else:
-                    send(_received_frame(frame) or frame, flags, copy=False)
+                    push.send(_received_frame(frame) or frame, flags, copy=False)
             except zmq.Again:
                 if number == 0:
                     self._on_stuck(lane)

@@ -19,13 +19,14 @@ from zbroker.node import descriptors
 from zbroker.node.listeners import bind_address
 from zbroker.node.listeners.acceptor import attach
 from zbroker.node.listeners.zap import HANDSHAKE_MS, PEERS
-from zbroker.node.listeners.zeromq import NOBLOCK, SMALL_FRAME
+from zbroker.node.listeners.zeromq import SMALL_FRAME
 from zbroker.node.peer_sender import LANES, PORT_OFFSETS, Lane, PeerSender
 from zbroker.node.resolver import Resolver
 from zbroker.protocol.batch import FLUSH_MARK_AT, MAGIC, Buffer, crc32c
 from zbroker.protocol.frames import Frame
 from zbroker.security.keys import KeyFile
 from zbroker.units import Address
+from zbroker.zmq_calls import NOBLOCK, POLLIN, poll
 
 FRAMES_MAX = 80
 """The most frames of a message: the envelope, the head and the batches of an append, with some to spare."""
@@ -44,6 +45,7 @@ class ZmqPeerTransport:
     Attributes:
         counters: how much was dropped, by reason.
         due: when to call `on_tick`, monotonic ms; None if nothing is due.
+        pulls: the socket that receives each lane's messages; `reopen` replaces them.
         to_poll: sockets that may still hold messages, for the next call of the poller.
     """
 
@@ -77,7 +79,7 @@ class ZmqPeerTransport:
         self._key = key
         self._frame_max = frame_max
         self._server_sockets: dict[Lane, socket.socket] = {}
-        self._pulls: dict[Lane, zmq.Socket[bytes]] = {}
+        self.pulls: dict[Lane, zmq.Socket[bytes]] = {}
         self._peers: dict[str, PeerSender] = {}
         self._waiting_for_sockets: dict[str, Address] = {}
         """Peers whose sockets could not be opened yet."""
@@ -109,8 +111,8 @@ class ZmqPeerTransport:
         for lane, server_socket in self._server_sockets.items():
             # Open the new socket first: if that fails, the old one stays in use.
             pull = _open_pull(self._context, server_socket, self._frame_max, self._key)
-            old = self._pulls.get(lane)
-            self._pulls[lane] = pull
+            old = self.pulls.get(lane)
+            self.pulls[lane] = pull
             if old is not None:
                 self.to_poll.discard(old)
                 old.close(0)
@@ -159,7 +161,7 @@ class ZmqPeerTransport:
         for peer in self._peers.values():
             peer.close(linger_ms)
         self._peers.clear()
-        for pull in self._pulls.values():
+        for pull in self.pulls.values():
             pull.close(0)
         for server_socket in self._server_sockets.values():
             server_socket.close()
@@ -178,19 +180,20 @@ class ZmqPeerTransport:
 
     def receive(self, lane: Literal["control", "data"], limit: int) -> Iterator[list[Frame]]:
         """Up to `limit` received messages. Small frames are bytes; larger ones are views of libzmq's memory."""
-        receive_frame = self._pulls[lane].recv
-        for _ in range(limit):
-            try:
-                frame = receive_frame(NOBLOCK, copy=False)
-            except zmq.Again:
+        pull = self.pulls[lane]
+        for number in range(limit):
+            if number in (1, 2) and not poll([(pull, POLLIN)], 0):  # cheaper than `zmq.Again`, after a lone record
                 return
-            frames: list[Frame] = [_frame_content(frame)]
-            count = 1
-            while frame.more:
-                frame = receive_frame(NOBLOCK, copy=False)
-                count += 1
+            frames: list[Frame] = []
+            count, more = 0, True
+            while more:
+                try:
+                    frame = pull.recv(NOBLOCK, copy=False)
+                except zmq.Again:  # only at the first frame: messages arrive whole
+                    return
+                count, more = count + 1, frame.more
                 if count <= FRAMES_MAX:
-                    frames.append(_frame_content(frame))
+                    frames.append(frame.bytes if len(frame) <= SMALL_FRAME else frame.buffer)
             if count > FRAMES_MAX:
                 # No node sends such a message. Its first frames alone could pass for another valid message.
                 self.counters["messages_of_too_many_frames"] += 1
@@ -199,7 +202,7 @@ class ZmqPeerTransport:
                 self.counters["messages_with_missing_frames"] += 1
                 continue
             yield frames
-        self.to_poll.add(self._pulls[lane])
+        self.to_poll.add(self.pulls[lane])
 
     # Peers ---
 
@@ -208,17 +211,13 @@ class ZmqPeerTransport:
         peer = self._peers.get(node)
         return "" if peer is None else peer.connection_problem()
 
-    def pull_socket(self, lane: Lane) -> zmq.Socket[bytes]:
-        """The socket that receives a lane's messages. `reopen` replaces it."""
-        return self._pulls[lane]
-
     def fileno(self) -> int:
         """A descriptor that is readable when `events` may return something."""
         return self._selector.fileno()
 
     def sockets(self) -> list[zmq.Socket[bytes] | int]:
         """What the reactor polls for reading: the sockets of both lanes, which `reopen` replaces, and `fileno()`."""
-        return [*self._pulls.values(), self._selector.fileno()]
+        return [*self.pulls.values(), self._selector.fileno()]
 
     def events(self, now: int) -> Iterator[tuple[str, Literal["gone", "up"]]]:
         """The events of the peers since the last call: pairs of a peer's name and an event.
@@ -285,7 +284,3 @@ def _checksum(frames: Sequence[Buffer]) -> bytes:
     for frame in frames:  # a log may still write a batch's flush mark while the batch is being sent
         crc = crc32c(frame[:FLUSH_MARK_AT] if frame[:4] == MAGIC else frame[:SMALL_FRAME], crc)
     return crc.to_bytes(4)
-
-
-def _frame_content(frame: zmq.Frame) -> Frame:
-    return frame.bytes if len(frame) <= SMALL_FRAME else frame.buffer

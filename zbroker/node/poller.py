@@ -8,29 +8,46 @@ before the socket was empty, or if it has sent through a socket that it also rea
 
 from __future__ import annotations
 
+import select
 import selectors
+import sys
 from collections.abc import Collection
 
 import zmq
 
-EVENTS, POLLIN = int(zmq.EVENTS), int(zmq.POLLIN)
+from zbroker.zmq_calls import POLLIN, poll
 
 Pollable = zmq.Socket[bytes] | int
+
+if sys.platform == "linux":
+    _Descriptors = select.epoll  # without the Python code of `selectors`, which each turn would pay for
+else:
+
+    class _Descriptors(selectors.DefaultSelector):
+        """The system's selector, with the method of `select.epoll`."""
+
+        def poll(self, timeout: float, _max_events: int) -> list[tuple[int, int]]:
+            return [(key.fd, events) for key, events in self.select(timeout)]
+
+
+_READABLE = 1
+"""`select.EPOLLIN`, and `selectors.EVENT_READ` too."""
 
 
 class Poller:
     """Polls all registered sockets and descriptors. A new socket is queried once, as if it were in `to_poll`."""
 
     def __init__(self) -> None:
-        self._selector = selectors.DefaultSelector()
+        self._descriptors = _Descriptors()
+        self._by_descriptor: dict[int, Pollable] = {}
         self._new: list[zmq.Socket[bytes]] = []
 
     def register(self, pollable: Pollable) -> None:
         """Adds a socket or a descriptor. `poll` reports it when it is readable."""
-        if isinstance(pollable, int):
-            self._selector.register(pollable, selectors.EVENT_READ, pollable)
-        else:
-            self._selector.register(int(pollable.get(zmq.FD)), selectors.EVENT_READ, pollable)
+        descriptor = pollable if isinstance(pollable, int) else int(pollable.get(zmq.FD))
+        self._descriptors.register(descriptor, _READABLE)
+        self._by_descriptor[descriptor] = pollable
+        if not isinstance(pollable, int):
             self._new.append(pollable)
 
     def poll(self, timeout: int, to_poll: Collection[zmq.Socket[bytes]]) -> set[Pollable]:
@@ -42,12 +59,13 @@ class Poller:
         """
         ready: set[Pollable] = set()
         if to_poll or self._new:
-            ready = {socket for socket in (*to_poll, *self._new) if int(socket.get(EVENTS)) & POLLIN}
+            for socket, _ in poll([(socket, POLLIN) for socket in (*to_poll, *self._new)], 0):
+                ready.add(socket)
             self._new.clear()
-        for key, _ in self._selector.select(0 if ready else timeout / 1000):
-            ready.add(key.data)
+        for descriptor, _ in self._descriptors.poll(0 if ready else timeout / 1000, len(self._by_descriptor)):
+            ready.add(self._by_descriptor[descriptor])
         return ready
 
     def close(self) -> None:
         """Closes the selector."""
-        self._selector.close()
+        self._descriptors.close()

@@ -311,11 +311,11 @@ def validate_batch(batch: Buffer, *, max_length: int, allow_control: bool = Fals
         InvalidBatch, UnsupportedAttribute, CorruptBatch, MessageTooLarge: the sentence names the field.
     """
     header = read_header(batch)
-    if header.size != len(batch):
+    if HEADER_SIZE + header.payload_length != len(batch):
         raise InvalidBatch(
             f"payload_length says {header.payload_length} bytes, and {len(batch) - HEADER_SIZE} follow the header"
         )
-    if header.size > max_length or header.uncompressed_length > max_length:
+    if len(batch) > max_length or header.uncompressed_length > max_length:
         largest = max(header.size, header.uncompressed_length)
         raise MessageTooLarge(
             f"the batch has {largest} bytes, "
@@ -333,7 +333,7 @@ def validate_batch(batch: Buffer, *, max_length: int, allow_control: bool = Fals
 def _validate_header(header: BatchHeader, allow_control: bool) -> None:
     """Checks that the header's fields are known here, and do not contradict each other."""
     known = _KNOWN_CRITICAL if allow_control else COMPRESSION_MASK
-    if header.attributes & _CRITICAL & ~known or header.compression >= len(compression.CODECS):
+    if header.attributes & _CRITICAL & ~known or header.attributes & COMPRESSION_MASK >= len(compression.CODECS):
         raise UnsupportedAttribute(
             f"attributes are {header.attributes:#06x}; what is taken from producers is "
             "compression 0 none, 1 lz4 or 2 zstd in bits 0 to 2, and 0 in bits 3 to 7"
@@ -359,7 +359,7 @@ def check_attributes(header: BatchHeader) -> None:
     """Raises `UnsupportedAttribute` for critical attributes that this version does not know."""
     unknown = header.attributes & _CRITICAL & ~_KNOWN_CRITICAL
     unknown_stamp = header.stamp_attributes & _CRITICAL & ~APPEND_TIME
-    if unknown or unknown_stamp or header.compression >= len(compression.CODECS):
+    if unknown or unknown_stamp or header.attributes & COMPRESSION_MASK >= len(compression.CODECS):
         raise UnsupportedAttribute(
             f"the batch at offset {header.base_offset} has critical attributes that are not known "
             f"here (attributes {header.attributes:#06x}, stamp {header.stamp_attributes:#06x})",
@@ -384,6 +384,16 @@ def payload_intact(data: Buffer, at: int, header: BatchHeader) -> bool:
     return len(payload) == header.payload_length and crc32c(payload, crc32c(view[at : at + CRC_AT])) == header.crc
 
 
+def single_batch(chunk: Buffer) -> BatchHeader | None:
+    """The header, if a chunk is exactly one intact batch. Else None, and `iter_batches` tells what it is."""
+    if len(chunk) < HEADER_SIZE:
+        return None
+    header = BatchHeader(*_HEADER.unpack_from(chunk))
+    if header.magic != MAGIC or header.version != VERSION or header.payload_length != len(chunk) - HEADER_SIZE:
+        return None
+    return header if header_intact(chunk, 0, header) and payload_intact(chunk, 0, header) else None
+
+
 def iter_batches(chunk: Buffer) -> Iterator[tuple[int, BatchHeader]]:
     """The positions and headers of the whole batches in a chunk, checked.
 
@@ -400,7 +410,8 @@ def iter_batches(chunk: Buffer) -> Iterator[tuple[int, BatchHeader]]:
         header = read_header(chunk, at)
         if not header_intact(chunk, at, header):
             raise CorruptBatch(f"the batch header at byte {at} of the chunk does not match its CRC-32C")
-        if at + header.size > end:
+        behind = at + HEADER_SIZE + header.payload_length
+        if behind > end:
             return
         if last is not None and not _continues(last, header):
             raise CorruptBatch(
@@ -414,7 +425,7 @@ def iter_batches(chunk: Buffer) -> Iterator[tuple[int, BatchHeader]]:
                 first=header.base_offset, next=header.next_offset,
             )  # fmt: skip
         yield at, header
-        at += header.size
+        at = behind
         last = header
 
 
@@ -463,8 +474,9 @@ def decompress_payload(chunk: Buffer, at: int, header: BatchHeader, *, max_lengt
             f"the payload would take {header.uncompressed_length} bytes, and no more than {max_length} are unpacked"
         )
     start = at + HEADER_SIZE
-    body = memoryview(chunk)[start : start + header.payload_length]
-    payload = compression.decompress(header.compression, body, header.uncompressed_length)
+    payload: bytes | memoryview = memoryview(chunk)[start : start + header.payload_length]
+    if header.attributes & COMPRESSION_MASK or len(payload) != header.uncompressed_length:
+        payload = compression.decompress(header.compression, payload, header.uncompressed_length)
     count = array_length(payload)
     if count != header.span:
         raise InvalidBatch(f"the payload is an array of {count} records, but span says {header.span}")

@@ -6,7 +6,7 @@ Whatever the frames contain, decoding them raises only errors that have a code. 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, TypeVar, get_args
+from typing import Any, TypeVar, get_args
 
 import msgspec
 
@@ -47,16 +47,8 @@ class _HeadBeginning(msgspec.Struct):
 _decode_beginning = msgspec.msgpack.Decoder(_HeadBeginning).decode
 
 
-class RequestFrames(NamedTuple):
-    """The frames of a request; `delimited`: an empty delimiter came first."""
-
-    delimited: bool
-    head: Frame
-    bodies: Sequence[Frame]
-
-
-def split_request(frames: Sequence[Frame]) -> RequestFrames:
-    """Splits a request's frames into delimiter, head and bodies.
+def split_request(frames: Sequence[Frame]) -> tuple[bool, Frame, Sequence[Frame]]:
+    """Splits a request's frames: whether an empty delimiter comes first, the head, and the bodies.
 
     Raises:
         MalformedMessage: the head is missing, or there are too many frames.
@@ -67,7 +59,7 @@ def split_request(frames: Sequence[Frame]) -> RequestFrames:
     rest = frames[1:] if delimited else frames
     if not rest or not len(rest[0]):
         raise MalformedMessage("a message is a head, one MessagePack map, and bodies behind it; the head is missing")
-    return RequestFrames(delimited, rest[0], rest[1:])
+    return delimited, rest[0], rest[1:]
 
 
 def decode_request(head: Frame) -> Request:

@@ -47,7 +47,7 @@ def check_timestamp(timestamp: int, now: int) -> None:
         InvalidTimestamp: the sentence has the same time in milliseconds.
     """
     check_timestamp_max(timestamp)
-    if timestamp in LIKELY_SECONDS and now not in LIKELY_SECONDS:
+    if int(timestamp) in LIKELY_SECONDS and now not in LIKELY_SECONDS:  # a range is searched for a subclass of int
         raise InvalidTimestamp(
             f"found the timestamp {timestamp}, expected milliseconds since the epoch: it looks like seconds, and "
             f"{timestamp * 1000} would be the same in milliseconds",

@@ -176,7 +176,7 @@ class Follower:
 
         The log agreed when the session began, and the leader would count this replica as in sync for ever.
         """
-        if self.state == "following" and self._first_damaged() >= 0:
+        if self.state == "following" and self.log.damaged and self._first_damaged() >= 0:
             self._end_session("gap")
 
     def _epochs_agree(self, message: AppendEntries) -> bool:
@@ -278,23 +278,32 @@ class Follower:
             return
         end = log.end_offset
         self._received = max(self._received, message.sent_bytes + sum(map(len, frames)))
+        # A lone batch with no other news may be written at once, and is then acknowledged below.
+        is_lone = (
+            len(found) == 1 and not message.epoch_starts
+            and message.log_start <= log.start_offset and self._durable_epoch == self.epoch
+        )  # fmt: skip
         for batch, header in found:
             if header.base_offset < log.end_offset:
                 continue
             if not self._continues(header):
                 self._end_session("gap")
                 return
-            self._begin_epochs(message.epoch_starts)
-            self._record_epochs(message.epoch_starts, header.base_offset)
+            if message.epoch_starts:
+                self._begin_epochs(message.epoch_starts)
+                self._record_epochs(message.epoch_starts, header.base_offset)
             # What was committed without this replica needs no flush of its own.
-            log.append(batch, header, defer_flush=header.next_offset < message.high_watermark)
-        self._begin_epochs(message.epoch_starts)
-        self._make_epoch_durable()
+            log.append(batch, header, defer_flush=header.next_offset < message.high_watermark, write_now=is_lone)
+        if not is_lone:
+            self._begin_epochs(message.epoch_starts)
+            self._make_epoch_durable()
         self._update_watermarks(message)
         self.advance(always=log.end_offset == end)
 
     def _is_out_of_step(self, message: AppendEntries) -> bool:
         """Whether the leader has compacted what this log does not reach to yet, since the session began."""
+        if not (message.compacted_below or message.tombstones_removed_below):
+            return False
         return self._is_compacted_beyond(message) or self._lacks_tombstones(message)
 
     def _continues(self, header: BatchHeader) -> bool:

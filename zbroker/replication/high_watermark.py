@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from itertools import repeat
 
 
 def majority_offset(offsets: Mapping[str, int], voters: Collection[str]) -> int:
@@ -32,4 +33,4 @@ def in_sync_offset(offsets: Mapping[str, int], members: Collection[str]) -> int:
     >>> in_sync_offset({"a": 9, "b": 7, "c": 0}, ["a", "b"])
     7
     """
-    return min(offsets.get(member, 0) for member in members)
+    return min(map(offsets.get, members, repeat(0)))

@@ -173,14 +173,18 @@ class Leader:
 
     # Appending ---
 
-    def append(self, batch: Buffer, header: BatchHeader) -> None:
-        """Appends a stamped batch to the log, and sends it to every follower that has all before it."""
+    def append(self, batch: Buffer, header: BatchHeader, *, write_now: bool = False) -> None:
+        """Appends a stamped batch as `Log.append` does, and sends it to every follower that has all before it."""
         end = self.log.end_offset  # before the batch's own offset, where there is a gap
-        self.log.append(batch, header)
-        self.uncommitted.append((end, header.next_offset, batch))
+        self.log.append(batch, header, write_now=write_now)
+        following = self.log.end_offset
+        self.uncommitted.append((end, following, batch))
         for follower in self.followers.values():
             if follower.state == "streaming" and not follower.is_reading:
-                self._send_pending(follower)
+                if follower.next_offset == end and follower.sent_bytes < follower.send_limit:
+                    self._send_append(follower, [batch], following)  # as `_send_pending` would
+                else:
+                    self._send_pending(follower)
 
     def on_append_failed(self, from_offset: int) -> None:
         """Nothing that was appended at an offset or later was kept: the disk is full, or the log failed.
@@ -266,7 +270,8 @@ class Leader:
         follower.acked_high_watermark = max(follower.acked_high_watermark, answer.high_watermark)
         follower.acked_log_start = answer.log_start
         follower.send_limit = max(follower.send_limit, answer.send_limit)
-        follower.release_arrived()
+        if follower.catch_up_reads:
+            follower.release_arrived()
         follower.update_caught_up(self._now, self._caught_up_offset(follower), self.log.end_offset)
 
     def _caught_up_offset(self, follower: FollowerProgress) -> int:
@@ -504,20 +509,22 @@ class Leader:
     ) -> None:
         log, settings, base = self.log, self.settings, follower.next_offset
         compacted = log.cleaner.state
+        is_within_epoch = self.epoch_start < base <= log.end_offset
         message = AppendEntries(
             topic_id=settings.topic_id, partition=settings.partition, epoch=self.epoch,
-            session=follower.session, base_offset=base, prev_epoch=log.epoch_at(base - 1), probe=probe,
+            session=follower.session, base_offset=base, probe=probe,
+            prev_epoch=self.epoch if is_within_epoch else log.epoch_at(base - 1),
             at_log_start=probe and base == (0 if settings.by_majority else log.first_offset),
             full_resync=probe and follower.needs_resync and not self._may_lead_next(follower.node),
             high_watermark=self.high_watermark, metadata_offset=self._metadata_offset,
             log_start=self._log_start,
             compacted_below=compacted.compacted_below, tombstones_removed_below=compacted.tombstones_removed_below,
-            epoch_starts=log.epochs.between(base, following), sent_bytes=follower.sent_bytes,
+            epoch_starts=[] if is_within_epoch else log.epochs.between(base, following), sent_bytes=follower.sent_bytes,
             read_round=self._read_round,
         )  # fmt: skip
         follower.next_offset = following
         self.sent_beyond = max(self.sent_beyond, following)
-        follower.sent_bytes += sum(len(batch) for batch in batches)
+        follower.sent_bytes += sum(map(len, batches))
         follower.sent_at = self._now
         if follower.asked_at <= follower.heard_at:
             follower.asked_at = self._now
@@ -550,7 +557,7 @@ class Leader:
         offsets = {settings.node: own}
         for node, follower in self.followers.items():
             if follower.durable_epoch >= self.epoch:
-                offsets[node] = follower.counted_offset(flushed=settings.flushed)
+                offsets[node] = follower.flushed if settings.flushed else follower.written
         if settings.by_majority:
             offset = majority_offset(offsets, self.isr)
             return offset if offset > self.epoch_start else -1

@@ -326,13 +326,18 @@ class Replica:
             case LogFailed():
                 self._end_role()
                 self.state = "failed"
+        self.advance(now)
+        return event
+
+    def advance(self, now: int) -> None:
+        """The log's offsets may have moved: a follower tells its leader, and a leader commits."""
+        self._now = now
         if self.follower is not None:
             self.follower.advance()
             if not self.settings.by_majority:
                 self.follower.check_for_damage()
         if self.leader is not None:
             self.leader.advance()
-        return event
 
     @property
     def is_idle(self) -> bool:

@@ -176,7 +176,8 @@ class BaseConsumer(BaseClient):
     async def _poll(self, timeout: float | None, max_records: int) -> list[Record]:
         """See `Consumer.poll`."""
         check_timeout(timeout)
-        require(max_records >= 1, f"max_records is 1 or more, not {max_records!r}")
+        if not max_records >= 1:
+            raise InvalidRequest(f"max_records is 1 or more, not {max_records!r}")
         return await self._hand_out(partial(self._collector.collect, max_records), timeout) or []
 
     async def _next_batch(self) -> BatchInHand | None:
@@ -232,6 +233,8 @@ class BaseConsumer(BaseClient):
                     return None
                 if not await self._waiter.wait(event, remaining):
                     return None
+                if self._handler.failure is None and not self._woken and (found := take()):
+                    return found
             # Whatever comes from now on sets the event. What came before it is found by another look.
             event, self._end_wait = self._waiter.new_event()
             self._check_running()

@@ -38,7 +38,7 @@ class ConsumerLoop(LoopHandler):
         """Decides what is due."""
         wake_times = [] if self.coordinator is None else [self.coordinator.step(now)]
         wake_times.append(self.fetcher.step(now))
-        return min((due for due in wake_times if due is not None), default=None)
+        return min([due for due in wake_times if due is not None], default=None)
 
     def after_step(self) -> None:
         """Wakes the application if there is something for it."""

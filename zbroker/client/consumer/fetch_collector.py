@@ -82,6 +82,10 @@ class FetchCollector:
 
         Raises an error that is at the front of the buffer.
         """
+        if self._subscription.batch is None and len(self._buffer.ready) <= 1:
+            whole = self._collect_only_batch(max_records) if self._buffer.ready else []
+            if whole is not None:
+                return whole
         found: list[Record] = []
         self._unpacked_bytes = 0
         batch = self._subscription.rest_in_hand(self._clock())
@@ -97,6 +101,23 @@ class FetchCollector:
                 raise
             # The next call raises it again: its cause is still at the front of the buffer.
         return found
+
+    def _collect_only_batch(self, max_records: int) -> list[Record] | None:
+        """The fast path of `collect`: one batch waits, and all of it fits. If it returns None, nothing has changed."""
+        fetch = self._buffer.ready[0]
+        part = fetch.batch
+        if part is None or part.header.span >= max_records or self._value_of or self._key_of:
+            return None
+        try:
+            records = _decode_batch(fetch, part)
+        except ZBrokerError:
+            return None
+        end = OffsetAndEpoch(fetch.position, part.header.leader_epoch)
+        subscription = self._subscription
+        if records and subscription.hand_out_whole(fetch.tp, fetch.fetched_for, records[0].offset, end, self._clock()):
+            self._remove_first()
+            return records
+        return None
 
     def next_batch(self) -> BatchInHand | None:
         """The batch that an iteration goes on with; None while there is none."""
@@ -261,7 +282,7 @@ def _decode_batch(fetch: CompletedFetch, batch: BatchSlice) -> list[Record]:
         error.details.setdefault("next", header.next_offset)
         raise
     end = fetch.position
-    if batch.first_offset > base or end < header.next_offset:
+    if batch.first_offset > base or end < base + header.span:
         rows = rows[batch.first_offset - base : end - base]
         base = batch.first_offset
     stamp = header.append_time if header.stamp_attributes & APPEND_TIME else None

@@ -173,13 +173,15 @@ class Fetcher:
             self._seen_updates = self._metadata.update_count
             self._on_metadata_change()
         wake_times = [fetcher.step(now) for fetcher in self.partitions.values() if fetcher.state != "stopped"]
-        return min((due for due in wake_times if due is not None), default=None)
+        return min([due for due in wake_times if due is not None], default=None)
 
-    def on_push(self, sender: Address | None, push: messages.Push, body: Body, now: float) -> None:
-        """A node has pushed a batch or a beacon of a partition."""
+    def on_push(self, sender: Address | None, push: messages.Push, body: Body, now: float) -> bool:
+        """A node has pushed a batch or a beacon of a partition. Returns True if `step` has nothing to do about it."""
         fetcher = self._partitions_by_id.get((push.topic_id, push.partition))
-        if fetcher is not None:
-            fetcher.on_push(sender, push, body, now)
+        if fetcher is None or fetcher.take_next_batch(sender, push, body, now):
+            return True
+        fetcher.on_push(sender, push, body, now)
+        return False
 
     # Topics and partitions ---
 

@@ -2,12 +2,11 @@
 
 In each turn the loop reads what has arrived (`sockets`), lets the core decide (`LoopHandler.step`), carries out the
 core's effects, and sleeps until the core has something to do. Other threads can wake it, and post functions that it
-calls. Never decides what to send.
+calls. A turn that has only read pushed batches in order skips the step. Never decides what to send.
 """
 
 from __future__ import annotations
 
-import contextlib
 import math
 import os
 import socket
@@ -16,14 +15,13 @@ from collections import deque
 from collections.abc import Callable
 from time import monotonic
 
-import zmq
-
 from zbroker.client.latch import WAIT_MAX, Latch, check_real_threads, client_threads
 from zbroker.client.logger import log
 from zbroker.client.network.loop_handler import LoopHandler
 from zbroker.client.network.sockets import ClientSockets
 from zbroker.errors import ClientClosed, InternalError, ZBrokerError
 from zbroker.security.keys import KeyFile
+from zbroker.zmq_calls import POLLIN, poll
 
 STOP_TIMEOUT = 2.0
 """Seconds that `stop` waits for the thread's end. An `on_delivery` that does not return delays it."""
@@ -211,8 +209,10 @@ class Connection:
     def _send_wakeup(self) -> None:
         wakeup_socket = self._wakeup_writer
         if wakeup_socket is not None:
-            with contextlib.suppress(OSError):  # full: it is being woken already; closed: it has ended
+            try:
                 wakeup_socket.send(b"\0")
+            except OSError:
+                return  # full: it is being woken already; closed: it has ended
 
     # The thread ---
 
@@ -262,52 +262,59 @@ class Connection:
                 end.close()
 
     def _loop(self, sockets: ClientSockets) -> None:
-        poller, readers, commands = sockets.poller, sockets.readers, self._commands
-        handler, network, metadata = self.handler, self.handler.network, self.handler.metadata
-        wakeup_socket = self._wakeup_reader
+        handler, wakeup_socket = self.handler, self._wakeup_reader
         assert wakeup_socket is not None
-        poller.register(wakeup_socket, zmq.POLLIN)
         wakeup_fd = wakeup_socket.fileno()
-        wake_at: float | None = monotonic()
+        sockets.descriptors.append((wakeup_fd, POLLIN))
+        now = wake_at = monotonic()
         finishing = False
         while not self._stopping and sockets.refusal is None:
-            self._sleep_until = math.inf if wake_at is None else wake_at
-            if self._woken:
-                timeout: int | None = 0
-            elif wake_at is None:
-                timeout = None
+            ready = sockets.unsignalled() if sockets.used else []
+            self._sleep_until = wake_at = min(wake_at, handler.lend_sockets(sockets.send_frames, now) or math.inf)
+            if self._woken or ready:
+                timeout = 0
             else:
-                timeout = max(0, math.ceil((wake_at - monotonic()) * 1000))
-            ready = poller.poll(timeout)
-            self._sleep_until = AWAKE
-            self._woken = False
-            now = monotonic()
-            if wake_at is not None and now - wake_at > SUSPENSION_MIN:
+                timeout = -1 if wake_at == math.inf else max(0, math.ceil((wake_at - monotonic()) * 1000))
+            try:
+                ready += poll(sockets.descriptors, timeout)
+            finally:
+                self._sleep_until = AWAKE
+                now = monotonic()
+                handler.reclaim_sockets(now)
+            must_step = self._woken or now >= wake_at or not ready
+            if must_step:
+                self._woken = False
+            if now - wake_at > SUSPENSION_MIN:
                 handler.on_suspended(now - wake_at)
-            for found, _ in ready:
-                reader = readers.get(found)
-                if reader is not None:
-                    sockets.read(found, *reader, now)
-                elif found == wakeup_fd:
+            for descriptor, _ in ready:
+                if descriptor == wakeup_fd:
                     self._drain_wakeups(wakeup_socket)
-            while commands:
-                commands.popleft()(now)
-            network.expire_requests(now)
-            wake_at = handler.step(now)
-            refresh_at = metadata.step(now)
-            if network.effects and sockets.apply_effects(now):
-                self._woken = True
-            if sockets.check_subs_at and now >= sockets.check_subs_at:
-                sockets.reopen_silent_subs(now)
-            for due in (refresh_at, network.next_deadline(), sockets.check_subs_at or None):
-                if due is not None and (wake_at is None or due < wake_at):
-                    wake_at = due
+                must_step |= sockets.read(descriptor, now)
+            if must_step or self._commands:
+                wake_at = self._step(sockets, now)
             handler.after_step()
             if self.orphaned:
                 if handler.wind_down(now):
                     self._stopping = True
                 elif not finishing:
                     finishing = self._woken = True  # it has only begun to: there is something to send
+
+    def _step(self, sockets: ClientSockets, now: float) -> float:
+        """Lets the core decide, and carries out its effects. Returns when the next step is due."""
+        handler, network, commands = self.handler, self.handler.network, self._commands
+        while commands:
+            commands.popleft()(now)
+        network.expire_requests(now)
+        step_at, refresh_at = handler.step(now), handler.metadata.step(now)
+        if network.effects and sockets.apply_effects(now):
+            self._woken = True
+        if sockets.check_subs_at and now >= sockets.check_subs_at:
+            sockets.reopen_silent_subs(now)
+        wake_at = sockets.check_subs_at or math.inf
+        for due in (step_at, refresh_at, network.next_deadline()):
+            if due is not None and due < wake_at:
+                wake_at = due
+        return wake_at
 
     @staticmethod
     def _drain_wakeups(wakeup_socket: socket.socket) -> None:

@@ -6,6 +6,7 @@ The core does no I/O: it is given the time, and leaves in the `NetworkClient` wh
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Literal
 
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import Body, NetworkClient
@@ -13,7 +14,10 @@ from zbroker.errors import ZBrokerError
 from zbroker.protocol import messages
 from zbroker.units import Address
 
-OnPush = Callable[[Address, messages.Push, Body, float], None]
+OnPush = Callable[[Address, messages.Push, Body, float], bool | None]
+SendOutcome = Literal["sent", "refused", "sent, with messages to read"]
+SendFrames = Callable[[Address, bytes, Body], SendOutcome]
+"""Gives a request's head and body to the socket of a node."""
 
 
 class LoopHandler:
@@ -23,11 +27,18 @@ class LoopHandler:
         self.network = network
         self.metadata = metadata
         self.on_push: OnPush = lambda _address, _push, _body, _now: None
-        """Takes the batches and beacons that a node pushes. Only consumers subscribe to partitions."""
+        """Takes the batches and beacons that a node pushes. Returns True if `step` has nothing to do about it."""
 
     def step(self, _now: float, /) -> float | None:
         """Does what is due; returns when to call again if nothing arrives before."""
         raise NotImplementedError
+
+    def lend_sockets(self, _send_frames: SendFrames, _now: float, /) -> float | None:
+        """The thread goes to sleep, and another one may send meanwhile. Returns when to wake up at the latest."""
+        return None
+
+    def reclaim_sockets(self, _now: float, /) -> None:
+        """The thread has woken up. Once this returns, no other thread uses the sockets."""
 
     def on_suspended(self, _seconds: float, /) -> None:
         """The process was stopped for so many seconds, with Ctrl-Z for instance."""

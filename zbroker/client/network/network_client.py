@@ -16,6 +16,7 @@ cancelled                     `on_complete` is not called
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 from heapq import heappop, heappush
 from typing import Literal, NamedTuple
 
@@ -71,6 +72,11 @@ class SubjectSubscription(NamedTuple):
 Effect = Transmit | Disconnect | SubjectSubscription
 
 
+@cache
+def _operation(kind: type[Message]) -> object:
+    return kind.__struct_config__.tag
+
+
 class NetworkClient:
     """All requests of one client, to all nodes."""
 
@@ -108,17 +114,21 @@ class NetworkClient:
         """Sends a request; `timeout` in seconds. A `oneway` request ends when the socket has taken it."""
         if address not in self.hellos and address not in self.first_asked_at:
             self.first_asked_at[address] = now
-        self._last_id += 1
-        request_id = self._last_id
-        message.id = request_id
-        if self.has_key and isinstance(message, Produce | RestoreRecords):
-            message.body_crc = body_crc(body)
+        head = self.next_head(message, body)
+        request_id = self._last_id = message.id
         request = InFlightRequest(request_id, address, message, now + timeout, on_complete)
         self.requests[request_id] = request
         self.in_flight_counts[address] = self.in_flight_counts.get(address, 0) + 1
         heappush(self._deadlines, (request.deadline, request_id))
-        self.effects.append(Transmit(address, encode(message), body, request_id if oneway else 0))
+        self.effects.append(Transmit(address, head, body, request_id if oneway else 0))
         return request
+
+    def next_head(self, message: Message, body: Body) -> bytes:
+        """Encodes a message as the next request."""
+        message.id = self._last_id + 1
+        if self.has_key and isinstance(message, Produce | RestoreRecords):
+            message.body_crc = body_crc(body)
+        return encode(message)
 
     def free_slots(self, address: Address) -> int:
         """How many more batches and fetches a node may be sent now."""
@@ -148,7 +158,7 @@ class NetworkClient:
         self._remove(request.id)
         if isinstance(reply, ErrorReply):
             request.on_complete(request, from_error_reply(reply), None, now)
-        elif reply.__struct_config__.tag != request.message.__struct_config__.tag:
+        elif _operation(type(reply)) != _operation(type(request.message)):
             error = InternalError(f"the server answered with {type(reply).__name__}")
             request.on_complete(request, error, None, now)
         else:

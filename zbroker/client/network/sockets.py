@@ -8,6 +8,13 @@ A DEALER is closed when its connection is lost or refused, or when an answer is 
 so that a node which restarts gets nothing that was queued for it before. A socket that cannot be opened (no file
 descriptors left, or an invalid address) counts as a lost connection. A SUB reconnects by itself, and is reopened when
 its beacons do not arrive.
+
+The thread waits for the sockets' descriptors, not for the sockets, so that another thread may send meanwhile. A
+descriptor signals only new events, and any call on its socket may swallow the signal. So a socket is read until it is
+empty, and is queried before the next wait if it was `used` in any other way.
+
+While the application computes, each call that releases the GIL (a send, a receive, a poll) costs this thread 5 ms.
+Querying a socket keeps the GIL, so it is queried rather than read in vain.
 """
 
 from __future__ import annotations
@@ -20,13 +27,12 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from time import monotonic
-from typing import Any
 
 import zmq
 
 from zbroker.client.logger import log
 from zbroker.client.network.handshakes import Handshakes, Reason, read_mechanism
-from zbroker.client.network.loop_handler import LoopHandler
+from zbroker.client.network.loop_handler import LoopHandler, SendOutcome
 from zbroker.client.network.network_client import Body, Disconnect, SubjectSubscription, Transmit
 from zbroker.dns import is_numeric, resolve_host
 from zbroker.errors import Forbidden, KeyRefused, ZBrokerError
@@ -34,6 +40,7 @@ from zbroker.protocol import frames, messages
 from zbroker.security.keys import KeyFile
 from zbroker.units import Address
 from zbroker.version import __version__
+from zbroker.zmq_calls import EVENTS, MORE, NOBLOCK, POLLIN, POLLOUT, send
 
 ZERO_COPY_MIN = 64 * 1024
 """Bytes from which on a frame is not copied."""
@@ -69,7 +76,7 @@ class ServerSockets:
         self.outbox: deque[Transmit] = deque()
         """Messages that the DEALER has not taken yet."""
         self.blocked = False
-        """Whether the DEALER is full; the poller tells when it takes more."""
+        """Whether the DEALER is full; its descriptor tells when it takes more."""
         self.subjects: dict[bytes, None] = {}
         self.heard_at = 0.0
         self.opened_at = 0.0
@@ -91,9 +98,12 @@ class ClientSockets:
         sub_rcvhwm: int = 1000,
         key: KeyFile | None = None,
     ) -> None:
-        self.poller = zmq.Poller()
-        self.readers: dict[Any, tuple[ServerSockets, str]] = {}
-        """The open sockets, each with its node and its kind."""
+        self.descriptors: list[tuple[int, int]] = []
+        """What the thread waits for, with the events."""
+        self.used: dict[zmq.Socket[bytes], None] = {}
+        """Sockets that may have events although their descriptors do not signal it."""
+        self._descriptor_of: dict[zmq.Socket[bytes], int] = {}
+        self._readers: dict[int, tuple[zmq.Socket[bytes], ServerSockets]] = {}
         self.check_subs_at = 0.0
         """When to call `reopen_silent_subs`; 0 while there is no SUB."""
         self.refusal: KeyRefused | None = None
@@ -118,33 +128,48 @@ class ClientSockets:
 
     # Reading ---
 
-    def read(self, sock: Any, server: ServerSockets, kind: str, now: float) -> None:
-        if sock.closed:
-            return
-        if kind == "dealer":
+    def unsignalled(self) -> list[tuple[int, int]]:
+        """The descriptors of the `used` sockets that have events, as a poll would return them."""
+        found = []
+        for sock in self.used:
+            descriptor = self._descriptor_of[sock]
+            server = self._readers[descriptor][1]
+            if int(sock.get(EVENTS)) & (POLLIN | POLLOUT if server.blocked and sock is server.dealer else POLLIN):
+                found.append((descriptor, POLLIN))
+        self.used.clear()
+        return found
+
+    def read(self, descriptor: int, now: float) -> bool:
+        """Reads the socket behind a descriptor, if there is one. False if the core needs no step because of it."""
+        reader = self._readers.get(descriptor)
+        if reader is None:
+            return True
+        sock, server = reader
+        if sock is server.sub:
+            return self._read_sub(sock, server, now)
+        if sock is server.dealer:
             if server.blocked:
                 self._flush_outbox(server, now)
             self._read_dealer(sock, server, now)
-        elif kind == "sub":
-            self._read_sub(sock, server, now)
         else:
+            self.used[sock] = None
             self._read_monitor(sock, server, now)
+        return True
 
     def _read_dealer(
         self, sock: zmq.Socket[bytes], server: ServerSockets, now: float, limit: int = MESSAGES_PER_TURN
     ) -> None:
         network, address = self._handler.network, server.address
         for _ in range(limit):
-            try:
-                parts = sock.recv_multipart(zmq.NOBLOCK, copy=False)
-            except zmq.Again:
+            parts = _receive(sock) if int(sock.get(EVENTS)) & POLLIN else None
+            if not parts:
                 return
             try:
-                reply = frames.decode_reply(parts[0].bytes)
+                reply = frames.decode_reply(parts[0])
             except ZBrokerError as error:
                 log.warning("%s: %s sent what is not a reply: %s", self._name, address, error)
                 continue
-            body = _frame_content(parts[1]) if len(parts) > 1 else None
+            body = parts[1] if len(parts) > 1 else None
             if body is not None and frames.has_foreign_body(reply, body):
                 self._drop_connection(server, "frames were removed on their way here", now)
                 return
@@ -161,6 +186,7 @@ class ClientSockets:
             network.on_reply(address, reply, body, now)
             if sock.closed:
                 return
+        self.used[sock] = None
 
     def _on_denied(self, server: ServerSockets, reply: messages.ErrorReply, now: float) -> bool:
         """Looks at an error for a missing right or a removed key. Returns whether it has closed the connection."""
@@ -173,26 +199,28 @@ class ClientSockets:
             self._reopen_sub(server, now)
         return reply.code == KeyRefused.code
 
-    def _read_sub(self, sock: zmq.Socket[bytes], server: ServerSockets, now: float) -> None:
-        handler = self._handler
-        server.heard_at = now
+    def _read_sub(self, sock: zmq.Socket[bytes], server: ServerSockets, now: float) -> bool:
+        handler, must_step = self._handler, False
         for _ in range(MESSAGES_PER_TURN):
+            parts = _receive(sock)
+            if not parts:
+                return must_step
+            server.heard_at = now
             try:
-                parts = sock.recv_multipart(zmq.NOBLOCK, copy=False)
-            except zmq.Again:
-                return
-            if len(parts) < 2:
-                continue
-            try:
-                head = parts[1].bytes
-                if parts[0].bytes == frames.CLUSTER_SUBJECT:
-                    handler.metadata.on_change(frames.decode_cluster_change(head), now)
-                else:
-                    body = _frame_content(parts[2]) if len(parts) > 2 else None
-                    if not frames.has_foreign_body(push := frames.decode_push(head), body):
-                        handler.on_push(server.address, push, body, now)
+                if len(parts) > 1 and parts[0] == frames.CLUSTER_SUBJECT:
+                    must_step = True
+                    handler.metadata.on_change(frames.decode_cluster_change(parts[1]), now)
+                elif len(parts) > 1:
+                    push, body = frames.decode_push(parts[1]), parts[2] if len(parts) > 2 else None
+                    if push.body_crc < 0 or not frames.has_foreign_body(push, body):
+                        must_step |= not handler.on_push(server.address, push, body, now)
             except ZBrokerError as error:
+                must_step = True
                 log.warning("%s: %s pushed what is not known here: %s", self._name, server.address, error)
+            if not int(sock.get(EVENTS)) & POLLIN:
+                return must_step
+        self.used[sock] = None
+        return True
 
     def _read_monitor(self, sock: zmq.Socket[bytes], server: ServerSockets, now: float) -> None:
         lost, is_closed = None, False
@@ -278,6 +306,17 @@ class ClientSockets:
                     self._subscribe(effect, now)
         return self._sent_oneway
 
+    def send_frames(self, address: Address, head: bytes, body: Body) -> SendOutcome:
+        """Sends a request from another thread, while the client's thread sleeps."""
+        server = self._servers.get(address)
+        if server is None or server.dealer is None or server.outbox or not _send(server.dealer, head, body):
+            return "refused"
+        self.used[server.dealer] = None  # first, as Ctrl-C may interrupt the query
+        if int(server.dealer.get(EVENTS)) & POLLIN:
+            return "sent, with messages to read"
+        self.used.clear()
+        return "sent"
+
     def _server(self, address: Address) -> ServerSockets:
         server = self._servers.get(address)
         if server is None:
@@ -299,19 +338,17 @@ class ClientSockets:
         dealer, outbox = server.dealer, server.outbox
         if dealer is None:
             return
+        self.used[dealer] = None
         while outbox:
             effect = outbox[0]
             if not _send(dealer, effect.head, effect.body):
                 server.blocked = True
-                self.poller.register(dealer, zmq.POLLIN | zmq.POLLOUT)
                 return
             outbox.popleft()
             if effect.oneway:
                 self._handler.network.on_sent(effect.oneway, now)
                 self._sent_oneway = True
-        if server.blocked:
-            server.blocked = False
-            self.poller.register(dealer, zmq.POLLIN)
+        server.blocked = False
 
     def _open_dealer(self, server: ServerSockets) -> None:
         """Opens and connects a DEALER. If that fails, the core learns of it in the next turn of the loop."""
@@ -336,10 +373,8 @@ class ClientSockets:
         dealer.ipv6 = True
         self._handshakes.prepare(dealer, server.address)
         server.monitor = dealer.get_monitor_socket(_MONITORED_EVENTS)
-        self.readers[dealer] = (server, "dealer")
-        self.readers[server.monitor] = (server, "monitor")
-        self.poller.register(dealer, zmq.POLLIN)
-        self.poller.register(server.monitor, zmq.POLLIN)
+        self._register(dealer, server)
+        self._register(server.monitor, server)
         dealer.connect(self._endpoint(server, 0))
         hello = messages.Hello(software=f"zbroker-python {__version__}")
         _send(dealer, frames.encode(hello), None)  # fails only if the node has refused already, which the monitor tells
@@ -363,14 +398,25 @@ class ClientSockets:
             monitor.close(0)
         dealer.close(linger)
 
+    def _register(self, sock: zmq.Socket[bytes], server: ServerSockets) -> None:
+        descriptor = self._descriptor_of[sock] = int(sock.get(zmq.FD))
+        self._readers[descriptor] = (sock, server)
+        self.descriptors.append((descriptor, POLLIN))
+        self.used[sock] = None
+
     def _unregister(self, sock: zmq.Socket[bytes]) -> None:
-        if self.readers.pop(sock, None) is not None:
-            self.poller.unregister(sock)
+        self.used.pop(sock, None)
+        descriptor = self._descriptor_of.pop(sock, None)
+        if descriptor is not None:
+            del self._readers[descriptor]
+            self.descriptors.remove((descriptor, POLLIN))
 
     # Subscriptions ---
 
     def _subscribe(self, effect: SubjectSubscription, now: float) -> None:
         server = self._server(effect.address)
+        if server.sub is not None:
+            self.used[server.sub] = None
         if effect.action == "add":
             if effect.subject not in server.subjects:
                 server.subjects[effect.subject] = None
@@ -414,8 +460,7 @@ class ClientSockets:
         for subject in server.subjects:
             sub.subscribe(subject)
         sub.connect(self._endpoint(server, 1))
-        self.readers[sub] = (server, "sub")
-        self.poller.register(sub, zmq.POLLIN)
+        self._register(sub, server)
 
     def _close_sub(self, server: ServerSockets) -> None:
         sub = server.sub
@@ -489,18 +534,27 @@ def resolve_in_background(host: str, on_resolved: Callable[[list[str] | str], ob
         resolve()
 
 
-def _frame_content(frame: zmq.Frame) -> bytes | memoryview:
-    return frame.buffer if len(frame) >= ZERO_COPY_MIN else frame.bytes
+def _receive(sock: zmq.Socket[bytes]) -> list[frames.Frame]:
+    """The frames of the next message; none if there is no message."""
+    parts: list[frames.Frame] = []
+    try:
+        while True:
+            frame = sock.recv(NOBLOCK, copy=False)
+            parts.append(frame.buffer if len(frame) >= ZERO_COPY_MIN else frame.bytes)
+            if not frame.more:
+                return parts
+    except zmq.Again:
+        return []
 
 
 def _send(dealer: zmq.Socket[bytes], head: bytes, body: Body) -> bool:
     """Whether a socket has taken a message."""
     try:
-        if body is None:
-            dealer.send(head, zmq.NOBLOCK)
-        else:
-            dealer.send(head, zmq.NOBLOCK | zmq.SNDMORE)
-            dealer.send(body, zmq.NOBLOCK, copy=len(body) < ZERO_COPY_MIN)
+        send(dealer, head, NOBLOCK if body is None else MORE)
+        if body is not None and len(body) < ZERO_COPY_MIN:
+            send(dealer, body, NOBLOCK)
+        elif body is not None:
+            dealer.send(body, NOBLOCK, copy=False)
     except zmq.Again:
         return False
     return True

@@ -114,6 +114,8 @@ class Accumulator:
         self.free_bytes = buffer_bytes
         self.wake: Callable[[float], None] = lambda _by: None
         """Wakes the client's thread, unless it wakes by itself before the monotonic time given."""
+        self.send_directly: Callable[[str, int, PreparedRecords], Delivery | None] | None = None
+        """Tries to send a lone record of a topic's partition from the calling thread (`direct_sender`)."""
         self.stall_reason: Callable[[], str] = str
         """Why records are not acknowledged, for an error's sentence; empty if nothing is known to be wrong."""
         self.on_unreported: Callable[[str, int, ZBrokerError], None] = lambda *_: None
@@ -123,7 +125,7 @@ class Accumulator:
         self.linger = linger
         self._clock = clock
         self._wall_clock = wall_clock
-        self._delivery_timeout = delivery_timeout
+        self.delivery_timeout = delivery_timeout
         self._max_open_time = max(linger, delivery_timeout / OPEN_TIME_DIVISOR)
         self._record_max = record_max
         self._next_partition = first_partition
@@ -214,7 +216,11 @@ class Accumulator:
             batch = batches.by_partition[index]
             appender = batch.appender
             if batch.sealed or appender is None:
-                delivery = self._open_batch(batches, index, records)
+                is_lone = not (self._open_batches or self.sealed) and len(records.values) == 1
+                delivery = None
+                if is_lone and self.send_directly is not None and batches.partitions_known:
+                    delivery = self.send_directly(batches.topic, index, records)
+                delivery = delivery or self._open_batch(batches, index, records)
                 if delivery is None and not batches.by_partition[index].sealed:
                     continue  # a signal's handler has opened one meanwhile
                 return delivery
@@ -339,6 +345,12 @@ class Accumulator:
             self.keyless_appenders[batches.topic] = batches.appenders[batches.sticky_partition]
         return batches.sticky_partition
 
+    def new_batch(self, topic: str, partition: int, limit: int) -> ProducerBatch:
+        """An empty batch for up to `limit` bytes, whose time runs from now on. It is registered nowhere."""
+        batch = ProducerBatch(self, topic, partition, limit=limit, opened_at=self._clock(), wall_clock=self._wall_clock)
+        batch.deadline = batch.opened_at + self.delivery_timeout
+        return batch
+
     def _open_batch(self, batches: TopicBatches, partition: int, records: PreparedRecords) -> Delivery | None:
         """Opens a batch with its first records.
 
@@ -349,16 +361,8 @@ class Accumulator:
         limit = max(min(self.batch_bytes, max(share, BATCH_BYTES_MIN)), records.size + 1)
         if batches.record_max + 1 < limit:
             limit = batches.record_max + 1
-        batch = ProducerBatch(
-            self,
-            batches.topic,
-            partition if batches.partitions_known else UNKNOWN_PARTITION,
-            limit=limit,
-            opened_at=self._clock(),
-            wall_clock=self._wall_clock,
-        )
+        batch = self.new_batch(batches.topic, partition if batches.partitions_known else UNKNOWN_PARTITION, limit)
         batch.reserved_bytes = min(limit, self.buffer_bytes)
-        batch.deadline = batch.opened_at + self._delivery_timeout
         open_appender(batch)
         delivery = batch.append(records)
         # From here until the batch is registered everywhere nothing is called, so no signal's handler can run.

@@ -61,7 +61,7 @@ class Producer(BaseClient):
             it.
         linger_ms: milliseconds that a batch waits for more records; less than `delivery_timeout`. A batch is sent
             earlier when it is full, or when somebody waits for it (`Delivery.result`, `flush`). It is sent later while
-            five batches of its partition are unacknowledged.
+            five batches of its partition are unacknowledged. With 0 and `acks="all"`, a lone record leaves at once.
         batch_bytes: approximate size of a batch; a larger record is sent alone.
         compression: `"none"`, `"lz4"` or `"zstd"`, for each batch as a whole.
         buffer_bytes: bytes of records that may wait to be sent and acknowledged; beyond that `send` waits.
@@ -187,7 +187,8 @@ class Producer(BaseClient):
         self._check_open()
         check_destination(topic, partition, timestamp)
         value = to_bytes(value) if self._serialize is None else self._serialize(value)
-        key = to_bytes(key, "key") if self._serialize_key is None else self._serialize_key(key)
+        if key is not None:
+            key = to_bytes(key, "key") if self._serialize_key is None else self._serialize_key(key)
         self._start()
         return self._accumulator.append(
             topic, value, key, partition, timestamp, checked_headers(headers), on_delivery, block=self._max_block
@@ -318,7 +319,9 @@ class Producer(BaseClient):
 
     def _start(self) -> None:
         """Starts the client's thread, unless it runs."""
-        if not self._connection.started and not wait_for_orphans(self._max_block):
+        if self._connection.started:
+            return
+        if not wait_for_orphans(self._max_block):
             raise BufferFull(
                 f"{ORPHANS_MAX} producers that were never closed still have records to send; close them, or send "
                 "everything through one"

@@ -11,11 +11,12 @@ from collections.abc import Callable
 
 from zbroker.client.logger import log
 from zbroker.client.network.backoff import earliest
-from zbroker.client.network.loop_handler import LoopHandler
+from zbroker.client.network.loop_handler import LoopHandler, SendFrames
 from zbroker.client.network.metadata import MetadataCache, TopicView
 from zbroker.client.network.network_client import NetworkClient
 from zbroker.client.producer.accumulator import Accumulator
 from zbroker.client.producer.delivery import ProducerBatch
+from zbroker.client.producer.direct_sender import DirectSender
 from zbroker.client.producer.failure_reporter import FailureReporter
 from zbroker.client.producer.partitioner import crc32
 from zbroker.client.producer.sender import Sender, SenderContext, SenderSettings
@@ -49,24 +50,48 @@ class ProducerLoop(LoopHandler):
         self._failure_reporter = FailureReporter(lambda by: accumulator.wake(by))
         accumulator.on_unreported = self._failure_reporter.add
         self._winding_down = False
+        self.direct_sender: DirectSender | None = None
+        if settings.idempotent and not accumulator.linger:
+            self.direct_sender = DirectSender(self._context, self.queues, self._active)
+            accumulator.send_directly = self.direct_sender.send
 
     # What the thread calls ---
 
     def step(self, now: float) -> float | None:
         """Sends what is due; returns when to call again if nothing arrives before."""
+        accumulator, context = self._accumulator, self._context
+        if context.finished and len(context.finished) == len(accumulator.incomplete) and self._is_calm():
+            self._active.clear()  # every batch has its outcome
+            return self._failure_reporter.step(now)
         self._update_partitions(now)
-        wake_at = self._accumulator.seal_due(now, self._can_go_soon)
-        wake_at = earliest(wake_at, self._accumulator.oldest_deadline())
-        wake_at = earliest(wake_at, self._failure_reporter.step(now))
-        wake_at = earliest(wake_at, self._take_batches(now))
+        dues = [accumulator.seal_due(now, self._can_go_soon), accumulator.oldest_deadline()]
+        dues += self._failure_reporter.step(now), self._take_batches(now)
         if self._active:
-            if self._context.settings.idempotent:
-                wake_at = earliest(wake_at, self._context.identity.step(now))
+            if context.settings.idempotent:
+                dues.append(context.identity.step(now))
             for queue in list(self._active):
-                wake_at = earliest(wake_at, queue.step(now))
+                dues.append(queue.step(now))
                 if queue.is_empty:
                     del self._active[queue]
-        return wake_at
+        return min([due for due in dues if due is not None], default=None)
+
+    def _is_calm(self) -> bool:
+        """Whether nothing waits for metadata or for a partition, and the newest metadata are taken into account."""
+        metadata = self.metadata
+        return self._seen_updates == metadata.update_count and not (
+            self._awaiting_partitions or metadata.unknown_topics or self._context.stalled.reasons
+        )
+
+    def lend_sockets(self, send_frames: SendFrames, now: float) -> float | None:
+        """Lets the application send a lone record itself."""
+        if self.direct_sender is None or self.network.effects or not self._is_calm():
+            return None
+        return self.direct_sender.lend(send_frames, now)
+
+    def reclaim_sockets(self, now: float) -> None:
+        """Takes over the record that the application has sent."""
+        if self.direct_sender is not None:
+            self.direct_sender.reclaim(now)
 
     def stall_reason(self) -> str:
         """Why records wait, for an error's sentence; empty if nothing is known to be wrong."""

@@ -45,6 +45,7 @@ from zbroker.client.network.metadata import LeaderAndEpoch, MetadataCache
 from zbroker.client.network.network_client import Body, InFlightRequest, NetworkClient, ReplyOrError
 from zbroker.client.network.routed_request import with_unknown_outcome
 from zbroker.client.producer.accumulator import Accumulator
+from zbroker.client.producer.batch_appender import PreparedRecords
 from zbroker.client.producer.delivery import ProducerBatch
 from zbroker.client.producer.producer_identity import ProducerIdentity
 from zbroker.client.producer.stalled_partitions import StalledPartitions
@@ -59,7 +60,7 @@ from zbroker.errors import (
     ZBrokerError,
 )
 from zbroker.protocol import messages
-from zbroker.protocol.batch import set_producer
+from zbroker.protocol.batch import encode_batch, set_producer
 from zbroker.units import Address
 
 MAX_IN_FLIGHT = 5
@@ -149,6 +150,8 @@ class Sender:
         """The requests in flight, by their unacknowledged batch."""
         self._next_sequence = 0
         self._next_send_order = 0
+        self._last_count = 0
+        """The records in the batch that was sent last."""
         self._sequence_gap = False
         self._out_of_order_count = 0
         self._leader: LeaderAndEpoch | None = None
@@ -184,7 +187,7 @@ class Sender:
         if self.is_empty:
             self._context.stalled.remove(self.tp)
             return None
-        deadline = min(batches[0].deadline for batches in (self.unsent, self.unacked) if batches)
+        deadline = min((self.unsent or self.unacked)[0].deadline, (self.unacked or self.unsent)[0].deadline)
         view = metadata.topics.get(self.tp.topic)
         if view is not None and view.topic_id != self.topic_id:
             # The topic was created again. What was sent to the old one is gone, and the new one has no sequences yet.
@@ -203,7 +206,7 @@ class Sender:
                 metadata.refresh_urgently(now)
             return min(deadline, self._retry_at)
         if not settings.idempotent or self._context.identity.known:
-            self._send_ready(leader.address, now)
+            self.send_ready(leader.address, now)
         return deadline
 
     def fail_all(self, error: ZBrokerError) -> None:
@@ -224,7 +227,7 @@ class Sender:
 
     # Sending ---
 
-    def _send_ready(self, address: Address, now: float) -> None:
+    def send_ready(self, address: Address, now: float) -> None:
         """Sends unacknowledged batches again if they need it; else new ones."""
         if len(self._requests) < len(self.unacked):
             if not self._requests:
@@ -250,6 +253,7 @@ class Sender:
         """Gives a new batch its sequence."""
         batch.send_order = self._next_send_order
         self._next_send_order += 1
+        self._last_count = batch.count
         identity = self._context.identity
         if self._context.settings.idempotent:
             self.epoch = max(self.epoch, identity.producer_epoch)
@@ -270,10 +274,6 @@ class Sender:
     def _send(self, batch: ProducerBatch, address: Address, now: float) -> None:
         batch.attempts += 1
         settings = self._context.settings
-        request = messages.Produce(
-            topic=self.tp.topic, topic_id=self.topic_id, partition=self.tp.partition, acks=settings.acks,
-            timeout=int(settings.request_timeout * 1000),
-        )  # fmt: skip
 
         def answered(request: InFlightRequest, outcome: ReplyOrError, _body: Body, at: float) -> None:
             if self._requests.get(batch) is request:
@@ -281,9 +281,46 @@ class Sender:
                 self._on_reply(batch, outcome, at)
 
         self._requests[batch] = self._context.network.send(
-            address, request, answered, now=now, timeout=settings.request_timeout + REPLY_MARGIN,
+            address, self._new_request(), answered, now=now, timeout=settings.request_timeout + REPLY_MARGIN,
             body=batch.encoded, oneway=settings.acks == "none",
         )  # fmt: skip
+
+    def _new_request(self) -> messages.Produce:
+        settings = self._context.settings
+        return messages.Produce(
+            topic=self.tp.topic, topic_id=self.topic_id, partition=self.tp.partition, acks=settings.acks,
+            timeout=int(settings.request_timeout * 1000),
+        )  # fmt: skip
+
+    # For `direct_sender`: these two change nothing here ---
+
+    def ready_leader(self) -> Address | None:
+        """Where `step` would send a new batch at once. None unless all is well, and records come one by one."""
+        context, leader, unacked = self._context, self._leader, self.unacked
+        view = context.metadata.topics.get(self.tp.topic)
+        if (
+            self._last_count != 1 or self.unsent or self._last_error is not None or self._sequence_gap
+            or len(self._requests) < len(unacked)
+            or (unacked and self._next_send_order - unacked[0].send_order >= MAX_IN_FLIGHT)
+            or view is None or view.topic_id != self.topic_id
+            or leader is None or context.metadata.leader(*self.tp) is not leader
+            or leader.address is None or leader.address not in context.network.connected
+            or context.network.free_slots(leader.address) <= 0
+        ):  # fmt: skip
+            return None
+        return leader.address
+
+    def predict_request(self, batch: ProducerBatch, record: PreparedRecords) -> tuple[bytes, bytearray]:
+        """Seals an empty batch with one record. Returns the head and the body that it would be sent with next."""
+        context = self._context
+        timestamp = batch.base_ms if record.timestamp is None else record.timestamp
+        batch.sealed, batch.count, batch.timestamp_runs = True, 1, ((0, timestamp - batch.base_ms),)
+        batch.encoded = body = encode_batch(
+            [(0, record.keys[0] if record.keys else None, record.values[0], record.headers)],
+            base_timestamp=timestamp, max_timestamp=timestamp, codec=context.settings.codec, size_hint=record.size,
+            producer_id=context.identity.producer_id, producer_epoch=self.epoch, base_sequence=self._next_sequence,
+        )  # fmt: skip
+        return context.network.next_head(self._new_request(), body), body
 
     # Answers ---
 

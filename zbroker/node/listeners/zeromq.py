@@ -28,6 +28,7 @@ from zbroker.protocol.batch import Buffer
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import ClusterChange, ErrorReply, FetchReply, Push, Reply
 from zbroker.security.keys import KeyFile
+from zbroker.zmq_calls import MORE, NOBLOCK, POLLIN, poll, send
 
 REPLIES_MAX = 1000
 """Replies that may wait for one client before more are dropped."""
@@ -52,10 +53,6 @@ _CHOSEN_ID = (
     "the client has chosen its own routing id, and could get the answers to another client's requests with it; "
     "leave ZMQ_ROUTING_ID (ZMQ_IDENTITY) unset"
 )
-
-# Plain numbers: zmq's own are enumerations, and combining those costs more than sending.
-NOBLOCK = int(zmq.NOBLOCK)
-MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 
 
 class ZmqListener:
@@ -205,6 +202,9 @@ class ZmqListener:
                 yield client, frames, key
             else:
                 self._reject(client, frames, refusal)
+            if number == 1 and not poll([(self.router, POLLIN)], 0):  # cheaper than `zmq.Again`
+                self.to_poll.discard(self.router)
+                return
         self.to_poll.add(self.router)
 
     def subscriptions(self, limit: int, allows: Callable[[str, bytes], bool] = lambda *_: False) -> Iterator[bytes]:
@@ -219,21 +219,16 @@ class ZmqListener:
         """Sends a reply, or drops it where the client is gone or does not read."""
         if self._key is not None and isinstance(message, FetchReply):
             message.body_crc = wire.body_crc(body)
-        frames: list[Buffer] = (
-            [to.client, b"", wire.encode(message)] if to.delimited else [to.client, wire.encode(message)]
-        )
-        send = self.router.send
-        self.to_poll.add(self.router)
+        router, head = self.router, wire.encode(message)
+        self.to_poll.add(router)
         try:
-            for frame in frames[:-1]:
-                send(frame, MORE)
-            if body is None:
-                send(frames[-1], NOBLOCK)
-            elif len(body) <= COPY_MAX:
-                send(frames[-1], MORE)
-                send(body, NOBLOCK)
-            else:
-                send(frames[-1], MORE)
+            send(router, to.client, MORE)
+            if to.delimited:
+                send(router, b"", MORE)
+            send(router, head, NOBLOCK if body is None else MORE)
+            if body is not None and len(body) <= COPY_MAX:
+                send(router, body, NOBLOCK)
+            elif body is not None:
                 self._send_large(to.client, body)
         except zmq.Again:
             self.counters["replies_dropped_slow"] += 1
@@ -249,18 +244,18 @@ class ZmqListener:
             return  # the empty prefix of a user who may read `*` would match an internal topic too
         if self._key is not None and isinstance(head, Push):
             head.body_crc = wire.body_crc(None if batch is None or len(batch) > PUSHED_BATCH_MAX else batch)
-        send = self.xpub.send
-        self.to_poll.add(self.xpub)
-        send(subject, MORE)
+        xpub = self.xpub
+        self.to_poll.add(xpub)
+        send(xpub, subject, MORE)
         if batch is None or len(batch) > PUSHED_BATCH_MAX:
-            send(wire.encode(head), NOBLOCK)
+            send(xpub, wire.encode(head), NOBLOCK)
             return
-        send(wire.encode(head), MORE)
+        send(xpub, wire.encode(head), MORE)
         received: object = getattr(batch, "obj", None)
         if isinstance(received, zmq.Frame):
-            send(received, NOBLOCK, copy=False)
+            xpub.send(received, NOBLOCK, copy=False)
         else:
-            send(batch, NOBLOCK)
+            send(xpub, batch, NOBLOCK)
 
     def has_subscribers(self, subject: bytes) -> bool:
         """Whether anybody subscribed to the subject or a prefix of it."""

@@ -19,8 +19,10 @@ from zbroker.client.consumer.consumer_settings import (
 from zbroker.client.consumer.fetcher import Fetcher
 from zbroker.client.consumer.partition_fetcher import PartitionFetcher
 from zbroker.client.consumer.subscription import SubscriptionState
+from zbroker.client.network.loop_handler import SendOutcome
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import (
+    Body,
     Disconnect,
     InFlightRequest,
     NetworkClient,
@@ -211,24 +213,28 @@ class SimulatedProducer(SimulatedClient):
         acks: str = "all",
         interval: tuple[int, int] = (5 * MS, 60 * MS),
         size: int = 60,
+        linger: float = 0.005,
     ) -> None:
         """
         Args:
             topics: how many partitions each topic has, by name.
+            linger: seconds. With 0, the application sends lone records itself.
         """
         super().__init__(name, cluster)
+        self.interruptions = 0.02
+        """How likely Ctrl-C comes while the application sends a record itself."""
         self.history = history
         self.topics = topics
         self.interval = interval
         self.size = size
         self.sending = True
         self.accumulator = Accumulator(
-            batch_bytes=1500, buffer_bytes=1 << 20, linger=0.005, delivery_timeout=DELIVERY_TIMEOUT,
+            batch_bytes=1500, buffer_bytes=1 << 20, linger=linger, delivery_timeout=DELIVERY_TIMEOUT,
             record_max=1 << 20, clock=lambda: self.now, wall_clock=lambda: 1_790_000_000 + self.now,
         )  # fmt: skip
         settings = SenderSettings(acks=acks, codec=0, request_timeout=REQUEST_TIMEOUT)  # type: ignore[arg-type]
         self.sender = ProducerLoop(settings, self.accumulator, self.network, self.metadata, self.rng.random)
-        self.accumulator.wake = lambda _by: self.wake_soon()
+        self.accumulator.wake = lambda by: self._wake(max(0 if linger else int(by * SECOND), cluster.timeline.now + 10))
         self._acks = acks
         self._order = 0
         self._sends: dict[bytes, Send] = {}
@@ -242,7 +248,8 @@ class SimulatedProducer(SimulatedClient):
         for _ in range(self.rng.choice((1, 1, 1, 2, 6))):
             self.put(topic, partition)
         self.cluster.timeline.after(self.rng.randint(*self.interval), self._application)
-        self.wake_soon()
+        if self.accumulator.linger:
+            self.wake_soon()
 
     def put(self, topic: str, partition: int) -> Send:
         """Sends one record."""
@@ -271,6 +278,32 @@ class SimulatedProducer(SimulatedClient):
         elif error is not None:
             sent.outcome = "unknown" if error.outcome_unknown else "fail"
             sent.error = error.code
+
+    def _send_frames(self, address: Address, head: bytes, body: Body) -> SendOutcome:
+        is_interrupted = self.interruptions and self.rng.random() < self.interruptions
+        if not is_interrupted or self.rng.random() < 0.5:
+            self.send(self.nodes[address], [head, bytes(body or b"")])
+        return "refused" if is_interrupted else "sent"
+
+    def run_once(self) -> None:
+        """See `SimulatedClient`."""
+        self.sender.reclaim_sockets(self.now)
+        super().run_once()
+        self.sender.lend_sockets(self._send_frames, self.now)
+
+    def connection_lost(self, node: str) -> None:
+        """See `cluster.Client`."""
+        self.sender.reclaim_sockets(self.now)
+        super().connection_lost(node)
+
+    def receive(self, node: str, lane: str, content: Any) -> None:
+        """See `cluster.Client`."""
+        self.sender.reclaim_sockets(self.now)
+        if self.sender.direct_sender is not None:
+            self.wake_soon()  # even if the message is dropped
+            if lane == "reply":  # as a real connection has a hello
+                self.network.connected.setdefault(self.addresses[node], messages.HelloReply())
+        super().receive(node, lane, content)
 
     def step(self) -> float | None:
         """See `SimulatedClient`."""

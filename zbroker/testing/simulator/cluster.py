@@ -31,7 +31,7 @@ from zbroker.broker.broker import Broker
 from zbroker.broker.interfaces import BrokerSettings, RequestContext
 from zbroker.errors import ZBrokerError
 from zbroker.log.storage import Completion, StorageRequest
-from zbroker.log.write_requests import Truncate, TruncateFully
+from zbroker.log.write_requests import Truncate, TruncateFully, Write
 from zbroker.node.peer_address import PeerAddress
 from zbroker.protocol import frames as wire
 from zbroker.protocol.batch import Buffer
@@ -59,6 +59,8 @@ CLUSTER_KEY, USER_KEY = "cluster".ljust(40, "0"), "user".ljust(40, "0")
 """Public keys. The simulated network says who has sent a message, and encrypts nothing."""
 DISK_STARTS = 1_000_000
 """Most starts on one disk, so that no two disks share an incarnation."""
+WRITES_NOW = 0.7
+"""How likely a lone batch is written at once."""
 
 
 class SteadyRandom(random.Random):
@@ -311,6 +313,24 @@ class DelayedStorage(SimulatedStorage):
         super().submit(request)
         self._schedule(2)
 
+    def write_now(self, folder: str, base: int, position: int, batch: Buffer) -> bool:
+        """Mostly writes at once while the disk is quick. Raises `PowerLost` as `step` does."""
+        machine = self._process.machine
+        if machine.cluster.steady or machine.stalled_at is not None or machine.disk_slowness > 1:
+            return False
+        if self._latency.random() >= WRITES_NOW:
+            return False
+        write = Write(
+            owner=folder, lane="write", base=base, position=position, buffers=[batch],
+            create=False, flushed=-1, epochs=None, flush=[], flush_folder=False,
+        )  # fmt: skip
+        try:
+            write.run_inline(self.disk)
+        except OSError:
+            return False
+        self._process.observed(Completion(write))
+        return True
+
     def reschedule(self) -> None:
         """Gives waiting requests new times, since the disk's speed has changed."""
         self._schedule(self.steps_left)
@@ -448,7 +468,10 @@ class Process:
         if self.frozen:
             self._backlog.append((what, action))
             return
-        action()
+        try:
+            action()
+        except PowerLost:  # in `write_now`
+            self.on_interrupted_request(None)
         if self.alive:
             self._after_call()
 

@@ -466,6 +466,10 @@ class SimulatedStorage:
         """Takes a request for a later step."""
         self._waiting.append(request)
 
+    def write_now(self, folder: str, base: int, position: int, batch: Buffer) -> bool:  # noqa: ARG002
+        """Declines, so that every write takes steps."""
+        return False
+
     def step(self) -> bool:
         """Runs one request or delivers one completion. Returns False where there was none.
 
