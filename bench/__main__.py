@@ -16,7 +16,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench import harness, keys, peers, results, scenarios, table, targets
+from bench import harness, interpreter, keys, peers, results, scenarios, table, targets
 from bench.peers.base import System
 from bench.streams import command as streams
 from zbroker.units import parse_size
@@ -106,4 +106,5 @@ def choose(words: str, found: results.Results) -> list[System]:
 
 
 if __name__ == "__main__":
+    interpreter.switch()
     sys.exit(main())

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from bench import interpreter
 from zbroker.client.consumer.consumer import Consumer
 from zbroker.client.consumer.fetch_merger import BatchSlice
 from zbroker.client.consumer.prefetch_buffer import CompletedFetch
@@ -137,4 +138,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    interpreter.switch()
     main()

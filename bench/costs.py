@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from bench import interpreter
 from bench.results import head, significant
 from bench.worker import BenchError
 from zbroker import Consumer, Producer, __version__
@@ -278,4 +279,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    interpreter.switch()
     sys.exit(main())

@@ -23,7 +23,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from bench import keys
+from bench import interpreter, keys
 from zbroker import Producer, ZBrokerError
 from zbroker.testing.lan import Lan, LanCluster, why_not
 from zbroker.testing.nodes import ClusterProcesses, wait_for
@@ -251,4 +251,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    interpreter.switch()
     main()

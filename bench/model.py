@@ -27,6 +27,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from bench import interpreter
 from bench.costs import BATCH_SIZES, READERS, node_seconds
 from bench.results import head, significant
 from zbroker import Producer, __version__
@@ -223,4 +224,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    interpreter.switch()
     main()

@@ -20,6 +20,7 @@ from multiprocessing.queues import Queue
 from pathlib import Path
 from typing import Any
 
+from bench import interpreter
 from bench.pipeline import pipeline
 from zbroker import Admin, Consumer, Producer
 from zbroker.testing.nodes import running_node
@@ -183,4 +184,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    interpreter.switch()
     main()

@@ -22,6 +22,7 @@ import crc32c
 import msgspec
 import zmq
 
+from bench import interpreter
 from zbroker.testing.nodes import free_ports
 
 BATCH_BYTES = 64 * 1024
@@ -173,4 +174,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    interpreter.switch()
     main()

@@ -19,7 +19,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
-from bench import harness, results, scenarios
+from bench import harness, interpreter, results, scenarios
 from bench.peers import known
 from bench.peers.base import System
 
@@ -113,4 +113,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    interpreter.switch()
     sys.exit(main())

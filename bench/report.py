@@ -194,6 +194,13 @@ def measured_costs() -> str:
     return conditions(found["head"]) + "\n\n" + table(("operation", "CPU time", "in reference loops"), rows)
 
 
+def measured_calls() -> str:
+    """How many Python functions each process calls."""
+    found = json.loads((RESULTS / "calls.json").read_text(encoding="utf-8"))
+    rows = [[row["process"], str(row["record"]), f"{row['batch']:,}"] for row in found["rows"]]
+    return table(("process", "calls for a lone record", "calls for a batch of 1,000 records"), rows)
+
+
 def measured_model() -> str:
     """What several machines carry, and how far the calculation is off here."""
     found = json.loads(MODEL.read_text(encoding="utf-8"))

@@ -15,6 +15,7 @@ import tempfile
 import time
 from pathlib import Path
 
+from bench import interpreter
 from zbroker import Admin, Producer
 from zbroker.testing.nodes import NodeProcess
 from zbroker.units import format_size, parse_size
@@ -65,4 +66,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    interpreter.switch()
     main()

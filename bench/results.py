@@ -10,13 +10,13 @@ import json
 import os
 import platform
 import statistics
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from bench import interpreter
 from bench.peers.base import Client
 
 LESS_IS_BETTER = {
@@ -178,6 +178,6 @@ def machine() -> dict[str, Any]:
         "cpu": model,
         "memory_gib": total,
         "system": f"{platform.system()} {platform.release()}",
-        "python": sys.version.split()[0],
+        "python": interpreter.description(),
         "load_before": round(os.getloadavg()[0], 1),
     }

@@ -24,7 +24,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from bench import load
+from bench import interpreter, load
 from bench.results import head
 from bench.worker import die_with_parent
 from zbroker import Admin, Consumer, Producer, __version__
@@ -32,12 +32,11 @@ from zbroker.testing.nodes import free_ports
 
 STAGES = (
     ("due", "called", "the application's timer wakes it"),
-    ("called", "handed", "`send` puts it in a batch, and the client's thread wakes up for it"),
-    ("handed", "sent", "the client hands the request to libzmq"),
-    ("sent", "received", "two threads of libzmq and TCP carry it, the node's thread wakes up"),
+    ("called", "handed", "`send` encodes its batch"),
+    ("handed", "received", "two threads of libzmq and TCP carry it, the node's thread wakes up"),
     ("received", "writing", "the node checks the batch and gives it its offset"),
     ("writing", "written", "it is written"),
-    ("written", "published", "it is committed and published"),
+    ("written", "published", "it is committed"),
     ("published", "pushed", "two threads of libzmq and TCP carry it, the consumer's thread wakes up"),
     ("pushed", "ready", "the client puts it in its place"),
     ("ready", "there", "the application's thread wakes up, and has the `Record`"),
@@ -76,24 +75,22 @@ def noting(before: str, after: str, when: Callable[..., Any]) -> Callable[[Calla
 def node(told: load.LoadArgs) -> None:
     """Runs a node, which is ended by a signal."""
     from zbroker.cli import main
-    from zbroker.log.write_requests import Write
-    from zbroker.node import storage
+    from zbroker.node.files import RealFiles
     from zbroker.node.listeners.zeromq import ZmqListener
     from zbroker.protocol.batch import HEADER_SIZE
 
     def requests(function: Callable[..., Any]) -> Callable[..., Any]:
         def noted(*args: Any) -> Any:
-            for client, frames in function(*args):
+            for client, frames, key in function(*args):
                 if len(frames) > 1 and len(frames[-1]) > HEADER_SIZE:
                     marks["received"].append(time.monotonic_ns())
-                yield client, frames
+                yield client, frames, key
 
         return noted
 
     wrap(ZmqListener, "requests", requests)
-    wrap(ZmqListener, "publish", noting("", "published", lambda *args: len(args) > 3 and args[3]))
-    wrap(Write, "attempt", noting("writing", "written", lambda *_: True))
-    wrap(storage, "execute", noting("writing", "written", lambda _, r: isinstance(r, Write)))
+    wrap(ZmqListener, "publish", noting("published", "", lambda *args: len(args) > 3 and args[3]))
+    wrap(RealFiles, "write", noting("writing", "written", lambda _, path, *__: path.endswith(".log")))
     atexit.register(save, told.out)
     sys.argv = ["zbroker", "run", told.config]
     main()
@@ -101,11 +98,9 @@ def node(told: load.LoadArgs) -> None:
 
 def producer(args: load.LoadArgs) -> None:
     """Sends at a pace."""
-    from zbroker.client.network.sockets import ClientSockets
+    from zbroker.client.network import sockets
 
-    wrap(
-        ClientSockets, "_transmit", noting("handed", "sent", lambda _, effect, __: effect.body is not None)
-    )  # fmt: skip
+    wrap(sockets, "_send", noting("handed", "", lambda _, __, body: body is not None))
     with Producer(args.servers, linger_ms=0) as client:
         client.send(args.topic, load.warm_value(args)).result(10)
         marks.clear()
@@ -132,7 +127,7 @@ def consumer(args: load.LoadArgs) -> None:
     wrap(
         ConsumerLoop,
         "after_step",
-        noting("", "ready", lambda handler: handler.fetcher.ready),
+        noting("ready", "", lambda handler: handler.fetcher.ready),
     )
     count = 0
     with Consumer(args.servers, args.topic, start="latest") as client:
@@ -242,4 +237,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    interpreter.switch()
     sys.exit(main())

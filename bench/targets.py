@@ -75,11 +75,11 @@ TARGETS = (
            LARGE_THREE, "send_many", RATE, "rabbitmq", 1.3, "java"),
     Target("three replicas, 1 KiB, beside NATS", LARGE_THREE, "send_many", RATE, "nats", 1.3),
     Target("three replicas, 1 KiB, beside Kafka", LARGE_THREE, "send_many", RATE, "kafka", 2.7),
-    Target("latency at 1,000/s, p50, beside NATS", ONE, "send", "p50 ms", "nats", 1.0),
-    Target("latency at 1,000/s, p99, beside NATS", ONE, "send", "p99 ms", "nats", 1.0),
+    Target("latency at 1,000/s, p50, beside NATS", ONE, "send", "p50 ms", "nats", 0.77),
+    Target("latency at 1,000/s, p99, beside NATS", ONE, "send", "p99 ms", "nats", 0.5),
     Target("latency at 1,000/s, p50, beside Kafka", ONE, "send", "p50 ms", "kafka", 1.0),
     Target("latency at 1,000/s, p99, beside Kafka", ONE, "send", "p99 ms", "kafka", 1.0),
-    Target("latency of three replicas, p50, beside NATS", THREE, "send", "p50 ms", "nats", 1.0),
+    Target("latency of three replicas, p50, beside NATS", THREE, "send", "p50 ms", "nats", 0.5),
     Target("latency of three replicas, p99, beside NATS", THREE, "send", "p99 ms", "nats", 0.5),
     Target("four consumers in Python beside RabbitMQ's in Java", FAN, FASTEST, DELIVERED, "rabbitmq", 1.5),
     Target("four consumers beside Kafka", FAN, FASTEST, DELIVERED, "kafka", 2.4),
@@ -197,7 +197,7 @@ WHY = (
     (
         "latency",
         (
-            "A record sent alone wakes eight threads one after the other, from the producer's to the consumer's. Each "
+            "A record sent alone wakes seven threads one after the other, from the producer's to the consumer's. Each "
             "takes its time to wake up, and some more for its Python: below is where the time goes, stage by stage."
         ),
     ),

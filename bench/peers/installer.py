@@ -19,6 +19,8 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from bench import interpreter
+
 LOAD = Path(__file__).with_name("load")
 HOME = Path(os.environ.get("ZBROKER_BENCH_PEERS", Path(__file__).with_name(".installed")))
 NATS_SERVER = "github.com/nats-io/nats-server/v2@v2.15.2"
@@ -67,7 +69,7 @@ def needs(*programs: str) -> None:
 def client(name: str) -> None:
     """Its Python client, in an environment of its own."""
     if not python_of(name).exists():
-        run(sys.executable, "-m", "venv", HOME / name / "venv")
+        run(interpreter.best(), "-m", "venv", HOME / name / "venv")
     run(python_of(name), "-m", "pip", "install", "-q", *CLIENTS[name].split())
 
 

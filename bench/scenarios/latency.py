@@ -58,5 +58,5 @@ def case(where: str, rate: int, plan: Plan) -> Case:
 
 
 def cases(plan: Plan) -> list[Case]:
-    """1,000 and 10,000 records a second."""
-    return [case(where, rate, plan) for where in ARENAS for rate in (1000, 10_000)]
+    """100, 1,000 and 10,000 records a second."""
+    return [case(where, rate, plan) for where in ARENAS for rate in (100, 1000, 10_000)]
