@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from zbroker.client.producer.producer import Producer
     from zbroker.client.records import (
         ClusterDescription,
+        ClusterOverview,
         Finding,
         GroupDescription,
         GroupOffset,
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
         TopicPartition,
         UnhealthyPartition,
     )
-    from zbroker.protocol.messages import User
+    from zbroker.protocol.messages import ClusterEvent, User
 
     # isort: split
     # generated: error_imports
@@ -108,6 +109,8 @@ _MODULES = {
     "AsyncDelivery": "client.aio.producer",
     "AsyncProducer": "client.aio.producer",
     "ClusterDescription": "client.records",
+    "ClusterEvent": "protocol.messages",
+    "ClusterOverview": "client.records",
     "Consumer": "client.consumer.consumer",
     "Delivery": "client.producer.delivery",
     "DeliveryGroup": "client.producer.delivery",
@@ -144,7 +147,8 @@ def __dir__() -> list[str]:
 
 
 __all__ = [
-    "Admin", "AsyncAdmin", "AsyncConsumer", "AsyncDelivery", "AsyncProducer", "ClusterDescription", "Consumer",
+    "Admin", "AsyncAdmin", "AsyncConsumer", "AsyncDelivery", "AsyncProducer", "ClusterDescription", "ClusterEvent",
+    "ClusterOverview", "Consumer",
     "Delivery", "DeliveryGroup", "Finding", "GroupDescription", "GroupOffset", "GroupSummary", "MemberDescription",
     "NodeDescription", "OffsetChange", "PartitionDescription", "Producer", "Record", "RecordMetadata",
     "TopicDescription", "TopicPartition", "UnhealthyPartition", "User", "__version__",

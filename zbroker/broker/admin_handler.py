@@ -15,7 +15,7 @@ from zbroker.broker.authorizer import Authorizer
 from zbroker.broker.controller_channel import ControllerChannel
 from zbroker.broker.controller_service import ControllerResult
 from zbroker.broker.disk_space import DiskSpace
-from zbroker.broker.fetch_handler import partition_stats
+from zbroker.broker.fetch_handler import log_stats, partition_stats
 from zbroker.broker.health_monitor import HealthMonitor
 from zbroker.broker.interfaces import BrokerSettings, ClientTransport, NewId, RequestContext, Response, SendReply
 from zbroker.broker.replica_manager import ReplicaManager
@@ -36,7 +36,7 @@ from zbroker.metadata.records import NodeRegistered
 from zbroker.metadata.state import ClusterState, TopicState
 from zbroker.protocol import messages
 from zbroker.protocol.peer_messages import AllocateProducerIds, ControllerRequest, ReadIndex
-from zbroker.security.rights import describable, forbidden
+from zbroker.security.rights import describable, forbidden, may
 from zbroker.topics import is_internal
 from zbroker.units import Address
 
@@ -138,7 +138,7 @@ class AdminHandler:
         )  # fmt: skip
         self._reply(to, reply)
 
-    def status(self, to: RequestContext, _: messages.Status, now: int, _wall: int) -> None:
+    def status(self, to: RequestContext, request: messages.Status, now: int, _wall: int) -> None:
         """Says how this node is."""
         replica_manager = self._replica_manager
         partitions, names = list(replica_manager), self._quorum.cluster_state.topic_ids
@@ -153,6 +153,9 @@ class AdminHandler:
             disk_free=self._disk_space.free, disk_full_in=self._disk_space.full_in,
             size=replica_manager.total_size() + self._quorum.replica.log.size,
         )  # fmt: skip
+        for each in partitions if request.include_logs else ():
+            if each.leader is not None and each.leader.knows_end and may(to.principal, "read", each.topic):
+                reply.logs.setdefault(each.topic_id, []).append(log_stats(each, now))
         self._reply(to, reply)
 
     def stats(self, to: RequestContext, request: messages.Stats, now: int, _wall: int) -> None:
@@ -221,6 +224,15 @@ class AdminHandler:
         if request.include_findings and user.admin:  # findings name topics
             reply.findings = self._health.findings()
             reply.can_lose, reply.limited_by = self._health.tolerance()
+            if own := state.nodes.get(self._settings.node):
+                reply.settings = own.cluster_settings
+        if request.events_from is not None:
+            reply.events = [
+                event
+                for event in state.events
+                if event.offset >= request.events_from
+                and (not event.kind.startswith("topic_") or may_describe(event.subject))
+            ]
         self._reply(to, reply)
 
     # What the controller decides ---

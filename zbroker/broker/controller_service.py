@@ -123,6 +123,8 @@ class ControllerService:
         """Who was the controller before this node."""
         self._refused_connections: dict[str, dict[str, tuple[int, int]]] = {}
         """Who says that a node is gone: by node and by who says so, its start and when that was said."""
+        self._refused_since: dict[str, int] = {}
+        """Since when nodes' ports refuse this node's own connects."""
         self._down_since: dict[str, int] = {}
         """Since when nodes are down, as far as this controller has seen it."""
         self._next_membership_check = 0
@@ -187,6 +189,13 @@ class ControllerService:
                 self._report("leader_recovered", **facts, leader=record.leader, end=record.end, lost_from=lost_from)
 
     # Evidence and time ---
+
+    def on_link(self, node: str, is_refused: bool, now: int) -> None:
+        """Notes when a node's port began to refuse connects. This node may be the one that fences it."""
+        if is_refused:
+            self._refused_since.setdefault(node, now)
+        else:
+            self._refused_since.pop(node, None)
 
     def on_connections_refused(self, reporter: str, nodes: Mapping[str, int], now: int) -> None:
         """A node says whose ports refuse its connects, each with the start in which it knew that node."""
@@ -303,7 +312,8 @@ class ControllerService:
                 if incarnation == registered.incarnation and self._now - at <= CONNECTIONS_REFUSED_MS
             ]
             if is_majority(reporters, list(draft.voters)):
-                self._fence(draft, node, "gone")
+                first_report = min(reports[reporter][1] for reporter in reporters)
+                self._fence(draft, node, "gone", min(first_report, self._refused_since.get(node, first_report)))
 
     def _fence_silent(self, draft: ClusterState, controller_since: int) -> None:
         for node in sorted(draft.nodes):
@@ -314,12 +324,12 @@ class ControllerService:
             if heard is None and node == self._previous_controller:
                 since -= self._settings.election_timeout
             if self._now - since > self._settings.session_timeout:
-                self._fence(draft, node, "silent")
+                self._fence(draft, node, "silent", since)
 
-    def _fence(self, draft: ClusterState, node: str, reason: partition_leaders.Reason) -> None:
+    def _fence(self, draft: ClusterState, node: str, reason: partition_leaders.Reason, since: int) -> None:
         self._report("node_fenced", peer=node, reason=reason)
         self._refused_connections.pop(node, None)
-        self._propose(draft, partition_leaders.fence_node(draft, node, reason))
+        self._propose(draft, partition_leaders.fence_node(draft, node, reason, self._now - since))
 
     # Decisions ---
 

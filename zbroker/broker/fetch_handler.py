@@ -225,6 +225,19 @@ def _reply_offset(
 # Figures ---
 
 
+def log_stats(partition: Partition, now: int) -> PartitionStats:
+    """The figures of a partition's log on this node."""
+    log, meter = partition.log, partition.ingest_meter
+    meter.update_rates(now)
+    return PartitionStats(
+        partition=partition.number, leader_epoch=partition.replica.epoch, log_start_offset=log.start_offset,
+        high_watermark=partition.high_watermark, log_end_offset=log.end_offset,
+        flushed_offset=log.flushed_offset, size=log.size, segments=len(log.segments),
+        records_in=meter.records, bytes_in=meter.size, records_rate=meter.records_rate,
+        bytes_rate=meter.size_rate, damaged=list(log.damaged),
+    )  # fmt: skip
+
+
 def partition_stats(partition: Partition, on_stats: Callable[[PartitionStats | None], None]) -> None:
     """Passes on figures of a partition's log; None if this node may not lead it any more."""
 
@@ -232,16 +245,7 @@ def partition_stats(partition: Partition, on_stats: Callable[[PartitionStats | N
         if error is not None or partition.leader is None or not partition.leader.knows_end:
             on_stats(None)
             return
-        log, meter = partition.log, partition.ingest_meter
-        meter.update_rates(partition.now)
-        stats = PartitionStats(
-            partition=partition.number, leader_epoch=partition.replica.epoch, log_start_offset=log.start_offset,
-            high_watermark=partition.high_watermark, log_end_offset=log.end_offset,
-            flushed_offset=log.flushed_offset, size=log.size, segments=len(log.segments),
-            records_in=meter.records, bytes_in=meter.size, records_rate=meter.records_rate,
-            bytes_rate=meter.size_rate, damaged=list(log.damaged),
-        )  # fmt: skip
-        on_stats(stats)
+        on_stats(log_stats(partition, partition.now))
 
     partition.when_leadership_confirmed(on_confirmed, STATS_MS)
 

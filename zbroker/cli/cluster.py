@@ -305,6 +305,25 @@ def awaited_replicas(part: UnhealthyPartition | PartitionDescription) -> list[st
     return [f"{node}'s old disk" if node in part.lost_disks else node for node in part.waiting_for]
 
 
+# Events -------------------------------------------------------------------------------------------
+
+
+@cluster.command(epilog=epilog("zbroker cluster events", "zbroker cluster events --follow --json"))
+@click.option("--follow", is_flag=True, help="Go on with new events as they happen, until Ctrl-C.")
+@json_option
+@with_admin
+def events(admin: Admin, follow: bool, as_json: bool) -> None:
+    """Show what has happened to nodes and topics.
+
+    Each event is a line, the oldest first. Times are in UTC, by the controller's clock.
+    """
+    for event in (one for overview in admin.watch() for one in overview.events) if follow else admin.events():
+        if as_json:
+            print_json_line(event)
+        else:
+            click.echo(f"{format_timestamp(event.time)}  {escape_text(event.sentence)}")
+
+
 # Nodes and voters ---------------------------------------------------------------------------------
 
 

@@ -21,7 +21,7 @@ from zbroker.cli.terminal import on_terminal, print_json
 from zbroker.errors import DataDamaged, DataFolderError, ZBrokerError
 
 if TYPE_CHECKING:
-    from zbroker.cli.record_format import OutputRecord
+    from zbroker.client.record_json import OutputRecord
     from zbroker.log.comparison import Comparison
     from zbroker.log.segment import DamagedRange
     from zbroker.log.storage import Files
@@ -144,7 +144,7 @@ def _read_records(
     folder: LogFolder, files: Files, segment: str, found: ScannedBatch | DamagedRange
 ) -> list[OutputRecord] | str:
     """A batch's records as `consume --json` writes them, or a sentence that says why they cannot be read."""
-    from zbroker.cli.record_format import record_to_json
+    from zbroker.client.record_json import record_to_json
     from zbroker.client.records import Record
     from zbroker.log.segment import DamagedRange
     from zbroker.protocol.batch import APPEND_TIME, decode_records

@@ -14,6 +14,7 @@ import msgspec
 
 from zbroker.cli.formatting import escape_bytes, escape_json
 from zbroker.cli.parsing import unescape
+from zbroker.client.record_json import Text, record_to_json
 from zbroker.client.records import Headers, Record
 
 BOM = b"\xef\xbb\xbf"
@@ -113,15 +114,6 @@ def find_surprise(first: bytes) -> str | None:
 # JSON ---------------------------------------------------------------------------------------------
 
 
-class Base64Bytes(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """Bytes that are not UTF-8, as `{"base64": …}`."""
-
-    base64: bytes
-
-
-Text = str | Base64Bytes | None
-
-
 class JsonRecord(msgspec.Struct, forbid_unknown_fields=True):
     """A line that `produce --json` reads. It ignores `topic` and `offset`, which `consume --json` writes."""
 
@@ -132,18 +124,6 @@ class JsonRecord(msgspec.Struct, forbid_unknown_fields=True):
     partition: int | None = None
     topic: str | None = None
     offset: int | None = None
-
-
-class OutputRecord(msgspec.Struct):
-    """A line that `consume --json` writes."""
-
-    topic: str
-    partition: int
-    offset: int
-    timestamp: int
-    key: Text
-    value: Text
-    headers: list[tuple[str, Text]]
 
 
 class InputRecord(msgspec.Struct, frozen=True):
@@ -207,32 +187,10 @@ def _reword(problem: str) -> str:
     return f"{field}: {sentence}" if field else sentence
 
 
-def record_to_json(record: Record) -> OutputRecord:
-    """A record as `consume --json` writes it."""
-    return OutputRecord(
-        record.topic,
-        record.partition,
-        record.offset,
-        record.timestamp,
-        _to_text(record.key),
-        _to_text(record.value),
-        [(name, _to_text(value)) for name, value in record.headers],
-    )
-
-
 def _to_bytes(text: Text) -> bytes | None:
     if isinstance(text, str):
         return text.encode()
     return None if text is None else text.base64
-
-
-def _to_text(data: bytes | None) -> Text:
-    if data is None:
-        return None
-    try:
-        return data.decode()
-    except UnicodeDecodeError:
-        return Base64Bytes(data)
 
 
 # Output -------------------------------------------------------------------------------------------

@@ -138,15 +138,19 @@ def _missing_nodes(found: TopicDescription) -> list[str]:
     return sorted({node for part in found.partitions for node in part.missing})
 
 
-@topic.command("list", epilog=epilog("zbroker topic list"))
+@topic.command("list", epilog=epilog("zbroker topic list", "zbroker topic list --sizes"))
+@click.option("--sizes", is_flag=True, help="Show each topic's size and rate, in a pipe too.")
 @click.option("--all", "everything", is_flag=True, help="Include internal topics.")
 @json_option
 @with_admin
-def list_topics(admin: Admin, everything: bool, as_json: bool) -> None:
+def list_topics(admin: Admin, sizes: bool, everything: bool, as_json: bool) -> None:
     """List topics.
 
     On a terminal this is a table, in a pipe only the names, one per line.
     """
+    if sizes:
+        _print_sizes([one for one in admin.overview().topics if everything or not one.name.startswith("__")], as_json)
+        return
     print_list(
         admin.topics(internal=everything),
         as_json,
@@ -155,6 +159,19 @@ def list_topics(admin: Admin, everything: bool, as_json: bool) -> None:
         numbers=_NUMBERS,
         empty="there are no topics yet; create one with `zbroker topic create`",
     )
+
+
+def _print_sizes(topics: Sequence[TopicDescription], as_json: bool) -> None:
+    def row(one: TopicDescription) -> list[str]:
+        if any(part.size is None for part in one.partitions):
+            return [one.name, "?", "?"]
+        size = sum(part.size or 0 for part in one.partitions)
+        return [one.name, format_size(size), format_rate(sum(part.records_rate or 0 for part in one.partitions))]
+
+    if as_json:
+        print_json(topics)
+    else:
+        print_table(["topic", "size", "rate"], [row(one) for one in topics], numbers=("size", "rate"))
 
 
 def _retention(found: TopicDescription) -> str:

@@ -9,6 +9,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from zbroker.protocol.messages import ClusterEvent
+
 Headers = tuple[tuple[str, bytes | None], ...]
 
 
@@ -265,6 +267,24 @@ class GroupDescription(msgspec.Struct, frozen=True):
     def lag(self) -> int:
         """The total lag of the partitions whose lag is known."""
         return sum(one.lag or 0 for one in self.offsets)
+
+
+class ClusterOverview(msgspec.Struct, frozen=True):
+    """The whole cluster, as returned by `Admin.overview` and `Admin.watch`."""
+
+    cluster: ClusterDescription
+    topics: tuple[TopicDescription, ...]
+    """By name, including internal topics."""
+    user: str = ""
+    """The client's user; empty in a cluster without keys."""
+    settings: dict[str, str] = {}
+    """From `overview`, for administrators: the `cluster:` settings in the file of the node that answered."""
+    events: tuple[ClusterEvent, ...] = ()
+    """From `watch`: the events since the previous overview, the oldest first."""
+    groups: tuple[GroupDescription, ...] = ()
+    """From `overview(groups=True)`, by name."""
+    groups_missing: bool = False
+    """Whether groups may be missing, because a coordinator did not answer."""
 
 
 class OffsetChange(msgspec.Struct, frozen=True):

@@ -42,6 +42,7 @@ from zbroker.log.settings import LogSettings
 from zbroker.log.storage import Completion, Storage
 from zbroker.metadata.cluster_clock import ClusterClock
 from zbroker.metadata.controller.quorum_loss import EPOCHS_SKIPPED, VERSIONS_SKIPPED, recover_from_quorum_loss
+from zbroker.metadata.events import events_after
 from zbroker.metadata.raft.election import ElectionSettings
 from zbroker.metadata.raft.leadership_transfer import LeadershipTransfer
 from zbroker.metadata.raft.snapshot_file import AdoptSnapshot, LoadedSnapshot, LoadSnapshot, SaveSnapshot
@@ -340,7 +341,7 @@ class MetadataQuorum:
         run_time = max(self.cluster_clock.run_time, log.last_run_time)
         batch = encode_entry(records, base=base, epoch=log.last_epoch, wall=wall, run_time=run_time)
         leader.append(batch, read_header(batch))
-        self._unapplied.add(Entry(base, log.end_offset, len(batch), records))
+        self._unapplied.add(Entry(base, log.end_offset, len(batch), records, wall))
         self._update_voters()
 
     # Messages between the leader and its followers; `voter` handles those of elections ---
@@ -683,7 +684,10 @@ class MetadataQuorum:
     def _apply_next(self) -> bool:
         """Applies the next committed batch. Returns False if there is none."""
         entry = self._unapplied.pop_committed(max(self.replica.high_watermark, self.applied_offset))
-        if entry is None or not self._apply(self.cluster_state, entry.records):
+        if entry is None:
+            return False
+        self.cluster_state.events = events_after(self.cluster_state, entry.records, entry.base, entry.time)
+        if not self._apply(self.cluster_state, entry.records):
             return False
         self.applied_offset = entry.end
         self._snapshots.on_applied(entry.size)

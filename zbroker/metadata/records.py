@@ -53,12 +53,14 @@ class NodeFenced(msgspec.Struct, tag_field="kind", tag="node_fenced", frozen=Tru
     """A node is dead or has stopped. It leads no partitions until it registers again.
 
     `reason` is `gone` (its port refused a connect), `silent` (no heartbeat in time), `stopped` (an orderly shutdown) or
-    `stalled` (its disk does not answer).
+    `stalled` (its disk does not answer). `after_ms` is for people: the time from the first refused connect, or from
+    the last heartbeat, to this decision; -1 if it is not known.
     """
 
     node: str
     incarnation: int
     reason: str
+    after_ms: int = -1
 
 
 class DiskTokenRenewed(msgspec.Struct, tag_field="kind", tag="disk_token_renewed", frozen=True):

@@ -43,7 +43,7 @@ from zbroker.metadata.records import (
     VoterReplacementChanged,
     VotersChanged,
 )
-from zbroker.protocol.messages import User
+from zbroker.protocol.messages import ClusterEvent, User
 from zbroker.topics import TopicSettings
 
 MAX_DELETION_REQUESTS = 1000
@@ -149,6 +149,8 @@ class ClusterState:
         self.users: dict[str, User] = {}
         """Users by name. A change replaces the dict."""
         self.users_version = 0
+        self.events: tuple[ClusterEvent, ...] = ()
+        """The history for people. It is made from whole batches (`events`), not by `apply`."""
         self.records_applied = 0
         """How many records have been applied."""
         self.changed_partitions = ChangedPartitions()

@@ -110,6 +110,18 @@ class Finding(msgspec.Struct, omit_defaults=True, frozen=True):
     ] = False
 
 
+class ClusterEvent(msgspec.Struct, omit_defaults=True, frozen=True):
+    """Something that has happened to the cluster, such as a node's failure."""
+
+    offset: Annotated[int, Meta(description="offset in the metadata log, which orders the events")]
+    time: Annotated[int, Meta(description="the controller's clock, ms since the epoch")]
+    kind: Annotated[str, Meta(description="for programs, such as `node_down`; begins with `topic_` for a topic")]
+    subject: Annotated[str, Meta(description="the node or topic, empty for the cluster")]
+    sentence: Annotated[str, Meta(description="what has happened, for people")]
+    count: Annotated[int, Meta(description="how many partitions or replicas, if the event adds up small steps")] = 0
+    replaces: Annotated[int, Meta(description="it includes the earlier events from this offset on; -1: none")] = -1
+
+
 class Partition(msgspec.Struct, omit_defaults=True, kw_only=True):
     """A partition's leader and replicas."""
 
@@ -155,6 +167,7 @@ class Metadata(Message, tag_field="op", tag="metadata"):
         bool, Meta(description="with nil: the system's own topics too, whose names begin with __")
     ] = False
     include_findings: Annotated[bool, Meta(description="asks what is wrong with the cluster, too")] = False
+    events_from: Annotated[Uint | None, Meta(description="asks for the events from this offset on, too")] = None
 
 
 class MetadataReply(Message, tag_field="op", tag="metadata"):
@@ -175,6 +188,8 @@ class MetadataReply(Message, tag_field="op", tag="metadata"):
     ] = -1
     limited_by: Annotated[str, Meta(description="why it is not one more")] = ""
     user: Annotated[str, Meta(description="with keys: the client's user")] = ""
+    events: Annotated[list[ClusterEvent], Meta(description="those asked for, the oldest first")] = []
+    settings: Annotated[dict[str, str], Meta(description="with the findings: `cluster:` in this node's file")] = {}
     cluster_keys: ClusterKeys = []
 
 
@@ -742,6 +757,8 @@ class StatsReply(Message, tag_field="op", tag="stats"):
 class Status(Message, tag_field="op", tag="status"):
     """Asks for a node's state."""
 
+    include_logs: Annotated[bool, Meta(description="asks for the logs of the partitions that it leads, too")] = False
+
 
 class StatusReply(Message, tag_field="op", tag="status"):
     """The state of the node that answers."""
@@ -758,6 +775,10 @@ class StatusReply(Message, tag_field="op", tag="status"):
     size: Annotated[int, Meta(description="bytes of all logs here")] = 0
     disk_free: Annotated[int | None, Meta(description="bytes that are free on its disk")] = None
     disk_full_in: Annotated[int | None, Meta(description="ms until the disk is full at the present rate")] = None
+    logs: Annotated[
+        dict[str, list[PartitionStats]],
+        Meta(description="by topic id, for readable topics; unlike in `stats`, the leadership is not confirmed first"),
+    ] = {}
 
 
 # Users ---

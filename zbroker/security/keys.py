@@ -28,9 +28,6 @@ if TYPE_CHECKING:
 VARIABLE = "ZBROKER_KEY"
 FILE_SIZE_MAX = 1 << 16
 
-KeyOption = str | os.PathLike[str] | None
-"""A client's `key`: a key file. None stands for the file in `ZBROKER_KEY`, if there is one, and `""` for no key."""
-
 
 class KeyPair:
     """A CURVE key pair, in Z85. It is no Struct, so that no serializer takes it."""
@@ -72,6 +69,8 @@ class KeyFile(msgspec.Struct, frozen=True):
     servers: str = ""
     next: KeyPair | None = None
     previous: KeyPair | None = None
+    in_memory: bool = False
+    """Whether there is no file: `path` is then only a name for errors."""
 
     @property
     def is_cluster_key(self) -> bool:
@@ -115,14 +114,28 @@ class KeyFile(msgspec.Struct, frozen=True):
             raise ConfigError(f"{self.path} cannot be written: {error.strerror}") from None
 
 
+KeyOption = str | os.PathLike[str] | KeyFile | None
+"""A client's `key`: a key file. None stands for the file in `ZBROKER_KEY`, if there is one, and `""` for no key."""
+
+
 def cluster_key(path: Path, pair: KeyPair | None = None, servers: str = "", **others: KeyPair) -> KeyFile:
     """The content of a cluster's key file, with a new pair if none is given. `others` is `next` or `previous`."""
     pair = pair or KeyPair()
-    return KeyFile(path, ADMIN.name, pair, tuple(one.public for one in (pair, *others.values())), servers, **others)
+    return KeyFile(
+        path,
+        ADMIN.name,
+        pair,
+        tuple(one.public for one in (pair, *others.values())),
+        servers,
+        in_memory=False,
+        **others,
+    )
 
 
 def find_key(option: KeyOption) -> KeyFile | None:
     """The key file that a client's `key` stands for. Raises as `read_key` does."""
+    if isinstance(option, KeyFile):
+        return option
     chosen = os.environ.get(VARIABLE, "") if option is None else option
     if not isinstance(chosen, str | os.PathLike):
         raise ConfigError(f"key is the path of a key file, not a {type(chosen).__name__}")
@@ -138,7 +151,8 @@ def _is_bare_key(text: str) -> bool:
 def read_key(path: Path) -> KeyFile:
     """Reads a key file. Raises `ConfigError` if it cannot be read or is no key file."""
     try:
-        found = _parse(path)
+        with path.open("rb") as file:
+            found = _parse(file.read(FILE_SIZE_MAX), path.absolute())
     except OSError as error:
         raise ConfigError(f"the key file {path} cannot be read: {error.strerror}", file=str(path)) from None
     if found is None:
@@ -163,7 +177,15 @@ def read_cluster_key(path: Path) -> KeyFile:
     return found
 
 
-def _parse(path: Path) -> KeyFile | None:
+def parse_key(content: bytes) -> KeyFile:
+    """A key that stays in memory, from the content of a key file that anybody may have sent. Raises `ConfigError`."""
+    found = _parse(content, Path("your key file"))
+    if found is None:
+        raise ConfigError("that is no key file; expected a file that `zbroker user add` or `zbroker key new` wrote")
+    return msgspec.structs.replace(found, servers="", in_memory=True)
+
+
+def _parse(content: bytes, path: Path) -> KeyFile | None:
     """None in place of an exception: that of a parser would quote the file, and its traceback would hold the text."""
     import yaml
     import zmq
@@ -173,18 +195,19 @@ def _parse(path: Path) -> KeyFile | None:
             raise ValueError
         return pair
 
-    with path.open("rb") as file:
-        try:
-            fields = yaml.safe_load(file.read(FILE_SIZE_MAX))
-            cluster, servers = tuple(fields["cluster"]), fields.get("servers") or ""
-            for key in cluster:
-                KeyPair(key)  # checks the Z85
-            others = {name: pair_of(fields[name]) for name in ("next", "previous") if name in fields}
-            servers = servers if isinstance(servers, str) else ",".join(servers)
-            return (
-                KeyFile(path.absolute(), str(fields["user"]), pair_of(fields), cluster, servers, **others)
-                if cluster
-                else None
-            )
-        except (yaml.YAMLError, zmq.ZMQError, LookupError, TypeError, ValueError, AttributeError, RecursionError):
-            return None
+    try:
+        if any(isinstance(token, yaml.AliasToken) for token in yaml.scan(content, yaml.SafeLoader)):
+            return None  # a few lines of aliases can stand for gigabytes
+        fields = yaml.safe_load(content)
+        cluster, servers = tuple(fields["cluster"]), fields.get("servers") or ""
+        for key in cluster:
+            KeyPair(key)  # checks the Z85
+        others = {name: pair_of(fields[name]) for name in ("next", "previous") if name in fields}
+        servers = servers if isinstance(servers, str) else ",".join(servers)
+        return (
+            KeyFile(path, str(fields["user"]), pair_of(fields), cluster, servers, in_memory=False, **others)
+            if cluster
+            else None
+        )
+    except (yaml.YAMLError, zmq.ZMQError, LookupError, TypeError, ValueError, AttributeError, RecursionError):
+        return None

@@ -18,7 +18,6 @@ from zbroker.client.admin.admin import parse_offset_spec
 from zbroker.client.base_client import parse_server_argument
 from zbroker.client.serializers import Deserializer, Serializer
 from zbroker.errors import InvalidApp
-from zbroker.security.keys import KeyOption
 from zbroker.streams.aggregates import Field, field_name, getter
 from zbroker.streams.functions import Function
 from zbroker.streams.operators.batches import Batches, FrameFormat, load_library
@@ -80,7 +79,7 @@ class App:
         name: str,
         servers: str | Iterable[str] | None = None,
         *,
-        key: KeyOption = None,
+        key: str | os.PathLike[str] | None = None,
         start: Literal["earliest", "latest"] | datetime = "earliest",
         on_out_of_range: OutOfRange = "raise",
         on_error: str | None = None,

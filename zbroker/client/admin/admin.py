@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import datetime
 import random
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from time import monotonic
 from types import TracebackType
 from typing import Any, Self
 
-from zbroker.client.admin import group_operations, operations, user_operations
+from zbroker.client.admin import group_operations, operations, overview_operations, user_operations
 from zbroker.client.admin.operations import OffsetSpec, Operation, Result, VoterAction
 from zbroker.client.admin.requests import AdminRequest, AdminRequests
 from zbroker.client.admin.user_operations import Grants, new_user
@@ -27,6 +27,7 @@ from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import NetworkClient, ReplyOrError
 from zbroker.client.records import (
     ClusterDescription,
+    ClusterOverview,
     GroupDescription,
     GroupSummary,
     OffsetChange,
@@ -35,7 +36,7 @@ from zbroker.client.records import (
 )
 from zbroker.client.waiter import Waiter, run, thread_waiter
 from zbroker.errors import InvalidRequest, ZBrokerError, clone_error
-from zbroker.protocol.messages import User
+from zbroker.protocol.messages import ClusterEvent, User
 from zbroker.security.keys import KeyOption, find_key, read_key
 
 REPLY_MARGIN = 2.0
@@ -182,6 +183,40 @@ class Admin(BaseAdmin):
     def cluster(self) -> ClusterDescription:
         """The cluster and its nodes."""
         return self._run(operations.cluster())
+
+    def overview(self, *, groups: bool = False) -> ClusterOverview:
+        """The cluster and all topics with their offsets, sizes and rates, by one request to each node.
+
+            sizes = {topic.name: sum(one.size or 0 for one in topic.partitions) for topic in admin.overview().topics}
+
+        This is for dashboards. Unlike in `describe_topic`, leaders do not confirm that they still lead, so figures
+        may be old during a fail-over. They are None if the leader does not answer, or the user may not read the topic.
+
+        Args:
+            groups: describe all consumer groups too, which takes one more request for each.
+        """
+        return self._run(overview_operations.overview(groups))
+
+    def events(self) -> list[ClusterEvent]:
+        """The cluster's history, the oldest event first: nodes that failed or came back, leaders, voters and topics."""
+        return self._run(overview_operations.events())
+
+    def watch(self) -> Iterator[ClusterOverview]:
+        """Yields nodes, topics and leaders now, and again whenever a node pushes a change. It never ends.
+
+            for overview in admin.watch():
+                for event in overview.events:  # the first overview has the whole history
+                    print(event.time, event.sentence)
+
+        Changes in quick succession may come as one. Offsets, sizes, rates and findings are left out.
+
+        Raises:
+            ServersUnreachable: no node has answered for half of the client's timeout.
+        """
+        watch = overview_operations.ClusterWatch()
+        while True:
+            if changed := self._run(watch.next_change()):
+                yield changed
 
     def move_partitions(self, name: str, partition: int | None = None, to: Iterable[str] = ()) -> TopicDescription:
         """Moves a topic's partitions to other nodes. The topic can be written and read meanwhile.

@@ -60,9 +60,16 @@ def describe_group(name: str) -> Operation[GroupDescription]:
     """See `Admin.describe_group`."""
     coordinator = yield from ask(messages.FindCoordinator(group=name), messages.FindCoordinatorReply)
     reply = yield from _describe(name)
+    topics = {one.topic for one in reply.offsets} | {one.topic for each in reply.members for one in each.assignment}
+    return group_description(name, coordinator.node, reply, (yield from _high_watermarks(topics)))
+
+
+def group_description(
+    name: str, coordinator: str, reply: messages.DescribeGroupReply, high_watermarks: Mapping[TopicPartition, int]
+) -> GroupDescription:
+    """A group's description, with the lag of each partition whose high watermark is known."""
     owners = {tp: member.member_id for member in reply.members for tp in _flatten(member.assignment)}
     committed = {TopicPartition(one.topic, one.partition): one for one in reply.offsets}
-    high_watermarks = yield from _high_watermarks({place.topic for place in (*owners, *committed)})
     offsets = []
     for place in sorted({*owners, *committed}):
         one = committed.get(place)
@@ -77,7 +84,7 @@ def describe_group(name: str) -> Operation[GroupDescription]:
             )
         )  # fmt: skip
     return GroupDescription(
-        name, coordinator.node, reply.state, reply.group_epoch, reply.assignor, reply.rebalances,
+        name, coordinator, reply.state, reply.group_epoch, reply.assignor, reply.rebalances,
         tuple(_member(member) for member in reply.members), tuple(offsets),
     )  # fmt: skip
 

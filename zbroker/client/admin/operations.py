@@ -6,7 +6,7 @@ The application gets what an operation returns or raises.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Mapping
 from typing import Any, Literal, TypeVar, get_args
 
 import msgspec
@@ -180,8 +180,14 @@ def cluster() -> Operation[ClusterDescription]:
     reply = yield from ask(messages.Metadata(include_findings=True), messages.MetadataReply)
     known_nodes = sorted(reply.nodes, key=lambda node: node.name)
     outcomes = yield [optional_request(messages.Status(), node) for node in known_nodes]
+    return cluster_description(reply, {node.name: one for node, one in zip(known_nodes, outcomes, strict=True)})
+
+
+def cluster_description(reply: messages.MetadataReply, statuses: Mapping[str, ReplyOrError]) -> ClusterDescription:
+    """The cluster's description, with what its nodes have answered to `status`."""
     nodes = []
-    for node, outcome in zip(known_nodes, outcomes, strict=True):
+    for node in sorted(reply.nodes, key=lambda node: node.name):
+        outcome = statuses.get(node.name)
         known: dict[str, Any] = {}
         if isinstance(outcome, messages.StatusReply):
             known = {

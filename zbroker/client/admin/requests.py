@@ -45,6 +45,7 @@ class AdminRequest(msgspec.Struct, frozen=True):
         timeout: seconds that a node has to answer each time.
         body: the frame behind the request's head, such as whole batches.
         on_body: called with the frame behind the reply's head, before the request ends.
+        after_version: holds the request back while the metadata have this version, for half of its time at most.
     """
 
     message: messages.Request
@@ -53,6 +54,14 @@ class AdminRequest(msgspec.Struct, frozen=True):
     timeout: float = ATTEMPT_TIMEOUT
     body: Body = None
     on_body: Callable[[Body], None] | None = None
+    after_version: int | None = None
+
+
+class _HeldRequest(msgspec.Struct, frozen=True):
+    request: AdminRequest
+    on_complete: Callable[[ReplyOrError], None]
+    send_at: float
+    deadline: float
 
 
 class AdminRequests(LoopHandler):
@@ -62,12 +71,18 @@ class AdminRequests(LoopHandler):
         super().__init__(network, metadata)
         self._requests: dict[RoutedRequest, None] = {}
         self._coordinators: dict[str, CoordinatorLocator] = {}
+        self._held: list[_HeldRequest] = []
         self._random = random
 
     def submit(
         self, request: AdminRequest, on_complete: Callable[[ReplyOrError], None], timeout: float, now: float
     ) -> None:
         """Sends a request; `on_complete` is called once, after at most `timeout` seconds."""
+        if request.after_version is not None:
+            self.metadata.follow_changes()
+            self.metadata.track_all(now)
+            self._held.append(_HeldRequest(request, on_complete, now + timeout / 2, now + timeout))
+            return
         message = request.message
 
         def completed(outcome: ReplyOrError, at: float) -> None:
@@ -118,6 +133,11 @@ class AdminRequests(LoopHandler):
 
     def step(self, now: float) -> float | None:
         """Sends what is due; returns when to call again."""
+        for held in list(self._held):
+            if now >= held.send_at or held.request.after_version != self.metadata.version:
+                self._held.remove(held)
+                released = msgspec.structs.replace(held.request, after_version=None)
+                self.submit(released, held.on_complete, held.deadline - now, now)
         routes = {request.route for request in self._requests}
         for group, coordinator in list(self._coordinators.items()):
             if coordinator not in routes:
@@ -125,9 +145,12 @@ class AdminRequests(LoopHandler):
                 del self._coordinators[group]
         wake_at = [coordinator.step(now) for coordinator in self._coordinators.values()]
         wake_at += [request.step(now) for request in list(self._requests)]
+        wake_at += [held.send_at for held in self._held]
         return min((due for due in wake_at if due is not None), default=None)
 
     def on_failure(self, error: ZBrokerError) -> None:
         """Fails every request, because the thread ends."""
+        while self._held:
+            self._held.pop().on_complete(error)
         for request in list(self._requests):
             request.fail(error, 0.0)

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from functools import wraps
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from zbroker.client.admin.admin import Admin, BaseAdmin
+from zbroker.client.admin.overview_operations import ClusterWatch
 from zbroker.client.aio.bridge import task_waiter
+from zbroker.client.records import ClusterOverview
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -34,6 +36,8 @@ class AsyncAdmin(BaseAdmin):
     topics = _awaited(Admin.topics)
     describe_topic = _awaited(Admin.describe_topic)
     cluster = _awaited(Admin.cluster)
+    overview = _awaited(Admin.overview)
+    events = _awaited(Admin.events)
     move_partitions = _awaited(Admin.move_partitions)
     accept_loss = _awaited(Admin.accept_loss)
     drain = _awaited(Admin.drain)
@@ -60,11 +64,18 @@ class AsyncAdmin(BaseAdmin):
     _run = BaseAdmin._call
     _new_waiter = staticmethod(task_waiter)
 
+    async def watch(self) -> AsyncIterator[ClusterOverview]:
+        """`Admin.watch`, for `async for`."""
+        watch = ClusterWatch()
+        while True:
+            if changed := await self._call(watch.next_change()):
+                yield changed
+
     async def close(self) -> None:
         """Closes at once."""
         await asyncio.to_thread(self._stop)
 
-    async def __aenter__(self) -> AsyncAdmin:
+    async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(

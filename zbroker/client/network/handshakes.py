@@ -74,6 +74,8 @@ class Handshakes:
 
     def _reload(self) -> None:
         """Takes a key file that was replaced. While it is missing or half copied, the old key stays."""
+        if self._key is not None and self._key.in_memory:
+            return
         with contextlib.suppress(OSError, ConfigError):
             if self._key is not None and (modified := self._key.path.stat().st_ctime_ns) != self._modified:
                 old, self._key, self._modified = self._key, read_key(self._key.path), modified

@@ -149,6 +149,12 @@ class MetadataCache:
             self._all_topics = True
             self.request_refresh(now)
 
+    def follow_changes(self) -> None:
+        """Has all nodes push the news of changed metadata from now on."""
+        if not self._follow_changes:
+            self._follow_changes = True
+            self._network.effects.extend(SubjectSubscription(one, CLUSTER_SUBJECT, "add") for one in self.addresses())
+
     def untrack(self, topic: str) -> None:
         """Forgets a topic that the client no longer uses."""
         self._tracked.pop(topic, None)

@@ -151,11 +151,11 @@ def _on_disk_replaced(state: ClusterState, ref: PartitionRef, node: str, had_dis
     return [_change_leader(ref, _choose_leader(state, partition, up), isr)]
 
 
-def fence_node(state: ClusterState, node: str, reason: Reason) -> list[MetadataRecord]:
+def fence_node(state: ClusterState, node: str, reason: Reason, after_ms: int = -1) -> list[MetadataRecord]:
     """Fences a node: it loses its leaderships and leaves all ISRs, except where it is the last in-sync replica."""
     if not state.is_up(node):
         return []
-    records: list[MetadataRecord] = [NodeFenced(node=node, incarnation=state.nodes[node].incarnation, reason=reason)]
+    records: list[MetadataRecord] = [NodeFenced(node, state.nodes[node].incarnation, reason, after_ms)]
     for ref in _replicas_on(state, node):
         _, _, partition = ref
         isr = _without(partition.isr, node) or partition.isr

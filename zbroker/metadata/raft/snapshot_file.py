@@ -24,7 +24,7 @@ from zbroker.metadata.records import FEATURE_LEVEL, NodeRegistered
 from zbroker.metadata.replace_node_hint import REPLACE_NODE
 from zbroker.metadata.state import ClusterState, TopicState
 from zbroker.protocol.batch import Buffer
-from zbroker.protocol.messages import User
+from zbroker.protocol.messages import ClusterEvent, User
 
 MAGIC = b"ZBMS"
 NAME = "snapshot"
@@ -59,6 +59,8 @@ class Snapshot(msgspec.Struct, frozen=True):
     offset: int
     epoch: int
     state: msgspec.Raw
+    events: tuple[ClusterEvent, ...] = ()
+    """Beside the state, so that a version that does not know them can read the snapshot."""
 
 
 class _Level(msgspec.Struct):
@@ -86,7 +88,7 @@ def encode(cluster_state: ClusterState, offset: int, epoch: int) -> bytes:
         "topics": list(cluster_state.topics.values()),
     }
     state = msgspec.Raw(msgspec.msgpack.encode(SnapshotState(**fields)))
-    return durable_file.encode(MAGIC, msgspec.msgpack.encode(Snapshot(offset, epoch, state)))
+    return durable_file.encode(MAGIC, msgspec.msgpack.encode(Snapshot(offset, epoch, state, cluster_state.events)))
 
 
 def decode(data: bytes, path: str) -> LoadedSnapshot:
@@ -103,7 +105,9 @@ def decode(data: bytes, path: str) -> LoadedSnapshot:
         snapshot = _decode(durable_file.decode(MAGIC, data, path) or b"")
     except msgspec.MsgspecError:
         raise DataDamaged(f"{path} is damaged") from None
-    return LoadedSnapshot(snapshot.offset, snapshot.epoch, _cluster_state(snapshot.state, path))
+    state = _cluster_state(snapshot.state, path)
+    state.events = snapshot.events
+    return LoadedSnapshot(snapshot.offset, snapshot.epoch, state)
 
 
 def _cluster_state(data: Buffer, path: str) -> ClusterState:

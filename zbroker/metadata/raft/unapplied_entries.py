@@ -32,12 +32,13 @@ from zbroker.protocol.batch import (
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """A decoded batch: its offsets, its size in bytes and its records."""
+    """A decoded batch: its offsets, its size in bytes, its records and its time in ms since the epoch."""
 
     base: int
     end: int
     size: int
     records: Sequence[MetadataRecord]
+    time: int
 
 
 def encode_entry(records: Sequence[MetadataRecord], *, base: int, epoch: int, wall: int, run_time: int) -> bytearray:
@@ -63,7 +64,7 @@ def decode_entry(chunk: Buffer, at: int, header: BatchHeader) -> Entry:
     if not header.is_control:
         rows = decode_records(chunk, at, header)
         records = [decode(row[2]) for row in rows if row is not None]
-    return Entry(header.base_offset, header.next_offset, header.size, records)
+    return Entry(header.base_offset, header.next_offset, header.size, records, header.append_time)
 
 
 class UnappliedEntries:

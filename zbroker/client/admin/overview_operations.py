@@ -1,0 +1,90 @@
+"""The operations of `Admin` and `AsyncAdmin` that look at the whole cluster; see `operations`."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from msgspec.structs import replace
+
+from zbroker.client.admin.group_operations import group_description
+from zbroker.client.admin.operations import Operation, ask, cluster_description, describe, optional_request
+from zbroker.client.records import ClusterOverview, GroupDescription, TopicPartition
+from zbroker.errors import UnknownGroup
+from zbroker.protocol import messages
+from zbroker.topics import GROUPS_TOPIC
+
+
+def events() -> Operation[list[messages.ClusterEvent]]:
+    """See `Admin.events`."""
+    return (yield from ask(messages.Metadata(topics=[], events_from=0), messages.MetadataReply)).events
+
+
+class ClusterWatch:
+    """What one `Admin.watch` has seen."""
+
+    def __init__(self) -> None:
+        self._last: ClusterOverview | None = None
+        self._events_from = 0
+
+    def next_change(self) -> Operation[ClusterOverview | None]:
+        """Waits for newer metadata, for a while. None if nothing has changed that an overview shows."""
+        last = self._last
+        message = messages.Metadata(include_internal=True, events_from=self._events_from)
+        reply = yield from ask(message, messages.MetadataReply, after_version=last.cluster.version if last else None)
+        if last and reply.cluster_id != last.cluster.id:  # a new cluster at the same address has its own offsets
+            self._last, self._events_from = None, 0
+            return None
+        self._last = found = _overview(reply, {})
+        if reply.events:
+            self._events_from = reply.events[-1].offset + 1
+        elif last and (last.topics, replace(last.cluster, version=reply.metadata_offset)) == (
+            found.topics,
+            found.cluster,
+        ):
+            return None
+        return found
+
+
+def overview(groups: bool) -> Operation[ClusterOverview]:
+    """See `Admin.overview`."""
+    reply = yield from ask(messages.Metadata(include_internal=True, include_findings=True), messages.MetadataReply)
+    outcomes = yield [optional_request(messages.Status(include_logs=True), node) for node in reply.nodes]
+    found = _overview(reply, {one.node: one for one in outcomes if isinstance(one, messages.StatusReply)})
+    return (yield from _with_groups(found, reply)) if groups else found
+
+
+def _overview(reply: messages.MetadataReply, statuses: dict[str, messages.StatusReply]) -> ClusterOverview:
+    logs = [(topic_id, log) for one in statuses.values() for topic_id, led in one.logs.items() for log in led]
+    stats: dict[str, dict[int, messages.PartitionStats]] = defaultdict(dict)
+    for topic_id, log in sorted(logs, key=lambda pair: pair[1].leader_epoch):  # a deposed leader may answer too
+        stats[topic_id][log.partition] = log
+    topics = tuple(describe(one, stats[one.topic_id]) for one in sorted(reply.topics, key=lambda one: one.name))
+    return ClusterOverview(
+        cluster_description(reply, statuses), topics, reply.user, reply.settings, tuple(reply.events)
+    )
+
+
+def _with_groups(found: ClusterOverview, reply: messages.MetadataReply) -> Operation[ClusterOverview]:
+    nodes = {node.name: node for node in reply.nodes}
+    shards = [part for topic in reply.topics if topic.name == GROUPS_TOPIC for part in topic.partitions]
+    led = [(part.partition, nodes[part.leader]) for part in shards if part.leader]
+    outcomes = yield [optional_request(messages.ListGroups(partition=number), node) for number, node in led]
+    lists = [
+        (one, node) for one, (_, node) in zip(outcomes, led, strict=True) if isinstance(one, messages.ListGroupsReply)
+    ]
+    coordinators = {group.group: node for one, node in lists for group in one.groups}
+    names, missing = sorted(coordinators), len(lists) < len(shards)
+    ends = {
+        TopicPartition(topic.name, part.partition): part.high_watermark
+        for topic in found.topics
+        for part in topic.partitions
+        if part.high_watermark is not None
+    }
+    groups: list[GroupDescription] = []
+    outcomes = yield [optional_request(messages.DescribeGroup(group=name), coordinators[name]) for name in names]
+    for name, outcome in zip(names, outcomes, strict=True):
+        if isinstance(outcome, messages.DescribeGroupReply):
+            groups.append(group_description(name, coordinators[name].name, outcome, ends))
+        elif not isinstance(outcome, UnknownGroup):
+            missing = True
+    return replace(found, groups=tuple(groups), groups_missing=missing)
