@@ -48,6 +48,7 @@ def skeleton(tmp_path: Path) -> Path:
         for name in row.replace(":", "|").split("|")
         if name.strip("() ")
     ]
+    names += contracts()["pure-console"]["source_modules"].split()
     for name in dict.fromkeys(names):
         package = tmp_path.joinpath(*name.split("."))
         package.mkdir(parents=True)

@@ -39,6 +39,7 @@ COMMANDS = {
     "group": "zbroker.cli.group:group",
     "app": "zbroker.cli.app:app",
     "cluster": "zbroker.cli.cluster:cluster",
+    "console": "zbroker.cli.console:console",
     "key": "zbroker.cli.key:key",
     "user": "zbroker.cli.user:user",
     "backup": "zbroker.cli.backup:backup",

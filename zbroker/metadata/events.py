@@ -7,6 +7,7 @@ ones. No decision depends on them.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import takewhile
 
 from zbroker.metadata import records
 from zbroker.metadata.records import IsrChanged, LeaderChanged, MetadataRecord
@@ -118,10 +119,11 @@ def _step(state: ClusterState, record: MetadataRecord) -> str | None:
 
 
 def _merge(history: list[ClusterEvent], kind: str, count: int, offset: int, time: int) -> ClusterEvent:
-    """The event of some steps. Takes the last event out of the history if the steps continue it."""
+    """The event of some steps. Takes an event out of the history if the steps continue it."""
     replaces = -1
-    if history and history[-1].kind == kind and 0 <= time - history[-1].time < MERGE_MS:
-        last = history.pop()
+    recent = takewhile(lambda one: one.kind in _COUNTED and 0 <= time - one.time < MERGE_MS, reversed(history))
+    if last := next((one for one in recent if one.kind == kind), None):
+        history.remove(last)
         count, replaces = count + last.count, last.offset if last.replaces < 0 else last.replaces
     sentence = _COUNTED[kind].format(partitions=_count(count, "partition"), replicas=_count(count, "replica"))
     return ClusterEvent(offset, time, kind, "", sentence, count, replaces)

@@ -119,7 +119,7 @@ class ClusterEvent(msgspec.Struct, omit_defaults=True, frozen=True):
     subject: Annotated[str, Meta(description="the node or topic, empty for the cluster")]
     sentence: Annotated[str, Meta(description="what has happened, for people")]
     count: Annotated[int, Meta(description="how many partitions or replicas, if the event adds up small steps")] = 0
-    replaces: Annotated[int, Meta(description="it includes the earlier events from this offset on; -1: none")] = -1
+    replaces: Annotated[int, Meta(description="it includes those of its kind from this offset on; -1: none")] = -1
 
 
 class Partition(msgspec.Struct, omit_defaults=True, kw_only=True):

@@ -32,6 +32,7 @@ class TaskDescription(msgspec.Struct, frozen=True):
         lag: input records that are not processed; None if that is not known.
         watermark: ms since the epoch; None before the first record, and for a stage without time.
         error: the latest error; `stopped` says whether it has stopped the task.
+        inputs: the topics that the task reads.
     """
 
     stage: str
@@ -48,6 +49,7 @@ class TaskDescription(msgspec.Struct, frozen=True):
     waiting: str
     error: str
     stopped: bool
+    inputs: tuple[str, ...] = ()
 
 
 class AppSummary(msgspec.Struct, frozen=True):
@@ -95,6 +97,7 @@ class AppAdmin(StreamsClient):
                 stages[log.topic.name], log.number, owners.get((log.topic.name, log.number)), lag,
                 progress.watermark if progress.watermark >= 0 else None, **msgspec.structs.asdict(progress.counts),
                 waiting=progress.waiting, error=progress.error, stopped=progress.stopped,
+                inputs=tuple(sorted({position.topic for position in progress.positions.values()})),
             )  # fmt: skip
 
         async def describe_tasks(scheduler: Scheduler) -> list[TaskDescription]:

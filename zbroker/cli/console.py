@@ -1,0 +1,99 @@
+"""`zbroker console`: serves live web pages of a cluster."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import ipaddress
+import os
+import shlex
+import sys
+import threading
+
+import click
+
+from zbroker.cli.parsing import ParsedText, client_options, epilog
+from zbroker.cli.terminal import log_to_stderr, print_info
+from zbroker.units import Address, parse_address, parse_host
+
+_FILE = click.Path(exists=True, dir_okay=False)
+
+
+@click.command(
+    epilog=epilog(
+        "zbroker console",
+        "zbroker console --key maria.key --read-only",
+        "zbroker console --listen 0.0.0.0:5540 --tls-cert cert.pem --tls-key key.pem",
+        "zbroker console --behind-proxy --host console.example.org",
+    )
+)
+@click.option(
+    "--listen", metavar="HOST:PORT", type=ParsedText(parse_address), default="127.0.0.1:5540", show_default=True,
+    help="Where to serve the pages. Any address but loopback needs --tls-cert or --behind-proxy.",
+)  # fmt: skip
+@click.option("--read-only", is_flag=True, help="Refuse every change, whatever the key allows.")
+@click.option("--no-browser", is_flag=True, help="Only print the link.")
+@click.option("--tls-cert", type=_FILE, help="Share the console by HTTPS, with this certificate (PEM).")
+@click.option("--tls-key", type=_FILE, help="The certificate's private key, if it is in another file.")
+@click.option("--behind-proxy", is_flag=True, help="Share the console through a proxy that serves HTTPS.")
+@click.option(
+    "--host", "hosts", metavar="NAME", multiple=True, type=ParsedText(parse_host),
+    help="A name by which browsers reach the console, besides this machine's own. May be repeated.",
+)  # fmt: skip
+@client_options
+def console(
+    listen: Address, read_only: bool, no_browser: bool, tls_cert: str | None, tls_key: str | None, behind_proxy: bool,
+    hosts: tuple[str, ...], servers: str, timeout: float,
+) -> None:  # fmt: skip
+    """Show the cluster live in a browser.
+
+    The pages show nodes and fail-overs, topics and their records, groups and stream apps. The command prints a link
+    that works once, opens it, and runs until Ctrl-C. The pages act with your key.
+
+    A shared console (--tls-cert or --behind-proxy) never uses your key. Visitors sign in with their own key files.
+    """
+    shared = bool(tls_cert or behind_proxy)
+    if tls_key and not tls_cert:
+        raise click.UsageError("--tls-key needs --tls-cert")
+    if not (shared or _is_loopback(listen.host)):
+        raise click.UsageError(
+            f"other machines can reach {listen}, so it needs HTTPS: add --tls-cert or --behind-proxy"
+        )
+    if not all(map(importlib.util.find_spec, ("starlette", "uvicorn"))):
+        install = f"{shlex.quote(sys.executable)} -m pip install 'zbroker[web]'"
+        raise click.ClickException(f"the console needs the extra `web`; run `{install}`")
+
+    from zbroker.console.app import ConsoleSettings
+    from zbroker.console.server import serve
+    from zbroker.http_hosts import host_name
+    from zbroker.security.keys import find_key
+
+    def on_link(link: str, is_first: bool) -> None:
+        print_info(
+            "the console is serving until Ctrl-C, at:" if is_first else "the link was used; for another browser:"
+        )
+        with contextlib.suppress(Exception):  # nobody may read standard output any more
+            click.echo(link)
+        if is_first and not (shared or no_browser):
+            _open_browser(link)
+
+    log_to_stderr()
+    key = None if shared else find_key(None)
+    settings = ConsoleSettings(servers, timeout, key, shared, read_only, tuple(map(host_name, hosts)))
+    with contextlib.suppress(KeyboardInterrupt):
+        serve(settings, listen, (tls_cert, tls_key), on_link)
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def _open_browser(link: str) -> None:
+    """Without a desktop, Python would start a text browser in this terminal."""
+    import webbrowser
+
+    if sys.platform in ("darwin", "win32") or any(map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER"))):
+        threading.Thread(target=webbrowser.open, args=(link,), daemon=True).start()

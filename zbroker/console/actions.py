@@ -1,0 +1,141 @@
+"""Everything that a page can change. Each action is one call of a client, and the broker checks the right to it."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Any, Literal
+
+import msgspec
+
+from zbroker.client.admin.operations import VoterAction
+from zbroker.client.aio.producer import AsyncProducer
+from zbroker.console.client import CLIENT_ID, ConsoleClient
+from zbroker.console.forms import Encoding, to_bytes
+from zbroker.console.query import parse_number
+from zbroker.errors import InvalidRequest
+from zbroker.topics import check_name, parse_settings
+
+Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
+
+
+class Action(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of a POST. `name` is the topic, the group or the node."""
+
+    name: Name
+
+    async def run(self, client: ConsoleClient) -> Any:
+        """Does it, and returns what the page is told."""
+        raise NotImplementedError
+
+
+class CreateTopic(Action):
+    settings: dict[str, Any] = {}
+
+    async def run(self, client: ConsoleClient) -> Any:
+        parse_settings(self.settings)
+        return await client.create_topic(self.name, **self.settings)
+
+
+class AlterTopic(Action):
+    settings: dict[str, Any]
+
+    async def run(self, client: ConsoleClient) -> Any:
+        parse_settings(self.settings)
+        return await client.alter_topic(self.name, **self.settings)
+
+
+class DeleteTopic(Action):
+    typed: str
+
+    async def run(self, client: ConsoleClient) -> None:
+        if self.typed != self.name:
+            raise InvalidRequest(f"nothing was deleted; type the topic's name, {self.name}")
+        await client.delete_topic(self.name)
+
+
+class Produce(Action):
+    """Key and values are pairs of an encoding and a text."""
+
+    value: tuple[Encoding, str]
+    key: tuple[Encoding, str] = ("null", "")
+    headers: list[tuple[str, Encoding, str]] = []
+    partition: str = ""
+
+    async def run(self, client: ConsoleClient) -> Any:
+        key, value = to_bytes(self.key[1], self.key[0], "key"), to_bytes(self.value[1], self.value[0], "value")
+        headers = [(name, to_bytes(text, encoding, f"header {name}")) for name, encoding, text in self.headers]
+        partition = parse_number(self.partition, "partition") if self.partition else None
+        options = {"key": client.key, "client_id": CLIENT_ID, "linger_ms": 0, "delivery_timeout": client.timeout}
+        async with AsyncProducer(client.servers, **options) as producer:
+            return await producer.send_and_wait(check_name(self.name), value, key, partition=partition, headers=headers)
+
+
+class PlanReset(Action):
+    """A dry run. `at` is the offset, the time in ms since the epoch, or the shift."""
+
+    to: Literal["earliest", "latest", "offset", "time", "shift"]
+    at: str = ""
+    topic: str = ""
+
+    async def run(self, client: ConsoleClient) -> Any:
+        return await client.reset_group(self.name, self._target(), self.topic or None, dry_run=True)
+
+    def _target(self) -> Any:
+        if self.to in ("earliest", "latest"):
+            return self.to
+        if self.to == "shift":
+            if not re.fullmatch(r"[-+]?[0-9]{1,18}", self.at):
+                raise InvalidRequest(f"shift: found {self.at[:40]!r}, expected a whole number such as -100")
+            return "shift", int(self.at)
+        number = parse_number(self.at, self.to)
+        return number if self.to == "offset" else ("time", number)
+
+
+class ResetGroup(Action):
+    """Takes only topics, partitions and offsets: "latest" would be another offset now than in the dry run."""
+
+    offsets: list[tuple[Name, str, str]]
+
+    async def run(self, client: ConsoleClient) -> Any:
+        wanted = {
+            (topic, parse_number(part, "partition")): parse_number(at, "offset") for topic, part, at in self.offsets
+        }
+        for one in await client.reset_group(self.name, wanted, dry_run=True):
+            if one.after != (offset := wanted[one.topic, one.partition]):
+                raise InvalidRequest(
+                    f"nothing was changed: {one.topic}/{one.partition} has no offset {offset}; "
+                    f"the nearest is {one.after}"
+                )
+        return await client.reset_group(self.name, wanted)
+
+
+class DeleteGroup(Action):
+    async def run(self, client: ConsoleClient) -> None:
+        await client.delete_group(self.name)
+
+
+class Drain(Action):
+    undo: bool = False
+
+    async def run(self, client: ConsoleClient) -> int:
+        return await client.drain(self.name, self.undo)
+
+
+class ChangeVoters(Action):
+    change: VoterAction
+
+    async def run(self, client: ConsoleClient) -> Any:
+        return await client.change_voters(self.name, self.change)
+
+
+ACTIONS: dict[str, type[Action]] = {
+    "create-topic": CreateTopic,
+    "alter-topic": AlterTopic,
+    "delete-topic": DeleteTopic,
+    "produce": Produce,
+    "plan-reset": PlanReset,
+    "reset-group": ResetGroup,
+    "delete-group": DeleteGroup,
+    "drain": Drain,
+    "change-voters": ChangeVoters,
+}

@@ -1,0 +1,125 @@
+"""The console's connections. Each open page and each action has a client of its own, so a closed page costs nothing."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import AsyncIterator, Iterable
+
+from zbroker.client.admin.operations import ask, find_topic
+from zbroker.client.aio.admin import AsyncAdmin
+from zbroker.client.network.network_client import Body
+from zbroker.client.records import NodeDescription, Record, TopicPartition
+from zbroker.console.search import Chunk
+from zbroker.errors import DataDamaged, InvalidRecord, NotReady, OffsetOutOfRange
+from zbroker.protocol import messages
+from zbroker.protocol.batch import APPEND_TIME, BatchHeader, Buffer, decode_payload_records, iter_batches
+from zbroker.security.keys import KeyFile
+from zbroker.units import Address
+
+CLIENT_ID = "zbroker-console"
+CLIENTS_MAX = 16
+"""Pages and actions that one key may have at a time. Each has a thread and about 20 file descriptors."""
+DECODED_BYTES_MAX = 4 << 20
+"""A fetch is decoded up to here, however well it was compressed. Other pages wait meanwhile."""
+
+
+class ConsoleClient(AsyncAdmin):
+    """An admin client that fetches records at any offset. A consumer would read ahead, and be pushed everything."""
+
+    def __init__(self, servers: list[str], timeout: float, key: KeyFile | None) -> None:
+        super().__init__(servers, timeout, key=key or "", client_id=CLIENT_ID)
+        self.servers, self.timeout, self.key = servers, timeout, key or ""
+
+    async def find(self, name: str) -> messages.Topic:
+        """A topic's id and leaders."""
+        return (await self._call(find_topic(name)))[1]
+
+    async def ends(self, topic: messages.Topic, partition: int, time: int | None = None) -> messages.ListOffsetsReply:
+        """A partition's ends, and the offset of the first record that is not before a time (ms since the epoch)."""
+        message = messages.ListOffsets(
+            topic=topic.name, topic_id=topic.topic_id, partition=partition,
+            at="latest" if time is None else "time", timestamp=time or 0,
+        )  # fmt: skip
+        return await self._call(ask(message, messages.ListOffsetsReply, TopicPartition(topic.name, partition)))
+
+    async def fetch(
+        self, topic: messages.Topic, partition: int, offset: int, size: int, *, wait: bool = False
+    ) -> Chunk:
+        """About `size` bytes of records from an offset on. Steps over deleted and damaged offsets, and says so."""
+        message = messages.Fetch(
+            topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=offset, max_bytes=size,
+            max_wait=int(self.timeout * 600) if wait else 0,
+        )  # fmt: skip
+        place = TopicPartition(topic.name, partition)
+        bodies: list[Body] = []
+        try:
+            reply = await self._call(
+                ask(message, messages.FetchReply, place, timeout=self.timeout, on_body=bodies.append)
+            )
+            return _decode(place, bodies[0] or b"", offset, reply)
+        except (OffsetOutOfRange, DataDamaged, InvalidRecord) as error:
+            deleted = isinstance(error, OffsetOutOfRange)
+            following = error.details.get("start" if deleted else "next", -1)
+            if following <= offset:
+                raise
+            why = "were deleted" if deleted else "are damaged, and cannot be read"
+            return Chunk(
+                [], following, following, 0, f"partition {partition}: offsets {offset} to {following - 1} {why}"
+            )
+
+
+def _decode(place: TopicPartition, body: Buffer, offset: int, reply: messages.FetchReply) -> Chunk:
+    records: list[Record] = []
+    size, end = 0, reply.next_offset
+    for at, header in iter_batches(body):
+        if header.next_offset <= offset or header.is_control:
+            continue
+        if size > DECODED_BYTES_MAX:
+            end = min(end, header.base_offset)
+            break
+        try:
+            records += _records(place, body, at, header, range(offset, end))
+        except InvalidRecord:
+            if header.base_offset <= offset:
+                raise
+            end = min(end, header.base_offset)  # the next fetch begins with this batch, and reports it
+            break
+        size += header.uncompressed_size
+    return Chunk(records, end, reply.high_watermark, size)
+
+
+def _records(place: TopicPartition, body: Buffer, at: int, header: BatchHeader, wanted: range) -> list[Record]:
+    (topic, partition), base = place, header.base_timestamp
+    stamp = header.append_time if header.stamp_attributes & APPEND_TIME else None
+    return [
+        Record(topic, partition, offset, stamp or base + row.timestamp_delta, row.key, row.value, row.headers)
+        for offset, row in enumerate(decode_payload_records(body, at, header), header.base_offset)
+        if row is not None and offset in wanted
+    ]
+
+
+class Clients:
+    """Opens clients of one cluster. No request has a say in where they connect."""
+
+    def __init__(self, servers: str, timeout: float) -> None:
+        self._servers, self._timeout = servers.split(","), timeout
+        self._nodes: list[str] = []
+        self._open: Counter[str] = Counter()
+
+    def remember(self, nodes: Iterable[NodeDescription]) -> None:
+        """Notes all nodes, so that a page opens when the one in `--servers` is down."""
+        self._nodes = [str(Address(node.host, node.port)) for node in nodes]
+
+    @contextlib.asynccontextmanager
+    async def open(self, key: KeyFile | None, *, known: bool = True) -> AsyncIterator[ConsoleClient]:
+        """A client with a key. All keys that are not `known` to be valid share one limit."""
+        owner = key.pair.public if key and known else ""
+        if self._open[owner] >= CLIENTS_MAX:
+            raise NotReady(f"{CLIENTS_MAX} pages or requests are open already; close some, or try again in a moment")
+        self._open[owner] += 1
+        try:
+            async with ConsoleClient([*self._servers, *self._nodes], self._timeout, key) as client:
+                yield client
+        finally:
+            self._open[owner] -= 1

@@ -1,0 +1,224 @@
+"""The one stream of server-sent events that an open page has.
+
+========= ==============================================================================================
+event     data
+========= ==============================================================================================
+cluster   nodes and topics: when a node pushes a change, and with new figures every few seconds
+history   new events of the time line; with `first`, all of them
+groups    the consumer groups
+apps      the stream apps
+begin     the page drops its records, and a search begins. The event's id has the end of each partition
+page      the search's records so far, and which offsets it has read
+tail      new records. The event's id has the position in each partition
+note      a sentence about offsets that cannot be read
+problem   the error of one `source` of these events, or null when it works again
+========= ==============================================================================================
+
+A page that comes back with an id as `Last-Event-ID` keeps its records, and its tail goes on from there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Awaitable, Callable
+from time import monotonic
+from typing import Any, Literal
+
+import msgspec
+
+from zbroker.console.client import CLIENT_ID, Clients, ConsoleClient
+from zbroker.console.query import Query, parse_positions
+from zbroker.console.reading import TailReader, event_id, open_scans, read_page, together
+from zbroker.console.views import ClusterView, GroupsView, RateMeter, to_json
+from zbroker.errors import ClusterMismatch, Forbidden, InvalidRequest, KeyRefused, OffsetOutOfRange, ZBrokerError
+from zbroker.protocol.messages import Topic
+from zbroker.streams.admin import AppAdmin
+from zbroker.streams.topology import internal_topic, is_internal
+from zbroker.streams.worker.registry import REGISTRY
+
+RETRY_S = 1.0
+FORBIDDEN_RETRY_S = 30.0
+"""Each refusal is a line in the node's audit log."""
+APPS_PAUSE_S = {"groups": 5.0, "topics": 60.0}
+GROUPS_EVERY = {"groups": 2, "topics": 8}
+"""The pages that show groups, and with which look at the figures they ask for them again."""
+TAIL_PARTITIONS_MAX = 512
+"""Each has a fetch that waits, and a node takes 1000 requests of a client at a time."""
+
+
+class Subscription(msgspec.Struct, frozen=True):
+    """What a page shows. `name` is its topic or group, and `live` asks for the tail."""
+
+    page: Literal["mesh", "topics", "topic", "groups", "cluster"]
+    name: str = ""
+    records: bool = False
+    live: bool = False
+
+
+def problem_of(error: ZBrokerError) -> dict[str, Any]:
+    """An error as pages get it."""
+    return {"code": error.code, "message": str(error), "outcome_unknown": error.outcome_unknown}
+
+
+class Feed:
+    """One page's stream."""
+
+    def __init__(
+        self,
+        clients: Clients,
+        client: ConsoleClient,
+        meter: RateMeter,
+        wanted: Subscription,
+        write: Callable[[bytes], Awaitable[None]],
+    ) -> None:
+        self._clients, self._client, self._wanted, self._write = clients, client, wanted, write
+        self._view = ClusterView(meter)
+        self._changed = asyncio.Condition()
+        self._failing: set[str] = set()
+        self._last_id = ""
+        self._has_page = False
+
+    async def run(self, query: Query | None, last_id: str) -> None:
+        """Sends events until it is cancelled. Raises the errors after which its client is of no more use."""
+        self._last_id, self._has_page = last_id, bool(last_id)
+        sources: dict[str, Callable[[], Awaitable[None]]] = {"changes": self._changes, "figures": self._figures}
+        if self._wanted.page in APPS_PAUSE_S and not self._wanted.name:
+            sources["apps"] = self._apps
+        if query is not None:
+            sources["records"] = lambda: self._records(query)
+        try:
+            await together(itertools.starmap(self._keep_running, sources.items()))
+        except ZBrokerError as error:
+            await self._emit("problem", {"source": "figures", "error": problem_of(error)})
+            raise
+
+    async def _emit(self, name: str, data: Any, new_id: str = "") -> None:
+        self._last_id = new_id or self._last_id
+        head = f"event: {name}\nid: {new_id}\n" if new_id else f"event: {name}\n"
+        await self._write(b"%bdata: %b\n\n" % (head.encode(), to_json(data)))
+
+    async def _keep_running(self, source: str, run: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            try:
+                return await run()
+            except (KeyRefused, ClusterMismatch):
+                raise
+            except ZBrokerError as error:
+                self._failing.add(source)
+                await self._emit("problem", {"source": source, "error": problem_of(error)})
+                if isinstance(error, InvalidRequest):
+                    return None
+                await asyncio.sleep(FORBIDDEN_RETRY_S if isinstance(error, Forbidden) else RETRY_S)
+
+    async def _works(self, source: str) -> None:
+        if source in self._failing:
+            self._failing.remove(source)
+            await self._emit("problem", {"source": source, "error": None})
+
+    async def _send_cluster(self) -> None:
+        await self._emit("cluster", self._view.describe(self._wanted.name if self._wanted.page == "topic" else ""))
+        async with self._changed:
+            self._changed.notify_all()
+
+    async def _changes(self) -> None:
+        cluster_id = ""
+        async for found in self._client.watch():
+            self._view.on_change(found)
+            self._clients.remember(found.cluster.nodes)
+            await self._send_cluster()
+            first, cluster_id = cluster_id != found.cluster.id, found.cluster.id
+            if self._wanted.page == "mesh" and (first or found.events):
+                await self._emit("history", {"first": first, "events": found.events})
+            await self._works("changes")
+
+    async def _figures(self) -> None:
+        every, groups = GROUPS_EVERY.get(self._wanted.page), GroupsView()
+        for look in itertools.count():
+            with_groups, now = every is not None and look % every == 0, monotonic()
+            found = await self._client.overview(groups=with_groups)
+            self._view.on_figures(found, now)
+            await self._send_cluster()
+            if with_groups:
+                apps = self._app_names()
+                listed = groups.describe([one for one in found.groups if one.name not in apps], self._wanted.name)
+                await self._emit("groups", {"groups": listed, "missing": found.groups_missing})
+            await self._works("figures")
+            await asyncio.sleep(self._view.pause + len(found.groups) / 20)
+
+    # Stream apps ---
+
+    def _app_names(self) -> list[str]:
+        topics = [one.name for one in self._view.newest.topics if is_internal(one.name)] if self._view.newest else []
+        return [name for topic in topics if topic == internal_topic(name := topic.split(".")[1], REGISTRY)]
+
+    async def _apps(self) -> None:
+        client = self._client
+        admin = AppAdmin(client.servers, client.timeout, key=client.key, client_id=CLIENT_ID)
+        refused: dict[str, Any] = {}
+
+        def describe(name: str) -> Any:
+            try:
+                return refused.get(name) or admin.describe_app(name)
+            except ZBrokerError as error:
+                found = {"name": name, "error": problem_of(error)}
+                return refused.setdefault(name, found) if isinstance(error, Forbidden) else found
+
+        try:
+            async with self._changed:
+                await self._changed.wait_for(lambda: self._view.newest)
+            while True:
+                await self._emit("apps", [await asyncio.to_thread(describe, name) for name in self._app_names()])
+                await asyncio.sleep(APPS_PAUSE_S[self._wanted.page])
+        finally:
+            await asyncio.to_thread(admin.close)
+
+    # Records ---
+
+    async def _records(self, query: Query) -> None:
+        """Reads a page and follows its tail. Begins again when other partitions can be read."""
+        while True:
+            topic = await self._client.find(query.name)
+            await self._works("records")
+            try:
+                await together([self._read(topic, query), self._raise_when_changed(topic)])
+            except _PartitionsChanged:
+                self._has_page = False
+            except OffsetOutOfRange:  # an unclean election has cut the log
+                self._has_page = False
+                raise
+
+    async def _read(self, topic: Topic, query: Query) -> None:
+        wanted = query.partitions(len(topic.partitions))
+        led = [number for number in wanted if topic.partitions[number].leader]
+        topic_id, _, text = self._last_id.partition(".")
+        positions, jobs = parse_positions(text), []
+
+        async def search() -> None:
+            await read_page(self._client, topic, query, scans, self._emit)
+            self._has_page = True
+
+        if not (self._has_page and topic_id == topic.topic_id and sorted(positions) == led):
+            self._has_page = False
+            scans = await open_scans(self._client, topic, query, led)
+            positions = {scan.partition: scan.end for scan in scans}
+            await self._emit("begin", {"offline": sorted({*wanted} - {*led})}, event_id(topic, positions))
+            jobs.append(search)
+        if self._wanted.live and len(led) > TAIL_PARTITIONS_MAX:
+            await self._emit("note", f"the live tail follows {TAIL_PARTITIONS_MAX} partitions at most; choose one")
+        elif self._wanted.live:
+            jobs.append(TailReader(self._client, topic, query, positions, self._emit).run)
+        await together(job() for job in jobs)
+
+    async def _raise_when_changed(self, topic: Topic) -> None:
+        before = (topic.topic_id, [bool(part.leader) for part in topic.partitions])
+        async with self._changed:
+            while await self._changed.wait():
+                assert self._view.newest is not None
+                now = next((one for one in self._view.newest.topics if one.name == topic.name), None)
+                if now is None or (now.id, [bool(part.leader) for part in now.partitions]) != before:
+                    raise _PartitionsChanged
+
+
+class _PartitionsChanged(Exception):
+    """A topic was deleted or has grown, or one of its partitions has lost its last leader or has one again."""

@@ -1,0 +1,145 @@
+"""A record's bytes as text for a page, and back. Pure.
+
+The browser never parses a record: it would round large numbers.
+"""
+
+from __future__ import annotations
+
+import codecs
+import json
+import re
+from collections.abc import Callable
+from typing import Any, Literal
+
+import msgpack
+import msgspec
+
+from zbroker.client.records import Record
+from zbroker.errors import InvalidRequest
+
+PREVIEW_BYTES = 4 << 10
+KEY_PREVIEW_BYTES = 256
+WHOLE_CHARACTERS = 1 << 20
+"""The most that "show all" gives to a browser. A larger value is downloaded."""
+INDENT_BYTES_MAX = 32 << 10
+"""Larger values are not indented: deep nesting makes them hundreds of times as long."""
+HEADERS_MAX = 100
+
+Encoding = Literal["text", "hex", "msgpack", "null"]
+
+_BINARY = re.compile(r"[\x00-\x08\x0e-\x1a]")
+_INVISIBLE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u200b\u202a-\u202e\u2066-\u2069\ufeff]")
+_NOT_THIS_FORM = (ValueError, TypeError, RecursionError, msgpack.UnpackException, msgspec.DecodeError)
+
+
+class Shown(msgspec.Struct, frozen=True):
+    """Bytes in one form. `size` counts all of them, and `cut` says that `text` is only the beginning."""
+
+    form: str
+    text: str
+    size: int
+    cut: bool
+
+
+class Row(msgspec.Struct, frozen=True):
+    """A record in a list. None is a missing key, or a tombstone."""
+
+    partition: int
+    offset: int
+    timestamp: int
+    key: Shown | None
+    value: Shown | None
+    headers: int
+
+
+def row_of(record: Record) -> Row:
+    """A record with the beginning of its key and value."""
+    key, value = preview(record.key, KEY_PREVIEW_BYTES), preview(record.value, PREVIEW_BYTES)
+    return Row(record.partition, record.offset, record.timestamp, key, value, len(record.headers))
+
+
+def preview(data: bytes | None, limit: int) -> Shown | None:
+    r"""The beginning of some bytes, in the likeliest form.
+
+    >>> [preview(data, 20).text for data in (b"17.50", b"\x81\xa1a\x01", b"\x00\xff")]
+    ['17.50', '{"a": 1}', '00 ff']
+    """
+    if data is None:
+        return None
+    size = len(data)
+    text = _attempt(lambda: codecs.getincrementaldecoder("utf-8")().decode(data[:limit], size <= limit))
+    if text is not None and not _BINARY.search(text):
+        return Shown("text", _visible(text), size, size > limit)
+    if 1 < size <= INDENT_BYTES_MAX and (text := _attempt(lambda: _from_msgpack(data, None))):
+        return Shown("MessagePack", _visible(text[:limit]), size, len(text) > limit)
+    return Shown("hex", data[: limit // 3].hex(" "), size, size > limit // 3)
+
+
+def detail_of(record: Record, *, whole: bool) -> dict[str, Any]:
+    """One record with all forms of its key and value."""
+    limit = WHOLE_CHARACTERS if whole else PREVIEW_BYTES
+    headers = record.headers[:HEADERS_MAX]
+    return {
+        "row": row_of(record),
+        "key": all_forms(record.key, limit),
+        "value": all_forms(record.value, limit),
+        "headers": [(_visible(name[:KEY_PREVIEW_BYTES]), preview(value, PREVIEW_BYTES)) for name, value in headers],
+    }
+
+
+def all_forms(data: bytes | None, limit: int) -> list[Shown] | None:
+    """Every form that some bytes have, the likeliest first, each up to `limit` characters."""
+    if data is None:
+        return None
+    indent = 2 if len(data) <= INDENT_BYTES_MAX else None
+    texts = {
+        "JSON": _attempt(lambda: msgspec.json.format(data, indent=indent or 0).decode()),
+        "text": _attempt(data.decode),
+        "MessagePack": _attempt(lambda: _from_msgpack(data, indent)),
+        "hex": _hex_dump(data[: limit // 4]),
+    }
+    return [
+        Shown(form, _visible(text[:limit]), len(data), len(text) > limit)
+        for form, text in texts.items()
+        if text is not None
+    ]
+
+
+def to_bytes(text: str, encoding: Encoding, what: str) -> bytes | None:
+    """The bytes that somebody has typed. Raises `InvalidRequest`, whose sentence begins with `what`."""
+    try:
+        if encoding == "hex":
+            return bytes.fromhex(text)
+        if encoding == "msgpack":
+            return bytes(msgpack.packb(json.loads(text)))
+    except (ValueError, OverflowError, RecursionError) as error:
+        expected = "pairs of hex digits, such as 00 ff" if encoding == "hex" else f"JSON to encode ({error})"
+        raise InvalidRequest(f"{what}: expected {expected}") from None
+    return None if encoding == "null" else text.encode()
+
+
+def _attempt(convert: Callable[[], str]) -> str | None:
+    try:
+        return convert()
+    except _NOT_THIS_FORM:
+        return None
+
+
+def _visible(text: str) -> str:
+    return _INVISIBLE.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+
+
+def _from_msgpack(data: bytes, indent: int | None) -> str:
+    value = msgpack.unpackb(data, strict_map_key=False, use_list=False)
+    try:
+        return json.dumps(value, indent=indent, ensure_ascii=False, default=repr)
+    except TypeError:  # keys that JSON cannot have
+        return repr(value)
+
+
+def _hex_dump(data: bytes) -> str:
+    lines = []
+    for at in range(0, len(data), 16):
+        part = data[at : at + 16]
+        lines.append(f"{at:08x}  {part.hex(' '):47}  {''.join(chr(one) if 32 <= one < 127 else '.' for one in part)}")
+    return "\n".join(lines)

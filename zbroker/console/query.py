@@ -1,0 +1,100 @@
+"""Which records of a topic a page wants, as its address says. Pure. A filter is data: bytes that are compared."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Literal
+
+import msgspec
+
+from zbroker.client.producer.partitioner import partition_of
+from zbroker.client.records import Record
+from zbroker.console.forms import to_bytes
+from zbroker.errors import InvalidRequest, UnknownPartition
+
+Text = Annotated[str, msgspec.Meta(max_length=4096)]
+Positions = dict[int, int]
+"""Offsets by partition."""
+
+
+class Query(msgspec.Struct, frozen=True):
+    """A selection of records.
+
+    Attributes:
+        partition: a number, `all`, or empty: the key's partition if there is a key, else all.
+        key: the whole key. `contains`: a part of the key, the value or a header.
+        seek: where the first page is; `at` is the offset, or the time in ms since the epoch.
+        before, after: the positions at which a later page ends or begins.
+    """
+
+    name: Annotated[str, msgspec.Meta(max_length=255)]
+    partition: str = ""
+    key: Text = ""
+    encoding: Literal["text", "hex", "msgpack"] = "text"
+    contains: Text = ""
+    seek: Literal["newest", "oldest", "offset", "time"] = "newest"
+    at: str = ""
+    before: str = ""
+    after: str = ""
+
+    @property
+    def filters(self) -> bool:
+        """Whether some records may not match."""
+        return bool(self.key or self.contains)
+
+    @property
+    def backward(self) -> bool:
+        """Whether the page is read towards older records."""
+        return bool(self.before) or (self.seek == "newest" and not self.after)
+
+    def partitions(self, count: int) -> list[int]:
+        """The partitions to read, of a topic with so many."""
+        key = self._key()
+        if key is not None and not self.partition:
+            return [partition_of(key, count)]
+        if self.partition in ("", "all"):
+            return list(range(count))
+        if (number := parse_number(self.partition, "partition")) >= count:
+            raise UnknownPartition(f"the topic has partitions 0 to {count - 1}, not {number}")
+        return [number]
+
+    def matching(self, records: list[Record]) -> list[Record]:
+        """Those records that pass the filter."""
+        if (key := self._key()) is not None:
+            records = [one for one in records if one.key == key]
+        if part := self.contains.encode():
+            records = [one for one in records if _contains(one, part)]
+        return records
+
+    def _key(self) -> bytes | None:
+        return to_bytes(self.key, self.encoding, "key") if self.key else None
+
+
+def _contains(record: Record, part: bytes) -> bool:
+    if part in (record.value or b"") or part in (record.key or b""):
+        return True
+    return bool(record.headers) and any(
+        part in b"%b=%b" % (name.encode(), value or b"") for name, value in record.headers
+    )
+
+
+def parse_number(text: str, what: str) -> int:
+    """An offset, a time or a partition's number. Raises `InvalidRequest`."""
+    if not re.fullmatch(r"[0-9]{1,19}", text) or int(text) >= 2**63:
+        raise InvalidRequest(f"{what}: found {text[:40]!r}, expected a whole number from 0 on")
+    return int(text)
+
+
+def parse_positions(text: str) -> Positions:
+    """The positions in an address or an event's id.
+
+    >>> parse_positions(format_positions({0: 17, 3: 2**60 + 1}))
+    {0: 17, 3: 1152921504606846977}
+    """
+    pairs = [pair.partition("-") for pair in text.split("_") if pair]
+    return {parse_number(number, "partition"): parse_number(offset, "offset") for number, _, offset in pairs}
+
+
+def format_positions(positions: Positions) -> str:
+    """Positions as text that needs no escapes in an address."""
+    return "_".join(f"{number}-{offset}" for number, offset in positions.items())

@@ -1,0 +1,123 @@
+"""Which offsets have to be read for a page of records. Pure.
+
+A page is one range of offsets in each partition, with all matching records of these ranges. The next page begins where
+the ranges end, so pages have neither gaps nor repeats. Partitions are merged by time, and each keeps its own order.
+
+A log can only be fetched forward. So a scan towards older records reads windows, each before the last. Windows grow
+while they have few bytes, which crosses the gaps of a compacted topic in a few steps.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter
+from itertools import islice
+from typing import Any, NamedTuple
+
+from zbroker.client.records import Record
+from zbroker.console.forms import Row, row_of
+
+ROWS_MAX = 200
+FETCH_BYTES_MIN, FETCH_BYTES_MAX = 32 << 10, 1 << 20
+
+
+class Chunk(NamedTuple):
+    """The result of one fetch. `size` is in bytes, and `problem` says why the offsets could not be read."""
+
+    records: list[Record]
+    next_offset: int
+    high_watermark: int
+    size: int = 0
+    problem: str = ""
+
+
+class Scan:
+    """One partition's part of a page. Everything between `origin` and `position` is read, and `rows` has the matches.
+
+    Attributes:
+        start, end: the log start offset and the high watermark.
+        offset, fetch_bytes: what to fetch next.
+    """
+
+    def __init__(self, partition: int, start: int, end: int, origin: int, *, backward: bool) -> None:
+        self.partition, self.start, self.end = partition, start, end
+        self.origin = self.position = min(max(origin, start), end)
+        self.rows: list[Row] = []
+        self.fetch_bytes = FETCH_BYTES_MIN
+        self._backward, self._is_full, self._span = backward, False, ROWS_MAX
+        self._window: list[Row] = []
+        self._window_start = self._window_bytes = 0
+        self._begin_window()
+
+    @property
+    def left(self) -> int:
+        """How many offsets may still have to be read."""
+        if self._is_full:
+            return 0
+        return self.position - self.start if self._backward else self.end - self.position
+
+    def on_chunk(self, chunk: Chunk, matches: list[Record]) -> None:
+        """Takes the fetch from `offset` on."""
+        limit = self.position if self._backward else self.end
+        matches = [one for one in matches if one.offset < limit]
+        self.offset = min(chunk.next_offset, limit)
+        self.fetch_bytes = min(FETCH_BYTES_MAX, self.fetch_bytes * 2)
+        # One match more than a page has shows where the page ends.
+        if not self._backward:
+            self.rows += map(row_of, matches[: ROWS_MAX + 1])
+            self.position = self.offset
+            return
+        self._window = [*self._window, *map(row_of, matches[-ROWS_MAX - 1 :])][-ROWS_MAX - 1 :]
+        self._window_bytes += chunk.size
+        if self.offset == limit:
+            self.rows += reversed(self._window)
+            self.position = self._window_start
+            self._span *= 4 if self._window_bytes < 2 * FETCH_BYTES_MAX else 1
+            self._begin_window()
+
+    def keep(self, count: int, *, is_last: bool) -> None:
+        """Only so many rows are on the page. With `is_last`, one of them ends it."""
+        self._is_full |= is_last or len(self.rows) > count
+        if len(self.rows) > count:
+            self.position = self.rows[count].offset + self._backward
+            del self.rows[count:]
+
+    def _begin_window(self) -> None:
+        self._window_start = max(self.start, self.position - self._span) if self._backward else self.position
+        self.offset = self._window_start
+        self._window = []
+        self._window_bytes = 0
+
+
+class Search:
+    """One page, while it is read."""
+
+    def __init__(self, scans: list[Scan], *, backward: bool) -> None:
+        self.scans = scans
+        self._backward = backward
+        self._rows: list[Row] = []
+
+    def unfinished(self) -> list[Scan]:
+        """The scans that have to fetch more."""
+        return [scan for scan in self.scans if scan.left]
+
+    def merge(self) -> None:
+        """Finds the page's rows so far. A row that is not among them never will be, so its scan ends there."""
+        lists = (scan.rows for scan in self.scans)
+        rows = list(islice(heapq.merge(*lists, key=lambda row: row.timestamp, reverse=self._backward), ROWS_MAX))
+        counts = Counter(row.partition for row in rows)
+        for scan in self.scans:
+            scan.keep(counts[scan.partition], is_last=len(rows) == ROWS_MAX and rows[-1].partition == scan.partition)
+        self._rows = rows
+
+    def page(self, *, newest_first: bool) -> dict[str, Any]:
+        """The rows, and for each partition which offsets were read: from `first` to before `next`."""
+        ranges = [
+            {
+                "partition": scan.partition, "start": scan.start, "end": scan.end,
+                "first": min(scan.origin, scan.position), "next": max(scan.origin, scan.position),
+            }
+            for scan in self.scans
+        ]  # fmt: skip
+        rows = self._rows if newest_first == self._backward else self._rows[::-1]
+        return {"rows": rows, "ranges": ranges, "done": not self.unfinished()}

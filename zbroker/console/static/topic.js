@@ -1,0 +1,235 @@
+// One topic: its records with search and live tail, and its partitions.
+import { Component, html, useLayoutEffect, useMemo, useRef, useState } from "./preact.js";
+import { ago, count, digits, exactTime, number, parseTime, rate, size, zone } from "./format.js";
+import { Badge, Bar, Card, Change, Empty, Field, Heading, Input, List, Problem, Select, Table, Time, fieldsOf } from "./parts.js";
+import { address, download, navigate, state, update, useFeed } from "./store.js";
+import { Bytes, ENCODINGS, Produce, RecordDialog, partitionOptions } from "./record.js";
+import { AlterTopic, DeleteTopic, TopicHealth } from "./topics.js";
+
+const ROWS_MAX = 200;
+const SEEKS = [["newest", "newest"], ["oldest", "oldest"], ["time", "a time"], ["offset", "an offset"]];
+
+// The records of one query: those that the search has found, below those that the tail has brought.
+class Records {
+  constructor(live) {
+    Object.assign(this, { live, stopped: false });
+    this.begin({ offline: [] }, "");
+  }
+
+  // The events of feed.py.
+  begin = ({ offline }, id) => this.set({
+    id, found: [], fresh: [], ranges: [], done: false, overflowed: false, skipped: 0, behind: 0,
+    notes: offline.length ? [`Partitions without a leader are left out: ${offline.join(", ")}.`] : [],
+  });
+  page = ({ rows, ranges, done }) => this.set({ found: rows, ranges, done });
+  note = (text) => this.set({ notes: [...new Set([...this.notes, text])].slice(-5) });
+  tail = ({ rows, skipped, behind }, id) => {
+    const fresh = skipped > 0 ? rows : [...rows, ...this.fresh];
+    const overflowed = this.overflowed || skipped > 0 || fresh.length > ROWS_MAX;
+    this.set({ id, behind, overflowed, skipped, fresh: fresh.slice(0, ROWS_MAX) });
+  };
+  lastId = () => (this.done ? this.id : "");
+
+  set(changes) {
+    const isShown = "id" in this;
+    Object.assign(this, changes);
+    if (isShown) update();
+  }
+
+  get rows() {
+    return this.overflowed ? this.fresh : [...this.fresh, ...this.found].slice(0, ROWS_MAX);
+  }
+
+  // The offsets that the rows stand for, now that the tail has added some and pushed others out.
+  covered(follows) {
+    if (!follows || !this.id) return this.ranges;
+    const ends = new Map(this.id.split(".")[1].split("_").map((pair) => pair.split("-")));
+    const oldest = new Map(this.rows.map((row) => [row.partition, row.offset]));
+    const pushedOut = this.overflowed || this.fresh.length + this.found.length > ROWS_MAX;
+    return this.ranges.map((range) => {
+      const end = ends.get(range.partition);
+      return { ...range, end, next: end, first: pushedOut ? (oldest.get(range.partition) ?? end) : range.first };
+    });
+  }
+}
+
+function Filter({ query, partitions, onSearch }) {
+  const form = useRef();
+  const [seek, setSeek] = useState(query.seek ?? "newest");
+  const [error, setError] = useState();
+  useLayoutEffect(() => {
+    form.current.reset(); // the address has changed, by the Back button perhaps
+    setSeek(query.seek ?? "newest");
+  }, [location.search, state.utc]);
+  function onSubmit(event) {
+    event.preventDefault();
+    const { part: contains, ...fields } = fieldsOf(event.target); // a field "contains" would hide the form's method
+    try {
+      const at = seek === "time" ? parseTime(fields.at) : digits(fields.at);
+      setError();
+      onSearch({ ...fields, contains, at, seek: seek !== "newest" && seek, encoding: fields.encoding !== "text" && fields.encoding });
+    } catch (error) {
+      setError(error);
+    }
+  }
+  const at = seek !== query.seek ? "" : seek === "time" ? exactTime(query.at) : query.at;
+  return html`
+    <form class="body" role="search" ref=${form} onSubmit=${onSubmit}>
+      <div class="row">
+        <${Field} label="Contains" wide><${Input} name="part" defaultValue=${query.contains ?? ""} placeholder="any text" /><//>
+        <${Field} label="Key is" wide><${Input} name="key" defaultValue=${query.key ?? ""} placeholder="the whole key" /><//>
+        <${Field} label="Key as"><${Select} name="encoding" initial=${query.encoding} options=${ENCODINGS} /><//>
+        <${Field} label="Partition">
+          <${Select} name="partition" initial=${query.partition} options=${[["", "auto"], ["all", "all"], ...partitionOptions(partitions)]} />
+        <//>
+        <${Field} label="Start at"><${Select} initial=${query.seek} options=${SEEKS} onChange=${(event) => setSeek(event.target.value)} /><//>
+        ${(seek === "time" || seek === "offset") && html`
+          <${Field} key=${seek} label=${seek === "time" ? `Time (${zone()})` : "Offset"} wide>
+            <${Input} name="at" required defaultValue=${at} placeholder=${seek === "time" ? "-15m or 2026-03-01 14:30" : "0"} />
+          <//>`}
+        <button>Search</button>
+      </div>
+      <${Problem} error=${error} />
+    </form>`;
+}
+
+class Row extends Component {
+  shouldComponentUpdate({ row, age, utc }) {
+    return row !== this.props.row || age !== this.props.age || utc !== this.props.utc;
+  }
+
+  render({ row, open }) {
+    return html`
+      <div class="record" role="row" onClick=${() => open(row)}>
+        <span role="cell">
+          <button aria-label="Open partition ${row.partition}, offset ${row.offset}"><small>${row.partition} /</small> ${number(row.offset)}</button>
+        </span>
+        <span role="cell"><${Time} ms=${row.timestamp} /></span>
+        <span role="cell" class="key"><${Bytes} shown=${row.key} limit=${80} /></span>
+        <span role="cell" class="value"><${Bytes} shown=${row.value} missing="null: tombstone" limit=${200} /></span>
+        <small role="cell" class="right">${row.headers > 0 && `${count(row.headers, "header")} · `}${size(row.value?.size)}</small>
+      </div>`;
+  }
+}
+
+function moveFocus(event) {
+  const row = event.target.closest(".record");
+  const { firstElementChild: Home, lastElementChild: End } = row.parentNode;
+  const to = { ArrowDown: row.nextElementSibling, ArrowUp: row.previousElementSibling, Home, End }[event.key];
+  if (!to) return;
+  event.preventDefault();
+  to.querySelector("button").focus();
+}
+
+function Coverage({ records, ranges, query }) {
+  const total = (from, to) => ranges.reduce((sum, one) => sum + BigInt(one[to]) - BigInt(one[from]), 0n);
+  const [read, all] = [total("first", "next"), total("start", "end")];
+  const span = (from, to) => (from === to ? "none" : `${number(from)} to ${number(BigInt(to) - 1n)}`);
+  const where = ranges.length === 1 ? `partition ${ranges[0].partition}` : count(ranges.length, "partition");
+  const noun = query.key || query.contains ? "matching record" : "record";
+  return html`
+    <details class="coverage grow">
+      <summary>
+        ${!records.done && (records.stopped ? "Stopped: " : "Searching: ")}<b>${count(records.rows.length, noun)}</b>
+        ${records.skipped > 0 && `, and ${number(records.skipped)} more since the last update`}
+        ${` · read ${number(read)} of ${count(all, "offset")} in ${where}`}
+      </summary>
+      <ul>${ranges.map((one) => html`<li>partition ${one.partition}: read ${span(one.first, one.next)}; it has ${span(one.start, one.end)}</li>`)}</ul>
+    </details>`;
+}
+
+function RecordsCard({ query, partitions }) {
+  const { name } = query;
+  const follows = (query.seek ?? "newest") === "newest" && !query.before && !query.after;
+  const [round, setRound] = useState(0);
+  const [opened, open] = useState();
+  const records = useMemo(() => new Records(follows), [location.search, round]);
+  useFeed({ ...query, page: "topic", records: !records.stopped, live: records.live }, records, records);
+  const [{ rows }, ranges, error] = [records, records.covered(follows), state.problems.records];
+  const to = (changes) => address("/topic", { ...query, before: "", after: "", ...changes });
+  const turn = (label, side, edge, limit) => {
+    const can = (records.done || records.stopped) && ranges.some((one) => one[edge] !== one[limit]);
+    const go = () => can && navigate(to({ [side]: ranges.map((one) => `${one.partition}-${one[edge]}`).join("_") }));
+    return html`<button aria-disabled=${!can} onClick=${go}>${label}</button>`;
+  };
+  const search = (fields) => (navigate(to(fields)), setRound(round + 1));
+  const toggle = () => (follows ? records.set({ live: !records.live, stopped: false }) : navigate(to({ seek: "", at: "" })));
+  const pause = () => records.live && records.done && records.set({ live: false }); // or the row would move away
+  const none = query.key || query.contains ? "No record matches. Upper and lower case count." : "There are no records here.";
+  return html`
+    <${Card}>
+      <${Filter} query=${query} partitions=${partitions} onSearch=${search} />
+      <div class="toolbar buttons">
+        <button class="live" aria-pressed=${records.live} onClick=${toggle}>${follows && !records.live ? "Paused" : "Live tail"}</button>
+        ${ranges.length ? html`<${Coverage} records=${records} ranges=${ranges} query=${query} />` : html`<span class="grow" />`}
+        ${!records.done && !records.stopped && ranges.length > 0 && html`<button onClick=${() => records.set({ stopped: true, live: false })}>Stop</button>`}
+        ${turn("Newer", "after", "next", "end")}${turn("Older", "before", "first", "start")}
+        ${!error && html`<a class="button" download="" title="All matching records, as JSON lines" href=${download("export", query)}>Export</a>`}
+      </div>
+      <${Problem} error=${error} />
+      ${records.notes.map((text) => html`<p class="notice warn">${text}</p>`)}
+      ${records.live && records.behind > 100000 && html`<p class="notice warn">The tail is ${count(records.behind, "record")} behind.</p>`}
+      ${query.key && !query.partition && partitions > 1 && html`
+        <p class="notice">
+          Only the key's partition is read. If producers choose partitions in another way, or the topic has got more partitions,${" "}
+          <a href=${to({ partition: "all" })}>search all partitions</a>.
+        </p>`}
+      ${rows.length ? html`
+        <div role="table" aria-label="Records">
+          <div class="record titles" role="row">
+            ${["Partition / offset", `Time (${zone()})`, "Key", "Value", "Size"].map((title) => html`<span role="columnheader">${title}</span>`)}
+          </div>
+          <div role="rowgroup" onKeyDown=${moveFocus} onfocusin=${pause} onMouseDown=${pause}>
+            ${rows.map((row) => html`<${Row} key="${row.partition} ${row.offset}" row=${row} age=${ago(row.timestamp)} utc=${state.utc} open=${open} />`)}
+          </div>
+        </div>` : !error && !records.stopped && html`<${Empty}>${records.done ? `${none}${records.live ? " New ones appear as they come." : ""}` : "Reading…"}<//>`}
+    <//>
+    ${opened && html`<${RecordDialog} name=${name} row=${opened} onClose=${() => open()} />`}`;
+}
+
+function PartitionsCard({ name, topic }) {
+  useFeed({ page: "topic", name });
+  if (!topic) return html`<${Empty}>The topic is not known.<//>`;
+  const largest = Math.max(...topic.partitions.map((one) => one.size));
+  const replica = (one) => (node) => (one.isr.includes(node) ? html`<${Badge}>${node}<//>` : html`<${Badge} tone="warn">${node} behind<//>`);
+  return html`
+    <${Card}>
+      <${Table} rows=${topic.partitions} keyOf=${(one) => one.partition} columns=${{
+        Partition: (one) => html`<a class="name" href=${address("/topic", { name, partition: one.partition })}>${name}/${one.partition}</a>`,
+        Leader: (one) => one.leader ?? html`<${Badge} tone="bad">none<//>`,
+        Replicas: (one) => html`<${List}>${one.replicas.map(replica(one))}<//>`,
+        ">Start offset": (one) => number(one.start_offset),
+        ">High watermark": (one) => number(one.high_watermark),
+        ">Rate": (one) => rate(one.records_rate),
+        ">Size": (one) => html`<span class="beside">${size(one.size)}<${Bar} share=${one.size / largest} /></span>`,
+      }} />
+    <//>
+    <${Card} title="Settings">
+      <dl class="settings">${Object.entries(topic.settings).map(([setting, value]) => html`<div><dt>${setting}</dt><dd>${value}</dd></div>`)}</dl>
+    <//>`;
+}
+
+export function TopicPage({ query }) {
+  const { name, tab } = query;
+  const summary = state.cluster?.topics.find((one) => one.name === name);
+  const topic = state.cluster?.topic?.name === name && state.cluster?.topic;
+  const partitions = summary?.leaders.length ?? 0;
+  return html`
+    <${Heading} title=${name} above=${html`<a href="/topics">Topics</a>`}>
+      ${topic && !name.startsWith("__") && html`
+        <${Change} label="Produce" title="Produce to ${name}" tone="primary"><${Produce} name=${name} partitions=${partitions} /><//>
+        <${Change} label="Change" title="Change ${name}"><${AlterTopic} topic=${topic} /><//>
+        <${Change} label="Delete" title="Delete ${name}"><${DeleteTopic} name=${name} /><//>`}
+    <//>
+    <div class="tabs">
+      <nav aria-label="Topic">
+        <a href=${address("/topic", { name })} aria-current=${tab ? null : "page"}>Records</a>
+        <a href=${address("/topic", { name, tab: "partitions" })} aria-current=${tab ? "page" : null}>Partitions</a>
+      </nav>
+      ${summary && html`
+        <span class="buttons">
+          <small>${count(partitions, "partition")}${summary.size && ` · ${size(summary.size)} · ${rate(summary.rate)}`}</small><${TopicHealth} topic=${summary} />
+        </span>`}
+    </div>
+    ${tab ? html`<${PartitionsCard} name=${name} topic=${topic} />` : html`<${RecordsCard} query=${query} partitions=${partitions} />`}`;
+}

@@ -1,0 +1,97 @@
+// All topics, and the dialogs that create, change and delete one.
+import { html, useState } from "./preact.js";
+import { isInternal, number, rate, size } from "./format.js";
+import { Badge, Card, Change, Check, Empty, Field, Form, GroupLink, Heading, Input, List, Sparkline, Table, TopicLink } from "./parts.js";
+import { address, navigate, post, state, toast, useFeed } from "./store.js";
+import { offline } from "./cluster.js";
+
+const COMMON = ["partitions", "replicas", "retention", "cleanup"];
+const EXAMPLES = { retention: "7d, 12h or forever", cleanup: "delete or compact" };
+
+export function TopicHealth({ topic }) {
+  if (offline(topic)) return html`<${Badge} tone="dot bad">${offline(topic)} without leader<//>`;
+  if (topic.damaged) return html`<${Badge} tone="dot bad">damaged<//>`;
+  if (topic.under_replicated > 0) return html`<${Badge} tone="dot warn">${topic.under_replicated} under-replicated<//>`;
+  return html`<${Badge} tone="dot good">in sync<//>`;
+}
+
+function Settings({ values = {} }) {
+  const fields = (common) => Object.entries(state.session.topic_settings).filter(([name]) => COMMON.includes(name) === common).map(([name, hint]) => html`
+    <${Field} label=${name} hint=${hint}>
+      <${Input} name=${name} defaultValue=${values[name]} required=${name in values} placeholder=${EXAMPLES[name] ?? "default"} />
+    <//>`);
+  return html`<div class="pairs">${fields(true)}</div><details><summary>More settings</summary><div class="pairs">${fields(false)}</div></details>`;
+}
+
+const changed = (fields, before = {}) => Object.fromEntries(Object.entries(fields).filter(([name, value]) => value && value !== before[name]));
+
+async function create({ name, ...fields }) {
+  await post("create-topic", { name, settings: changed(fields) });
+  toast(`Topic ${name} was created.`);
+  navigate(address("/topic", { name }));
+}
+
+export function AlterTopic({ topic }) {
+  const [before] = useState(topic.settings); // what others change meanwhile is not undone
+  async function run(fields) {
+    const settings = changed(fields, before);
+    if (!Object.keys(settings).length) return;
+    await post("alter-topic", { name: topic.name, settings });
+    toast(`Changed ${Object.keys(settings).join(", ")}.`);
+  }
+  return html`
+    <${Form} submit="Save" run=${run}>
+      <${Settings} values=${before} />
+      <p class="notice warn">A shorter retention and compaction delete records. With more partitions, most keys go to another partition than before.</p>
+    <//>`;
+}
+
+export function DeleteTopic({ name }) {
+  const [typed, setTyped] = useState("");
+  async function run() {
+    await post("delete-topic", { name, typed });
+    toast(`Topic ${name} was deleted.`);
+    navigate("/topics");
+  }
+  return html`
+    <${Form} submit="Delete for good" tone="danger" disabled=${typed !== name} run=${run}>
+      <p>This deletes <b>${name}</b> and all its records, on every node. It cannot be undone.</p>
+      <${Field} label="Type the topic's name"><${Input} onInput=${(event) => setTyped(event.target.value)} /><//>
+    <//>`;
+}
+
+export function TopicsPage() {
+  useFeed({ page: "topics" });
+  const [part, setPart] = useState("");
+  const [internal, setInternal] = useState(false);
+  if (!state.cluster) return html`<${Empty}>Asking the cluster…<//>`;
+  const topics = state.cluster.topics.filter((one) => (internal || !isInternal(one)) && one.name.toLowerCase().includes(part.toLowerCase()));
+  const readers = (topic) => [
+    ...(state.groups?.groups ?? []).filter((group) => group.topics.includes(topic.name))
+      .map(({ name }) => html`<${GroupLink} key=${name} name=${name} />`),
+    ...(state.apps ?? []).filter((app) => app.tasks?.some((task) => task.inputs.includes(topic.name)))
+      .map(({ name }) => html`<a class="name" href="/groups">${name} <small>app</small></a>`),
+  ];
+  return html`
+    <${Heading} title="Topics">
+      <${Input} type="search" aria-label="Find a topic" placeholder="Find a topic" onInput=${(event) => setPart(event.target.value)} />
+      <${Check} checked=${internal} set=${setInternal}>Internal<//>
+      <${Change} label="Create topic" tone="primary">
+        <${Form} submit="Create" run=${create}>
+          <${Field} label="Name" hint="Settings that you leave empty get the cluster's defaults."><${Input} name="name" required /><//>
+          <${Settings} />
+        <//>
+      <//>
+    <//>
+    <${Card}>
+      <${Table} rows=${topics} empty=${part ? "No topic has such a name." : "There are no topics yet."} columns=${{
+        Topic: (one) => html`<${TopicLink} name=${one.name} />`,
+        Health: (one) => html`<${TopicHealth} topic=${one} />`,
+        ">Partitions": (one) => html`${one.leaders.length} <small title="replicas">× ${one.replicas}</small>`,
+        ">Records": (one) => `${one.compacted && one.records > 0 ? "≤ " : ""}${number(one.records)}`,
+        ">Size": (one) => size(one.size),
+        ">Rate": (one) => html`<span class="beside">${rate(one.rate)}<${Sparkline} of="topics ${one.name}" /></span>`,
+        "Read by": (one) => html`<${List}>${readers(one)}<//>`,
+      }} />
+    <//>`;
+}

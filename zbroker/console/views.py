@@ -1,0 +1,178 @@
+"""The cluster as pages get it. Pure: the time is an argument, in seconds.
+
+Two sources are joined. Nodes push who leads what, at once. Sizes and offsets are asked for every few seconds.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+from zbroker.client.catch_up import estimate_catch_up
+from zbroker.client.records import ClusterOverview, GroupDescription, PartitionDescription, TopicDescription
+
+RATE_SPAN_S_MIN, RATE_SPAN_S_MAX = 0.9, 30
+CATCH_UP_SAMPLES = 6
+"""A group's rate is taken over so many looks, because members commit only now and then."""
+
+
+def to_json(value: Any) -> bytes:
+    """JSON in which every integer is text: a browser would round those beyond 53 bits.
+
+    >>> to_json({"offset": 2**53 + 1, "rate": 1.5, "up": True})
+    b'{"offset":"9007199254740993","rate":1.5,"up":true}'
+    """
+    return msgspec.json.encode(_integers_as_text(msgspec.to_builtins(value)))
+
+
+def _integers_as_text(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {name: _integers_as_text(one) for name, one in value.items()}
+    if isinstance(value, list | tuple):
+        return [_integers_as_text(one) for one in value]
+    return str(value) if type(value) is int else value
+
+
+class RateMeter:
+    """Partitions' rates from their high watermarks, for all pages of a visit.
+
+    A leader's own rate is used only for the first look: it lags by seconds, and begins at zero after a fail-over.
+    """
+
+    def __init__(self) -> None:
+        self._looks: deque[tuple[float, dict[tuple[str, int], int | None]]] = deque(maxlen=8)
+
+    def measure(self, found: ClusterOverview, now: float) -> dict[tuple[str, int], PartitionDescription]:
+        """All partitions with their rates, by topic id and number."""
+        logs = {(topic.id, part.partition): part for topic in found.topics for part in topic.partitions}
+        usable = (look for look in reversed(self._looks) if RATE_SPAN_S_MIN <= now - look[0] <= RATE_SPAN_S_MAX)
+        then, before = next(usable, (now, {}))
+        for place, part in logs.items():
+            if (earlier := before.get(place)) is not None and part.high_watermark is not None:
+                logs[place] = replace(part, records_rate=max(0, part.high_watermark - earlier) / (now - then))
+        self._looks.append((now, {place: part.high_watermark for place, part in logs.items()}))
+        return logs
+
+
+class ClusterView:
+    """What one page knows of the cluster."""
+
+    def __init__(self, meter: RateMeter) -> None:
+        self._meter = meter
+        self.newest: ClusterOverview | None = None
+        self._measured: ClusterOverview | None = None
+        self._measured_at = 0.0
+        self._logs: dict[tuple[str, int], PartitionDescription] = {}
+
+    def on_change(self, found: ClusterOverview) -> None:
+        """Takes nodes and leaders, unless newer ones are known."""
+        known = self.newest
+        if known is None or found.cluster.id != known.cluster.id or found.cluster.version >= known.cluster.version:
+            self.newest = found
+
+    def on_figures(self, found: ClusterOverview, now: float) -> None:
+        """Takes sizes and offsets."""
+        self.on_change(found)
+        self._logs, self._measured, self._measured_at = self._meter.measure(found, now), found, now
+
+    @property
+    def pause(self) -> float:
+        """Seconds until the figures are asked for again: longer in an idle cluster, and in a large one."""
+        return (1 if any(part.records_rate for part in self._logs.values()) else 2) + len(self._logs) / 500
+
+    def describe(self, topic_name: str) -> dict[str, Any]:
+        """The data of the event `cluster`, with the partitions of one topic."""
+        assert self.newest is not None
+        cluster, measured = self.newest.cluster, self._measured or self.newest
+        topics = [self._with_figures(topic) for topic in self.newest.topics]
+        partitions = [part for topic in topics for part in topic.partitions]
+        figures = {node.name: node for node in measured.cluster.nodes if node.alive}
+        nodes = [
+            asdict(
+                replace(figures.get(node.name, node), voter=node.voter, drained=node.drained) if node.alive else node
+            )
+            | {"rate": _rate(led := [part for part in partitions if part.leader == node.name]), "leading": len(led)}
+            | {"silent": bool(self._measured) and node.name in figures and figures[node.name].uptime is None}
+            for node in cluster.nodes
+        ]
+        return {
+            "id": cluster.id, "name": cluster.name, "controller": cluster.controller, "user": self.newest.user,
+            "nodes": nodes, "links": _links(partitions), "topics": [_summary(topic) for topic in topics],
+            "topic": next((topic for topic in topics if topic.name == topic_name), None),
+            "findings": measured.cluster.findings, "can_lose": measured.cluster.can_lose,
+            "limited_by": measured.cluster.limited_by, "settings": measured.settings, "measured_at": self._measured_at,
+        }  # fmt: skip
+
+    def _with_figures(self, topic: TopicDescription) -> TopicDescription:
+        partitions = (
+            replace(
+                self._logs.get((topic.id, one.partition), one), leader=one.leader, isr=one.isr, replicas=one.replicas
+            )
+            for one in topic.partitions
+        )
+        return replace(topic, partitions=tuple(partitions))
+
+
+def _rate(partitions: Iterable[PartitionDescription]) -> float:
+    return round(sum((part.records_rate or 0.0 for part in partitions), 0.0), 1)
+
+
+def _links(partitions: Iterable[PartitionDescription]) -> list[tuple[str, str, float]]:
+    """The records per second that each leader copies to each of its followers."""
+    rates: dict[tuple[str, str], float] = defaultdict(float)
+    for part in partitions:
+        for follower in part.isr:
+            if part.leader and follower != part.leader:
+                rates[part.leader, follower] += part.records_rate or 0.0
+    return [(*pair, round(rate, 1)) for pair, rate in rates.items()]
+
+
+def _summary(topic: TopicDescription) -> dict[str, Any]:
+    parts, replicas = topic.partitions, int(topic.settings["replicas"])
+    known = all(part.size is not None for part in parts)
+    return {
+        "name": topic.name,
+        "replicas": replicas,
+        "leaders": [part.leader for part in parts],
+        "under_replicated": sum(len(part.isr) < min(replicas, len(part.replicas)) for part in parts),
+        "damaged": any(part.damaged for part in parts),
+        "compacted": topic.settings.get("cleanup") != "delete",
+        "size": sum(part.size or 0 for part in parts) if known else None,
+        "records": sum((part.high_watermark or 0) - (part.start_offset or 0) for part in parts) if known else None,
+        "rate": _rate(parts) if known else None,
+    }
+
+
+class GroupsView:
+    """What one page knows of the consumer groups."""
+
+    def __init__(self) -> None:
+        self._samples: deque[dict[str, GroupDescription]] = deque(maxlen=CATCH_UP_SAMPLES)
+
+    def describe(self, groups: Sequence[GroupDescription], name: str) -> list[dict[str, Any]]:
+        """Takes a look at the groups. Returns them with their pace, and the one that is named with its details."""
+        self._samples.append({group.name: group for group in groups})
+        return [self._describe(group, group.name == name) for group in groups]
+
+    def _describe(self, group: GroupDescription, details: bool) -> dict[str, Any]:
+        oldest = next(sample[group.name] for sample in self._samples if group.name in sample)
+        paces = {place: one._asdict() for place, one in estimate_catch_up(oldest, group).items()}
+        left = [one["seconds_left"] for one in paces.values()]
+        total = {
+            "rate": sum(one["rate"] for one in paces.values()),
+            "seconds_left": None if None in left else max(left, default=0.0),
+        }
+        unknown = any(one.offset is not None and one.lag is None for one in group.offsets)
+        found: dict[str, Any] = {
+            "name": group.name, "state": group.state, "coordinator": group.coordinator,
+            "member_count": len(group.members), "topics": sorted({one.topic for one in group.offsets}),
+            "lag": None if unknown else group.lag, "pace": total if paces else None,
+        }  # fmt: skip
+        if details:
+            found["members"] = group.members
+            found["offsets"] = [asdict(one) | {"pace": paces.get((one.topic, one.partition))} for one in group.offsets]
+        return found
