@@ -1,0 +1,53 @@
+"""A short visit in a real browser. The long ones are in `test_walk.py`."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from console.visitors import HOSTILE, PATIENCE, Person
+
+from zbroker import Admin, Consumer, Producer
+from zbroker.testing.console import ConsoleProcess
+from zbroker.testing.nodes import wait_for
+
+pytestmark = pytest.mark.slow
+
+
+def test_a_visit_shows_live_records_exactly_and_runs_none_of_them(
+    person: Person, console: ConsoleProcess, servers: str, admin: Admin, producer: Producer, topic: str
+) -> None:
+    page, markup = person.page, "".join(HOSTILE)
+    page.goto(console.link())
+    person.sees("node1", ".node")
+    person.sees(f"topic {topic} was created", ".events")
+    assert "token" not in page.url
+
+    page.goto(f"{console.url}/topic?name={topic}")
+    person.sees("There are no records here")
+    producer.send(topic, None, b"", timestamp=1_700_000_000_123)
+    person.sees(re.compile(r"2023-11-15 03:43:20.123 \d+ years ago\s*empty\s*null: tombstone"))
+    person.press("Local time")
+    person.sees("2023-11-14 22:13:20.123")
+    headers = [(markup, markup.encode()), ("a", None), ("b", b"")]
+    producer.send(topic, f'{{"id":9007199254740993,"text":"{markup}"}}', markup, headers=headers)
+    person.press("Open partition 0, offset 1")
+    person.sees(f'"id": 9007199254740993, "text": "{markup}"', "dialog")
+    person.sees(f"{markup}{markup}anullbempty", "dialog tbody")
+    assert page.locator("main img, main script").count() == 0
+
+    page.goto(f"{console.url}/topic?name={markup}")
+    person.sees(markup, "[role=alert]")
+
+    group = f"../Zürich 🙂?a=1&b#%2F+{markup}"
+    with Consumer(servers, topic, group=group, start="earliest", client_id=markup) as consumer:
+        wait_for(lambda: consumer.poll(0.1), PATIENCE)
+        consumer.commit()
+        person.follow("Groups")
+        person.follow(group)
+        person.sees(markup, "[aria-label=Members]")
+        assert page.locator("main img, main script").count() == 0
+    person.press("Delete")
+    person.press("Delete for good")
+    person.sees("The group was deleted")
+    assert group not in [one.name for one in admin.groups()]
