@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import http.client
 import itertools
 import subprocess
 import sys
@@ -10,9 +11,12 @@ from typing import Any
 import msgpack
 import pytest
 from console.visitors import PATIENCE, Visitor
+from rawclient import RawClient
 
 from zbroker import Admin, Consumer, Producer
 from zbroker.client.producer.partitioner import partition_of
+from zbroker.protocol.batch import encode_batch
+from zbroker.protocol.messages import Produce
 from zbroker.testing.nodes import wait_for
 
 pytestmark = pytest.mark.slow
@@ -130,6 +134,20 @@ def test_a_compacted_topic(visitor: Visitor, admin: Admin, producer: Producer, t
     wait_for(lambda: admin.describe_topic(topic).partitions[0].size < 50_000, PATIENCE)
     wait_for(lambda: values(visitor.page(topic)) == [20_000, 0], PATIENCE)
     assert visitor.get("record", name=topic, partition=0, offset=5).json["code"] == "offset_out_of_range"
+
+
+def test_a_malformed_batch_is_named_and_fails_an_export(
+    visitor: Visitor, servers: str, producer: Producer, topic: str
+) -> None:
+    fill(producer, topic, range(1))
+    with RawClient(servers) as raw:
+        raw.ask(Produce(topic=topic), bytes(encode_batch(["no record"], base_timestamp=0, max_timestamp=0)))
+    fill(producer, topic, range(2, 3))
+    with visitor.records(topic) as events:
+        assert "offsets 1 to 1 are damaged" in events.next("note")
+        assert values(events.page()) == [2, 0]
+    with pytest.raises(http.client.IncompleteRead):
+        visitor.get("export", name=topic)
 
 
 def test_null_and_empty_survive_produce_and_export(visitor: Visitor, admin: Admin, servers: str, topic: str) -> None:

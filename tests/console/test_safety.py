@@ -159,3 +159,12 @@ def test_an_open_page_loses_a_right_with_its_user(lab: Lab, shared: ConsoleProce
         lab.admin.remove_user(key.stem)
         assert "removed" in events.next("problem")["error"]["message"]
         assert "too late" not in events.text
+
+
+def test_behind_a_proxy_only_https_pages_of_a_known_name_sign_in(lab: Lab) -> None:
+    with ConsoleProcess(lab.folder, lab.servers, "--behind-proxy", "--host", "Console.example.org") as console:
+        assert console.link() == "https://console.example.org/"
+        for origin, status in [(console.url, 403), ("https://evil.example", 403), (console.link()[:-1], 200)]:
+            visitor = Visitor(console)
+            visitor.headers |= {"Origin": origin, "Host": origin.partition("//")[2]}
+            assert visitor.post("sign-in", key=lab.key.read_text()).status == status

@@ -279,3 +279,32 @@ def test_a_visitor_signs_in_with_a_key_file(person: Person, lab: Lab, shared: Co
     person.escape()
     person.press("Sign out")
     person.sees("Your key file")
+
+
+def test_a_frozen_node_and_a_lost_majority(person: Person, tmp_path: Path) -> None:
+    with ClusterProcesses(tmp_path) as cluster, ConsoleProcess(tmp_path, cluster.servers) as console:
+        open_topic(person, console, cluster.admin.create_topic("single", 3, 1).name)
+        cluster.freeze(frozen := cluster.leader_of("single"))
+        person.sees("Partitions without a leader are left out: 0")
+        cluster.thaw(frozen)
+        person.sees("in 3 partitions", ".coverage")
+        person.follow("Mesh")
+        person.sees(f"{frozen} fell silent", ".events")
+        cluster.wait_until_healed()
+        cluster.freeze(controller := cluster.controller())
+        cluster.kill(min(cluster.nodes.keys() - {controller}))
+        person.sees("no controller answers")
+        person.follow("Topics")
+        person.sees("does not answer", "tbody")
+
+
+def test_a_voter_is_removed_and_added(person: Person, tmp_path: Path) -> None:
+    with ClusterProcesses(tmp_path) as cluster, ConsoleProcess(tmp_path, cluster.servers) as console:
+        wait_for(lambda: all(node.voter for node in cluster.admin.cluster().nodes), PATIENCE)
+        person.page.goto(console.link())
+        person.follow("Cluster")
+        for label, voters in (("Remove voter", "node2, node3"), ("Add voter", "node1, node2, node3")):
+            person.press(label)
+            person.sees(f"{label}: node1", "dialog")
+            person.press(label)
+            person.sees(f"The voters are now {voters}.")

@@ -19,7 +19,7 @@ from zbroker.units import Address
 
 CLIENT_ID = "zbroker-console"
 CLIENTS_MAX = 16
-"""Pages and actions that one key may have at a time. Each has a thread and about 20 file descriptors."""
+"""Pages and actions that one key may have at a time. Each has a thread and about 8 file descriptors for each node."""
 DECODED_BYTES_MAX = 4 << 20
 """A fetch is decoded up to here, however well it was compressed. Other pages wait meanwhile."""
 

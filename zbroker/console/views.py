@@ -100,7 +100,8 @@ class ClusterView:
             for node in cluster.nodes
         ]
         return {
-            "id": cluster.id, "name": cluster.name, "controller": cluster.controller, "user": self.newest.user,
+            "id": cluster.id, "name": cluster.name, "controller": _controller(cluster.controller, nodes),
+            "user": self.newest.user,
             "nodes": nodes, "links": _links(partitions), "topics": [_summary(topic) for topic in topics],
             "topic": next((topic for topic in topics if topic.name == topic_name), None),
             "findings": measured.cluster.findings, "can_lose": measured.cluster.can_lose,
@@ -115,6 +116,12 @@ class ClusterView:
             for one in topic.partitions
         )
         return replace(topic, partitions=tuple(partitions))
+
+
+def _controller(name: str | None, nodes: list[dict[str, Any]]) -> str | None:
+    """Nodes that have lost the majority go on naming the last controller."""
+    answers = {node["name"]: node["alive"] and not node["silent"] for node in nodes if node["voter"]}
+    return name if answers.get(name) or 2 * sum(answers.values()) > len(answers) else None
 
 
 def _rate(partitions: Iterable[PartitionDescription]) -> float:

@@ -11,8 +11,8 @@ export function health({ topics, nodes, controller, findings, can_lose }) {
   const [without, behind] = [sum(topics, offline), sum(topics, (one) => one.under_replicated)];
   const down = nodes.find((one) => !one.alive || one.silent);
   const degraded = (note) => ({ tone: "warn", title: "Degraded", note });
+  if (!controller) return { tone: "bad", title: "Failing", note: "no controller answers" };
   if (without) return { tone: "bad", title: "Failing", note: `no leader for ${count(without, "partition")}` };
-  if (!controller) return { tone: "bad", title: "Failing", note: "there is no controller" };
   if (down) return degraded(`${down.name} ${down.alive ? "does not answer" : "is down"}`);
   if (behind) return degraded(`${count(behind, "partition")} under-replicated`);
   if (findings.some((one) => one.unhealthy)) return degraded(count(findings.length, "problem"));

@@ -14,8 +14,8 @@ export const isInternal = (topic) => topic.name.startsWith("__") || topic.name.s
 export function size(text) {
   if (text == null) return UNKNOWN;
   let [value, unit] = [Number(text), 0];
-  for (; value >= 1000; unit++) value /= 1024;
-  return `${short.format(value)} ${["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"][unit]}`;
+  for (; value >= 1024; unit++) value /= 1024;
+  return `${value < 1000 ? short.format(value) : Math.round(value)} ${["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"][unit]}`;
 }
 
 export function duration(seconds) {

@@ -22,6 +22,8 @@ const PLACES = [
   [[0.5, 0], [0, 0.9], [1, 0.9], [0, 1.9], [1, 1.9], [0.5, 2.8]],
 ];
 
+const isUp = (node) => node.alive && !node.silent;
+
 function layOut(nodes, width, chips) {
   const stacked = width < 2 * NODE_WIDTH + 90;
   const left = stacked && nodes > 1 ? ARCS : 0;
@@ -48,7 +50,7 @@ function Link({ from, to, layout: { stacked, w, h }, labelled }) {
     if (stacked) return `M${ARCS},${y1 + inset}C${bend},${y1 + inset} ${bend},${y2 - inset} ${ARCS},${y2 - inset}`;
     return `M${x1 + (shift * (y2 - y1)) / length},${y1 - (shift * (x2 - x1)) / length}l${x2 - x1},${y2 - y1}`;
   };
-  if (!from.alive || !to.alive) return html`<path class="broken" d=${path(0)} />`;
+  if (!isUp(from) || !isUp(to)) return html`<path class="broken" d=${path(0)} />`;
   const lanes = stacked ? [flow(from, to) + flow(to, from)] : [flow(from, to), flow(to, from)];
   const gap = stacked ? 0 : 4;
   return html`
@@ -63,14 +65,14 @@ function Link({ from, to, layout: { stacked, w, h }, labelled }) {
 }
 
 const Node = ({ node, layout }) => html`
-  <article class="node ${node.alive && !node.silent ? "" : "down"}" aria-label=${node.name}
+  <article class="node ${isUp(node) ? "" : "down"}" aria-label=${node.name}
     style=${{ left: node.x, top: node.y, width: layout.w, height: layout.h }}>
     <header>
       <h3 title="${node.host}:${node.port}">${node.name}</h3>
       ${node.alive && node.name === state.cluster.controller && html`<${Badge}>controller<//>`}
       <${NodeState} node=${node} />
     </header>
-    <div class="rate"><b>${rate(node.alive ? node.rate : null)}</b><${Sparkline} of="nodes ${node.name}" /></div>
+    <div class="rate"><b>${rate(isUp(node) ? node.rate : null)}</b><${Sparkline} of="nodes ${node.name}" /></div>
     <footer>
       <span>leads ${number(node.leading)}</span>
       ${node.size && html`<span>${size(node.size)} · ${size(node.disk_free)} free</span>`}
@@ -130,17 +132,18 @@ export function MeshPage() {
   const { cluster } = state;
   if (!cluster) return html`<${Empty}>Asking the cluster…<//>`;
   const topics = cluster.topics.filter((one) => !isInternal(one));
+  const stored = size(sum(topics, (one) => one.size));
   const { tone, title, note } = health(cluster);
   return html`
     <h1 class="unseen">Mesh</h1>
     <dl class="figures">
       <${Figure} label="Health" note=${note}><a href="/cluster" class="verdict ${tone}">${title}</a><//>
       <${Figure} label="Nodes up" note=${cluster.controller ? `controller: ${cluster.controller}` : "no controller"}>
-        ${sum(cluster.nodes, (one) => one.alive && !one.silent)} of ${cluster.nodes.length}
+        ${sum(cluster.nodes, isUp)} of ${cluster.nodes.length}
       <//>
       <${Figure} label="Records in" note=${html`<${Sparkline} of="all" />`}>${rate(sum(cluster.nodes, (one) => one.rate))}<//>
       <${Figure} label="Stored" note="${count(topics.length, "topic")}, ${count(sum(topics, (one) => one.leaders.length), "partition")}">
-        ${size(topics.some((one) => one.size) || !topics.length ? sum(topics, (one) => one.size) : null)}
+        ${topics.every((one) => one.size) ? stored : topics.some((one) => one.size) ? `≥ ${stored}` : "–"}
       <//>
     </dl>
     <div class="split">

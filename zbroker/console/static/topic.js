@@ -182,7 +182,7 @@ function RecordsCard({ query, partitions }) {
           <div role="rowgroup" onKeyDown=${moveFocus} onfocusin=${pause} onMouseDown=${pause}>
             ${rows.map((row) => html`<${Row} key="${row.partition} ${row.offset}" row=${row} age=${ago(row.timestamp)} utc=${state.utc} open=${open} />`)}
           </div>
-        </div>` : !error && !records.stopped && html`<${Empty}>${records.done ? `${none}${records.live ? " New ones appear as they come." : ""}` : "Reading…"}<//>`}
+        </div>` : !error && !state.problems.stream && !records.stopped && html`<${Empty}>${records.done ? `${none}${records.live ? " New ones appear as they come." : ""}` : "Reading…"}<//>`}
     <//>
     ${opened && html`<${RecordDialog} name=${name} row=${opened} onClose=${() => open()} />`}`;
 }

@@ -10,6 +10,8 @@ const EXAMPLES = { retention: "7d, 12h or forever", cleanup: "delete or compact"
 
 export function TopicHealth({ topic }) {
   if (offline(topic)) return html`<${Badge} tone="dot bad">${offline(topic)} without leader<//>`;
+  const silent = state.cluster.nodes.find((node) => node.silent && topic.leaders.includes(node.name));
+  if (silent) return html`<${Badge} tone="dot bad">${silent.name} does not answer<//>`;
   if (topic.damaged) return html`<${Badge} tone="dot bad">damaged<//>`;
   if (topic.under_replicated > 0) return html`<${Badge} tone="dot warn">${topic.under_replicated} under-replicated<//>`;
   return html`<${Badge} tone="dot good">in sync<//>`;
