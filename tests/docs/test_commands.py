@@ -12,6 +12,7 @@ is the one that pytest's summary repeats.
 from __future__ import annotations
 
 import contextlib
+import http.client
 import os
 import re
 import shutil
@@ -26,7 +27,7 @@ from typing import NamedTuple
 
 import pytest
 
-from zbroker.testing.nodes import wait_for
+from zbroker.testing.nodes import free_ports, wait_for
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")), ROOT / "examples" / "README.md"]
@@ -214,3 +215,18 @@ def test_every_block_of_the_documentation_runs_as_written(clone: Path) -> None:
                     pytest.fail(f"{place}: $ {command}: expected: {one_line(expected)}, printed: {one_line(printed)}")
         ran += 1
     assert ran >= 2
+    check_console(clone)
+
+
+def check_console(clone: Path) -> None:
+    """The first command has installed all that the console needs."""
+    port, programs = free_ports(1), clone / ".venv/bin"
+    command = [programs / "zbroker", "console", "--no-browser", "--listen", f"127.0.0.1:{port}"]
+    with subprocess.Popen(command, env=reader_environment(programs), stdout=subprocess.PIPE, text=True) as console:
+        try:
+            assert console.stdout.readline().startswith(f"http://127.0.0.1:{port}/#token=")
+            with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port)) as connection:
+                connection.request("GET", "/static/mesh.js")
+                assert connection.getresponse().read() == (ROOT / "zbroker/console/static/mesh.js").read_bytes()
+        finally:
+            console.kill()

@@ -90,7 +90,7 @@ export function Produce({ name, partitions }) {
         </div>`)}
       <div class="row">
         <span class="grow"><button type="button" onClick=${() => setHeaders([...headers, (headers.at(-1) ?? 0) + 1])}>Add header</button></span>
-        <${Field} label="Partition"><${Select} name="partition" options=${[["", "by the key"], ...partitionOptions(partitions)]} /><//>
+        <${Field} label="Partition"><${Select} name="partition" options=${[["", "auto"], ...partitionOptions(partitions)]} /><//>
       </div>
     <//>`;
 }

@@ -1,0 +1,87 @@
+"""Makes the console's pictures for the README and the docs: `python docs/console_picture.py`. It takes a minute.
+
+Three real nodes get traffic, and one is killed. Needs the extras `web` and `browser`, and Chromium.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import math
+import random
+import tempfile
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from playwright.sync_api import Page
+
+from zbroker import Producer
+from zbroker.testing.console import ConsoleProcess, chromium
+from zbroker.testing.nodes import ClusterProcesses, set_test_key
+
+TOPICS = {"clicks": (12, 2400), "orders": (9, 180), "payments": (6, 150), "sensors": (9, 900)}
+"""Partitions, and records per second."""
+
+
+@contextlib.contextmanager
+def traffic(cluster: ClusterProcesses) -> Iterator[None]:
+    """Creates the topics, and produces to them at rates that swell and ebb."""
+    for name, (partitions, _) in TOPICS.items():
+        cluster.admin.create_topic(name, partitions, fsync="never")
+    stop, numbers = threading.Event(), itertools.count(9_007_199_254_740_993)
+
+    def value() -> str:
+        state = random.choice(["paid", "packed", "shipped"])
+        return json.dumps({"order": next(numbers), "total": random.randrange(20000) / 100, "state": state})
+
+    def produce() -> None:
+        with Producer(cluster.servers) as producer:
+            while not stop.wait(0.1):
+                for phase, (name, (_, rate)) in enumerate(TOPICS.items()):
+                    for _ in range(int(rate / 10 * (1 + 0.25 * math.sin(time.monotonic() / 3 + phase)))):
+                        producer.send(name, value(), f"store-{random.randrange(99)}", headers=[("unit", b"EUR")])
+
+    thread = threading.Thread(target=produce)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
+
+
+def save(page: Page, name: str) -> None:
+    for scheme in ("light", "dark"):
+        page.emulate_media(color_scheme=scheme)
+        page.screenshot(path=Path(__file__).with_name(f"{name}-{scheme}.png"))
+
+
+def main() -> None:
+    set_test_key(None)
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        ClusterProcesses(Path(folder)) as cluster,
+        traffic(cluster),
+        ConsoleProcess(Path(folder), cluster.servers) as console,
+        chromium() as browser,
+    ):
+        page = browser.new_page(viewport={"width": 1280, "height": 750}, device_scale_factor=1.5)
+        page.goto(console.link())
+        page.wait_for_timeout(38_000)  # the sparklines fill
+        cluster.kill("node2")
+        page.get_by_text("node2 is gone").wait_for()
+        page.wait_for_timeout(10_000)
+        save(page, "console-mesh")
+        cluster.restart("node2")
+        cluster.wait_until_healed()
+        page.goto(f"{console.url}/topic?name=orders&contains=shipped")
+        page.get_by_text("200 matching records").wait_for()
+        page.wait_for_timeout(2000)
+        save(page, "console-topic")
+
+
+if __name__ == "__main__":
+    main()
