@@ -1,6 +1,6 @@
 """Makes the console's pictures for the README and the docs: `python docs/console_picture.py`. It takes a minute.
 
-Three real nodes get traffic, and one is killed. Needs the extras `web` and `browser`, and Chromium.
+Three real nodes get traffic, and the controller is killed. Needs the extras `web` and `browser`, and Chromium.
 """
 
 from __future__ import annotations
@@ -71,11 +71,11 @@ def main() -> None:
         page = browser.new_page(viewport={"width": 1280, "height": 750}, device_scale_factor=1.5)
         page.goto(console.link())
         page.wait_for_timeout(38_000)  # the sparklines fill
-        cluster.kill("node2")
-        page.get_by_text("node2 is gone").wait_for()
+        cluster.kill(victim := cluster.controller())
+        page.get_by_text(f"{victim} is gone").wait_for()
         page.wait_for_timeout(10_000)
         save(page, "console-mesh")
-        cluster.restart("node2")
+        cluster.restart(victim)
         cluster.wait_until_healed()
         page.goto(f"{console.url}/topic?name=orders&contains=shipped")
         page.get_by_text("200 matching records").wait_for()

@@ -184,7 +184,7 @@ def see_a_leader_replaced(person: Person, cluster: ClusterProcesses, victim: str
     squares = person.page.locator(".chip").count()
     cluster.kill(victim)
     person.sees(re.compile(f"{victim}.*down.*leads 0"), ".node.down")
-    person.sees(re.compile(rf"{victim} is gone, \d+ partitions? got a new leader after [\d,]+ ms"), ".events .bad")
+    person.sees(re.compile(rf"{victim} is gone, \d+ new leaders? chosen after [\d,]+ ms"), ".events .bad")
     assert person.page.locator(".chip").count() == squares
     look("fail-over")
     person.follow("Cluster")

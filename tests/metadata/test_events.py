@@ -24,7 +24,7 @@ def test_a_failure_is_one_event_that_outlasts_many_topics_and_a_snapshot() -> No
         commit(state, TopicCreated(f"t{number}", f"t{number}", TopicSettings(), [["b"]]))
     first, *others = snapshot_file.decode(snapshot_file.encode(state, 1, 1), "").state.events
     assert (first.time, first.kind, first.subject) == (77, "node_down", "a")
-    assert first.sentence == "a is gone, 2 partitions got a new leader after 14 ms, no leader for 1 partition"
+    assert first.sentence == "a is gone, 2 new leaders chosen after 14 ms, no leader for 1 partition"
     assert (len(others), others[0].subject) == (EVENTS_MAX, "t5")
 
 

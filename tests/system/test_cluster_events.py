@@ -30,7 +30,7 @@ def test_a_kill_is_pushed_and_is_still_known_after_all_nodes_were_down(tmp_path:
         assert next(changes).events[0].kind == "cluster_created"
         cluster.kill(victim)
         after, event = next((one, event) for one in changes for event in one.events if " is gone" in event.sentence)
-        assert re.match(rf"{victim} is gone, \d+ partitions? got a new leader after [\d,]+ ms", event.sentence)
+        assert re.match(rf"{victim} is gone, \d+ new leaders? chosen after [\d,]+ ms", event.sentence)
         assert victim not in {part.leader for topic in after.topics for part in topic.partitions}
 
         cluster.close()

@@ -74,7 +74,7 @@ def test_every_pure_package_is_kept_pure() -> None:
 
 def test_a_skeleton_without_imports_keeps_the_contracts(skeleton: Path) -> None:
     done = lint(skeleton)
-    assert "Contracts: 7 kept, 0 broken." in done.stdout, done.stdout + done.stderr
+    assert f"Contracts: {len(contracts())} kept, 0 broken." in done.stdout, done.stdout + done.stderr
 
 
 @pytest.mark.parametrize(

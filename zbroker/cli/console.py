@@ -22,7 +22,7 @@ _FILE = click.Path(exists=True, dir_okay=False)
 @click.command(
     epilog=epilog(
         "zbroker console",
-        "zbroker console --key maria.key --read-only",
+        "zbroker console --servers node2:5550 --read-only",
         "zbroker console --listen 0.0.0.0:5540 --tls-cert cert.pem --tls-key key.pem",
         "zbroker console --behind-proxy --host console.example.org",
     )

@@ -96,7 +96,7 @@ def _new_leaders(batch: Sequence[MetadataRecord], after_ms: int = -1) -> str:
     leaders = [record.leader for record in batch if isinstance(record, LeaderChanged)]
     missing, text = leaders.count(None), ""
     if len(leaders) > missing:
-        text = f", {_count(len(leaders) - missing, 'partition')} got a new leader"
+        text = f", {_count(len(leaders) - missing, 'new leader')} chosen"
         text += f" after {max(1, after_ms):,} ms" if after_ms >= 0 else ""
     return f"{text}, no leader for {_count(missing, 'partition')}" if missing else text
 
