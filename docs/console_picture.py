@@ -68,7 +68,7 @@ def main() -> None:
         ConsoleProcess(Path(folder), cluster.servers) as console,
         chromium() as browser,
     ):
-        page = browser.new_page(viewport={"width": 1280, "height": 750}, device_scale_factor=1.5)
+        page = browser.new_page(viewport={"width": 1360, "height": 750}, device_scale_factor=1.5)
         page.goto(console.link())
         page.wait_for_timeout(38_000)  # the sparklines fill
         cluster.kill(victim := cluster.controller())

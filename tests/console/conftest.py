@@ -1,4 +1,4 @@
-"""One node, one console and one browser for all tests that a process runs."""
+"""One node, one console and one browser for all tests of a module."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from zbroker.testing.console import ConsoleProcess, chromium, find_chromium
 from zbroker.testing.nodes import running_node
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     with running_node(tmp_path_factory.mktemp("node"), topics={"fsync": "never"}) as node:
         yield node.servers
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def console(servers: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConsoleProcess]:
     with ConsoleProcess(tmp_path_factory.mktemp("console"), servers, "--timeout", "30") as running:
         yield running

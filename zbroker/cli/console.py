@@ -16,7 +16,7 @@ from zbroker.cli.parsing import ParsedText, client_options, epilog
 from zbroker.cli.terminal import log_to_stderr, print_info
 from zbroker.units import Address, parse_address, parse_host
 
-_FILE = click.Path(exists=True, dir_okay=False)
+_FILE = click.Path(dir_okay=False)
 
 
 @click.command(
