@@ -62,7 +62,18 @@ def place_replicas(
         turns[chosen[0]] += 1
     while _even_copies(nodes, placed) or _even_leaderships(nodes, placed):
         pass
+    _even_successors(placed[len(current) :])
     return placed
+
+
+def _even_successors(placed: Sequence[list[str]]) -> None:
+    """Orders the followers so that a failed node's leaderships go to several nodes: the first follower succeeds it."""
+    successions: Counter[tuple[str, str]] = Counter()
+    for chosen in placed:
+        if len(chosen) > 2:
+            counts = [successions[chosen[0], node] for node in chosen[1:]]
+            chosen.insert(1, chosen.pop(1 + counts.index(min(counts))))
+            successions[chosen[0], chosen[1]] += 1
 
 
 def _next_leader(nodes: Mapping[str, NodeLoad]) -> str:
