@@ -150,3 +150,12 @@ def test_subclasses_of_str_and_int_are_taken_on_both_paths(cluster: ClusterProce
             producer.send(producer.topic, b"", timestamp=timestamp, headers={name: b""})
             producer.calm_down()
         assert [(r.timestamp, r.headers) for r in producer.stored()] == [(timestamp, (("h", b""),))] * 2
+
+
+def test_the_record_behind_a_larger_batch_opens_a_batch(cluster: ClusterProcesses) -> None:
+    """In a tight loop, it would else be sent alone after every batch, and take one of the five places in flight."""
+    with Lone(cluster) as producer:
+        producer.send_many(producer.topic, [b""] * 10).result(20)
+        wait_for(lambda: producer.direct._send_frames, 10, "the client's thread to sleep")
+        producer.send(producer.topic, b"").result(20)
+    assert producer.direct.count == 0
