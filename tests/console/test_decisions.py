@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import tracemalloc
 from typing import Any
 
 import pytest
@@ -79,6 +80,16 @@ def test_any_bytes_can_be_shown(data: bytes) -> None:
     detail = detail_of(record(0, 0, value=data), whole=False)
     assert detail["value"][-1].form == "hex"
     assert len(to_json(detail)) < 10 * PREVIEW_BYTES
+
+
+def test_lengths_that_a_value_only_claims_take_no_memory() -> None:
+    nested_arrays = (b"\xdc\x7d\x00" * 500).ljust(32_000, b"\xc1")
+    tracemalloc.start()
+    try:
+        detail_of(record(0, 0, value=nested_arrays), whole=False)
+        assert tracemalloc.get_traced_memory()[1] < 10 << 20
+    finally:
+        tracemalloc.stop()
 
 
 def test_a_group_says_when_its_lag_will_be_gone() -> None:

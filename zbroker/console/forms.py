@@ -130,6 +130,8 @@ def _visible(text: str) -> str:
 
 
 def _from_msgpack(data: bytes, indent: int | None) -> str:
+    # `unpackb` makes each array as long as it claims to be. This checks first that the items are there.
+    msgspec.msgpack.decode(data, type=msgspec.Raw)
     value = msgpack.unpackb(data, strict_map_key=False, use_list=False)
     try:
         return json.dumps(value, indent=indent, ensure_ascii=False, default=repr)
