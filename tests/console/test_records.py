@@ -137,7 +137,7 @@ def test_a_compacted_topic(visitor: Visitor, admin: Admin, producer: Producer, t
 
 
 def test_a_malformed_batch_is_named_and_fails_an_export(
-    visitor: Visitor, servers: str, producer: Producer, topic: str
+    visitor: Visitor, servers: str, producer: Producer, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(producer, topic, range(1))
     with RawClient(servers) as raw:
@@ -148,6 +148,17 @@ def test_a_malformed_batch_is_named_and_fails_an_export(
         assert values(events.page()) == [2, 0]
     with pytest.raises(http.client.IncompleteRead):
         visitor.get("export", name=topic)
+    # Some proxies ask by HTTP/1.0, in which a cut connection looks like the end of the file.
+    monkeypatch.setattr(http.client.HTTPConnection, "_http_vsn_str", "HTTP/1.0")
+    assert visitor.get("export", name=topic).body.splitlines()[-1].startswith(b"this export is incomplete")
+
+
+def test_an_app_that_cannot_be_read_breaks_no_page(visitor: Visitor, admin: Admin, producer: Producer) -> None:
+    registry = admin.create_topic("_streams.broken.pipelines").name
+    producer.send(registry, "no JSON", "key").result(PATIENCE)
+    with visitor.stream("groups") as events:
+        assert "app broken cannot be read" in events.next("apps")[0]["error"]["message"]
+    admin.delete_topic(registry)
 
 
 def test_null_and_empty_survive_produce_and_export(visitor: Visitor, admin: Admin, servers: str, topic: str) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import http.client
 import json
 import re
 import signal
@@ -18,9 +20,12 @@ from security.lab import Lab
 from zbroker import Admin
 from zbroker.cli.console import console as command
 from zbroker.console.actions import ACTIONS
-from zbroker.security.keys import KeyPair, read_key
+from zbroker.console.app import ConsoleSettings
+from zbroker.console.server import serve
+from zbroker.security.keys import KeyPair, find_key, read_key
 from zbroker.testing.console import ConsoleProcess
-from zbroker.testing.nodes import NodeProcess, wait_for
+from zbroker.testing.nodes import NodeProcess, free_ports, wait_for
+from zbroker.units import Address
 
 pytestmark = pytest.mark.slow
 
@@ -50,6 +55,25 @@ def test_a_link_works_once(console: ConsoleProcess) -> None:
     token = console.link().partition("=")[2]
     assert {"HttpOnly", "SameSite=strict"} <= set(Visitor(console).sign_in().cookie.split("; "))
     assert {Visitor(console).post("sign-in", token=one).status for one in (token, "", "é")} == {403}
+
+
+def test_consoles_behind_two_tunnels_have_cookies_of_their_own(console: ConsoleProcess) -> None:
+    """Both may listen on the default port of their machines, and a browser has one set of cookies for all ports."""
+    names = set()
+    for host in ("127.0.0.1:5541", "127.0.0.1:5542"):
+        visitor = Visitor(console)
+        visitor.headers |= {"Host": host, "Origin": f"http://{host}"}
+        assert visitor.sign_in().get("session").json["signed_in"]
+        names.add(visitor.cookie.partition("=")[0])
+    assert len(names) == 2
+
+
+def test_the_link_leads_only_to_the_consoles_own_socket(monkeypatch: pytest.MonkeyPatch, servers: str) -> None:
+    """Browsers try `::1` first for `localhost`, and another user of the machine may wait there for the token."""
+    monkeypatch.setattr("uvicorn.Server.run", lambda *_: None)
+    settings, port, links = ConsoleSettings(servers, PATIENCE, find_key(None), False, False, ()), free_ports(1), []
+    serve(settings, Address("localhost", port), (None, None), lambda link, _: links.append(link))
+    assert links[0].startswith(f"http://127.0.0.1:{port}/#token=")
 
 
 def test_nothing_is_read_without_both_secrets(visitor: Visitor, topic: str) -> None:
@@ -89,6 +113,18 @@ def test_a_read_only_console_from_start_to_ctrl_c(node: NodeProcess, tmp_path: P
             console.process.send_signal(signal.SIGINT)
             assert console.process.wait(PATIENCE) == 0
     assert len(console.said().splitlines()) == 4, console.said()
+
+
+def test_ctrl_c_during_a_change_says_that_its_outcome_is_unknown(servers: str, tmp_path: Path) -> None:
+    with ConsoleProcess(tmp_path, servers) as console:
+        visitor = Visitor(console).sign_in()
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", console.port, timeout=PATIENCE)) as slow:
+            slow.request("POST", "/api/drain", "{", visitor.headers | {"Content-Length": "2"})
+            visitor.get("session")  # by now the console has begun the first request
+            console.process.send_signal(signal.SIGINT)
+            assert console.process.wait(PATIENCE) == 0
+            assert "Traceback" not in console.said(), console.said()
+            assert json.load(slow.getresponse())["outcome_unknown"]
 
 
 def test_the_command_says_what_it_lacks(monkeypatch: pytest.MonkeyPatch) -> None:

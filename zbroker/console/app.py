@@ -54,6 +54,8 @@ Write = Callable[[bytes], Awaitable[None]]
 PROOF_HEADER = "x-zbroker-console"
 BODY_BYTES_MAX = 8 << 20
 SIGN_IN_BYTES_MAX = 4 << 10
+INCOMPLETE = b"this export is incomplete: it was cut off here\n"
+"""Behind a proxy that asks by HTTP/1.0, a cut connection looks like the file's end. This line is no JSON on purpose."""
 PAGES = ("/", "/topics", "/topic", "/groups", "/cluster")
 HEADERS = {
     "content-security-policy": (
@@ -111,9 +113,8 @@ class RecordAddress(msgspec.Struct):
 class Console:
     """The ASGI application."""
 
-    def __init__(self, settings: ConsoleSettings, clients: Clients, visits: Visits, port: int) -> None:
+    def __init__(self, settings: ConsoleSettings, clients: Clients, visits: Visits) -> None:
         self._settings, self._clients, self._visits = settings, clients, visits
-        self._cookie = f"{'__Host-' * settings.shared}zbroker-console-{port}"
         self._files = {one.name: one.read_bytes() for one in (files("zbroker.console") / "static").iterdir()}
         self._zipped = {name: gzip.compress(content) for name, content in self._files.items()}
         routes = [
@@ -131,14 +132,23 @@ class Console:
         self._app.router.redirect_slashes = False
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        started = False
+
         async def send_with_headers(message: Message) -> None:
+            nonlocal started
             if message["type"] == "http.response.start":
+                started = True
                 message["headers"] = [*message["headers"], *((k.encode(), v.encode()) for k, v in HEADERS.items())]
             await send(message)
 
         request = Request(scope)
         why = self._why_refused(request)
-        await (await _refusal(request, Forbidden(why)) if why else self._app)(scope, receive, send_with_headers)
+        try:
+            await (await _refusal(request, Forbidden(why)) if why else self._app)(scope, receive, send_with_headers)
+        except asyncio.CancelledError:  # the process ends, and uvicorn would print a traceback
+            if not started:
+                stopped = NotReady("the console was stopped", outcome_unknown=request.method == "POST")
+                await (await _refusal(request, stopped))(scope, receive, send_with_headers)
 
     def _why_refused(self, request: Request) -> str:
         headers = request.headers
@@ -167,9 +177,14 @@ class Console:
 
     # Visits ---
 
+    def _cookie(self, request: Request) -> str:
+        """The cookie's name. It has the port that the browser sees, which behind a tunnel is not the console's."""
+        port = request.headers.get("host", "").rpartition(":")[2]
+        return f"{'__Host-' * self._settings.shared}zbroker-console-{port if port.isdecimal() else 'default'}"
+
     def _find_visit(self, request: Request) -> Visit | None:
         proof = request.headers.get(PROOF_HEADER, request.query_params.get("proof", ""))  # a link has no headers
-        return self._visits.find(request.cookies.get(self._cookie, ""), proof, monotonic())
+        return self._visits.find(request.cookies.get(self._cookie(request), ""), proof, monotonic())
 
     def _visit(self, request: Request) -> Visit:
         if visit := self._find_visit(request):
@@ -195,7 +210,9 @@ class Console:
             raise Forbidden("this link was used already, or is from an earlier start")
         visit = self._visits.begin(key, monotonic())
         response = _json({"proof": visit.proof})
-        response.set_cookie(self._cookie, visit.cookie, httponly=True, samesite="strict", secure=self._settings.shared)
+        response.set_cookie(
+            self._cookie(request), visit.cookie, httponly=True, samesite="strict", secure=self._settings.shared
+        )
         return response
 
     async def _sign_out(self, request: Request) -> Response:
@@ -234,7 +251,7 @@ class Console:
                 async for lines in reading.export(client, query):
                     await write(lines)
 
-        return LongResponse(visit, export, _attachment(f"{query.name}.jsonl"))
+        return LongResponse(visit, export, _attachment(f"{query.name}.jsonl"), INCOMPLETE)
 
     async def _act(self, request: Request) -> Response:
         visit, kind = self._visit(request), ACTIONS.get(request.path_params["action"])
@@ -250,13 +267,18 @@ class Console:
 class LongResponse(Response):
     """What a coroutine writes. The coroutine is cancelled as soon as the browser goes away, or the visit ends.
 
-    An error before the first write is the answer. After it, the connection is cut, so that a download counts as failed.
+    An error before the first write is the answer. After it, `cut_off` is written and the connection is cut, so that a
+    download counts as failed.
     """
 
     def __init__(
-        self, visit: Visit, run: Callable[[Write], Coroutine[Any, Any, None]], headers: dict[str, str]
+        self,
+        visit: Visit,
+        run: Callable[[Write], Coroutine[Any, Any, None]],
+        headers: dict[str, str],
+        cut_off: bytes = b"",
     ) -> None:
-        self._visit, self._run, self._started = visit, run, False
+        self._visit, self._run, self._cut_off, self._started = visit, run, cut_off, False
         self.raw_headers = [(name.encode(), value.encode()) for name, value in headers.items()]
 
     async def __call__(self, _scope: Scope, receive: Receive, send: Send) -> None:
@@ -277,6 +299,8 @@ class LongResponse(Response):
         for task in (work, *ends):
             task.cancel()
         await asyncio.wait([work])
+        if self._cut_off and self._started and (work.cancelled() or work.exception()):
+            await write(self._cut_off)
         if work.cancelled():
             return
         if self._started and isinstance(work.exception(), ZBrokerError):

@@ -31,7 +31,15 @@ from zbroker.console.client import CLIENT_ID, Clients, ConsoleClient
 from zbroker.console.query import Query, parse_positions
 from zbroker.console.reading import TailReader, event_id, open_scans, read_page, together
 from zbroker.console.views import ClusterView, GroupsView, RateMeter, to_json
-from zbroker.errors import ClusterMismatch, Forbidden, InvalidRequest, KeyRefused, OffsetOutOfRange, ZBrokerError
+from zbroker.errors import (
+    ClusterMismatch,
+    Forbidden,
+    InvalidApp,
+    InvalidRequest,
+    KeyRefused,
+    OffsetOutOfRange,
+    ZBrokerError,
+)
 from zbroker.protocol.messages import Topic
 from zbroker.streams.admin import AppAdmin
 from zbroker.streams.topology import internal_topic, is_internal
@@ -163,6 +171,9 @@ class Feed:
             except ZBrokerError as error:
                 found = {"name": name, "error": problem_of(error)}
                 return refused.setdefault(name, found) if isinstance(error, Forbidden) else found
+            except Exception as error:  # an app's user can write anything to its topics, and others need the page
+                sentence = f"the internal topics of app {name} cannot be read ({error}); only the app may write to them"
+                return {"name": name, "error": problem_of(InvalidApp(sentence))}
 
         try:
             async with self._changed:

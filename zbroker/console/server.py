@@ -51,10 +51,12 @@ def serve(
         ConfigError: the address or the certificate cannot be used, or a shared console's cluster has no keys.
         ServersUnreachable, KeyRefused: the cluster cannot be reached.
     """
+    if listen.host == "localhost" and not settings.shared:
+        listen = Address("127.0.0.1", listen.port)  # browsers would take the token to whoever listens on ::1
     address = _public_address(settings, listen, has_tls=bool(tls[0]))
     visits = Visits(lambda token: on_link(f"{address}#token={token}", False))
     config = uvicorn.Config(
-        Console(settings, _connect(settings), visits, listen.port), http="h11", ws="none", lifespan="off",
+        Console(settings, _connect(settings), visits), http="h11", ws="none", lifespan="off",
         log_config=None, log_level="error", access_log=False, server_header=False, proxy_headers=False,
         ssl_certfile=tls[0], ssl_keyfile=tls[1], timeout_graceful_shutdown=STOP_S,
         h11_max_incomplete_event_size=REQUEST_HEAD_BYTES_MAX,
