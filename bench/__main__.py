@@ -6,6 +6,7 @@ Every scenario, if none is named. Each run measures every system once, in turn; 
 many times better zbroker's best client is than each, run by run. Whoever loses, doubles or reorders a record fails.
 
 Stream processing has other peers and options: `python -m bench streams --help`.
+Kafka's clients at zbroker and at Kafka: `python -m bench gateway`, or `--peers kafka,gateway` for any scenario.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench import harness, interpreter, keys, peers, results, scenarios, table, targets
+from bench import gateway, harness, interpreter, keys, peers, results, scenarios, table, targets
 from bench.peers.base import System
 from bench.streams import command as streams
 from zbroker.units import parse_size
@@ -29,6 +30,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     if argv[:1] == ["streams"]:
         return streams.main(argv[1:])
+    if argv[:1] == ["gateway"]:
+        return gateway.main(argv[1:])
     args = arguments(argv)
     keys.choose(args.keys)
     plan = harness.Plan(
@@ -90,7 +93,7 @@ def choose(words: str, found: results.Results) -> list[System]:
     """zbroker, the yardstick, and the peers that were named and are installed."""
     known = peers.known()
     others = [name for name in known if name not in ("zbroker", "limit")]
-    wanted = {"all": others, "none": []}.get(words, words.split(","))
+    wanted = {"all": [name for name in others if name != "gateway"], "none": []}.get(words, words.split(","))
     unknown = [name for name in wanted if name not in others]
     if unknown:
         raise SystemExit(f"there is no peer {', '.join(unknown)}; there are {', '.join(others)}")

@@ -43,6 +43,8 @@ cluster:                         # the same on every machine of a cluster;
 # http: 127.0.0.1:5554           # /metrics and /health; not served unless set
 # http_hosts: []                 # more host names for HTTP requests, such as lab1.example.org; IP addresses always work
 
+# kafka: 127.0.0.1:9092          # for Kafka's clients and tools; not served unless set, and needs the extra `kafka`
+
 # limits:
 #   frame: 8MiB                  # the largest frame that the node accepts
 #   memory: 256MiB               # the most memory for requests and replies in flight

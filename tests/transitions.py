@@ -10,12 +10,13 @@ import re
 import sys
 from typing import Any
 
+from zbroker.kafka.classic_group import ClassicGroup
 from zbroker.metadata.bootstrap import ClusterBootstrap
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.metadata.raft.election import Election
 from zbroker.metadata.raft.snapshot_manager import SnapshotManager
 
-MACHINES = (ClusterBootstrap, Election, MetadataQuorum, SnapshotManager)
+MACHINES = (ClassicGroup, ClusterBootstrap, Election, MetadataQuorum, SnapshotManager)
 
 
 def read_table(machine: type) -> dict[str, set[str]]:

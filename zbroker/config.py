@@ -16,6 +16,7 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 from types import MappingProxyType
+from typing import Any
 
 import msgspec
 
@@ -23,6 +24,7 @@ from zbroker import _addresses, _yaml, topics
 from zbroker._addresses import CLIENT_PORTS, PORTS_PER_NODE
 from zbroker._yaml import YamlValue
 from zbroker.errors import InvalidSetting
+from zbroker.kafka_settings import FETCH_COMPRESSIONS, GatewaySettings, default_advertised
 from zbroker.units import (
     Address,
     UnitError,
@@ -116,6 +118,8 @@ class Config(msgspec.Struct, frozen=True):
     http_hosts: tuple[str, ...] = ()
     """Host names that HTTP requests may use, beside the names and addresses of the cluster's nodes."""
     limits: Limits = Limits()
+    kafka: GatewaySettings | None = None
+    """The gateway for Kafka's clients that this node runs, if any."""
 
     @property
     def this_node(self) -> NodeConfig:
@@ -158,7 +162,7 @@ def template() -> str:
 
 def _config(root: YamlValue) -> Config:
     fields = root.fields(
-        ("node", "data", "cluster", "http", "http_hosts", "limits"),
+        ("node", "data", "cluster", "http", "http_hosts", "limits", "kafka"),
         required=("node", "data", "cluster"),
         expected="a node's configuration",
     )
@@ -174,9 +178,9 @@ def _config(root: YamlValue) -> Config:
     config = Config(
         node=node, data=_path(fields["data"], "the path of a folder"), cluster=cluster, http_hosts=hosts, limits=limits
     )
-    if "http" not in fields:
-        return config
-    return msgspec.structs.replace(config, http=_http(fields["http"], config))
+    if "http" in fields:
+        config = msgspec.structs.replace(config, http=_listen_address(fields["http"], config, "127.0.0.1:5554"))
+    return msgspec.structs.replace(config, kafka=_kafka(fields["kafka"], config)) if "kafka" in fields else config
 
 
 def _path(item: YamlValue, expected: str) -> Path:
@@ -189,18 +193,54 @@ def _path(item: YamlValue, expected: str) -> Path:
         item.fail(f"found {text!r}, expected {expected}: there is no such user")
 
 
-def _http(item: YamlValue, config: Config) -> Address:
-    """The address for HTTP. Its port must not be one of the ports of a node on this machine."""
-    http = item.parsed(_addresses.http_address, "HOST:PORT, such as 127.0.0.1:5554")
+def _listen_address(item: YamlValue, config: Config, example: str) -> Address:
+    """The address for HTTP or Kafka. Its port must not be one of the ports of a node on this machine."""
+    listen = item.parsed(_addresses.http_address, f"HOST:PORT, such as {example}")
     here = _addresses.machine_of(config.this_node.address.host)
     for node in config.cluster.nodes:
         base = node.address.port
-        if _addresses.machine_of(node.address.host) == here and base <= http.port < base + PORTS_PER_NODE:
+        if _addresses.machine_of(node.address.host) == here and base <= listen.port < base + PORTS_PER_NODE:
             item.fail(
-                f"found port {http.port}, expected one outside {base} to {base + PORTS_PER_NODE - 1}, "
+                f"found port {listen.port}, expected one outside {base} to {base + PORTS_PER_NODE - 1}, "
                 f"which {node.name} needs for itself"
             )
-    return http
+    if config.http is not None and listen.port == config.http.port:
+        item.fail(f"found port {listen.port}, expected another than that of 'http'")
+    return listen
+
+
+def _kafka(item: YamlValue, config: Config) -> GatewaySettings:
+    """The gateway's settings: an address alone, or a mapping."""
+    names = ("listen", "advertised", "auto_create", "fetch_compression", "tls_cert", "tls_key")
+    fields = item.fields(names, required=("listen",), expected="a gateway") if item.is_mapping else {"listen": item}
+    listen, own = _listen_address(fields["listen"], config, "127.0.0.1:9092"), config.this_node
+    values: dict[str, Any] = {"advertised": default_advertised(listen, (own.advertised or own.address).host)}
+    for name, value in fields.items():
+        if name == "advertised":
+            values[name] = _addresses.connectable_address(value, "HOST:PORT, such as kafka.lan:9092", 1)
+        elif name == "auto_create":
+            values[name] = value.parsed(_parse_auto_create, "a number of partitions")
+        elif name == "fetch_compression":
+            values[name] = value.text("a compression")
+            if values[name] not in FETCH_COMPRESSIONS:
+                value.fail(f"found {values[name]!r}, expected {' or '.join(FETCH_COMPRESSIONS)}")
+        elif name != "listen":
+            values[name] = str(_path(value, "the path of a PEM file"))
+    settings = GatewaySettings(
+        listen=listen, servers=tuple(dict.fromkeys(each.address for each in (own, *config.cluster.nodes))),
+        node=own.name, key=str(config.cluster.key or ""), open=config.cluster.open, **values,
+    )  # fmt: skip
+    if problem := settings.problem():
+        item.fail(problem)
+    return settings
+
+
+def _parse_auto_create(text: str) -> int:
+    if not re.fullmatch(r"[0-9]{1,9}", text) or int(text) > topics.PARTITIONS_MAX:
+        raise UnitError(
+            f"found {text!r}, expected how many partitions new topics get: 0 (off) to {topics.PARTITIONS_MAX}"
+        )
+    return int(text)
 
 
 def _http_hosts(item: YamlValue) -> tuple[str, ...]:

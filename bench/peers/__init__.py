@@ -10,6 +10,7 @@ from bench.peers.base import System
 
 def known() -> dict[str, System]:
     """Every system by its name, zbroker first."""
+    from bench.peers.gateway import Gateway
     from bench.peers.kafka import Kafka
     from bench.peers.limit import Limit
     from bench.peers.nats import Nats
@@ -17,5 +18,5 @@ def known() -> dict[str, System]:
     from bench.peers.redis import Redis
     from bench.peers.zb import ZBroker
 
-    systems: tuple[System, ...] = (ZBroker(), Limit(), Kafka(), Nats(), RabbitMQ(), Redis())
+    systems: tuple[System, ...] = (ZBroker(), Limit(), Kafka(), Nats(), RabbitMQ(), Redis(), Gateway())
     return {system.name: system for system in systems}

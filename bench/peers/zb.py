@@ -88,9 +88,9 @@ def _size(folder: Path) -> int:
 class ZBrokerServers(Servers):
     """One node or several."""
 
-    def __init__(self, folder: Path, deployment: Deployment, wait: bool) -> None:
+    def __init__(self, folder: Path, deployment: Deployment, wait: bool, kafka: dict[str, str] | None = None) -> None:
         super().__init__(folder, deployment)
-        self._cluster = ClusterProcesses(folder, deployment.nodes)
+        self._cluster = ClusterProcesses(folder, deployment.nodes, kafka=kafka)
         self.servers = self._cluster.servers
         self.addresses = [node.servers for node in self._cluster.nodes.values()]
         self._wait = wait
@@ -130,7 +130,7 @@ class ZBrokerServers(Servers):
     def delete(self, topic: str, *, topics: int = 1) -> None:
         """Gone."""
         for name in [f"{topic}-{n}" for n in range(topics)] if topics > 1 else [topic]:
-            with Admin(self.servers) as admin:
+            with Admin(self._cluster.servers) as admin:
                 try:
                     admin.delete_topic(name)
                 except ZBrokerError as error:

@@ -221,6 +221,8 @@ class AdminHandler:
         )  # fmt: skip
         if self._settings.cluster_keys:
             reply.user, reply.cluster_keys = user.name, list(self._settings.cluster_keys)
+        if request.topics is None and not request.include_findings:
+            reply.settings = {f"topics.{name}": value for name, value in (state.topic_defaults or {}).items()}
         if request.include_findings and user.admin:  # findings name topics
             reply.findings = self._health.findings()
             reply.can_lose, reply.limited_by = self._health.tolerance()
@@ -356,7 +358,7 @@ def _describe_node(state: ClusterState, node: NodeRegistered) -> messages.Node:
         name=node.node, host=host, port=port, rack=node.rack,
         internal_address=str(Address(node.host, node.port)) if node.advertised else "",
         alive=state.is_up(node.node), voter=node.node in state.voters,
-        drained=node.node in state.drained,
+        drained=node.node in state.drained, kafka=node.kafka,
     )  # fmt: skip
 
 

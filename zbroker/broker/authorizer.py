@@ -231,6 +231,8 @@ def _describe_user(user: User) -> str:
 
 
 def _readable_subscription(user: User, topics: list[str]) -> list[str]:
+    if topics == [messages.NO_TOPICS]:
+        return topics
     if sum("*" in topic for topic in topics) > PATTERNS_MAX:
         raise InvalidRequest(f"a subscription has at most {PATTERNS_MAX} patterns")
     found: dict[str, None] = {}

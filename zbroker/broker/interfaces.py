@@ -135,6 +135,8 @@ class BrokerSettings(msgspec.Struct, frozen=True, kw_only=True):
     rack: str | None = None
     advertised: tuple[str, int] | None = None
     """The host and base port that clients are told instead."""
+    kafka: str = ""
+    """`HOST:PORT` of this node's gateway for Kafka's clients, or empty."""
     voters: tuple[str, ...]
     file: Mapping[str, str] = {}
     """What this node's configuration says of the cluster as a whole; see `zbroker.metadata.cluster_settings`."""

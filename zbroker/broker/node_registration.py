@@ -129,7 +129,7 @@ class NodeRegistration:
             disk_id=settings.disk_id, incarnation=settings.incarnation, disk_tokens=[],
             host=settings.host, port=settings.port, rack=settings.rack,
             advertised=settings.advertised, cluster_settings=dict(settings.file), was_clean_stop=clean,
-            feature_level=FEATURE_LEVEL,
+            feature_level=FEATURE_LEVEL, kafka=settings.kafka,
         )  # fmt: skip
         self._ask_with_new_token(request, self._on_registered)
 

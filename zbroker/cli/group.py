@@ -143,6 +143,7 @@ def describe_lag(found: GroupDescription, max_lag: int) -> str:
 
 
 def _print_group(found: GroupDescription, estimates: dict[tuple[str, int], CatchUpEstimate]) -> None:
+    short = slice(-8, None) if found.assignor == "classic" else slice(8)  # Kafka's ids begin with the client's name
     members = format_count(len(found.members), "member")
     behind = f"{format_count(found.lag, 'record')} behind{_describe_pace(found.lag, estimates)}"
     facts = [
@@ -158,7 +159,7 @@ def _print_group(found: GroupDescription, estimates: dict[tuple[str, int], Catch
         rows = [
             [
                 member.instance or member.client or "-",
-                member.id[:8],
+                member.id[short],
                 member.state,
                 str(len(member.assignment)),
                 ",".join(member.topics),
@@ -169,7 +170,7 @@ def _print_group(found: GroupDescription, estimates: dict[tuple[str, int], Catch
         print_table(["member", "id", "state", "partitions", "topics", "heard"], rows, numbers=_NUMBERS)
     if found.offsets:
         click.echo()
-        names = {member.id: member.instance or member.id[:8] for member in found.members}
+        names = {member.id: member.instance or member.id[short] for member in found.members}
         rows = []
         for one in found.offsets:
             estimate = estimates.get((one.topic, one.partition))

@@ -59,7 +59,7 @@ FILE_HEADER = "# Written by `zbroker dev`, anew at each start.\n"
 COLOURS = ("cyan", "green", "yellow", "magenta", "blue", "red")
 
 
-def _log_options(command: F) -> F:
+def log_options(command: F) -> F:
     """Adds `--log-format` and `--log-level`."""
     log_format = click.option(
         "--log-format",
@@ -80,7 +80,7 @@ def _log_options(command: F) -> F:
 
 @click.command(epilog=epilog("zbroker run configs/node1.yaml"))
 @click.argument("config", type=click.Path(path_type=Path))
-@_log_options
+@log_options
 @click.option("--stop-with-stdin", is_flag=True, hidden=True)
 def run(config: Path, log_format: LogFormat, log_level: str, stop_with_stdin: bool) -> int:
     """Run a node.
@@ -118,8 +118,18 @@ def _stop_when_stdin_closes() -> None:
     help="First of the four ports of the first node. Further nodes are at +10, +20, …",
 )
 @click.option("--keys", is_flag=True, help="Make a cluster key, and let only users with keys in.")
-@_log_options
-def dev(nodes: int, data: Path | None, port: int, keys: bool, log_format: LogFormat, log_level: str) -> int:
+@click.option(
+    "--kafka",
+    metavar="[PORT]",
+    type=WholeNumber(1, 65000),
+    is_flag=False,
+    flag_value="9092",
+    help="Serve Kafka's clients too, on port 9092 or PORT, and create the topics that they use. Further nodes: +1, …",
+)
+@log_options
+def dev(
+    nodes: int, data: Path | None, port: int, keys: bool, kafka: int | None, log_format: LogFormat, log_level: str
+) -> int:
     """Run a broker to try things out, until Ctrl-C.
 
     It needs no configuration, and listens on this machine only. With --nodes, it runs a cluster with a process for each
@@ -142,8 +152,8 @@ def dev(nodes: int, data: Path | None, port: int, keys: bool, log_format: LogFor
         if keys:
             _make_dev_key(data.absolute() / DEV_KEY, port)
         if nodes == 1:
-            return _run_node(_dev_config(data.absolute(), port, keys), log_format, log_level)
-        return _run_cluster(data.absolute(), nodes, port, keys, log_format, log_level)
+            return _run_node(_dev_config(data.absolute(), port, keys, kafka), log_format, log_level)
+        return _run_cluster(data.absolute(), nodes, port, keys, kafka, log_format, log_level)
 
 
 def _write_stderr_by_thread() -> None:
@@ -164,13 +174,18 @@ def _make_dev_key(file: Path, port: int) -> None:
     )
 
 
-def _dev_config(folder: Path, port: int, keys: bool) -> Config:
+def _dev_gateway(port: int) -> dict[str, Any]:
+    return {"listen": f"127.0.0.1:{port}", "auto_create": 1}
+
+
+def _dev_config(folder: Path, port: int, keys: bool, kafka: int | None) -> Config:
     from zbroker.config import loads
 
     settings = {
         "node": "node1",
         "data": "node1",
         "cluster": {"name": "dev", "nodes": {"node1": f"127.0.0.1:{port}"}, **({"key": DEV_KEY} if keys else {})},
+        **({"kafka": _dev_gateway(kafka)} if kafka else {}),
     }
     return loads(json.dumps(settings), folder / "dev.yaml")  # JSON is YAML
 
@@ -184,9 +199,11 @@ def _run_node(config: Config, log_format: LogFormat, log_level: str) -> int:
 # Clusters of child processes ----------------------------------------------------------------------
 
 
-def _run_cluster(folder: Path, nodes: int, port: int, keys: bool, log_format: str, log_level: str) -> int:
+def _run_cluster(
+    folder: Path, nodes: int, port: int, keys: bool, kafka: int | None, log_format: str, log_level: str
+) -> int:
     """Runs a cluster until a signal stops it, and returns the exit status."""
-    files = write_configs(folder, nodes, port, keys=keys)
+    files = write_configs(folder, nodes, port, keys=keys, kafka=kafka)
     servers = ",".join(f"localhost:{port + PORT_STEP * number}" for number in range(nodes))
     with DevCluster(files, ChildLogs(log_format, log_level, list(files))) as cluster:
         for child in cluster.children.values():
@@ -197,7 +214,9 @@ def _run_cluster(folder: Path, nodes: int, port: int, keys: bool, log_format: st
         return cluster.run(f"all {nodes} nodes serve, on {servers}")
 
 
-def write_configs(folder: Path, nodes: int, port: int, *, keys: bool = False) -> dict[str, Path]:
+def write_configs(
+    folder: Path, nodes: int, port: int, *, keys: bool = False, kafka: int | None = None
+) -> dict[str, Path]:
     """Writes the YAML files of a cluster on this machine, and returns each node's file by the node's name.
 
     Raises:
@@ -208,8 +227,9 @@ def write_configs(folder: Path, nodes: int, port: int, *, keys: bool = False) ->
     _write_config(
         folder / "cluster.yaml", "\n".join(["name: dev", *[f"key: {DEV_KEY}"] * keys, "nodes:", *addresses, ""])
     )
-    for node, file in files.items():
-        _write_config(file, f"node: {node}\ndata: {node}\ncluster: cluster.yaml\n")
+    for number, (node, file) in enumerate(files.items()):
+        gateway = f"kafka: {json.dumps(_dev_gateway(kafka + number))}\n" if kafka else ""
+        _write_config(file, f"node: {node}\ndata: {node}\ncluster: cluster.yaml\n{gateway}")
     return files
 
 

@@ -42,6 +42,7 @@ COMMANDS = {
     "console": "zbroker.cli.console:console",
     "key": "zbroker.cli.key:key",
     "user": "zbroker.cli.user:user",
+    "kafka": "zbroker.cli.kafka:kafka",
     "backup": "zbroker.cli.backup:backup",
     "restore": "zbroker.cli.backup:restore",
     "log": "zbroker.cli.log:log",

@@ -30,7 +30,7 @@ from __future__ import annotations
 import msgspec
 
 from zbroker.errors import GroupNotEmpty, InvalidRequest, MemberFenced, Overloaded, UnknownGroup
-from zbroker.groups import offsets, rebalance
+from zbroker.groups import classic, offsets, rebalance
 from zbroker.groups.coordinator_result import CoordinatorResult, Requester
 from zbroker.groups.description import describe, list_entry
 from zbroker.groups.records import GroupKey, GroupRecord, GroupValue
@@ -130,6 +130,7 @@ class GroupCoordinator:
     def _heartbeat(self, requester: Requester, request: GroupHeartbeat, group: Group, member: Member) -> None:
         if request.member_epoch > member.epoch:
             raise _fenced(request.group, request.member_id)
+        classic.check_same_protocol(request, member)
         owned = _flat_owned(request)
         released = owned is not None and rebalance.newly_released(member, owned, request.member_epoch)
         resubscribes = bool(request.subscribed_topics) and with_subscription(request, member.value) != member.value
@@ -137,6 +138,8 @@ class GroupCoordinator:
             self.result.check_writable()
         session = self.targets.session(group, member)
         self.targets.answer_pending(session, group, member)
+        if request.classic_members is not None and member.value.assignor == classic.CLASSIC:
+            session.classic_members = request.classic_members
         if resubscribes:
             self.result.write_member(group, member.id, with_subscription(request, member.value))
             self.targets.request(group.name)
@@ -170,6 +173,8 @@ class GroupCoordinator:
         self.result.check_writable()
         if not request.subscribed_topics:
             raise InvalidRequest("a member joins with the topics that it subscribes to, found none")
+        runtime = self.targets.runtimes.get(request.group)
+        classic.check_join(request, group, (other for _, other in runtime.joining.values()) if runtime else ())
         if request.instance_id is not None:
             self._replace_instance_join(request)
             former = None if group is None else group.instances.get(request.instance_id)
@@ -320,7 +325,7 @@ class GroupCoordinator:
         """Answers with all groups, for people."""
         targets = self.targets
         found = [
-            list_entry(group, targets.target(name), pending=targets.is_due(name))
+            list_entry(group, targets.target(name), self.sessions, pending=targets.is_due(name))
             for name, group in sorted(self.state.groups.items())
         ]
         self.result.answer(requester, ListGroupsReply(groups=found))

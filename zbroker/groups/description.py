@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Literal
 
-from zbroker.groups import offsets
+from zbroker.groups import classic, offsets
 from zbroker.groups.rebalance import TargetAssignment, is_reached
 from zbroker.groups.sessions import MemberSession, Sessions
 from zbroker.groups.state import Group, Member, TopicIdPartition
@@ -24,10 +24,18 @@ def group_state(group: Group, target: TargetAssignment | None, *, pending: bool)
     return "stable" if reached else "assigning"
 
 
-def list_entry(group: Group, target: TargetAssignment | None, *, pending: bool) -> GroupListing:
+def list_entry(group: Group, target: TargetAssignment | None, sessions: Sessions, *, pending: bool) -> GroupListing:
     """A group in a list."""
-    state = group_state(group, target, pending=pending)
-    return GroupListing(group=group.name, state=state, members=len(group.members))
+    behind = classic.members_of(group, sessions)
+    state = classic.state_of(behind) if behind else group_state(group, target, pending=pending)
+    members = len(behind or group.members)
+    return GroupListing(
+        group=group.name,
+        state=state,
+        members=members,
+        gateway=classic.gateway_of(group),
+        assignor=group.assignor if group.epoch else "",
+    )
 
 
 def describe(
@@ -40,12 +48,14 @@ def describe(
     rebalances: int,
 ) -> DescribeGroupReply:
     """Everything of a group."""
-    members = [
+    behind = classic.members_of(group, sessions)
+    members = behind or [
         _member(member, target, sessions.find(group.name, name), sessions.clock, catalog)
         for name, member in sorted(group.members.items())
     ]
     return DescribeGroupReply(
-        state=group_state(group, target, pending=pending), group_epoch=group.epoch, assignor=group.assignor,
+        state=classic.state_of(behind) if behind else group_state(group, target, pending=pending),
+        group_epoch=group.epoch, assignor=group.assignor, gateway=classic.gateway_of(group),
         rebalances=rebalances, members=members, offsets=offsets.fetch(group, None, catalog),
     )  # fmt: skip
 

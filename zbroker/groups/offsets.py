@@ -27,6 +27,7 @@ from zbroker.errors import (
     UnknownPartition,
     UnknownTopic,
 )
+from zbroker.groups.classic import CLASSIC
 from zbroker.groups.records import GroupKey, GroupRecord, GroupValue, OffsetKey, OffsetRecord, OffsetValue, Record
 from zbroker.groups.state import Group, GroupsState, Member
 from zbroker.groups.topic_catalog import CatalogTopic, TopicCatalog
@@ -185,6 +186,8 @@ def _look_up(position: GroupOffset, catalog: TopicCatalog) -> tuple[CatalogTopic
 
 def _ownership_error(member: Member, partition: tuple[str, int], epoch: int) -> str | None:
     """Why a member may not commit a partition at an epoch."""
+    if member.value.assignor == CLASSIC:
+        return None
     given = member.assigned.get(partition)
     if given is None:
         held = member.releasing.get(partition)

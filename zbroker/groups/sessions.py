@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from zbroker.groups.state import TopicIdPartition
+from zbroker.protocol.messages import GroupMember
 
 CLOCK_STEP_MAX_MS = 1000
 """Ms by which the clock advances at most from one reading to the next."""
@@ -43,6 +44,7 @@ class MemberSession(msgspec.Struct):
         release_deadline: when it must have released what it is to, None where there is nothing.
         is_restarting: it left for a restart that keeps its place.
         is_removed: the member is removed; entries in queues that point here are stale.
+        classic_members: for a Kafka gateway, the members that it stands for; None until it has named them.
     """
 
     group: str
@@ -56,6 +58,7 @@ class MemberSession(msgspec.Struct):
     release_deadline: int | None = None
     is_restarting: bool = False
     is_removed: bool = False
+    classic_members: list[GroupMember] | None = None
 
 
 class Sessions:

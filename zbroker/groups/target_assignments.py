@@ -22,6 +22,7 @@ from collections.abc import Collection, Iterator
 import msgspec
 
 from zbroker.groups import rebalance
+from zbroker.groups.classic import CLASSIC
 from zbroker.groups.coordinator_result import CoordinatorResult, Requester
 from zbroker.groups.description import group_by_topic
 from zbroker.groups.rebalance import TargetAssignment
@@ -161,10 +162,11 @@ class TargetAssignments:
         epoch = 1 if group is None else group.epoch + 1
         self._result.write(GroupRecord(GroupKey(name), GroupValue(epoch, target.assignor)))
         group = self._result.state.groups[name]
-        self._result.report(
-            "group_assigned", group=name, epoch=epoch, assignor=target.assignor,
-            members=len(values), partitions=len(target.by_partition),
-        )  # fmt: skip
+        if target.assignor != CLASSIC:
+            self._result.report(
+                "group_assigned", group=name, epoch=epoch, assignor=target.assignor,
+                members=len(values), partitions=len(target.by_partition),
+            )  # fmt: skip
         for member in list(group.members.values()):
             self._reconcile(group, target, member)
         for each, (requester, _) in joining.items():

@@ -42,6 +42,8 @@ class NodeRegistered(msgspec.Struct, tag_field="kind", tag="node_registered", fr
     rack: str | None = None
     advertised: tuple[str, int] | None = None
     cluster_settings: dict[str, str] = {}
+    kafka: str = ""
+    """`HOST:PORT` of the node's gateway for Kafka's clients, or empty."""
 
     @property
     def client_address(self) -> tuple[str, int]:

@@ -159,6 +159,7 @@ EVENTS: dict[str, tuple[int, str]] = {
         "closed {connections} connections, such as from {peer}, that sent much data in place of a handshake",
     ),
     "key_exposed": (logging.WARNING, "every user of this machine can read {file}; run `chmod 600 {file}`"),
+    "gateway_failed": (logging.ERROR, "the Kafka gateway {reason}, and is started again"),
     "http": (logging.INFO, "metrics and health on http://{address}"),
     "http_host_refused": (
         logging.WARNING,

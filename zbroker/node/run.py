@@ -24,6 +24,7 @@ from zbroker.node.connection_limiter import ConnectionLimiter
 from zbroker.node.data_folder import DataFolder
 from zbroker.node.disk_monitor import DiskMonitor
 from zbroker.node.files import RealFiles
+from zbroker.node.gateway_process import GatewayProcess
 from zbroker.node.listeners import address_check, bind_address
 from zbroker.node.listeners.http import HttpServer
 from zbroker.node.listeners.zeromq import ZmqListener
@@ -123,6 +124,8 @@ def run_node(config: Config, *, log_format: event_log.LogFormat = "human", log_l
             )
             stack.callback(server.close)
             report("http", address=str(config.http))
+        if config.kafka is not None:
+            stack.callback(GatewayProcess(config.kafka, log_format, log_level, report).close)
         signals = stack.enter_context(Signals(report))
         reactor = Reactor(
             broker,
@@ -234,6 +237,7 @@ def _broker_settings(config: Config, folder: DataFolder, key: KeyFile | None) ->
         peers=tuple(each.name for each in config.cluster.nodes if each.name != config.node),
         voters=config.cluster.voters,
         advertised=own.advertised,
+        kafka="" if config.kafka is None else str(config.kafka.advertised),
         file=config.cluster.to_strings(),
         frame_max=config.limits.frame,
         batch_max=config.limits.frame - FRAME_OVERHEAD,

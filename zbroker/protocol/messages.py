@@ -16,6 +16,8 @@ import msgspec
 from msgspec import Meta
 
 PROTOCOL_VERSION = 1
+NO_TOPICS = "(none)"
+"""Stands for an empty subscription, since an empty list means "as before". No topic can have this name."""
 
 Acks = Literal["all", "leader", "none"]
 Durability = Literal["flushed", "written"]
@@ -96,6 +98,7 @@ class Node(msgspec.Struct, omit_defaults=True, kw_only=True):
     alive: Annotated[bool, Meta(description="whether the controller takes it to be up")] = True
     voter: Annotated[bool, Meta(description="whether it votes for the controller")] = False
     drained: Annotated[bool, Meta(description="leads nothing that another can lead")] = False
+    kafka: Annotated[str, Meta(description="`HOST:PORT` at which Kafka's clients reach its gateway, if any")] = ""
 
 
 class Finding(msgspec.Struct, omit_defaults=True, frozen=True):
@@ -189,7 +192,12 @@ class MetadataReply(Message, tag_field="op", tag="metadata"):
     limited_by: Annotated[str, Meta(description="why it is not one more")] = ""
     user: Annotated[str, Meta(description="with keys: the client's user")] = ""
     events: Annotated[list[ClusterEvent], Meta(description="those asked for, the oldest first")] = []
-    settings: Annotated[dict[str, str], Meta(description="with the findings: `cluster:` in this node's file")] = {}
+    settings: Annotated[
+        dict[str, str],
+        Meta(
+            description="with the findings: `cluster:` in this node's file; else, with all topics: `topics.*` in force"
+        ),
+    ] = {}
     cluster_keys: ClusterKeys = []
 
 
@@ -393,7 +401,8 @@ class GroupHeartbeat(Message, tag_field="op", tag="group_heartbeat"):
         ),
     ] = None
     assignor: Annotated[
-        Literal["sticky", "range"], Meta(description="how partitions are given; the one most members name")
+        Literal["sticky", "range", "classic"],
+        Meta(description="how partitions are given; the one most members name; classic: only for a Kafka gateway"),
     ] = "sticky"
     rack: Annotated[
         str | None, Meta(description="node or rack that the member is near: partitions led there are preferred")
@@ -404,6 +413,10 @@ class GroupHeartbeat(Message, tag_field="op", tag="group_heartbeat"):
     ] = 300_000
     client_id: Annotated[str, Meta(description="for people: the client's name", max_length=255)] = ""
     max_wait: Annotated[Uint, Meta(description="ms that the answer may be held while nothing is new")] = 0
+    classic_members: Annotated[
+        list[GroupMember] | None,
+        Meta(description="of a Kafka gateway: the members that it stands for, to be shown; nil: as said before"),
+    ] = None
 
 
 class GroupHeartbeatReply(Message, tag_field="op", tag="group_heartbeat"):
@@ -522,6 +535,7 @@ class DescribeGroupReply(Message, tag_field="op", tag="describe_group"):
     rebalances: Annotated[int, Meta(description="targets computed since the coordinator took over")] = 0
     members: Annotated[list[GroupMember], Meta(description="by id")] = []
     offsets: Annotated[list[GroupOffset], Meta(description="committed offsets")] = []
+    gateway: Annotated[str, Meta(description="the Kafka gateway that holds the group for classic members")] = ""
 
 
 class GroupListing(msgspec.Struct, omit_defaults=True, kw_only=True):
@@ -530,6 +544,8 @@ class GroupListing(msgspec.Struct, omit_defaults=True, kw_only=True):
     group: GroupName = ""
     state: Annotated[Literal["empty", "stable", "assigning"], Meta(description="as in describe_group")] = "empty"
     members: Annotated[int, Meta(description="how many members")] = 0
+    gateway: Annotated[str, Meta(description="as in describe_group")] = ""
+    assignor: Annotated[str, Meta(description="that of its last members; empty if it has never had any")] = "sticky"
 
 
 class ListGroups(Message, tag_field="op", tag="list_groups"):

@@ -332,6 +332,7 @@ class RegisterNode(PeerMessage, tag="register_node"):
         disk_tokens: the tokens of the node's disk; the last one is new.
         host, port: the node's address, for other nodes and, without `advertised`, for clients.
         advertised: host and base port for clients.
+        kafka: `HOST:PORT` of its gateway for Kafka's clients, or empty.
         cluster_settings: the settings of the cluster in the node's file; see `zbroker.metadata.cluster_settings`.
         was_clean_stop: the node was stopped in order, with everything flushed.
         feature_level: newest feature level that the node understands.
@@ -347,6 +348,7 @@ class RegisterNode(PeerMessage, tag="register_node"):
     cluster_settings: dict[str, str] = {}
     was_clean_stop: bool = False
     feature_level: Number = 1
+    kafka: str = ""
 
 
 class RenewDiskToken(PeerMessage, tag="renew_disk_token"):

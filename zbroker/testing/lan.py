@@ -286,17 +286,28 @@ class LanNode(NodeProcess):
 class LanCluster(ClusterProcesses):
     """A cluster with each node on a machine of its own, for clients that are on the LAN too."""
 
-    def __init__(self, folder: Path, lan: Lan, nodes: Sequence[str], *, log_format: str = "human") -> None:
+    def __init__(
+        self, folder: Path, lan: Lan, nodes: Sequence[str], *, log_format: str = "human", kafka: bool = False
+    ) -> None:
         """
         Args:
             nodes: the machines that run a node each; the others are for clients.
+            kafka: whether each node has a Kafka gateway.
         """
         cluster: Mapping[str, Any] = {
             "name": "test",
             "nodes": {name: f"{lan.addresses[name]}:{PORT}" for name in nodes},
         }
         self.nodes = {
-            name: LanNode(lan, folder / name, name=name, cluster=cluster, log_format=log_format) for name in nodes
+            name: LanNode(
+                lan,
+                folder / name,
+                name=name,
+                cluster=cluster,
+                log_format=log_format,
+                kafka={"listen": f"{lan.addresses[name]}:9092"} if kafka else None,
+            )
+            for name in nodes
         }
         self.servers = ",".join(node.servers for node in self.nodes.values())
         self._admin = None

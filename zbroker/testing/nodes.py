@@ -128,6 +128,7 @@ class NodeProcess:
         name: the node's name.
         port: its base port.
         servers: what clients connect to.
+        kafka: what Kafka's clients connect to; empty without a gateway.
         config: its configuration file.
         data: its data folder.
         log: the file that takes its standard error.
@@ -145,6 +146,7 @@ class NodeProcess:
         name: str = "node1",
         cluster: Mapping[str, Any] | None = None,
         key: Path | str | None = None,
+        kafka: Mapping[str, Any] | None = None,
     ) -> None:
         """
         Args:
@@ -152,6 +154,7 @@ class NodeProcess:
             http: whether it serves metrics and health, on the port behind its own four.
             cluster: the whole of `cluster:` in its configuration; a cluster of its own, if left out.
             key: the cluster's key file, or `""` for none. That in `ZBROKER_TEST_KEY`, if left out.
+            kafka: the settings of a gateway, which gets a free port; `{}` for the defaults.
         """
         folder.mkdir(parents=True, exist_ok=True)
         self.name = name
@@ -175,6 +178,9 @@ class NodeProcess:
             config["http"] = f"127.0.0.1:{self.http_port}"
         if limits:
             config["limits"] = dict(limits)
+        self.kafka = "" if kafka is None else kafka.get("listen") or f"127.0.0.1:{free_ports(1)}"
+        if kafka is not None:
+            config["kafka"] = {**kafka, "listen": self.kafka}
         # JSON is YAML: no writer of YAML is needed for this.
         self.config.write_text(json.dumps(config, indent=1), encoding="utf-8")
 
@@ -297,13 +303,14 @@ class ClusterProcesses:
         http: bool = False,
         log_format: str = "human",
         key: Path | str | None = None,
+        kafka: Mapping[str, Any] | None = None,
     ) -> None:
         """
         Args:
             folder: takes a folder of each node's, with its configuration, its data and its log.
             nodes: how many.
             topics, limits, voters, session_timeout: as in the configuration.
-            key: as in `NodeProcess`.
+            key, kafka: as in `NodeProcess`.
             racks: where nodes stand, by name.
             http: whether each serves metrics and health, on the port behind its own four.
         """
@@ -326,7 +333,7 @@ class ClusterProcesses:
         self.nodes = {
             name: NodeProcess(
                 folder / name, port=port, topics=topics, limits=limits, http=http, log_format=log_format,
-                name=name, cluster=cluster, key=key,
+                name=name, cluster=cluster, key=key, kafka=kafka,
             )
             for name, port in ports.items()
         }  # fmt: skip

@@ -27,7 +27,7 @@ public class KafkaLoad {
         Properties p = new Properties();
         p.put("bootstrap.servers", Words.word("servers", ""));
         p.put("acks", "all");
-        p.put("batch.size", 262144);
+        p.put("batch.size", Words.number("batch", 262144));
         p.put("linger.ms", Words.number("linger", 5));
         p.put("buffer.memory", 67108864);
         p.put("max.request.size", 4 << 20);

@@ -28,7 +28,7 @@ class Sender:
         self.client = Producer(
             {
                 "bootstrap.servers": args.servers, "acks": "all", "linger.ms": args.get("linger", 5),
-                "batch.size": 262144, "message.max.bytes": 4 << 20, "enable.idempotence": True,
+                "batch.size": args.get("batch", 262144), "message.max.bytes": 4 << 20, "enable.idempotence": True,
                 "compression.type": args.get("compression", "none"),
                 "queue.buffering.max.messages": 500_000, "queue.buffering.max.kbytes": 65536, **options,
             }

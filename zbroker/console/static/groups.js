@@ -7,7 +7,9 @@ import { address, navigate, post, state, toast, useFeed } from "./store.js";
 const TARGETS = [["earliest", "the oldest record"], ["latest", "the end"], ["time", "a time"], ["offset", "an offset"], ["shift", "back or forward"]];
 const STATES = { stable: ["good", "stable"], assigning: ["warn", "rebalancing"], empty: ["", "empty"] };
 const placeOf = (one) => `${one.topic}/${one.partition}`;
-const memberName = (member) => member.instance || member.client || member.id.slice(0, 8);
+// The ids of Kafka's classic members begin with their names.
+const shortId = ({ id, instance, client }) => (id.startsWith(`${instance || client}-`) ? id.slice(-8) : id.slice(0, 8));
+const memberName = (member) => member.instance || member.client || shortId(member);
 const GroupState = ({ group }) => html`<${Badge} tone="dot ${STATES[group.state][0]}">${STATES[group.state][1]}<//>`;
 
 function catchUp({ lag, pace }) {
@@ -92,7 +94,7 @@ function Group({ group, refresh }) {
     <//>
     <${Card} title="Members" aside=${html`<${GroupState} group=${group} />`}>
       <${Table} rows=${members} keyOf=${(one) => one.id} empty="No consumer of this group is running." columns=${{
-        Member: (one) => html`<b><bdi>${memberName(one)}</bdi></b> <small class="mono">${one.id.slice(0, 8)}</small>`,
+        Member: (one) => html`<b><bdi>${memberName(one)}</bdi></b> <small class="mono">${shortId(one)}</small>`,
         State: (one) => one.state,
         Subscription: (one) => one.topics.join(", "),
         ">Partitions": (one) => one.assignment.length,

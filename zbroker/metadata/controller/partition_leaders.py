@@ -89,6 +89,7 @@ def register_node(state: ClusterState, node: str, request: RegisterNode, *, seco
             port=request.port,
             rack=request.rack,
             advertised=request.advertised,
+            kafka=request.kafka,
             cluster_settings=dict(request.cluster_settings),
         )
     ]

@@ -1,0 +1,247 @@
+"""A client that sends Kafka's requests as a test spells them, and the settings of real clients."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import socket
+import struct
+from collections import deque
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import confluent_kafka
+import yaml
+from crc32c import crc32c
+from kafka.record.default_records import DefaultRecordBatchBuilder
+from kafka.record.memory_records import MemoryRecords
+
+from zbroker import Consumer
+from zbroker.kafka import records, wire
+from zbroker.kafka.apis.table import APIS
+from zbroker.kafka.consumer_protocol import encode_subscription
+from zbroker.kafka.errors import Code
+from zbroker.testing.nodes import NodeProcess, wait_for
+from zbroker.units import parse_address
+
+KEYS = {api.name: key for key, api in APIS.items()}
+NOW = 1_700_000_000_000
+WAIT = 60
+
+
+def credentials(key: str | Path) -> tuple[str, str]:
+    fields = yaml.safe_load(Path(key).read_text())
+    return fields["user"], fields["secret"]
+
+
+def rdkafka(bootstrap: str, key: str | Path = "", **more: Any) -> dict[str, Any]:
+    """librdkafka's settings; underscores in `more` stand for dots."""
+    if key:
+        user, secret = credentials(key)
+        login = {"sasl_mechanism": "PLAIN", "sasl_username": user, "sasl_password": secret}
+        more = {"security_protocol": "SASL_PLAINTEXT", **login, **more}
+    return {"bootstrap.servers": bootstrap, **{name.replace("_", "."): value for name, value in more.items()}}
+
+
+def pythonic(bootstrap: str, key: str = "") -> dict[str, Any]:
+    """The settings of kafka-python and aiokafka."""
+    settings: dict[str, Any] = {"bootstrap_servers": bootstrap.split(",")}
+    if key:
+        settings |= {"security_protocol": "SASL_PLAINTEXT", "sasl_mechanism": "PLAIN"}
+        settings["sasl_plain_username"], settings["sasl_plain_password"] = credentials(key)
+    return settings
+
+
+@contextlib.contextmanager
+def member(bootstrap: str, key: str | Path, group: str, *topics: str, **more: Any) -> Iterator[Any]:
+    """A consumer of librdkafka that has subscribed, and commits only when it is told to."""
+    settings = rdkafka(bootstrap, key, group_id=group, auto_offset_reset="earliest", enable_auto_commit=False, **more)
+    with contextlib.closing(confluent_kafka.Consumer(settings)) as consumer:
+        consumer.subscribe(list(topics))
+        yield consumer
+
+
+def take(consumer: Any, count: int) -> list[Any]:
+    """The next records of a consumer of librdkafka."""
+    found: list[Any] = []
+
+    def has_all() -> bool:
+        found.extend(each for each in consumer.consume(count - len(found), 0.05) if not each.error())
+        return len(found) == count
+
+    wait_for(has_all, WAIT, f"{count} records")
+    return found
+
+
+def stored(servers: str, topic: str, count: int, **options: Any) -> list[Any]:
+    """At least so many records from a topic's start, by zbroker's own consumer."""
+    found: list[Any] = []
+    with Consumer(servers, topic, start="earliest", **options) as consumer:
+        wait_for(lambda: found.extend(consumer.poll(0.1, 100_000)) or len(found) >= count, WAIT, f"{count} records")
+    return found
+
+
+def gateway_pid(node: NodeProcess) -> int:
+    """The process of the gateway that was last ready."""
+    return int(wait_for(lambda: re.findall(r"\(process (\d+)\) is ready", node.said()), WAIT)[-1])
+
+
+def batch(*values: bytes, key: bytes | None = None, times: Sequence[int] = (), **header: int) -> bytes:
+    """A batch as kafka-python makes it, with other values for some fields of its header."""
+    builder = DefaultRecordBatchBuilder(2, 0, False, -1, -1, -1, 1 << 30)
+    for index, value in enumerate(values):
+        builder.append(index, times[index] if times else NOW, key, value, [])
+    return altered(bytes(builder.build()), **header)
+
+
+def altered(data: bytes, payload: bytes | None = None, **fields: int) -> bytes:
+    """A batch with another payload or other fields, and the right length and CRC."""
+    payload = data[records.HEADER.size :] if payload is None else payload
+    header = records.KafkaHeader._make(records.HEADER.unpack_from(data))._replace(length=49 + len(payload), **fields)
+    data = records.HEADER.pack(*header) + payload
+    return data[:17] + crc32c(data[21:]).to_bytes(4) + data[21:]
+
+
+def batches_in(data: Any) -> list[Any]:
+    found = list(iter(MemoryRecords(bytes(data)).next_batch, None))
+    assert all(each.validate_crc() for each in found)
+    return found
+
+
+def values_in(partition: Any) -> list[bytes]:
+    return [record.value for each in batches_in(partition.records) for record in each]
+
+
+def frame(key: int, version: int, body: bytes, correlation_id: int = 0) -> bytes:
+    return struct.pack(">ihhih4s", 14 + len(body), key, version, correlation_id, 4, b"test") + body
+
+
+class RawClient:
+    """One connection. With a key file, it logs in."""
+
+    def __init__(self, address: str, key: str | Path = "") -> None:
+        self.socket = socket.create_connection(tuple(parse_address(address)), WAIT)
+        self._stream = self.socket.makefile("rb")
+        self._expected: deque[tuple[str, int, int]] = deque()
+        self._sent = 0
+        if key:
+            assert self.log_in(*credentials(key)).error_code == 0
+
+    def __enter__(self) -> RawClient:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self._stream.close()
+        self.socket.close()
+
+    def log_in(self, user: str, secret: str) -> Any:
+        assert self.ask("SaslHandshake", mechanism="PLAIN").error_code == 0
+        return self.ask("SaslAuthenticate", auth_bytes=f"\0{user}\0{secret}".encode())
+
+    def send(self, api: str, version: int | None = None, /, **fields: Any) -> None:
+        version = APIS[KEYS[api]].max_version if version is None else version
+        self._sent += 1
+        body = b"\0" * wire.is_flexible(f"{api}Request", version) + wire.encode(f"{api}Request", version, fields)
+        self.socket.sendall(frame(KEYS[api], version, body, self._sent))
+        if fields.get("acks") != 0:
+            self._expected.append((api, version, self._sent))
+
+    def read_frame(self) -> bytes:
+        """The next response; nothing if the gateway has closed the connection."""
+        try:
+            return self._stream.read(int.from_bytes(self._stream.read(4)))
+        except ConnectionError:
+            return b""
+
+    def receive(self) -> Any:
+        """The response to the oldest request. Raises `EOFError`."""
+        api, version, correlation_id = self._expected.popleft()
+        if not (data := self.read_frame()):
+            raise EOFError
+        assert int.from_bytes(data[:4]) == correlation_id
+        start = 4 + (wire.is_flexible(f"{api}Response", version) and api != "ApiVersions")
+        return wire.codec(f"{api}Response", version).read(wire.Reader(data, start))
+
+    def ask(self, api: str, version: int | None = None, /, **fields: Any) -> Any:
+        self.send(api, version, **fields)
+        return self.receive()
+
+    def send_produce(self, topic: str, *batches: bytes, acks: int = -1, version: int | None = None) -> None:
+        """One batch for each partition from 0 on."""
+        data = [{"index": index, "records": [each]} for index, each in enumerate(batches)]
+        self.send(
+            "Produce", version, acks=acks, timeout_ms=30_000, topic_data=[{"name": topic, "partition_data": data}]
+        )
+
+    def produced(self) -> Any:
+        return self.receive().responses[0].partition_responses[0]
+
+    def produce(self, topic: str, data: bytes, **options: int) -> Any:
+        self.send_produce(topic, data, **options)
+        return self.produced()
+
+    def send_fetch(self, topic: str, *offsets: int, **fields: Any) -> None:
+        """One offset for each partition from 0 on."""
+        wanted = [
+            {"partition": at, "fetch_offset": each, "partition_max_bytes": 1 << 20} for at, each in enumerate(offsets)
+        ]
+        self.send("Fetch", **{"min_bytes": 1, "topics": [{"topic": topic, "partitions": wanted}], **fields})
+
+    def fetched(self) -> Any:
+        return self.receive().responses[0].partitions[0]
+
+    def fetch(self, topic: str, offset: int = 0, **fields: Any) -> Any:
+        self.send_fetch(topic, offset, **fields)
+        return self.fetched()
+
+    def offset_at(self, topic: str, time: int) -> Any:
+        return (
+            self.ask("ListOffsets", topics=[{"name": topic, "partitions": [{"timestamp": time}]}])
+            .topics[0]
+            .partitions[0]
+        )
+
+    def new_producer(self) -> dict[str, int]:
+        reply = self.ask("InitProducerId")
+        return {"producer_id": reply.producer_id, "producer_epoch": reply.producer_epoch}
+
+    def send_join(self, group: str, member_id: str = "", **fields: Any) -> None:
+        """Subscribes to the topic that has the group's name."""
+        self.send(
+            "JoinGroup", group_id=group, member_id=member_id, session_timeout_ms=300_000, rebalance_timeout_ms=300_000,
+            protocol_type="consumer", protocols=[{"name": "range", "metadata": encode_subscription([group])}], **fields,
+        )  # fmt: skip
+
+    def new_member_id(self, group: str) -> str:
+        self.send_join(group)
+        reply = self.receive()
+        assert reply.error_code == Code.MEMBER_ID_REQUIRED
+        return reply.member_id
+
+    def joined(self, group: str) -> dict[str, Any]:
+        """The fields by which a member names itself, from the response to its JoinGroup."""
+        reply = self.receive()
+        assert reply.error_code == 0
+        return {"group_id": group, "member_id": reply.member_id, "generation_id": reply.generation_id}
+
+    def join_alone(self, group: str) -> dict[str, Any]:
+        self.send_join(group, self.new_member_id(group))
+        me = self.joined(group)
+        assert self.ask("SyncGroup", **me).error_code == 0
+        return me
+
+    def commit(self, topic: str, offset: int, generation_id: int = -1, **fields: Any) -> int:
+        topics = [{"name": topic, "partitions": [{"committed_offset": offset}]}]
+        reply = self.ask("OffsetCommit", generation_id_or_member_epoch=generation_id, topics=topics, **fields)
+        return reply.topics[0].partitions[0].error_code
+
+    def committed(self, group: str) -> list[int]:
+        reply = self.ask("OffsetFetch", 7, group_id=group, topics=None)
+        return [each.committed_offset for topic in reply.topics for each in topic.partitions]
+
+    def group(self, name: str) -> Any:
+        return self.ask("DescribeGroups", groups=[name]).groups[0]

@@ -1,0 +1,125 @@
+"""The gateway's settings, and its life beside a node and by itself."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import subprocess
+import sys
+
+import pytest
+from gateway.kafka_clients import WAIT, RawClient, batch, batches_in, gateway_pid
+
+from zbroker import config, kafka_settings
+from zbroker.errors import AddressInUse, ConfigError
+from zbroker.kafka.errors import Code
+from zbroker.testing.nodes import free_ports, running_node, wait_for
+from zbroker.units import Address, parse_address
+
+
+def settings(kafka, cluster="open: true"):
+    text = f"node: a\ndata: d\ncluster: {{name: c, nodes: {{a: 'lab1:5550'}}, {cluster}}}\nkafka: {kafka}"
+    return config.loads(text).kafka
+
+
+def test_what_is_advertised():
+    given = ["localhost:9092", "0.0.0.0:9092", "'[::]:9092'", "{listen: '0.0.0.0:9092', advertised: 'nat:1'}"]
+    assert [str(settings(each).advertised) for each in given] == ["127.0.0.1:9092", "lab1:9092", "lab1:9092", "nat:1"]
+
+
+@pytest.mark.parametrize(
+    ("kafka", "cluster", "said"),
+    [
+        ("0.0.0.0:9092", "key: a.key", "without a certificate .* add 'tls_cert' and 'tls_key'"),
+        ("10.0.0.1:9092", "", "there is no key.* 'open: true'"),
+        ("9092", "", "HOST:PORT"),
+        ("127.0.0.1:5551", "", "which a needs for itself"),
+        ("{listen: '127.0.0.1:1', auto_create: true}", "", "how many partitions"),
+        ("{listen: '127.0.0.1:1', advertise: 'a:1'}", "", "did you mean 'advertised'"),
+        ("{listen: '127.0.0.1:1', advertised: '0.0.0.0:1'}", "", "that others can connect to"),
+        ("{listen: '127.0.0.1:1', fetch_compression: gzip}", "", "none or lz4 or zstd"),
+        ("{listen: '127.0.0.1:1', tls_key: a}", "", "expected the certificate too"),
+    ],
+)
+def test_wrong_settings_are_named_with_their_line(kafka, cluster, said):
+    with pytest.raises(ConfigError, match=said) as caught:
+        settings(kafka, cluster)
+    assert caught.value.details["line"] == 4
+
+
+def test_what_is_missing_at_the_start_is_named(monkeypatch):
+    with pytest.raises(ConfigError, match=r"missing\.pem: expected a certificate"):
+        kafka_settings.tls_context(settings("{listen: '127.0.0.1:1', tls_cert: missing.pem}"))
+    with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(AddressInUse):
+        kafka_settings.open_listener(Address(*taken.getsockname()))
+    monkeypatch.setitem(sys.modules, "re2", None)
+    with pytest.raises(ConfigError, match="needs the extra `kafka`"):
+        kafka_settings.check_installed()
+
+
+def listens(address):
+    with contextlib.suppress(ConnectionError), socket.create_connection(tuple(parse_address(address))):
+        return True
+    return False
+
+
+@pytest.mark.slow
+def test_a_node_restarts_its_gateway_and_takes_it_along(tmp_path):
+    with running_node(tmp_path, kafka={}) as node:
+        with RawClient(node.kafka, node.key) as raw:
+            assert raw.ask("Metadata", topics=[{"name": "t"}]).topics[0].error_code == Code.UNKNOWN_TOPIC_OR_PARTITION
+            former = raw.join_alone("g")
+            os.kill(gateway_pid(node), signal.SIGKILL)
+        wait_for(lambda: "ended with status -9, and is started again" in node.said())
+        with RawClient(node.kafka, node.key) as raw:
+            assert raw.ask("Heartbeat", **former).error_code == Code.UNKNOWN_MEMBER_ID
+            raw.join_alone("g")
+        node.kill()
+        wait_for(lambda: not listens(node.kafka))
+
+
+@pytest.mark.slow
+def test_a_gateway_by_itself_that_was_frozen_commits_nothing_for_its_former_members(node, admin, raw, topic):
+    address = f"127.0.0.1:{free_ports(1)}"
+    options = ["--listen", address, "--servers", node.servers, "--fetch-compression", "zstd"]
+    with (
+        subprocess.Popen([sys.executable, "-m", "zbroker", "kafka", *options]) as process,
+        contextlib.ExitStack() as stack,
+    ):
+        stack.callback(process.kill)
+        wait_for(lambda: listens(address), WAIT)
+        other = stack.enter_context(RawClient(address, node.key))
+        other.produce(topic, batch(b"a"))
+        assert batches_in(other.fetch(topic).records)[0].compression_type == 4
+        zombie = other.join_alone(topic)
+        raw.send_join(topic)
+        assert raw.receive().error_code == Code.NOT_COORDINATOR
+        process.send_signal(signal.SIGSTOP)
+        wait_for(lambda: not admin.describe_group(topic).members, WAIT)
+        assert raw.commit(topic, 5, **raw.join_alone(topic)) == 0
+        process.send_signal(signal.SIGCONT)
+        assert other.commit(topic, 1, **zombie) != 0
+        assert other.ask("Heartbeat", **zombie).error_code != 0
+        assert raw.committed(topic) == [5]
+        other.join_alone(f"{topic}2")
+        process.send_signal(signal.SIGINT)
+        assert process.wait(WAIT) == 0
+
+
+@pytest.mark.slow
+def test_a_host_with_too_many_connections_loses_its_idlest(node):
+    address = f"127.0.0.1:{free_ports(1)}"
+    command = [sys.executable, "-m", "zbroker", "kafka", "--listen", address, "--servers", node.servers]
+    with (
+        subprocess.Popen(["sh", "-c", 'ulimit -n 100; exec "$@"', "sh", *command]) as process,
+        contextlib.ExitStack() as stack,
+    ):
+        stack.callback(process.kill)
+        wait_for(lambda: listens(address), WAIT)
+        busy, idle = stack.enter_context(RawClient(address, node.key)), []
+        for _ in range(150):
+            idle.append(stack.enter_context(RawClient(address)))
+            assert idle[-1].ask("ApiVersions") == busy.ask("ApiVersions")
+        assert idle[0].read_frame() == b""

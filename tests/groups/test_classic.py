@@ -1,0 +1,39 @@
+"""A Kafka gateway holds a group alone, and is fenced like any member."""
+
+from __future__ import annotations
+
+import pytest
+from groups.coordinator_harness import CoordinatorHarness, assigned_partitions
+
+from zbroker.errors import GroupNotEmpty, InvalidRequest, MemberFenced
+from zbroker.protocol.messages import NO_TOPICS
+
+
+def hold(harness, member, gateway):
+    return harness.beat(member, 0, NO_TOPICS, assignor="classic", instance_id=gateway)
+
+
+def test_a_gateway_commits_any_partition_and_keeps_others_out_after_a_change_of_the_coordinator():
+    harness = CoordinatorHarness(t=2)
+    reply = hold(harness, "a", "node1")
+    assert assigned_partitions(reply) == []
+    harness.take_over()
+    assert harness.commit("a", reply.member_epoch, ("t", 1, 5)).refused == []
+    assert isinstance(harness.beat("native", 0, "t", instance_id="node1"), GroupNotEmpty)
+    assert hold(harness, "b", "node2").details == {"gateway": "node1"}
+
+
+@pytest.mark.parametrize(("successor", "silence"), [("node1", 100), ("node2", 11_000)])
+def test_a_gateway_that_was_replaced_commits_nothing(successor, silence):
+    harness = CoordinatorHarness(t=2)
+    epoch = hold(harness, "old", "node1").member_epoch
+    harness.tick(silence)
+    assert assigned_partitions(hold(harness, "new", successor)) == []
+    assert isinstance(harness.commit("old", epoch, ("t", 0, 5)), MemberFenced)
+
+
+def test_a_group_with_members_gets_no_gateway():
+    harness = CoordinatorHarness(t=2)
+    epoch = harness.beat("native", 0, "t").member_epoch
+    assert isinstance(hold(harness, "a", "node1"), GroupNotEmpty)
+    assert isinstance(harness.beat("native", epoch, "t", assignor="classic"), InvalidRequest)

@@ -1,0 +1,96 @@
+"""`zbroker kafka`: a gateway for Kafka's clients, by itself or as the child of a node."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from typing import Any
+
+import click
+
+from zbroker.cli.node import LogFormat, log_options
+from zbroker.cli.parsing import ParsedText, WholeNumber, client_options, epilog
+from zbroker.errors import ConfigError
+from zbroker.units import Address, parse_address, parse_servers
+
+
+def _parse_listen(text: str) -> Address:
+    from zbroker._addresses import http_address
+
+    return http_address(text)
+
+
+@click.command(
+    epilog=epilog(
+        "zbroker kafka --auto-create 4",
+        "zbroker kafka --listen 0.0.0.0:9092 --advertised lab1:9092 --open",
+        "zbroker kafka --listen 0.0.0.0:9093 --tls-cert kafka.pem --tls-key tls.key",
+    )
+)
+@click.option(
+    "--listen", metavar="HOST:PORT", type=ParsedText(_parse_listen), default="127.0.0.1:9092", show_default=True,
+    help="Where Kafka's clients connect.",
+)  # fmt: skip
+@click.option(
+    "--advertised", metavar="HOST:PORT", type=ParsedText(parse_address),
+    help="The address that clients are told, if they need another than --listen.",
+)  # fmt: skip
+@click.option(
+    "--auto-create", metavar="PARTITIONS", type=WholeNumber(0, 4096), default=0,
+    help="Create the topics that clients use, with so many partitions.",
+)  # fmt: skip
+@click.option(
+    "--fetch-compression", type=click.Choice(["none", "lz4", "zstd"]), default="none", show_default=True,
+    help="How records are sent to consumers.",
+)  # fmt: skip
+@click.option("--tls-cert", metavar="FILE", default="", help="The certificate for TLS, in PEM.")
+@click.option("--tls-key", metavar="FILE", default="", help="Its private key, unless that is in the same file.")
+@click.option(
+    "--open", is_flag=True, help="Let everybody in, though others can reach the gateway and there are no keys."
+)
+@click.option("--for-node", type=(int, str), hidden=True)
+@client_options
+@log_options
+def kafka(
+    for_node: tuple[int, str] | None, servers: str, timeout: float, log_format: LogFormat, log_level: str, **given: Any
+) -> None:
+    """Serve Kafka's clients and tools, until Ctrl-C.
+
+    To them, this is one Kafka broker that has all of the cluster's topics. For fail-over, write `kafka: HOST:PORT` in
+    each node's file instead. If the cluster has keys, clients log in with SASL/PLAIN: the user name and the password
+    are `user` and `secret` of their key file.
+    """
+    if for_node:
+        threading.Thread(target=_exit_when_stdin_closes, name="stdin", daemon=True).start()
+    import socket
+
+    import msgspec
+
+    from zbroker import kafka_settings
+    from zbroker.node import event_log, stderr_writer
+
+    kafka_settings.check_installed()
+    if for_node:
+        settings = msgspec.json.decode(for_node[1], type=kafka_settings.GatewaySettings)
+    else:
+        given["advertised"] = kafka_settings.default_advertised(
+            given["advertised"] or given["listen"], socket.gethostname()
+        )
+        key = os.environ.get("ZBROKER_KEY", "")
+        settings = kafka_settings.GatewaySettings(servers=parse_servers(servers), key=key, **given)
+    if problem := settings.problem():
+        raise ConfigError(problem)
+    from zbroker.kafka.server import run_gateway
+
+    with socket.socket(fileno=for_node[0]) if for_node else kafka_settings.open_listener(settings.listen) as listener:
+        stderr_writer.replace_stderr()
+        event_log.configure(log_format, log_level)
+        run_gateway(settings, listener, timeout)
+
+
+def _exit_when_stdin_closes() -> None:
+    """The node has crashed. Its next start needs the port, and the gateway has nothing to save."""
+    with contextlib.suppress(OSError):
+        os.read(0, 1)
+    os._exit(1)

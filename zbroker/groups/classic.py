@@ -1,0 +1,60 @@
+"""Groups whose members use Kafka's classic protocol, and assign the partitions among themselves.
+
+A Kafka gateway holds such a group: it is the only member, a static one with the assignor `classic`. It is given no
+partitions and may commit any. Nobody else can join meanwhile, and a gateway whose session has ended commits nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import chain
+from typing import Literal
+
+from zbroker.errors import GroupNotEmpty, InvalidRequest
+from zbroker.groups.records import MemberValue
+from zbroker.groups.sessions import Sessions
+from zbroker.groups.state import Group, Member
+from zbroker.protocol.messages import GroupHeartbeat, GroupMember
+
+CLASSIC = "classic"
+
+
+def check_join(request: GroupHeartbeat, group: Group | None, joining: Iterable[GroupHeartbeat]) -> None:
+    """Raises `GroupNotEmpty` if a gateway would share a group. `details["gateway"]` names the one that holds it."""
+    if request.assignor == CLASSIC and request.instance_id is None:
+        raise InvalidRequest("instance_id: found nil, expected the gateway's name with the assignor classic")
+    members = () if group is None else (member.value for member in group.members.values())
+    others: Iterable[MemberValue | GroupHeartbeat] = chain(members, joining)
+    other = next(iter(others), None)  # a gateway is alone, so one of them tells
+    if other is None or CLASSIC not in (request.assignor, other.assignor):
+        return
+    if request.assignor != other.assignor:
+        raise GroupNotEmpty(
+            f"group {request.group!r} cannot mix Kafka's classic protocol with other members; set "
+            "group.protocol=consumer in Kafka's consumers, or stop the present members first"
+        )
+    if request.instance_id != other.instance_id:
+        raise GroupNotEmpty(f"the gateway {other.instance_id} holds group {request.group!r}", gateway=other.instance_id)
+
+
+def check_same_protocol(request: GroupHeartbeat, member: Member) -> None:
+    """Raises `InvalidRequest` if a member would become a gateway, or a gateway a member."""
+    if request.subscribed_topics and (request.assignor == CLASSIC) != (member.value.assignor == CLASSIC):
+        raise InvalidRequest("assignor: a member cannot change to or from classic; leave the group first")
+
+
+def gateway_of(group: Group) -> str:
+    """The name of the gateway that holds a group; empty if none does."""
+    member = next(iter(group.members.values()), None)
+    return member.value.instance_id or "" if member is not None and member.value.assignor == CLASSIC else ""
+
+
+def members_of(group: Group, sessions: Sessions) -> list[GroupMember]:
+    """The members that a group's gateway has last named; none for other groups."""
+    session = sessions.find(group.name, next(iter(group.members), ""))
+    return [] if session is None else session.classic_members or []
+
+
+def state_of(members: list[GroupMember]) -> Literal["stable", "assigning"]:
+    """The state of a group with these classic members."""
+    return "stable" if all(member.state == "stable" for member in members) else "assigning"

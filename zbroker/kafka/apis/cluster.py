@@ -1,0 +1,123 @@
+"""Metadata, DescribeCluster, and the two requests of a login."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+
+from zbroker.errors import Forbidden, TopicExists, UnknownTopic, ZBrokerError
+from zbroker.kafka.brokers import Brokers
+from zbroker.kafka.errors import Code, KafkaError, failure
+from zbroker.kafka.gateway import Session
+from zbroker.kafka.wire import Fields, Message
+from zbroker.protocol import messages
+
+AUTO_CREATE_MAX = 20
+"""Topics that one request creates. The client asks again for the others."""
+BROKER_ENDPOINTS = 1
+
+
+async def metadata(session: Session, request: Message) -> Fields:
+    client = session.client
+    unknown: dict[str, ZBrokerError] = {}
+    topics: list[Fields] = []
+    if request.topics is None or (session.version == 0 and not request.topics):
+        with contextlib.suppress(ZBrokerError):  # the last metadata are better than none
+            await client.refresh()
+        names = list(client.topics)
+    else:
+        names, topics = _names_asked_for(session, request.topics)
+        unknown = await client.look_up(names)
+        if request.allow_auto_topic_creation and any(isinstance(error, UnknownTopic) for error in unknown.values()):
+            await _auto_create(session, unknown)
+    brokers = session.gateway.monitor.brokers
+    down = {node.name for node in client.metadata.nodes if not node.alive}
+    for name in names:
+        try:
+            topic = client.find(name, unknown)
+            partitions = [_describe_partition(each, brokers, down) for each in topic.partitions]
+            topics.append({"name": name, "topic_id": topic.topic_id, "partitions": partitions})
+        except ZBrokerError as error:
+            topics.append({"name": name, **failure(error, Code.LEADER_NOT_AVAILABLE)})
+    return {**_describe_brokers(session), "topics": topics}
+
+
+def _names_asked_for(session: Session, wanted: list[Message]) -> tuple[list[str], list[Fields]]:
+    """The names, and the responses for ids that no topic has."""
+    ids = {each.topic_id: None for each in wanted if each.topic_id}
+    by_id = {topic.topic_id: name for name, topic in session.client.topics.items() if topic.topic_id in ids}
+    names = [*(each.name or "" for each in wanted if not each.topic_id), *by_id.values()]
+    missing = [{"error_code": Code.UNKNOWN_TOPIC_ID, "topic_id": each} for each in ids if each not in by_id]
+    return list(dict.fromkeys(names)), missing
+
+
+async def _auto_create(session: Session, unknown: dict[str, ZBrokerError]) -> None:
+    partitions = session.gateway.settings.auto_create
+    names = [name for name, error in unknown.items() if isinstance(error, UnknownTopic)][:AUTO_CREATE_MAX]
+    if not partitions:
+        session.warn("unknown_topic", f"there is no topic {names[0]!r}; run `zbroker topic create`, or set auto_create")
+        return
+    for name in names:
+        create = messages.CreateTopic(name=name, request_id=secrets.token_hex(16), settings={"partitions": partitions})
+        try:
+            await session.client.ask(create)
+        except (TopicExists, Forbidden):
+            continue  # another client was faster, or may create it later
+        except ZBrokerError as error:
+            session.warn("auto_create", f"topic {name!r} cannot be created: {error}")
+            break
+    with contextlib.suppress(ZBrokerError):
+        await session.client.refresh()
+
+
+def _describe_partition(partition: messages.Partition, brokers: Brokers, down: set[str]) -> Fields:
+    """The leader epoch stays -1: clients would ignore the leaders of a topic that was created again."""
+    ids = brokers.ids
+    return {
+        "error_code": Code.NONE if partition.leader else Code.LEADER_NOT_AVAILABLE,
+        "partition_index": partition.partition,
+        "leader_id": brokers.for_node(partition.leader).node_id if partition.leader else -1,
+        "replica_nodes": [ids[name] for name in partition.replicas if name in ids],
+        "isr_nodes": [ids[name] for name in partition.isr if name in ids],
+        "offline_replicas": [ids[name] for name in partition.replicas if name in down and name in ids],
+    }
+
+
+def _describe_brokers(session: Session) -> Fields:
+    brokers, found = session.gateway.monitor.brokers, session.client.metadata
+    return {
+        "brokers": [{**each._asdict(), "broker_id": each.node_id} for each in brokers.live.values()],
+        "cluster_id": found.cluster_id,
+        "controller_id": brokers.for_node(found.controller or "").node_id,
+    }
+
+
+async def describe_cluster(session: Session, request: Message) -> Fields:
+    if request.endpoint_type != BROKER_ENDPOINTS:
+        return failure(KafkaError(Code.INVALID_REQUEST, "this is a broker's endpoint; use bootstrap.servers"))
+    return _describe_brokers(session)
+
+
+async def sasl_handshake(session: Session, request: Message) -> Fields:
+    code = Code.NONE
+    if not session.gateway.settings.key:
+        code, session.closing = Code.ILLEGAL_SASL_STATE, "the cluster has no keys; use a security.protocol without SASL"
+    elif session.has_mechanism:
+        code, session.closing = Code.ILLEGAL_SASL_STATE, "it has begun a second login"
+    elif request.mechanism != "PLAIN":
+        code, session.closing = Code.UNSUPPORTED_SASL_MECHANISM, "it has to use sasl.mechanism=PLAIN"
+    elif session.version == 0:
+        code, session.closing = Code.UNSUPPORTED_VERSION, "it has to use version 1 of SaslHandshake"
+    session.has_mechanism = True
+    return {"error_code": code, "mechanisms": ["PLAIN"] if session.gateway.settings.key else []}
+
+
+async def sasl_authenticate(session: Session, request: Message) -> Fields:
+    try:
+        if not session.has_mechanism or session.login is not None:
+            raise KafkaError(Code.ILLEGAL_SASL_STATE, "SaslAuthenticate comes once, after SaslHandshake")
+        session.login = await session.gateway.logins.log_in(request.auth_bytes, session.host)
+    except KafkaError as error:
+        session.closing = str(error)
+        return failure(error)
+    return {}

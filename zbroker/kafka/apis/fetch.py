@@ -1,0 +1,227 @@
+"""Fetch and ListOffsets. A fetch reads what there is, from `tails` or from the leaders, and then waits for pushes."""
+
+from __future__ import annotations
+
+import asyncio
+from time import monotonic
+
+from zbroker.errors import CorruptBatch, ZBrokerError
+from zbroker.kafka import codecs, records
+from zbroker.kafka.cluster_client import ClusterClient, Outcome
+from zbroker.kafka.errors import REFUSALS, Code, KafkaError, Refusal, code_of, failure
+from zbroker.kafka.gateway import Session
+from zbroker.kafka.tails import Tail
+from zbroker.kafka.wire import Fields, Message
+from zbroker.protocol import messages
+from zbroker.protocol.batch import Buffer, iter_batches
+
+RESPONSE_MAX, RESPONSE_SHORT = 8 << 20, 256 << 10
+"""Bytes of records in a response, and while memory is short. The first batch always fits."""
+WAIT_MAX = 30.0
+RECHECK = 1.0
+"""Seconds after which a waiting fetch looks whether its leaders still push."""
+WAVE_MIN, WAVE_MAX = 8, 64
+"""Partitions that are read at a time. Reading all at once could bring far more than the response takes."""
+LATEST, EARLIEST = -1, -2
+
+
+async def fetch(session: Session, request: Message) -> Fields:
+    if request.session_id:
+        return {"error_code": Code.FETCH_SESSION_ID_NOT_FOUND}
+    unknown = await session.client.look_up(topic.topic for topic in request.topics)
+    return await _Fetch(session, request, unknown).run()
+
+
+class _Part:
+    """One partition of a fetch. `offset` and `max_bytes` say what may still be added."""
+
+    def __init__(self, name: str, wanted: Message) -> None:
+        self.name, self.topic_id = name, ""
+        self.number: int = wanted.partition
+        self.offset: int = wanted.fetch_offset
+        self.max_bytes: int = wanted.partition_max_bytes
+        self.batches: list[Buffer] = []
+        self.code = Code.NONE
+        self.high_watermark = self.log_start_offset = -1
+
+    def response(self) -> Fields:
+        return {
+            "partition_index": self.number,
+            "error_code": self.code,
+            "high_watermark": self.high_watermark,
+            "last_stable_offset": self.high_watermark,
+            "log_start_offset": self.log_start_offset,
+            "records": self.batches,
+        }
+
+
+class _Fetch:
+    """One request, until it is answered."""
+
+    def __init__(self, session: Session, request: Message, unknown: dict[str, ZBrokerError]) -> None:
+        self._session, self._client, self._request = session, session.client, request
+        codec = codecs.BY_NAME[session.gateway.settings.fetch_compression]
+        self._codec = codecs.NONE if codec == codecs.ZSTD and session.version < 10 else codec
+        # A client that does not wait may want to see its own write, whose push could be on its way.
+        self._uses_tails = request.max_wait_ms > 0 and request.min_bytes > 0 and self._codec == codec
+        self._max_bytes = min(request.max_bytes, RESPONSE_MAX)
+        self._size = 0
+        self._is_urgent = False
+        """Whether there is an error, or more than the response takes."""
+        wanted = {(topic.topic, each.partition): each for topic in request.topics for each in topic.partitions}
+        self._parts = [_Part(name, each) for (name, _), each in wanted.items()]
+        for part in self._parts:
+            try:
+                part.topic_id = self._client.find(part.name, unknown, part.number).topic_id
+                if part.offset < 0:
+                    raise KafkaError(Code.OFFSET_OUT_OF_RANGE)
+            except REFUSALS as error:
+                self._fail(part, error)
+
+    async def run(self) -> Fields:
+        try:
+            await self._collect()
+        finally:
+            self._session.gateway.fetched -= self._size
+        by_topic: dict[str, list[Fields]] = {}
+        for part in self._parts:
+            by_topic.setdefault(part.name, []).append(part.response())
+        return {"responses": [{"topic": name, "partitions": parts} for name, parts in by_topic.items()]}
+
+    async def _collect(self) -> None:
+        deadline = monotonic() + min(self._request.max_wait_ms / 1000, WAIT_MAX)
+        while True:
+            await self._read_from_leaders([part for part in self._parts if not part.code and not self._read_tail(part)])
+            left = deadline - monotonic()
+            if self._is_urgent or self._size >= self._request.min_bytes or left <= 0:
+                break
+            await self._wait(min(left, RECHECK))
+
+    def _tail(self, part: _Part) -> Tail | None:
+        return self._client.tails.by_id.get((part.topic_id, part.number))
+
+    def _room(self, part: _Part) -> int:
+        return max(1, min(part.max_bytes, self._max_bytes - self._size))
+
+    def _read_tail(self, part: _Part) -> bool:
+        """Reads what was pushed. Returns False if the leader has to be asked."""
+        tail = self._tail(part) if self._uses_tails else None
+        found = None if tail is None else tail.read(part.offset, self._room(part), self._codec, monotonic())
+        if tail is None or found is None:
+            return False
+        part.high_watermark, part.log_start_offset = tail.last.high_watermark, tail.last.log_start_offset
+        for batch in found:
+            if not self._has_room(part, len(batch)):
+                break
+            self._add(part, batch, len(batch))
+        return True
+
+    async def _read_from_leaders(self, parts: list[_Part]) -> None:
+        width = WAVE_MIN
+        while parts and not (self._is_urgent and self._size > self._max_bytes // 2):
+            wave, parts, before = parts[:width], parts[width:], self._size
+            share = max(1, (self._max_bytes - self._size) // len(wave))
+            async with self._session.gateway.readers:
+                for part, sent in [(part, self._send(part, min(share, self._room(part)))) for part in wave]:
+                    self._on_reply(part, await sent)
+                    if part.batches and len(wave) > 1:
+                        await asyncio.sleep(0)  # transcoding took a while, and others wait
+            width = min(2 * width, WAVE_MAX) if self._size - before < share else WAVE_MIN
+
+    def _send(self, part: _Part, max_bytes: int) -> asyncio.Future[Outcome]:
+        message = messages.Fetch(
+            topic=part.name, topic_id=part.topic_id, partition=part.number, offset=part.offset, max_bytes=max_bytes
+        )
+        return self._client.send(message, (part.name, part.number))
+
+    def _on_reply(self, part: _Part, outcome: Outcome) -> None:
+        reply, chunk = outcome
+        if isinstance(reply, ZBrokerError):
+            self._fail(part, reply)
+            return
+        assert isinstance(reply, messages.FetchReply)
+        part.high_watermark, part.log_start_offset = reply.high_watermark, reply.log_start_offset
+        try:
+            for at, header in iter_batches(chunk or b""):
+                if not self._has_room(part, header.uncompressed_size):
+                    return
+                self._add(part, records.to_kafka(chunk or b"", at, header, self._codec), header.uncompressed_size)
+        except ZBrokerError as error:
+            self._fail(part, CorruptBatch(str(error)))
+            return
+        if part.offset < reply.next_offset:
+            self._add(part, records.gap(part.offset, reply.next_offset), records.HEADER.size)
+        if part.offset < reply.high_watermark:
+            self._is_urgent = True
+        elif self._request.max_wait_ms > 0:
+            self._client.tails.follow(part.name, part.topic_id, part.number, monotonic())
+
+    def _has_room(self, part: _Part, size: int) -> bool:
+        """A partition's first batch may exceed the partition's limit: uncompressed, it may be larger than in Kafka."""
+        fits = not self._size or size <= (self._room(part) if part.batches else self._max_bytes - self._size)
+        self._is_urgent |= not fits
+        return fits
+
+    def _add(self, part: _Part, batch: Buffer, size: int) -> None:
+        part.batches.append(batch)
+        part.offset = records.next_offset(batch)
+        part.max_bytes -= size
+        self._size += size
+        self._session.gateway.fetched += size
+        if self._session.gateway.is_short_of_memory:
+            self._max_bytes, self._is_urgent = min(self._max_bytes, RESPONSE_SHORT), True
+
+    def _fail(self, part: _Part, error: Refusal) -> None:
+        self._is_urgent = True
+        if not part.batches:  # else the next fetch meets the error
+            part.code = code_of(error, Code.NOT_LEADER_OR_FOLLOWER)
+        if part.code in (Code.CORRUPT_MESSAGE, Code.UNKNOWN_SERVER_ERROR):
+            self._session.warn("unreadable", f"{part.name}/{part.number} cannot be read: {error}")
+
+    async def _wait(self, seconds: float) -> None:
+        tails = [(part, tail) for part in self._parts if (tail := self._tail(part)) is not None]
+        if any(tail.last.high_watermark > part.high_watermark for part, tail in tails):
+            seconds = min(seconds, 0.001)  # a push has come while the leaders were asked
+        moved = asyncio.Event()
+        timer = asyncio.get_running_loop().call_later(seconds, moved.set)
+        for _, tail in tails:
+            tail.waiters.add(moved.set)
+        try:
+            await moved.wait()
+        finally:
+            timer.cancel()
+            for _, tail in tails:
+                tail.waiters.discard(moved.set)
+
+
+async def list_offsets(session: Session, request: Message) -> Fields:
+    client = session.client
+    unknown = await client.look_up(topic.name for topic in request.topics)
+    wanted = list(
+        {
+            (topic.name, each.partition_index): each.timestamp for topic in request.topics for each in topic.partitions
+        }.items()
+    )
+    by_topic: dict[str, list[Fields]] = {}
+    for at in range(0, len(wanted), WAVE_MAX):
+        wave = wanted[at : at + WAVE_MAX]
+        found = await asyncio.gather(*(_find_offset(client, unknown, *partition, time) for partition, time in wave))
+        for ((name, number), _), result in zip(wave, found, strict=True):
+            by_topic.setdefault(name, []).append({"partition_index": number, **result})
+    return {"topics": [{"name": name, "partitions": parts} for name, parts in by_topic.items()]}
+
+
+async def _find_offset(
+    client: ClusterClient, unknown: dict[str, ZBrokerError], name: str, number: int, time: int
+) -> Fields:
+    if time < EARLIEST:
+        return {"error_code": Code.UNSUPPORTED_VERSION}
+    message = messages.ListOffsets(topic=name, partition=number, timestamp=max(time, 0))
+    message.at = "latest" if time == LATEST else "earliest" if time == EARLIEST else "time"
+    try:
+        client.find(name, unknown, number)
+        reply = await client.ask(message, (name, number))
+    except ZBrokerError as error:
+        return failure(error, Code.NOT_LEADER_OR_FOLLOWER)
+    # If no record is as late, zbroker answers with the end and Kafka with -1.
+    return {} if time >= 0 and reply.timestamp < 0 else {"offset": reply.offset, "timestamp": reply.timestamp}

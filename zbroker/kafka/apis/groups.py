@@ -1,0 +1,176 @@
+"""Listing, describing and deleting groups. A group with native members is one of the consumer protocol."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from zbroker.errors import Forbidden, UnknownTopic
+from zbroker.kafka.apis.membership import describe, group_name
+from zbroker.kafka.classic_group import ClassicGroup
+from zbroker.kafka.consumer_protocol import CONSUMER, encode_assignment, encode_subscription
+from zbroker.kafka.errors import REFUSALS, Code, KafkaError, group_failure
+from zbroker.kafka.gateway import Session
+from zbroker.kafka.wire import Fields, Message
+from zbroker.protocol import messages
+from zbroker.topics import GROUPS_TOPIC
+
+CLASSIC_STATES = {"empty": "Empty", "stable": "Stable", "assigning": "PreparingRebalance"}
+CONSUMER_STATES = CLASSIC_STATES | {"assigning": "Reconciling"}
+CONSUMER_MEMBER = 1
+
+
+async def _for_each(
+    session: Session, names: list[str], step: Callable[[Session, str], Awaitable[Fields]]
+) -> list[Fields]:
+    results = []
+    for name in dict.fromkeys(names):
+        try:
+            results.append({"group_id": name, **await step(session, name)})
+        except REFUSALS as error:
+            results.append({"group_id": name, **group_failure(error)})
+    return results
+
+
+async def list_groups(session: Session, request: Message) -> Fields:
+    try:
+        groups = await _own_groups(session)
+    except REFUSALS as error:
+        return group_failure(error)
+    for field, allowed in (("group_state", request.states_filter), ("group_type", request.types_filter)):
+        if wanted := {each.lower() for each in allowed}:
+            groups = [each for each in groups if each[field].lower() in wanted]
+    return {"groups": groups}
+
+
+async def _own_groups(session: Session) -> list[Fields]:
+    """Clients ask every broker, so each lists the groups that it coordinates."""
+    client, brokers = session.client, session.gateway.monitor.brokers
+    (topic,) = (await client.ask(messages.Metadata(topics=[GROUPS_TOPIC]))).topics
+    if topic.error not in (None, UnknownTopic.code, Forbidden.code) or not all(
+        each.leader for each in topic.partitions
+    ):
+        raise KafkaError(Code.COORDINATOR_NOT_AVAILABLE)
+    groups = []
+    for partition in topic.partitions:
+        reply = await client.ask(messages.ListGroups(partition=partition.partition), partition.leader)
+        for each in reply.groups:
+            if brokers.for_node(each.gateway or partition.leader) == brokers.own:
+                groups.append(_listing(session, each))
+    return groups
+
+
+def _listing(session: Session, found: messages.GroupListing) -> Fields:
+    held, is_classic = session.gateway.classic.groups.get(found.group), found.assignor in ("", "classic")
+    state = (CLASSIC_STATES if is_classic else CONSUMER_STATES)[found.state]
+    return {
+        "group_id": found.group,
+        "group_type": "classic" if is_classic else "consumer",
+        "group_state": held.group.state if held and held.is_held else state,
+        "protocol_type": held.group.protocol_type if held and held.is_held else CONSUMER,
+    }
+
+
+async def describe_groups(session: Session, request: Message) -> Fields:
+    return {"groups": await _for_each(session, request.groups, _describe_as_classic)}
+
+
+async def _describe_as_classic(session: Session, name: str) -> Fields:
+    group = await describe(session, name)
+    if group is None:
+        return {"group_state": "Dead"}
+    if (held := session.gateway.classic.groups.get(name)) and held.is_held:
+        return _describe_held(held.group)
+    members = [
+        {
+            "member_id": each.member_id,
+            "group_instance_id": each.instance_id,
+            "client_id": each.client_id,
+            "member_metadata": encode_subscription(_topics_of(each)),
+            "member_assignment": encode_assignment(each.assignment),
+        }
+        for each in group.members
+    ]
+    return {
+        "group_state": CLASSIC_STATES[group.state],
+        "protocol_type": CONSUMER,
+        "protocol_data": _assignor(group),
+        "members": members,
+    }
+
+
+def _describe_held(group: ClassicGroup) -> Fields:
+    protocol = group.protocol if group.state == "Stable" else ""
+    members = [
+        {
+            "member_id": each.id,
+            "group_instance_id": each.join.instance_id,
+            "client_id": each.join.client_id,
+            "client_host": f"/{each.join.host}",
+            "member_metadata": each.join.protocols.get(protocol, b""),
+            "member_assignment": each.assignment if protocol else b"",
+        }
+        for each in group.members.values()
+    ]
+    return {
+        "group_state": group.state,
+        "protocol_type": group.protocol_type,
+        "protocol_data": protocol,
+        "members": members,
+    }
+
+
+async def consumer_group_describe(session: Session, request: Message) -> Fields:
+    return {"groups": await _for_each(session, request.group_ids, _describe_as_consumer)}
+
+
+async def _describe_as_consumer(session: Session, name: str) -> Fields:
+    group = await describe(session, name)
+    if group is None or group.assignor == "classic" or not group.group_epoch:  # clients then send DescribeGroups
+        raise KafkaError(Code.GROUP_ID_NOT_FOUND, f"there is no group {name!r} with the consumer protocol")
+    members = [
+        {
+            "member_id": each.member_id,
+            "instance_id": each.instance_id,
+            "member_epoch": each.member_epoch,
+            "member_type": CONSUMER_MEMBER,
+            "client_id": each.client_id,
+            "subscribed_topic_names": _topics_of(each),
+            "assignment": _assignment(each.assignment),
+            "target_assignment": _assignment(each.target),
+        }
+        for each in group.members
+    ]
+    epochs = {"group_epoch": group.group_epoch, "assignment_epoch": group.group_epoch}
+    return {
+        "group_state": CONSUMER_STATES[group.state],
+        "assignor_name": _assignor(group),
+        "members": members,
+        **epochs,
+    }
+
+
+def _topics_of(member: messages.GroupMember) -> list[str]:
+    return [name for name in member.subscribed_topics if name != messages.NO_TOPICS]
+
+
+def _assignor(group: messages.DescribeGroupReply) -> str:
+    return {"sticky": "uniform"}.get(group.assignor, group.assignor) if group.members else ""
+
+
+def _assignment(topics: list[messages.TopicPartitions]) -> Fields:
+    return {
+        "topic_partitions": [
+            {"topic_id": each.topic_id, "topic_name": each.topic, "partitions": each.partitions} for each in topics
+        ]
+    }
+
+
+async def delete_groups(session: Session, request: Message) -> Fields:
+    return {"results": await _for_each(session, request.groups_names, _delete)}
+
+
+async def _delete(session: Session, name: str) -> Fields:
+    if held := session.gateway.classic.groups.get(name):
+        await held.renew()  # the last member's session may have ended just now
+    await session.client.ask(messages.DeleteGroup(group=group_name(name)))
+    return {}

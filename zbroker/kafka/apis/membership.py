@@ -1,0 +1,231 @@
+"""FindCoordinator, and the requests of members in both of Kafka's group protocols."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections.abc import Callable
+from time import monotonic
+
+from zbroker.errors import UnknownGroup
+from zbroker.kafka.brokers import Broker
+from zbroker.kafka.classic_coordinator import HeldGroup
+from zbroker.kafka.classic_group import Join, Respond
+from zbroker.kafka.consumer_protocol import CONSUMER, read_subscription
+from zbroker.kafka.errors import NO_TRANSACTIONS, REFUSALS, Code, KafkaError, group_failure
+from zbroker.kafka.gateway import Session
+from zbroker.kafka.subscriptions import SESSION_TIMEOUT
+from zbroker.kafka.wire import Fields, Message
+from zbroker.protocol import messages
+
+GROUP, TRANSACTION = 0, 1
+"""Types of coordinators."""
+SESSION_TIMEOUTS_MS = range(1000, 1_800_001)
+HEARTBEAT_INTERVAL_MS = 2500
+"""Members learn of a new assignment only by a heartbeat. But librdkafka also takes this as the heartbeat's timeout."""
+REBALANCE_TIMEOUT_MAX_MS = 86_400_000
+NAME_MAX = 255
+ASSIGNORS_MAX = 32
+HEARTBEAT_CODES = {Code.UNKNOWN_MEMBER_ID: Code.FENCED_MEMBER_EPOCH, Code.NON_EMPTY_GROUP: Code.INVALID_REQUEST}
+"""Where members of the consumer protocol need another code than usual."""
+
+
+def group_name(name: str) -> str:
+    """Returns a name that a group may have. Raises `KafkaError`."""
+    if not 0 < len(name) <= NAME_MAX or min(name) < " " or "\x7f" in name:
+        raise KafkaError(Code.INVALID_GROUP_ID, f"group.id has 1 to {NAME_MAX} characters, and no control characters")
+    return name
+
+
+async def describe(session: Session, name: str) -> messages.DescribeGroupReply | None:
+    """zbroker's group, if it exists. Raises `KafkaError` or `ZBrokerError`."""
+    try:
+        reply: messages.DescribeGroupReply = await session.client.ask(messages.DescribeGroup(group=group_name(name)))
+    except UnknownGroup:
+        return None
+    return reply
+
+
+async def find_coordinator(session: Session, request: Message) -> Fields:
+    found = []
+    for key in dict.fromkeys(request.coordinator_keys if session.version >= 4 else [request.key]):
+        try:
+            found.append({"key": key, **(await _coordinator(session, request.key_type, key))._asdict()})
+        except REFUSALS as error:
+            found.append({"key": key, "node_id": -1, "port": -1, **group_failure(error)})
+    return {"coordinators": found} if session.version >= 4 else found[0]
+
+
+async def _coordinator(session: Session, kind: int, name: str) -> Broker:
+    """The gateway that holds the group, or else that of the node that coordinates it."""
+    if kind == TRANSACTION:
+        session.warn("transactions", NO_TRANSACTIONS)
+        raise KafkaError(Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, NO_TRANSACTIONS)
+    if kind != GROUP:
+        raise KafkaError(Code.INVALID_REQUEST, "zbroker has no share groups")
+    group, monitor = await describe(session, name), session.gateway.monitor
+    if group is not None and group.gateway in monitor.brokers.configured.keys() - {""}:
+        if group.gateway not in monitor.brokers.live:
+            raise KafkaError(Code.COORDINATOR_NOT_AVAILABLE, f"the gateway of {group.gateway} does not answer")
+        return monitor.brokers.live[group.gateway]
+    reply = await session.client.ask(messages.FindCoordinator(group=name))
+    return monitor.brokers.for_node(reply.node)
+
+
+# The classic protocol ---
+
+
+async def _check_right(session: Session, name: str) -> None:
+    """Has the node check the user's right on a group. The gateway's heartbeats check that of one user all the time."""
+    held = session.gateway.classic.groups.get(name)
+    if held is not None and held.client is not session.client:
+        await session.client.ask(messages.FetchOffsets(group=name, partitions=[]))
+
+
+async def held_group(session: Session, name: str) -> HeldGroup:
+    """The classic group of a request from one of its members. Raises `KafkaError` or `ZBrokerError`."""
+    await _check_right(session, group_name(name))
+    held = session.gateway.classic.groups.get(name)
+    if held is None or not held.member_id:
+        group = await describe(session, name)
+        is_elsewhere = group is not None and group.gateway not in ("", session.gateway.classic.name)
+        raise KafkaError(Code.NOT_COORDINATOR if is_elsewhere else Code.UNKNOWN_MEMBER_ID)
+    if not held.is_held:
+        raise KafkaError(Code.COORDINATOR_NOT_AVAILABLE)
+    return held
+
+
+async def _answer(ask: Callable[[Respond], None]) -> Fields:
+    answer: asyncio.Future[Fields] = asyncio.get_running_loop().create_future()
+    ask(lambda response: None if answer.done() else answer.set_result(response))
+    return await answer
+
+
+async def join_group(session: Session, request: Message) -> Fields:
+    classic = session.gateway.classic
+    try:
+        join = _read_join(session, request)
+        await _check_right(session, group_name(request.group_id))
+        held = await classic.acquire(request.group_id, session.client)
+        classic.reserve(held, join.size)
+        # Assignors sort the members by id, so that static members get the same partitions again.
+        new_id = f"{join.instance_id or join.client_id}-{uuid.uuid4()}"
+        return await _answer(lambda respond: held.group.join(join, new_id, respond, monotonic()))
+    except REFUSALS as error:
+        response = {"member_id": request.member_id, **group_failure(error)}
+        if response["error_code"] not in (Code.MEMBER_ID_REQUIRED, Code.UNKNOWN_MEMBER_ID):
+            session.warn("join_refused", f"cannot join group {request.group_id!r}: {error}")
+        return response
+
+
+def _read_join(session: Session, request: Message) -> Join:
+    if request.session_timeout_ms not in SESSION_TIMEOUTS_MS:
+        raise KafkaError(Code.INVALID_SESSION_TIMEOUT, "session.timeout.ms is from 1 second to 30 minutes")
+    if (
+        max(len(request.group_instance_id or ""), len(request.protocol_type)) > NAME_MAX
+        or len(request.protocols) > ASSIGNORS_MAX
+    ):
+        raise KafkaError(Code.INVALID_REQUEST, "group.instance.id is too long, or there are too many assignors")
+    is_consumer = request.protocol_type == CONSUMER and request.protocols
+    return Join(
+        member_id=request.member_id, instance_id=request.group_instance_id, protocol_type=request.protocol_type,
+        protocols={each.name: each.metadata for each in request.protocols},
+        topics=read_subscription(request.protocols[0].metadata) if is_consumer else None,
+        session_timeout=request.session_timeout_ms / 1000,
+        rebalance_timeout=(request.rebalance_timeout_ms if session.version else request.session_timeout_ms) / 1000,
+        client_id=session.client_id, host=session.host, version=session.version,
+    )  # fmt: skip
+
+
+async def sync_group(session: Session, request: Message) -> Fields:
+    try:
+        held = await held_group(session, request.group_id)
+        group, assignments = held.group, {each.member_id: each.assignment for each in request.assignments}
+        member = group.heartbeat(request.member_id, request.group_instance_id, request.generation_id, monotonic())
+        if request.protocol_type not in (None, group.protocol_type) or request.protocol_name not in (
+            None,
+            group.protocol,
+        ):
+            raise KafkaError(Code.INCONSISTENT_GROUP_PROTOCOL)
+        session.gateway.classic.reserve(held, sum(map(len, assignments.values())))
+        return await _answer(lambda respond: group.sync(member, assignments, respond, monotonic()))
+    except REFUSALS as error:
+        return group_failure(error)
+
+
+async def heartbeat(session: Session, request: Message) -> Fields:
+    try:
+        held = await held_group(session, request.group_id)
+        held.group.heartbeat(request.member_id, request.group_instance_id, request.generation_id, monotonic())
+        held.client = session.client
+        held.group.refuse_in("PreparingRebalance")
+    except REFUSALS as error:
+        return group_failure(error)
+    return {}
+
+
+async def leave_group(session: Session, request: Message) -> Fields:
+    try:
+        held = await held_group(session, request.group_id)
+    except REFUSALS as error:
+        return group_failure(error)
+    results = []
+    for each in (
+        request.members if session.version >= 3 else [Message(member_id=request.member_id, group_instance_id=None)]
+    ):
+        try:
+            held.group.leave(each.member_id, each.group_instance_id, monotonic())
+            results.append(vars(each))
+        except KafkaError as error:
+            results.append(vars(each) | group_failure(error))
+    await held.renew()  # the group can be reset or deleted as soon as its last member has closed
+    return {"members": results} if session.version >= 3 else results[0]
+
+
+# The consumer protocol, which is zbroker's own ---
+
+
+async def consumer_group_heartbeat(session: Session, request: Message) -> Fields:
+    member_id = request.member_id or uuid.uuid4().hex
+    key = (session.client.metadata.user, request.group_id, member_id)
+    try:
+        reply = await session.client.ask(await _native_heartbeat(session, key, request))
+    except REFUSALS as error:
+        if isinstance(error, KafkaError) or not error.retriable:
+            session.gateway.subscriptions.forget(key)
+        response = group_failure(error)
+        return response | {"error_code": HEARTBEAT_CODES.get(response["error_code"], response["error_code"])}
+    topics = [{"topic_id": each.topic_id, "partitions": each.partitions} for each in reply.assignment or ()]
+    return {
+        "member_id": member_id,
+        "member_epoch": request.member_epoch if request.member_epoch < 0 else reply.member_epoch,
+        "heartbeat_interval_ms": HEARTBEAT_INTERVAL_MS,
+        "assignment": None if reply.assignment is None else {"topic_partitions": topics},
+    }
+
+
+async def _native_heartbeat(session: Session, key: tuple[str, str, str], request: Message) -> messages.GroupHeartbeat:
+    beat = messages.GroupHeartbeat(group=group_name(key[1]), member_id=key[2], member_epoch=request.member_epoch)
+    if request.member_epoch < 0:
+        session.gateway.subscriptions.forget(key)
+        return beat
+    if request.member_epoch == 0 and request.instance_id is not None:
+        await _check_instance(session, beat, request.instance_id)
+    found = session.gateway.subscriptions.update(key, request, monotonic())
+    beat.subscribed_topics = found.topics(session.client.topics)
+    beat.instance_id, beat.rack, beat.assignor = found.instance_id, found.rack, found.assignor
+    beat.session_timeout = int(SESSION_TIMEOUT * 1000)
+    # zbroker counts from its decision. The member needs one heartbeat to learn of that, and one to confirm.
+    beat.rebalance_timeout = min(found.rebalance_timeout + 2 * HEARTBEAT_INTERVAL_MS, REBALANCE_TIMEOUT_MAX_MS)
+    beat.client_id = session.client_id
+    if request.topic_partitions is not None:
+        beat.owned = [messages.TopicPartitions(**vars(each)) for each in request.topic_partitions]
+    return beat
+
+
+async def _check_instance(session: Session, beat: messages.GroupHeartbeat, instance_id: str) -> None:
+    """Kafka's members join again when they are fenced. So two with one name would replace each other for ever."""
+    group = await describe(session, beat.group)
+    for member in () if group is None else group.members:
+        if member.instance_id == instance_id and member.member_id != beat.member_id and member.state != "away":
+            raise KafkaError(Code.UNRELEASED_INSTANCE_ID, f"another member has the group.instance.id {instance_id!r}")

@@ -1,0 +1,147 @@
+"""Committed offsets. They are those of zbroker's group of the same name, whichever protocol its members use."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from time import monotonic
+
+from zbroker.client.network.request_size import LIST_BYTES_MAX
+from zbroker.errors import GroupNotEmpty
+from zbroker.kafka.apis.membership import describe, group_name, held_group
+from zbroker.kafka.classic_coordinator import HeldGroup
+from zbroker.kafka.errors import CODES, REFUSALS, Code, KafkaError, group_failure
+from zbroker.kafka.gateway import Session
+from zbroker.kafka.wire import Fields, Message
+from zbroker.protocol.frames import encode
+from zbroker.protocol.messages import CommitOffsets, FetchOffsets, GroupOffset
+from zbroker.topics import NAME_MAX
+
+METADATA_MAX = 4096
+
+Codes = dict[tuple[str, int], Code]
+
+
+async def offset_commit(session: Session, request: Message) -> Fields:
+    offsets = [
+        GroupOffset(
+            topic=topic.name, partition=each.partition_index, offset=max(-1, each.committed_offset),
+            metadata=each.committed_metadata or "",
+        )
+        for topic in request.topics
+        for each in topic.partitions
+    ]  # fmt: skip
+    codes: Codes = {}
+    member_id, epoch = request.member_id, request.generation_id_or_member_epoch
+    member: HeldGroup | tuple[str, int] = (member_id[:64], epoch) if epoch >= 0 else ("", -1)
+    try:
+        if epoch >= 0 and (session.version < 9 or request.group_id in session.gateway.classic.groups or not member_id):
+            member = await held_group(session, request.group_id)
+            member.group.heartbeat(member_id, request.group_instance_id, epoch, monotonic())
+            member.group.refuse_in("CompletingRebalance")
+        await _commit(session, request.group_id, member, offsets, codes)
+    except GroupNotEmpty:
+        return _respond(request, codes, Code.UNKNOWN_MEMBER_ID)
+    except REFUSALS as error:
+        return _respond(request, codes, group_failure(error)["error_code"])
+    return _respond(request, codes)
+
+
+async def _commit(
+    session: Session, group: str, member: HeldGroup | tuple[str, int], offsets: list[GroupOffset], codes: Codes
+) -> None:
+    """Commits as the gateway that holds a group, or as a member with its epoch. Adds the results to `codes`."""
+    for each in offsets:
+        if each.partition < 0 or len(each.topic) > NAME_MAX:
+            codes[each.topic, each.partition] = Code.UNKNOWN_TOPIC_OR_PARTITION
+        elif len(each.metadata) > METADATA_MAX:
+            codes[each.topic, each.partition] = Code.OFFSET_METADATA_TOO_LARGE
+    is_held = isinstance(member, HeldGroup)
+    member_id, epoch, number = (
+        (member.member_id, member.epoch, next(member.commit_numbers))
+        if isinstance(member, HeldGroup)
+        else (*member, -1)
+    )
+    for part in _split([each for each in offsets if (each.topic, each.partition) not in codes]):
+        commit = CommitOffsets(
+            group=group_name(group), member_id=member_id, member_epoch=epoch, offsets=part, commit_number=number
+        )
+        reply = await session.client.ask(commit)
+        codes |= {(each.topic, each.partition): Code.NONE for each in part}
+        for each in reply.refused:
+            code = CODES.get(each.error, Code.UNKNOWN_SERVER_ERROR)
+            codes[each.topic, each.partition] = (
+                Code.UNKNOWN_MEMBER_ID if is_held and code == Code.STALE_MEMBER_EPOCH else code
+            )
+
+
+def _split(offsets: list[GroupOffset]) -> Iterator[list[GroupOffset]]:
+    """Parts that each fit into a request."""
+    if len(encode(offsets)) > LIST_BYTES_MAX:
+        yield from _split(offsets[: len(offsets) // 2])
+        yield from _split(offsets[len(offsets) // 2 :])
+    elif offsets:
+        yield offsets
+
+
+def _respond(request: Message, codes: Codes, otherwise: Code = Code.NONE) -> Fields:
+    def partitions(topic: Message) -> list[Fields]:
+        numbers = (each.partition_index for each in topic.partitions)
+        return [{"partition_index": each, "error_code": codes.get((topic.name, each), otherwise)} for each in numbers]
+
+    return {"topics": [{"name": topic.name, "partitions": partitions(topic)} for topic in request.topics]}
+
+
+async def offset_delete(session: Session, request: Message) -> Fields:
+    offsets = [
+        GroupOffset(topic=topic.name, partition=each.partition_index)
+        for topic in request.topics
+        for each in topic.partitions
+    ]
+    try:
+        group = await describe(session, request.group_id)
+        if group is None:
+            raise KafkaError(Code.GROUP_ID_NOT_FOUND)
+        in_use = {name for member in group.members for name in member.subscribed_topics}
+        held = await held_group(session, request.group_id) if group.gateway else None
+        for member in () if held is None else held.group.members.values():
+            if member.join.topics is None:
+                raise KafkaError(Code.NON_EMPTY_GROUP)
+            in_use |= member.join.topics
+        codes = {
+            (each.topic, each.partition): Code.GROUP_SUBSCRIBED_TO_TOPIC for each in offsets if each.topic in in_use
+        }
+        await _commit(session, request.group_id, held or ("", -1), offsets, codes)
+    except REFUSALS as error:
+        return group_failure(error)
+    return _respond(request, codes)
+
+
+async def offset_fetch(session: Session, request: Message) -> Fields:
+    if session.version < 8:
+        return await _committed(session, request)
+    return {
+        "groups": [await _committed(session, each) for each in {one.group_id: one for one in request.groups}.values()]
+    }
+
+
+async def _committed(session: Session, wanted: Message) -> Fields:
+    offsets, code = {}, Code.NONE
+    try:
+        reply = await session.client.ask(FetchOffsets(group=group_name(wanted.group_id)))
+        offsets = {(each.topic, each.partition): each for each in reply.offsets}
+    except REFUSALS as error:
+        code = group_failure(error)["error_code"]
+    named = ((topic.name, number) for topic in wanted.topics or () for number in topic.partition_indexes)
+    by_topic: dict[str, list[Fields]] = {}
+    for name, number in offsets if wanted.topics is None else dict.fromkeys(named):
+        found = offsets.get((name, number)) or GroupOffset()
+        by_topic.setdefault(name, []).append(
+            {
+                "partition_index": number,
+                "committed_offset": found.offset,
+                "metadata": found.metadata,
+                "error_code": code,
+            }
+        )
+    topics = [{"name": name, "partitions": partitions} for name, partitions in by_topic.items()]
+    return {"group_id": wanted.group_id, "error_code": code, "topics": topics}

@@ -1,0 +1,67 @@
+"""Every request that the gateway offers. Clients use what is offered, and do without the rest."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple
+
+from zbroker.kafka.apis import cluster, fetch, groups, membership, offsets, produce, topics
+from zbroker.kafka.gateway import Session
+from zbroker.kafka.wire import Fields, Message
+
+PRODUCE, API_VERSIONS = 0, 18
+
+
+class Api(NamedTuple):
+    """One type of request. `handle` returns the response's fields; that of Produce, a function that waits for them."""
+
+    name: str
+    min_version: int
+    max_version: int
+    handle: Callable[[Session, Message], Awaitable[Any]]
+    needs_login: bool = True
+
+
+def offered() -> Fields:
+    """The response to ApiVersions."""
+    return {"api_keys": [{"api_key": key, **api._asdict()} for key, api in APIS.items()]}
+
+
+async def _api_versions(_session: Session, _request: Message) -> Fields:
+    return offered()
+
+
+APIS = {
+    # Versions 0 to 2 are refused. Unless they are offered, librdkafka before 2.11.1 does not compress (KAFKA-18659).
+    PRODUCE: Api("Produce", 0, 11, produce.produce),
+    1: Api("Fetch", 4, 12, fetch.fetch),
+    2: Api("ListOffsets", 1, 6, fetch.list_offsets),
+    3: Api("Metadata", 0, 12, cluster.metadata),
+    8: Api("OffsetCommit", 2, 9, offsets.offset_commit),
+    9: Api("OffsetFetch", 1, 9, offsets.offset_fetch),
+    10: Api("FindCoordinator", 0, 4, membership.find_coordinator),
+    11: Api("JoinGroup", 0, 9, membership.join_group),
+    12: Api("Heartbeat", 0, 4, membership.heartbeat),
+    13: Api("LeaveGroup", 0, 5, membership.leave_group),
+    14: Api("SyncGroup", 0, 5, membership.sync_group),
+    15: Api("DescribeGroups", 0, 5, groups.describe_groups),
+    16: Api("ListGroups", 0, 5, groups.list_groups),
+    # Version 0 is refused. Unless it is offered, librdkafka finds no SASL.
+    17: Api("SaslHandshake", 0, 1, cluster.sasl_handshake, needs_login=False),
+    API_VERSIONS: Api("ApiVersions", 0, 4, _api_versions, needs_login=False),
+    19: Api("CreateTopics", 2, 7, topics.create_topics),
+    20: Api("DeleteTopics", 1, 6, topics.delete_topics),
+    21: Api("DeleteRecords", 0, 2, topics.delete_records),
+    22: Api("InitProducerId", 0, 4, produce.init_producer_id),
+    32: Api("DescribeConfigs", 1, 4, topics.describe_configs),
+    33: Api("AlterConfigs", 0, 2, topics.alter_configs),
+    36: Api("SaslAuthenticate", 0, 2, cluster.sasl_authenticate, needs_login=False),
+    37: Api("CreatePartitions", 0, 3, topics.create_partitions),
+    42: Api("DeleteGroups", 0, 2, groups.delete_groups),
+    44: Api("IncrementalAlterConfigs", 0, 1, topics.incremental_alter_configs),
+    47: Api("OffsetDelete", 0, 0, offsets.offset_delete),
+    60: Api("DescribeCluster", 0, 1, cluster.describe_cluster),
+    68: Api("ConsumerGroupHeartbeat", 0, 1, membership.consumer_group_heartbeat),
+    69: Api("ConsumerGroupDescribe", 0, 1, groups.consumer_group_describe),
+}
+"""By API key."""

@@ -1,0 +1,179 @@
+"""The classic groups of this gateway, and its membership in zbroker's groups of the same names.
+
+While a classic group has members, the gateway holds zbroker's group (`zbroker.groups.classic`) and commits for them.
+Members are in memory only. When the gateway dies or loses the group, they join again, here or elsewhere.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import secrets
+from time import monotonic
+
+from msgspec.structs import replace
+
+from zbroker.client.network.request_size import LIST_BYTES_MAX
+from zbroker.errors import GroupNotEmpty, ZBrokerError
+from zbroker.kafka.classic_group import ClassicGroup, Member
+from zbroker.kafka.cluster_client import ClusterClient
+from zbroker.kafka.consumer_protocol import CONSUMER, read_assignment
+from zbroker.kafka.errors import Code, KafkaError
+from zbroker.kafka.log import warn
+from zbroker.protocol.frames import encode
+from zbroker.protocol.messages import NO_TOPICS, GroupHeartbeat, GroupMember, TopicPartitions
+
+SESSION_TIMEOUT = 6.0
+"""Seconds after which the groups of a dead gateway are free for another."""
+HEARTBEAT_INTERVAL = 1.0
+TICK = 0.1
+GROUPS_MAX = 2000
+METADATA_BYTES_MAX = 128 << 20
+"""What all members together may have stored here."""
+MEMBER_OVERHEAD = 2000
+
+
+class HeldGroup:
+    """A classic group, and the gateway's membership for it.
+
+    Attributes:
+        client: that of the member that was heard last, whose user has the right on the group.
+        member_id: the gateway's; empty while it is no member.
+        size: about how many bytes the members have stored.
+    """
+
+    def __init__(self, name: str, gateway: str, client: ClusterClient) -> None:
+        self.group = ClassicGroup()
+        self.client = client
+        self.member_id, self.epoch = "", 0
+        self.commit_numbers = itertools.count()
+        self.size = 0
+        self.lock = asyncio.Lock()
+        self._name, self._gateway = name, gateway
+        self._renewed_at = 0.0
+        self._shown: object = None
+
+    @property
+    def is_held(self) -> bool:
+        """Whether no other gateway can have the group by now."""
+        return bool(self.member_id) and monotonic() - self._renewed_at < SESSION_TIMEOUT
+
+    async def acquire(self) -> None:
+        """Holds the group. Raises `KafkaError` or `ZBrokerError`."""
+        async with self.lock:
+            if self.is_held:
+                return
+            self._lose()
+            join = GroupHeartbeat(
+                group=self._name, member_id=secrets.token_hex(16), instance_id=self._gateway, assignor="classic",
+                subscribed_topics=[NO_TOPICS], session_timeout=int(SESSION_TIMEOUT * 1000), client_id="Kafka gateway",
+            )  # fmt: skip
+            try:
+                await self._send(join)
+            except GroupNotEmpty as error:
+                code = Code.NOT_COORDINATOR if "gateway" in error.details else Code.INCONSISTENT_GROUP_PROTOCOL
+                raise KafkaError(code, str(error)) from None
+
+    async def renew(self) -> None:
+        """Expires members. Sends a heartbeat if one is due or the group has changed; leaves if it is unused."""
+        async with self.lock:
+            group = self.group
+            group.on_tick(monotonic())
+            shown = (group.state, group.generation, len(group.members), group.is_unused)
+            if not self.member_id or (shown == self._shown and monotonic() - self._renewed_at < HEARTBEAT_INTERVAL):
+                return
+            self._shown, self.size = shown, sum(map(_size_of, group.members.values()))
+            beat = GroupHeartbeat(group=self._name, member_id=self.member_id, member_epoch=self.epoch)
+            try:
+                if group.is_unused:
+                    self._lose()
+                    await self.client.ask(replace(beat, member_epoch=-1))
+                else:
+                    await self._send(replace(beat, classic_members=self._members_to_show()))
+            except ZBrokerError as error:
+                if group.members:
+                    warn("group_lost", f"the members of group {self._name!r} have to join again: {error}")
+                self._lose()
+
+    async def _send(self, beat: GroupHeartbeat) -> None:
+        sent_at = monotonic()
+        reply = await self.client.ask(beat)
+        self.member_id, self.epoch, self._renewed_at = beat.member_id, reply.member_epoch, sent_at
+
+    def _lose(self) -> None:
+        self.member_id = ""
+        self.group.abandon(monotonic())
+
+    def _members_to_show(self) -> list[GroupMember]:
+        """The members, with as much about them as fits into a request."""
+        members = [self._describe(member) for member in self.group.members.values()]
+        if len(encode(members)) > LIST_BYTES_MAX:
+            return [GroupMember(member_id=each.member_id[:16], state=each.state) for each in members]
+        return members
+
+    def _describe(self, member: Member) -> GroupMember:
+        group, topics = self.group, self.client.topics
+        owned = read_assignment(member.assignment) if group.protocol_type == CONSUMER else {}
+        assignment = [
+            TopicPartitions(topic_id=topics[name].topic_id, topic=name, partitions=sorted(known))
+            for name, numbers in sorted(owned.items())
+            if name in topics and (known := {each for each in numbers if 0 <= each < len(topics[name].partitions)})
+        ]
+        return GroupMember(
+            member_id=member.id, instance_id=member.join.instance_id, client_id=member.join.client_id,
+            member_epoch=group.generation, state="stable" if group.state == "Stable" else "waiting",
+            subscribed_topics=sorted(member.join.topics or ()), assignment=assignment, target=assignment,
+            since_heartbeat=int((monotonic() - member.heard_at) * 1000),
+        )  # fmt: skip
+
+
+class ClassicCoordinator:
+    """All classic groups of one gateway. `name` is the gateway's in zbroker's groups."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.groups: dict[str, HeldGroup] = {}
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+
+    async def acquire(self, name: str, client: ClusterClient) -> HeldGroup:
+        """The group for a member that joins. Raises `KafkaError` or `ZBrokerError`."""
+        held = self.groups.get(name)
+        if held is None:
+            if len(self.groups) >= GROUPS_MAX:
+                raise KafkaError(Code.GROUP_MAX_SIZE_REACHED, f"a gateway has at most {GROUPS_MAX} classic groups")
+            held = self.groups[name] = HeldGroup(name, self.name, client)
+            self._tasks[name] = asyncio.create_task(self._keep(name, held))
+        held.client = client
+        await held.acquire()
+        if self.groups.get(name) is not held:
+            raise KafkaError(Code.COORDINATOR_LOAD_IN_PROGRESS)
+        return held
+
+    def reserve(self, held: HeldGroup, size: int) -> None:
+        """Counts bytes that a member is about to store. Raises `KafkaError` if there is no room."""
+        if size + sum(each.size for each in self.groups.values()) > METADATA_BYTES_MAX:
+            raise KafkaError(
+                Code.GROUP_MAX_SIZE_REACHED, "the metadata of all classic members fill the gateway's limit"
+            )
+        held.size += size + MEMBER_OVERHEAD
+
+    async def close(self, timeout: float) -> None:
+        """Leaves all groups, so that other gateways need not wait for the sessions to end."""
+        for held in self.groups.values():
+            held.group.abandon(monotonic())
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.gather(*self._tasks.values()), timeout)
+
+    async def _keep(self, name: str, held: HeldGroup) -> None:
+        try:
+            while held.member_id or held.lock.locked():
+                await asyncio.sleep(TICK)
+                await held.renew()
+        finally:
+            held.group.abandon(monotonic())
+            del self.groups[name], self._tasks[name]
+
+
+def _size_of(member: Member) -> int:
+    return MEMBER_OVERHEAD + len(member.assignment) + member.join.size

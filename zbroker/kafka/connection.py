@@ -1,0 +1,264 @@
+"""One client's TCP connection: frames, the order of requests and responses, and limits.
+
+A request begins when the one before it is answered, as in Kafka. Only Produce requests overlap: each sends its batches
+before the next begins, and their responses leave in order. Memory is taken for bytes that have arrived, never for a
+length that was only announced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import struct
+from collections import deque
+from collections.abc import Awaitable, Callable
+from time import monotonic
+from typing import Any, NamedTuple
+
+from zbroker.kafka import wire
+from zbroker.kafka.apis.table import API_VERSIONS, APIS, PRODUCE, offered
+from zbroker.kafka.errors import CloseConnection, Code
+from zbroker.kafka.gateway import MEMORY_MAX, Gateway, Session
+from zbroker.kafka.log import logger
+
+PRODUCE_MAX, REQUEST_MAX, LOGIN_MAX = 100 << 20, 8 << 20, 4 << 10
+"""Bytes of a Produce request, as in Kafka; of any other; and of any before the login."""
+READ_AHEAD = 256 << 10
+PIPELINE_MAX, PIPELINE_BYTES = 128, 8 << 20
+"""Produce requests of one connection that may wait for their leaders."""
+GREETING_TIMEOUT, IDLE_TIMEOUT = 30.0, 600.0
+"""Seconds for the login, and without progress afterwards."""
+TURN = 0.002
+"""Seconds after which a connection with more requests lets the others go first."""
+CLIENT_ID_MAX = 200
+ELEMENT_BYTES = 1000
+"""About what one element of a request's arrays takes in memory while the request is handled."""
+
+_HEADER = struct.Struct(">hhih")
+_TLS_HELLO = b"\x16\x03"
+
+
+class _PendingProduce(NamedTuple):
+    response: Callable[[], Awaitable[wire.Fields | None]]
+    version: int
+    correlation_id: int
+    size: int
+
+
+class Connection(asyncio.Protocol):
+    """See the module. It is in `connections` until its last request is done.
+
+    Attributes:
+        memory: bytes of its requests and responses.
+        active_at: when its last request was answered, monotonic.
+    """
+
+    def __init__(self, gateway: Gateway, connections: set[Connection], host: str) -> None:
+        self.session = Session(gateway, host)
+        self.memory = 0
+        self.active_at = self._opened_at = self._turn_ends = monotonic()
+        self._gateway, self._connections = gateway, connections
+        self._transport: asyncio.Transport | None = None
+        self._chunks: deque[memoryview] = deque()
+        self._buffered = self._wanted = self._handling = self._pipeline_bytes = 0
+        self._pipeline: deque[_PendingProduce] = deque()
+        self._changed, self._has_produce = asyncio.Event(), asyncio.Event()
+        self._has_ended = self._is_blocked = self._is_waiting = False
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self, sock: socket.socket, tls: Any) -> None:
+        """Serves an accepted socket."""
+        self._connections.add(self)
+        self._task = asyncio.create_task(self._run(sock, tls))
+
+    def close(self, reason: str = "") -> None:
+        """Ends the connection at once, and logs the reason if there is one."""
+        if self not in self._connections:
+            return
+        if reason:
+            self.session.warn("closed", f"connection closed: {reason}")
+        self._connections.remove(self)
+        self._gateway.memory -= self.memory
+        self._chunks.clear()
+        self._pipeline.clear()
+        if self._transport is not None:
+            self._transport.abort()
+        if self._task is not None:
+            self._task.cancel()
+
+    def on_tick(self, now: float) -> None:
+        """Ends a connection that is of no more use."""
+        login = self.session.login
+        if login is None and now - self._opened_at > GREETING_TIMEOUT:
+            self.close("" if self.active_at > self._opened_at else "it has not logged in")
+        elif login is not None and login.error is not None:
+            self.close("its key is no longer accepted")
+        elif self._has_ended if self._is_waiting else now - self.active_at > IDLE_TIMEOUT:
+            self.close()
+
+    # The transport ---
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+
+    def data_received(self, data: bytes) -> None:
+        if self._chunks and len(self._chunks[-1]) + len(data) < 4096:  # a chunk costs more than a few bytes do
+            self._chunks[-1] = memoryview(b"".join((self._chunks[-1], data)))
+        else:
+            self._chunks.append(memoryview(data))
+        self._buffered += len(data)
+        if self._buffered >= self._wanted:
+            self._changed.set()
+            if self._buffered >= READ_AHEAD and self._transport is not None:
+                self._transport.pause_reading()
+        self._count_memory()
+
+    def connection_lost(self, _error: Exception | None) -> None:
+        """What has arrived is still handled: a producer with acks=0 sends and closes."""
+        self._transport, self._has_ended, self._is_blocked = None, True, False
+        self._changed.set()
+
+    def pause_writing(self) -> None:
+        self._is_blocked = True
+
+    def resume_writing(self) -> None:
+        self._is_blocked = False
+        self._changed.set()
+        self._count_memory()
+
+    def _count_memory(self) -> None:
+        if self in self._connections:
+            unsent = 0 if self._transport is None else self._transport.get_write_buffer_size()
+            before, self.memory = self.memory, self._buffered + self._handling + self._pipeline_bytes + unsent
+            self._gateway.memory += self.memory - before
+            if self._gateway.memory > MEMORY_MAX:
+                max(self._connections, key=lambda each: each.memory).close("memory is short, and it holds the most")
+
+    async def _until(self, condition: Callable[[], object]) -> None:
+        while not condition():
+            self._changed.clear()
+            await self._changed.wait()
+            self._turn_ends = monotonic() + TURN
+
+    async def _read(self, size: int) -> memoryview:
+        if self._buffered < size:
+            self._wanted = size
+            if self._transport is not None:
+                self._transport.resume_reading()
+            await self._until(lambda: self._buffered >= size or self._has_ended)
+            self._wanted = 0
+            if self._buffered < size:
+                await self._until(lambda: not self._pipeline)
+                raise EOFError
+        self._buffered -= size
+        pieces = []
+        while size:
+            chunk = self._chunks.popleft()
+            if len(chunk) > size:
+                self._chunks.appendleft(chunk[size:])
+            pieces.append(chunk[:size])
+            size -= len(pieces[-1])
+        return pieces[0] if len(pieces) == 1 else memoryview(b"".join(pieces))
+
+    def _respond(self, api: str, version: int, correlation_id: int, fields: wire.Fields | None) -> None:
+        if fields is not None and self._transport is not None and not self._transport.is_closing():
+            self._transport.write(memoryview(wire.encode_response(api, version, correlation_id, fields)))
+        self.active_at = monotonic()
+
+    # Requests ---
+
+    async def _run(self, sock: socket.socket, tls: Any) -> None:
+        try:
+            await asyncio.get_running_loop().connect_accepted_socket(lambda: self, sock, ssl=tls)
+        except OSError as error:
+            self.close(f"TLS has failed; check its security.protocol and the certificate that it trusts ({error!r})")
+            return
+        await asyncio.gather(self._repeat(self._take_request), self._repeat(self._finish_produce))
+
+    async def _repeat(self, step: Callable[[], Awaitable[None]]) -> None:
+        try:
+            while self in self._connections:
+                await step()
+                self._count_memory()
+        except (EOFError, CloseConnection) as reason:
+            self.close(str(reason))
+        except Exception:
+            logger.exception("Kafka gateway: a request of %s has met a bug", self.session.host)
+            self.close()
+
+    async def _take_request(self) -> None:
+        if self._buffered and monotonic() > self._turn_ends:
+            await asyncio.sleep(0)
+            self._turn_ends = monotonic() + TURN
+        await self._until(self._has_room)
+        start = await self._read(wire.INT32.size)
+        size = wire.INT32.unpack(start)[0]
+        if start[:2] == _TLS_HELLO:
+            raise CloseConnection("it speaks TLS, and this gateway has no certificate")
+        _check_size(size, PRODUCE_MAX)
+        key, version, correlation_id, id_size = _HEADER.unpack(await self._read(_HEADER.size))
+        if key not in APIS:
+            raise CloseConnection(f"it has sent a request with the API key {key}, which is not offered")
+        if self.session.login is None and APIS[key].needs_login:
+            raise CloseConnection("the cluster has keys; it has to log in with SASL and sasl.mechanism=PLAIN")
+        _check_size(size, LOGIN_MAX if self.session.login is None else PRODUCE_MAX if key == PRODUCE else REQUEST_MAX)
+        reader = wire.Reader(await self._read(size - _HEADER.size))
+        self.session.client_id = str(reader.take(max(0, id_size))[:CLIENT_ID_MAX], "utf-8", "replace")
+        self.session.version, self._handling = version, size
+        await self._handle(key, version, correlation_id, reader)
+        self._handling = 0
+        if self.session.closing:
+            raise CloseConnection(self.session.closing)
+
+    def _has_room(self) -> bool:
+        is_full = len(self._pipeline) >= PIPELINE_MAX or self._pipeline_bytes >= PIPELINE_BYTES
+        return not (self._is_blocked or is_full or (self._pipeline and self._gateway.is_short_of_memory))
+
+    async def _handle(self, key: int, version: int, correlation_id: int, reader: wire.Reader) -> None:
+        api = APIS[key]
+        if key != PRODUCE:
+            await self._until(lambda: not self._pipeline)
+        if not api.min_version <= version <= api.max_version:
+            self._refuse_version(key, version, correlation_id)
+            return
+        if wire.is_flexible(f"{api.name}Request", version):
+            reader.skip_tags()
+        request = wire.codec(f"{api.name}Request", version).read(reader)
+        self._handling += reader.elements * ELEMENT_BYTES
+        self._count_memory()
+        self._is_waiting = api.name in ("Fetch", "JoinGroup", "SyncGroup")
+        response = await api.handle(self.session, request)
+        self._is_waiting = False
+        if key == PRODUCE:
+            self._pipeline.append(_PendingProduce(response, version, correlation_id, self._handling))
+            self._pipeline_bytes += self._handling
+            self._has_produce.set()
+        else:
+            self._respond(api.name, version, correlation_id, response)
+
+    def _refuse_version(self, key: int, version: int, correlation_id: int) -> None:
+        api, refusal = APIS[key], {"error_code": Code.UNSUPPORTED_VERSION}
+        if key == API_VERSIONS:  # KIP-511: in the layout that every client can read
+            self._respond(api.name, 0, correlation_id, offered() | refusal)
+        elif wire.has_error_code(f"{api.name}Response", version):
+            self._respond(api.name, version, correlation_id, refusal)
+        else:
+            raise CloseConnection(
+                f"found version {version} of {api.name}, expected {api.min_version} to {api.max_version}"
+            )
+
+    async def _finish_produce(self) -> None:
+        while not self._pipeline:
+            self._has_produce.clear()
+            await self._has_produce.wait()
+        pending = self._pipeline[0]
+        self._respond("Produce", pending.version, pending.correlation_id, await pending.response())
+        self._pipeline.popleft()
+        self._pipeline_bytes -= pending.size
+        if not self._wanted:  # else the next request waits only for its bytes
+            self._changed.set()
+
+
+def _check_size(size: int, limit: int) -> None:
+    if not _HEADER.size <= size <= limit:
+        raise CloseConnection(f"found a request of {size} bytes, expected {_HEADER.size} to {limit}")

@@ -1,0 +1,79 @@
+"""What the handlers of requests work with: the parts of the gateway, and one connection's state."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import socket
+
+from zbroker.kafka.classic_coordinator import ClassicCoordinator
+from zbroker.kafka.cluster_client import ClusterClient
+from zbroker.kafka.log import warn
+from zbroker.kafka.logins import Logins
+from zbroker.kafka.monitor import Monitor
+from zbroker.kafka.sequences import Sequences
+from zbroker.kafka.subscriptions import Subscriptions
+from zbroker.kafka_settings import GatewaySettings
+
+MEMORY_MAX = 512 << 20
+"""Bytes of requests and responses that all connections may hold. Beyond that, the one with the most is closed."""
+READERS_MAX = 32
+"""Fetches that read from the nodes at a time."""
+
+
+class Gateway:
+    """The parts that all connections share.
+
+    Attributes:
+        client: with the gateway's own key. If there is a key, no client's request goes through it.
+        memory: bytes that the connections hold.
+        fetched: bytes that fetches have collected for their responses.
+    """
+
+    def __init__(self, settings: GatewaySettings, client: ClusterClient) -> None:
+        self.settings = settings
+        self.client = client
+        self.monitor = Monitor(settings, client)
+        self.logins = Logins(settings.servers, client)
+        self.classic = ClassicCoordinator(settings.node or f"{socket.gethostname()}/{settings.listen}")
+        self.subscriptions = Subscriptions()
+        self.sequences = Sequences()
+        self.memory = self.fetched = 0
+        self.readers = asyncio.Semaphore(READERS_MAX)
+        self.session_ids = itertools.count()
+
+    @property
+    def is_short_of_memory(self) -> bool:
+        """Whether connections should take one request at a time, and get small responses."""
+        return self.memory + self.fetched > MEMORY_MAX // 4
+
+
+class Session:
+    """One connection.
+
+    Attributes:
+        login: the user's client; None until it has logged in.
+        version: that of the request that is being handled.
+        has_mechanism: SaslHandshake has succeeded.
+        closing: why the connection is closed after this response; empty if it is not.
+    """
+
+    def __init__(self, gateway: Gateway, host: str) -> None:
+        self.gateway = gateway
+        self.id = next(gateway.session_ids)
+        self.host = host
+        self.login = None if gateway.settings.key else gateway.client
+        self.client_id = ""
+        self.version = 0
+        self.has_mechanism = False
+        self.closing = ""
+
+    @property
+    def client(self) -> ClusterClient:
+        """The client with the rights of this connection's user."""
+        assert self.login is not None
+        return self.login
+
+    def warn(self, event: str, sentence: str) -> None:
+        """Logs a warning about this client. Many of Kafka's responses have no room for a sentence."""
+        warn(event, f"{self.host}{f' ({self.client_id})' if self.client_id else ''}: {sentence}")

@@ -1,0 +1,98 @@
+"""Finds out whether this gateway reaches the cluster, and which other gateways answer."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+import struct
+
+from zbroker.kafka.brokers import Broker, Brokers
+from zbroker.kafka.cluster_client import ClusterClient
+from zbroker.kafka.log import warn
+from zbroker.kafka_settings import GatewaySettings
+from zbroker.protocol import messages
+
+INTERVAL = 0.5
+PROBE_TIMEOUT = 3.0
+CUT_OFF_AFTER = 6
+"""Checks in a row without a controller after which the gateway leaves its clients to the others."""
+
+_API_VERSIONS = struct.pack(">ihhih", 10, 18, 0, 0, -1)
+
+
+class Monitor:
+    """See the module.
+
+    Attributes:
+        is_cut_off: there are other gateways, and this one does not reach the majority of the cluster.
+    """
+
+    def __init__(self, settings: GatewaySettings, client: ClusterClient) -> None:
+        self.is_cut_off = False
+        self._settings, self._client = settings, client
+        self._silent: set[str] = set()
+        self._cached: tuple[object, Brokers] | None = None
+        self._tls: ssl.SSLContext | None = None
+        if settings.tls_cert:  # a probe sends nothing secret, and learns only that somebody answers
+            self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            self._tls.check_hostname, self._tls.verify_mode = False, ssl.CERT_NONE
+
+    @property
+    def brokers(self) -> Brokers:
+        """The brokers as of now."""
+        metadata, settings = self._client.metadata, self._settings
+        if self._cached is None or self._cached[0] is not metadata:
+            self._cached = metadata, Brokers(metadata.nodes, settings.node, settings.advertised, self._silent)
+        return self._cached[1]
+
+    async def run(self) -> None:
+        """Runs until it is cancelled."""
+        probes: dict[str, asyncio.Task[None]] = {}
+        misses = 0
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                peers = {name: each for name, each in self.brokers.configured.items() if name != self._settings.node}
+                for name, peer in peers.items():
+                    if name not in probes or probes[name].done():
+                        probes[name] = tasks.create_task(self._probe(name, peer))
+                misses = misses + 1 if peers and not await self._sees_controller() else 0
+                self.is_cut_off = misses >= CUT_OFF_AFTER
+                if misses == CUT_OFF_AFTER:
+                    warn("cut_off", "no controller can be reached, so clients are turned away to the other gateways")
+                await asyncio.sleep(INTERVAL)
+
+    async def _sees_controller(self) -> bool:
+        asked = self._client.send(messages.Metadata(topics=[]))
+        await asyncio.wait([asked], timeout=2 * INTERVAL)
+        reply = asked.result()[0] if asked.done() else None
+        return isinstance(reply, messages.MetadataReply) and reply.controller is not None
+
+    async def _probe(self, node: str, peer: Broker) -> None:
+        """Asks another gateway for its versions again and again, until it fails to answer."""
+        writer, has_answered = None, False
+        try:
+            async with asyncio.timeout(PROBE_TIMEOUT) as deadline:
+                reader, writer = await asyncio.open_connection(peer.host, peer.port, ssl=self._tls)
+                while self.brokers.configured.get(node) == peer:
+                    writer.write(_API_VERSIONS)
+                    await reader.readexactly(int.from_bytes(await reader.readexactly(4)) & 0xFFFF)
+                    self._mark(node, is_silent=False)
+                    has_answered = True
+                    deadline.reschedule(asyncio.get_running_loop().time() + INTERVAL + PROBE_TIMEOUT)
+                    await asyncio.sleep(INTERVAL)
+        except (OSError, EOFError) as error:
+            if has_answered and not isinstance(error, TimeoutError):
+                return  # it closes connections that do not log in; the next probe tells
+            if node not in self._silent:
+                warn(
+                    "peer_silent", f"the gateway of {node} at {peer.host}:{peer.port} does not answer; others stand in"
+                )
+            self._mark(node, is_silent=True)
+        finally:
+            if writer is not None:
+                writer.transport.abort()
+
+    def _mark(self, node: str, *, is_silent: bool) -> None:
+        if is_silent != (node in self._silent):
+            self._silent ^= {node}
+            self._cached = None

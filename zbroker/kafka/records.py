@@ -1,0 +1,171 @@
+"""Turns Kafka's record batches into zbroker's and back, one for one. aiokafka and msgspec do it in compiled code."""
+
+from __future__ import annotations
+
+import struct
+from operator import attrgetter, itemgetter
+from typing import Any, NamedTuple
+
+import msgspec
+from aiokafka.errors import CorruptRecordException
+from aiokafka.record.default_records import DefaultRecordBatch, DefaultRecordBatchBuilder
+
+from zbroker.errors import InvalidBatch
+from zbroker.kafka import codecs
+from zbroker.kafka.errors import NO_TRANSACTIONS, Code, KafkaError
+from zbroker.protocol import batch as native
+from zbroker.protocol.batch import BatchHeader, Buffer, crc32c
+from zbroker.protocol.timestamps import check_timestamp_max
+
+HEADER = struct.Struct(">qiibIhiqqqhii")
+MAGIC = 2
+LENGTH_END, MAGIC_AT, CRC_AT, CRC_END = 12, 16, 17, 21
+CODEC_MASK, APPEND_TIME, TRANSACTIONAL, CONTROL = 0x07, 0x08, 0x10, 0x20
+RECORD_ERRORS_MAX = 1000
+
+_PADDING = bytes(32)
+"""aiokafka checks the bounds of only a varint's first byte, so it may read a few bytes beyond hostile records."""
+_fields_of = attrgetter("timestamp", "key", "value", "headers")
+
+
+class KafkaHeader(NamedTuple):
+    """The header of a Kafka batch."""
+
+    base_offset: int
+    length: int
+    leader_epoch: int
+    magic: int
+    crc: int
+    attributes: int
+    last_offset_delta: int
+    base_timestamp: int
+    max_timestamp: int
+    producer_id: int
+    producer_epoch: int
+    base_sequence: int
+    record_count: int
+
+
+class _StoredRecord(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
+    """Like `PayloadRecord`, with the list of headers that aiokafka needs."""
+
+    timestamp_delta: int
+    key: bytes | None
+    value: bytes | None
+    headers: list[tuple[str, bytes | None]]
+
+
+_decode_stored = msgspec.msgpack.Decoder(list[_StoredRecord | None]).decode
+
+
+def read_header(data: memoryview) -> KafkaHeader:
+    """Checks that a producer has sent exactly one intact batch. Raises `KafkaError`."""
+    if len(data) < HEADER.size or data[MAGIC_AT] != MAGIC:
+        raise KafkaError(Code.INVALID_RECORD, "expected a record batch with magic 2, the format since Kafka 0.11")
+    header = KafkaHeader._make(HEADER.unpack_from(data))
+    if header.length != len(data) - LENGTH_END:
+        raise KafkaError(Code.INVALID_RECORD, "expected exactly one record batch for the partition")
+    if crc32c(data[CRC_END:]) != header.crc:
+        raise KafkaError(Code.CORRUPT_MESSAGE, "the batch does not match its CRC")
+    if header.attributes & (TRANSACTIONAL | CONTROL):
+        raise KafkaError(Code.INVALID_RECORD, NO_TRANSACTIONS)
+    if not 0 < header.record_count == header.last_offset_delta + 1:
+        raise KafkaError(Code.INVALID_RECORD, "the batch is empty, or its offsets do not match its record count")
+    return header
+
+
+def from_kafka(data: memoryview, header: KafkaHeader, *, sequence: int, limit: int, wall: int) -> bytearray:
+    """zbroker's batch for one that has passed `read_header`.
+
+    Args:
+        sequence: the base sequence without Kafka's wrap-around.
+        limit: most bytes of the decompressed records.
+        wall: the timestamp for records without one, ms since the epoch.
+
+    Raises:
+        KafkaError, InvalidTimestamp: the records are malformed or too large.
+    """
+    rows, size = _decode(data, header, limit)
+    base, deltas = header.base_timestamp, set(map(itemgetter(0), rows))
+    if rows[0][0] != 0 or None in deltas or base + min(deltas) < 0:
+        base, rows = _rebase(rows, base, wall)
+        deltas = set(map(itemgetter(0), rows))
+    latest = base + max(deltas)  # some clients put a wrong one into the header
+    check_timestamp_max(latest)
+    producer = (header.producer_id, header.producer_epoch, sequence) if header.producer_id >= 0 else (-1, -1, -1)
+    return native.encode_batch(
+        rows, base_timestamp=base, max_timestamp=latest, codec=codecs.STORED_AS[header.attributes & CODEC_MASK],
+        producer_id=producer[0], producer_epoch=producer[1], base_sequence=producer[2], size_hint=size,
+    )  # fmt: skip
+
+
+def without_keys(data: memoryview, header: KafkaHeader, limit: int) -> list[int]:
+    """The indexes of the first records without a key, in a batch that has passed `from_kafka`."""
+    rows, _ = _decode(data, header, limit)
+    return [index for index, row in enumerate(rows) if row[1] is None][:RECORD_ERRORS_MAX]
+
+
+def _decode(data: memoryview, header: KafkaHeader, limit: int) -> tuple[list[Any], int]:
+    """The records as (timestamp delta, key, value, headers), and their size. A delta of -1 comes out as None."""
+    pieces = codecs.decompress(header.attributes & CODEC_MASK, data[HEADER.size :], limit)
+    # Behind a base timestamp of 0, aiokafka's timestamps are the deltas, and no Python code has to run for a record.
+    plain = b"".join((HEADER.pack(0, 0, 0, MAGIC, 0, 0, 0, 0, 0, -1, -1, -1, header.record_count), *pieces, _PADDING))
+    try:
+        return list(map(_fields_of, DefaultRecordBatch(memoryview(plain)[: -len(_PADDING)]))), len(plain)
+    except (CorruptRecordException, ValueError, OverflowError, MemoryError) as error:
+        raise KafkaError(Code.INVALID_RECORD, f"the records are malformed: {error}") from None
+
+
+def _rebase(rows: list[Any], base: int, wall: int) -> tuple[int, list[Any]]:
+    """Gives every record a timestamp, and makes the deltas relative to the first."""
+    times = [base + (-1 if row[0] is None else row[0]) for row in rows]
+    if min(times) < -1:
+        raise KafkaError(Code.INVALID_TIMESTAMP, f"found the timestamp {min(times)}, expected none before 1970")
+    times = [wall if time == -1 else time for time in times]
+    return times[0], [(time - times[0], *row[1:]) for time, row in zip(times, rows, strict=True)]
+
+
+def to_kafka(chunk: Buffer, at: int, header: BatchHeader, codec: int = codecs.NONE) -> bytearray:
+    """Kafka's batch for the stored one at a position. Raises `ZBrokerError` if its records are malformed.
+
+    The batch keeps its last offset even if compaction has removed that record, or all: consumers go on from there.
+    """
+    native.check_attributes(header)
+    builder = DefaultRecordBatchBuilder(MAGIC, codecs.NONE, 0, -1, -1, -1, 2**31 - 1)
+    append, base = builder.append, header.base_timestamp
+    try:
+        for index, row in enumerate(_decode_stored(native.decompress_payload(chunk, at, header))):
+            if row is not None:
+                append(index, base + row.timestamp_delta, row.key, row.value, row.headers)
+    except (InvalidBatch, OverflowError, *native.DECODE_ERRORS) as error:
+        raise native.malformed_records(header, error) from None
+    batch: bytearray = builder.build()
+    built = KafkaHeader._make(HEADER.unpack_from(batch))
+    attributes = APPEND_TIME if header.stamp_attributes & native.APPEND_TIME else 0
+    if codec and built.record_count:
+        batch[HEADER.size :] = codecs.compress(codec, memoryview(batch)[HEADER.size :])
+        attributes |= codec
+    HEADER.pack_into(
+        batch, 0, header.base_offset, len(batch) - LENGTH_END, -1, MAGIC, 0, attributes, header.span - 1,
+        built.base_timestamp, header.visible_max_timestamp, -1, -1, -1, built.record_count,
+    )  # fmt: skip
+    return _sealed(batch)
+
+
+def gap(start: int, end: int) -> bytearray:
+    """A batch without records, which takes a consumer over offsets whose batches compaction has removed."""
+    last = min(end - start, native.MAX_SPAN) - 1
+    return _sealed(
+        bytearray(HEADER.pack(start, HEADER.size - LENGTH_END, -1, MAGIC, 0, 0, last, -1, -1, -1, -1, -1, 0))
+    )
+
+
+def next_offset(batch: Buffer) -> int:
+    """The offset behind a Kafka batch."""
+    header = KafkaHeader._make(HEADER.unpack_from(batch))
+    return header.base_offset + header.last_offset_delta + 1
+
+
+def _sealed(batch: bytearray) -> bytearray:
+    struct.pack_into(">I", batch, CRC_AT, crc32c(memoryview(batch)[CRC_END:]))
+    return batch

@@ -1,0 +1,188 @@
+"""The core of the gateway's client, on that client's thread: takes calls to nodes, and hands back what arrives.
+
+Batches and fetches go to their partition's leader once, in order, as far as the node takes more requests. Kafka's
+clients repeat them, and only they know how. Every other call is a `RoutedRequest`.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import deque
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from zbroker.client.admin.requests import CHANGE_HEDGE_DELAY
+from zbroker.client.network.backoff import RetryBackoff
+from zbroker.client.network.coordinator_locator import CoordinatorLocator
+from zbroker.client.network.loop_handler import LoopHandler
+from zbroker.client.network.metadata import MetadataCache
+from zbroker.client.network.network_client import (
+    Body,
+    InFlightRequest,
+    NetworkClient,
+    ReplyOrError,
+    SubjectSubscription,
+)
+from zbroker.client.network.routed_request import HEDGE_DELAY, Route, RoutedRequest
+from zbroker.client.network.routes import AnyNode, OneNode
+from zbroker.errors import InvalidRequest, NotLeader, ZBrokerError
+from zbroker.protocol import messages
+from zbroker.protocol.frames import HEAD_MAX, encode, subject
+from zbroker.units import Address
+
+Partition = tuple[str, int]
+"""A topic's name and a partition's number."""
+
+LOCATORS_MAX = 2000
+ID_BYTES = 16
+SILENCE_MAX = 35.0
+"""Seconds after which a node that has not answered a call is reconnected. That fails the calls of other clients too."""
+
+
+class Call(NamedTuple):
+    """A request to a partition's leader, to a node by its name, or (None) to the node that its type needs."""
+
+    message: messages.Request
+    target: Partition | str | None
+    body: Body
+    timeout: float
+    token: Any
+
+
+class Completed(NamedTuple):
+    """How the call with a token has ended."""
+
+    token: Any
+    outcome: ReplyOrError
+    body: Body
+
+
+class Pushed(NamedTuple):
+    """A batch or a beacon."""
+
+    push: messages.Push
+    body: Body
+
+
+Event = Completed | Pushed | messages.MetadataReply | ZBrokerError
+"""Metadata have all topics. An error ends the client."""
+
+
+class RequestLoop(LoopHandler):
+    """See the module. `deliver` gets the events of each turn."""
+
+    def __init__(self, servers: tuple[Address, ...], deliver: Callable[[list[Event]], None]) -> None:
+        network = NetworkClient()
+        super().__init__(network, MetadataCache(servers, network, random.random, all_topics=True))
+        self.on_push = lambda _address, push, body, _now: self._events.append(Pushed(push, body))
+        self._deliver = deliver
+        self._events: list[Event] = []
+        self._queued: dict[Address, deque[Call]] = {}
+        self._in_flight: dict[InFlightRequest, Call] = {}
+        self._routed: dict[RoutedRequest, None] = {}
+        self._locators: dict[str, CoordinatorLocator] = {}
+        self._subscribed: dict[Partition, Address | None] = {}
+        self._seen_updates = 0
+
+    def submit(self, calls: list[Call], now: float) -> None:
+        """Takes calls. Each ends with one `Completed`, unless the client ends."""
+        for call in calls:
+            if not isinstance(call.target, tuple):
+                self._route(call, now)
+            elif (address := self._leader(call.target)) is not None:
+                self._queued.setdefault(address, deque()).append(call)
+            else:
+                self.metadata.refresh_urgently(now)
+                self._events.append(Completed(call.token, NotLeader("the partition has no leader now"), None))
+
+    def subscribe(self, partition: Partition, wanted: bool, _now: float) -> None:
+        """Begins or ends a subscription to a partition's pushes, which follows the leader."""
+        old, new = self._subscribed.pop(partition, None), self._leader(partition) if wanted else None
+        if wanted:
+            self._subscribed[partition] = new
+        if old is not None and old != new:
+            self.network.effects.append(SubjectSubscription(old, subject(*partition), "drop"))
+        if new is not None and old != new:
+            self.network.effects.append(SubjectSubscription(new, subject(*partition), "add"))
+
+    def step(self, now: float) -> float | None:
+        if self._seen_updates != self.metadata.update_count:
+            self._on_metadata(now)
+        for address, queue in self._queued.items():
+            while queue and self.network.free_slots(address) > 0:
+                call = queue.popleft()
+                sent = self.network.send(
+                    address, call.message, self._on_reply, now=now, timeout=SILENCE_MAX, body=call.body
+                )
+                self._in_flight[sent] = call
+        if not self._routed:
+            return None
+        due = [each.route.step(now) for each in self._routed if isinstance(each.route, CoordinatorLocator)]
+        due += [request.step(now) for request in list(self._routed)]
+        return min((at for at in due if at is not None), default=None)
+
+    def after_step(self) -> None:
+        if self._events:
+            events, self._events = self._events, []
+            self._deliver(events)
+
+    def on_failure(self, error: ZBrokerError) -> None:
+        self._events.append(error)
+
+    def _leader(self, partition: Any) -> Address | None:
+        leader = self.metadata.leader(*partition)
+        return None if leader is None else leader.address
+
+    def _on_reply(self, request: InFlightRequest, outcome: ReplyOrError, body: Body, now: float) -> None:
+        if isinstance(outcome, ZBrokerError) and (outcome.hint == "refresh" or outcome.outcome_unknown):
+            self.metadata.refresh_urgently(now)
+        self._events.append(Completed(self._in_flight.pop(request).token, outcome, body))
+
+    def _on_metadata(self, now: float) -> None:
+        """A leader whose machine is off never answers, so its calls end once it is known to lead no more."""
+        self._seen_updates = self.metadata.update_count
+        assert self.metadata.last_reply is not None
+        self._events.insert(0, self.metadata.last_reply)
+        for request, call in list(self._in_flight.items()):
+            if self._leader(call.target) != request.address:
+                self.network.cancel(request)
+                self._on_reply(request, NotLeader("the leader has changed", outcome_unknown=True), None, now)
+        queued, self._queued = self._queued, {}
+        self.submit([call for queue in queued.values() for call in queue], now)
+        for partition in list(self._subscribed):
+            self.subscribe(partition, True, now)
+
+    def _route(self, call: Call, now: float) -> None:
+        message = call.message
+
+        if len(encode(message)) > HEAD_MAX - ID_BYTES:  # the node's refusal would not say which request it means
+            self._events.append(Completed(call.token, InvalidRequest("the request is too large for a node"), None))
+            return
+
+        def completed(outcome: ReplyOrError, at: float) -> None:
+            del self._routed[request]
+            if isinstance(outcome, messages.MetadataReply) and getattr(message, "topics", ()) is None:
+                self.metadata.update(outcome, at)
+            self._events.append(Completed(call.token, outcome, None))
+
+        request = RoutedRequest(
+            message, self._route_of(call), self.network, RetryBackoff(random.random), completed, now=now,
+            deadline=now + call.timeout, attempt_timeout=SILENCE_MAX,
+            hedge_delay=CHANGE_HEDGE_DELAY if hasattr(message, "request_id") else HEDGE_DELAY,
+            check=self.metadata.check_reply if isinstance(message, messages.Metadata) else lambda _reply: None,
+        )  # fmt: skip
+        self._routed[request] = None
+
+    def _route_of(self, call: Call) -> Route:
+        if isinstance(call.target, str) and call.target in self.metadata.nodes:
+            return OneNode(self.metadata, self.metadata.nodes[call.target])
+        group = getattr(call.message, "group", None)
+        if group is None or isinstance(call.message, messages.FindCoordinator):
+            return AnyNode(self.metadata, controller_first=True)
+        locator = self._locators.pop(group, None)
+        if locator is None or locator.fatal_error is not None:
+            locator = CoordinatorLocator(group, self.network, self.metadata, random.random)
+        self._locators[group] = locator
+        if len(self._locators) > LOCATORS_MAX:
+            del self._locators[next(iter(self._locators))]
+        return locator

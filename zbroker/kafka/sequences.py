@@ -1,0 +1,75 @@
+"""Where the sequences of Kafka's idempotent producers need more than being passed on. Pure.
+
+Kafka's sequences wrap to 0 after 2³¹ - 1, and zbroker's go on. A gateway that is new to a producer learns from the
+node's refusal how often they have wrapped.
+
+When a Kafka broker fails, all batches in flight fail together. Behind a gateway, later batches may reach the next
+leader, which finds a gap. Clients take that for lost records: they stop, or begin a new epoch and write batches twice.
+So after a batch that has to be repeated, those that were sent behind it get the same advice.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from zbroker.kafka.errors import Code
+
+WRAP = 1 << 31
+WRITERS_MAX = 200_000
+
+Writer = tuple[int, str, int, int, int]
+"""Connection, topic, partition, producer id and producer epoch."""
+
+_REPEATED = {
+    Code.UNKNOWN_TOPIC_OR_PARTITION, Code.NOT_LEADER_OR_FOLLOWER, Code.REQUEST_TIMED_OUT, Code.NOT_ENOUGH_REPLICAS,
+    Code.NOT_ENOUGH_REPLICAS_AFTER_APPEND, Code.KAFKA_STORAGE_ERROR, Code.UNKNOWN_PRODUCER_ID,
+}  # fmt: skip
+_GAPS = (Code.OUT_OF_ORDER_SEQUENCE_NUMBER, Code.UNKNOWN_PRODUCER_ID)
+
+
+class _Position(msgspec.Struct, gc=False):
+    near: int = 0
+    """A recent sequence, unwrapped."""
+    behind_failure: int = -1
+    """Kafka's sequence of the batch behind one that has to be repeated."""
+
+
+class Sequences:
+    """See the module."""
+
+    def __init__(self) -> None:
+        self._writers: dict[Writer, _Position] = {}
+
+    def unwrap(self, writer: Writer, sequence: int) -> int:
+        """zbroker's sequence for Kafka's."""
+        position = self._position(writer)
+        position.near = _nearest(sequence, position.near)
+        return position.near
+
+    def settle(self, writer: Writer, sequence: int, count: int, code: Code, expected: int | None = None) -> Code:
+        """The code to answer with. Called for each batch in the order of the requests.
+
+        Args:
+            sequence: as it was sent to the node.
+            expected: the sequence that the node has asked for instead.
+        """
+        position = self._position(writer)
+        is_behind = position.behind_failure == sequence % WRAP
+        if expected is not None and _nearest(sequence % WRAP, expected) != sequence:
+            position.near, code = expected, Code.NOT_LEADER_OR_FOLLOWER
+        elif is_behind and code in _GAPS:
+            code = Code.NOT_LEADER_OR_FOLLOWER
+        elif is_behind and code == Code.NONE:
+            code = Code.REQUEST_TIMED_OUT  # librdkafka would acknowledge the failed batch too, without its offset
+        position.behind_failure = (sequence + count) % WRAP if code in _REPEATED else -1
+        return code
+
+    def _position(self, writer: Writer) -> _Position:
+        position = self._writers[writer] = self._writers.pop(writer, _Position())
+        if len(self._writers) > WRITERS_MAX:
+            del self._writers[next(iter(self._writers))]
+        return position
+
+
+def _nearest(sequence: int, near: int) -> int:
+    return sequence + max(0, (near - sequence + WRAP // 2) // WRAP) * WRAP

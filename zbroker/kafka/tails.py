@@ -1,0 +1,123 @@
+"""The ends of the partitions that consumers wait at, as their leaders push them.
+
+A fetch at the end of a partition costs the node nothing: it waits here. Pushed batches are kept for a moment, and are
+transcoded once for all consumers. Pushes may be lost. So `read` answers only what is known from a recent push, and
+everything else is fetched from the node.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+import msgspec
+
+from zbroker.errors import ZBrokerError
+from zbroker.kafka.records import to_kafka
+from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches
+from zbroker.protocol.messages import Push
+
+FRESH = 1.5
+"""Seconds for which a push counts. Leaders send a beacon every half second."""
+UNUSED_MAX = 5.0
+"""Seconds without a consumer at a partition's end after which its pushes are no longer wanted."""
+CACHE_BYTES = 16 << 20
+BATCH_OVERHEAD = 1000
+
+
+class _Batch(msgspec.Struct):
+    header: BatchHeader
+    data: Buffer
+    is_transcoded: bool = False
+
+
+class Tail:
+    """The end of one partition. Each of `waiters` is called when it moves."""
+
+    def __init__(self, topic: str, now: float) -> None:
+        self.topic = topic
+        self.last = Push(high_watermark=-1)
+        self.heard_at = now - FRESH
+        self.used_at = now
+        self.batches: dict[int, _Batch] = {}
+        self.waiters: set[Callable[[], None]] = set()
+
+    def read(self, offset: int, max_bytes: int, codec: int, now: float) -> list[Buffer] | None:
+        """Kafka's batches from an offset on, at least one if there is any; None if only the node knows."""
+        if now - self.heard_at >= FRESH or offset < self.last.log_start_offset:
+            return None
+        if offset != self.last.high_watermark and offset not in self.batches:
+            return None
+        self.used_at = now
+        found: list[Buffer] = []
+        while (batch := self.batches.get(offset)) is not None:
+            max_bytes -= batch.header.uncompressed_size
+            if found and max_bytes < 0:
+                break
+            if not batch.is_transcoded:
+                try:
+                    batch.data, batch.is_transcoded = to_kafka(batch.data, 0, batch.header, codec), True
+                except ZBrokerError:
+                    return found or None
+            found.append(batch.data)
+            offset = batch.header.next_offset
+        return found
+
+
+class Tails:
+    """All tails of one user, by topic id and partition. `subscribe` begins and ends the pushes of a partition."""
+
+    def __init__(self, subscribe: Callable[[tuple[str, int], bool], None]) -> None:
+        self.by_id: dict[tuple[str, int], Tail] = {}
+        self._subscribe = subscribe
+        self._cached: deque[tuple[float, Tail, int, int]] = deque()
+        """When each batch came, its tail, its offset and its size."""
+        self._size = 0
+
+    def follow(self, topic: str, topic_id: str, partition: int, now: float) -> None:
+        """A consumer has reached the end of a partition."""
+        if (topic_id, partition) not in self.by_id:
+            self.by_id[topic_id, partition] = Tail(topic, now)
+            self._subscribe((topic, partition), True)
+        self.by_id[topic_id, partition].used_at = now
+
+    def on_push(self, push: Push, body: Buffer | None, now: float) -> None:
+        """Takes a batch or a beacon."""
+        tail = self.by_id.get((push.topic_id, push.partition))
+        if tail is None or push.leader_epoch < tail.last.leader_epoch:
+            return
+        if push.leader_epoch > tail.last.leader_epoch:
+            tail.batches.clear()  # after an unclean election, their offsets may have other records
+        has_moved = push.high_watermark != tail.last.high_watermark
+        tail.last, tail.heard_at = push, now
+        if body is not None:
+            self._keep(tail, body, now)
+        if has_moved:
+            for wake in tail.waiters:
+                wake()
+
+    def on_tick(self, now: float) -> None:
+        """Forgets old batches, and partitions that nobody waits at."""
+        self._evict(now)
+        unused = [key for key, tail in self.by_id.items() if now - tail.used_at > UNUSED_MAX]
+        ended = {(self.by_id.pop(key).topic, key[1]) for key in unused}
+        if ended:  # a topic that was created again has the same subjects
+            for partition in sorted(ended - {(tail.topic, key[1]) for key, tail in self.by_id.items()}):
+                self._subscribe(partition, False)
+
+    def _keep(self, tail: Tail, body: Buffer, now: float) -> None:
+        try:
+            _, header = next(iter_batches(body))
+        except (ZBrokerError, StopIteration):
+            return  # it will be fetched
+        size = header.uncompressed_size + BATCH_OVERHEAD
+        tail.batches[header.base_offset] = _Batch(header, body)
+        self._cached.append((now, tail, header.base_offset, size))
+        self._size += size
+        self._evict(now)
+
+    def _evict(self, now: float) -> None:
+        while self._cached and (self._size > CACHE_BYTES or now - self._cached[0][0] > FRESH):
+            _, tail, offset, size = self._cached.popleft()
+            tail.batches.pop(offset, None)
+            self._size -= size

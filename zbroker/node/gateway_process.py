@@ -1,0 +1,102 @@
+"""Runs a node's Kafka gateway as a child process, and starts it again when it ends or hangs.
+
+The node binds the port and passes the socket on. So a port that is taken stops the node's start, and clients that come
+during a restart of the gateway wait instead of being refused. The gateway regularly writes a byte to its standard
+output, and ends when its standard input closes, so it never outlives the node.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import selectors
+import socket
+import subprocess
+import sys
+import threading
+import time
+
+import msgspec
+
+from zbroker.broker.interfaces import ReportEvent
+from zbroker.errors import AddressInUse
+from zbroker.kafka_settings import GatewaySettings, check_installed, open_listener, tls_context
+
+SILENCE_MAX_S = 10
+"""After so many seconds without a sign of life the gateway is killed, which tells its clients to connect anew."""
+START_MAX_S = 60
+PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 10.0
+STOP_TIMEOUT_S = 3.0
+BIND_TIMEOUT_S = 2.0
+
+
+class GatewayProcess:
+    """A gateway, and the thread that watches it. The constructor raises `ConfigError` or `AddressInUse`."""
+
+    def __init__(self, settings: GatewaySettings, log_format: str, log_level: str, report: ReportEvent) -> None:
+        check_installed()
+        tls_context(settings)
+        self._listener = _bind(settings)
+        self._command = [
+            sys.executable, "-P", "-m", "zbroker", "kafka", "--log-format", log_format, "--log-level", log_level,
+            "--for-node", str(self._listener.fileno()), msgspec.json.encode(settings).decode(),
+        ]  # fmt: skip
+        self._report = report
+        self._stopping = threading.Event()
+        self._process: subprocess.Popen[bytes] | None = None
+        self._thread = threading.Thread(target=self._keep_running, name="kafka gateway", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Stops the gateway and waits for that."""
+        self._stopping.set()
+        for stop in (subprocess.Popen.terminate, subprocess.Popen.kill):
+            if self._process is not None:
+                stop(self._process)
+            self._thread.join(STOP_TIMEOUT_S)
+        self._listener.close()
+
+    def _keep_running(self) -> None:
+        pause = 0.0
+        while not self._stopping.wait(pause):
+            started = time.monotonic()
+            try:
+                reason = self._run_once()
+            except OSError as error:
+                reason = f"could not be started ({error.strerror})"
+            if reason and not self._stopping.is_set():
+                self._report("gateway_failed", reason=reason)
+            pause = (
+                PAUSE_MIN_S if time.monotonic() - started > PAUSE_MAX_S else min(2 * pause + PAUSE_MIN_S, PAUSE_MAX_S)
+            )
+
+    def _run_once(self) -> str:
+        """Runs the gateway until it ends. Returns how it has failed; nothing if somebody has stopped it in order."""
+        # In a process group of its own the gateway gets no Ctrl-C, and gets SIGHUP if the node dies while it is frozen.
+        self._process = process = subprocess.Popen(
+            self._command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=[self._listener.fileno()],
+            process_group=0, env={name: value for name, value in os.environ.items() if not name.startswith("ZBROKER_")},
+        )  # fmt: skip
+        with process, selectors.DefaultSelector() as selector:
+            assert process.stdout is not None
+            selector.register(process.stdout, selectors.EVENT_READ)
+            patience = START_MAX_S  # counts waits, so that a pause of the whole machine is one second at most
+            while patience:
+                if not selector.select(1.0):
+                    patience -= 1
+                elif os.read(process.stdout.fileno(), 1024):
+                    patience = SILENCE_MAX_S
+                else:
+                    return f"ended with status {process.returncode}" if process.wait() else ""
+            process.kill()
+            return "hung and was killed"
+
+
+def _bind(settings: GatewaySettings) -> socket.socket:
+    """After a crash of the node, its former gateway may still have the port for a moment."""
+    deadline = time.monotonic() + BIND_TIMEOUT_S
+    while time.monotonic() < deadline:
+        with contextlib.suppress(AddressInUse):
+            return open_listener(settings.listen)
+        time.sleep(0.05)
+    return open_listener(settings.listen)
