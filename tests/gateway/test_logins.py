@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+
 import confluent_kafka
 import pytest
 import trustme
 from gateway.kafka_clients import KEYS, WAIT, RawClient, batch, credentials, frame, member, rdkafka, take, values_in
 
 from zbroker import Admin
+from zbroker.kafka.cluster_client import ClusterClient
 from zbroker.kafka.errors import Code
-from zbroker.security.keys import cluster_key
+from zbroker.kafka.logins import Logins
+from zbroker.security.keys import cluster_key, find_key
 from zbroker.testing.nodes import running_node, wait_for
+from zbroker.units import parse_address
 
 
 @pytest.fixture(scope="module")
@@ -113,3 +119,27 @@ def test_a_right_and_a_key_are_taken_from_an_open_connection(node, admin, raw, t
         with RawClient(node.kafka) as again:
             assert again.log_in(*credentials(user_key)).error_code == Code.SASL_AUTHENTICATION_FAILED
         assert user.read_frame() == b""
+
+
+def test_a_user_cannot_slip_into_a_group_while_another_opens_it(node, raw, name, user_key):
+    raw.group(name)
+    with contextlib.ExitStack() as stack:
+        intruders = [stack.enter_context(RawClient(node.kafka, user_key)) for _ in range(20)]
+        for number, each in enumerate([*intruders, raw]):
+            each.send_join(name, group_instance_id=str(number))
+        assert {each.receive().error_code for each in intruders} == {Code.GROUP_AUTHORIZATION_FAILED}
+        assert len(raw.receive().members) == 1
+
+
+def test_hosts_that_log_in_at_once_with_one_key_share_a_client(node):
+    async def log_in_twice():
+        servers, token = (parse_address(node.servers),), "\0".join(["", *credentials(node.key)]).encode()
+        with contextlib.closing(ClusterClient(servers, find_key(node.key))) as own:
+            await own.refresh(WAIT)
+            logins = Logins(servers, own)
+            clients = await asyncio.gather(logins.log_in(token, "one"), logins.log_in(token, "two"))
+            for client in clients:
+                client.close()
+            assert set(clients) == set(logins.clients.values())  # any other would never be closed
+
+    asyncio.run(log_in_twice())

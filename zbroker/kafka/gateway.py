@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 import socket
+from collections.abc import Callable
+from time import monotonic
 
 from zbroker.kafka.classic_coordinator import ClassicCoordinator
 from zbroker.kafka.cluster_client import ClusterClient
@@ -19,6 +21,26 @@ MEMORY_MAX = 512 << 20
 """Bytes of requests and responses that all connections may hold. Beyond that, the one with the most is closed."""
 READERS_MAX = 32
 """Fetches that read from the nodes at a time."""
+LONG_TURN = 0.02
+"""Seconds of transcoding after which no other connection transcodes in the same turn of the event loop."""
+
+
+class Turns:
+    """Keeps the turns of the event loop short, so that the node does not take a busy gateway for one that hangs.
+
+    A compressed batch of 500 bytes can have half a million records, and every connection can bring one at once.
+    """
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+
+    async def run(self, transcode: Callable[[], None]) -> None:
+        """Calls a function, in the order of these calls."""
+        async with self._lock:
+            started_at = monotonic()
+            transcode()
+            if monotonic() - started_at > LONG_TURN:
+                await asyncio.sleep(0)
 
 
 class Gateway:
@@ -40,6 +62,7 @@ class Gateway:
         self.sequences = Sequences()
         self.memory = self.fetched = 0
         self.readers = asyncio.Semaphore(READERS_MAX)
+        self.turns = Turns()
         self.session_ids = itertools.count()
 
     @property

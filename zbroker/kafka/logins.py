@@ -76,6 +76,9 @@ class Logins:
             client.close()
             await asyncio.sleep(REFUSAL_PAUSE)
             raise
+        if (first := self._known(pair)) is not None:  # another host has logged in with this key meanwhile
+            client.close()
+            return first
         self.clients[pair.public] = client
         return client
 

@@ -86,6 +86,8 @@ class RequestLoop(LoopHandler):
 
     def submit(self, calls: list[Call], now: float) -> None:
         """Takes calls. Each ends with one `Completed`, unless the client ends."""
+        if self._seen_updates != self.metadata.update_count:
+            self._on_metadata(now)  # the batches that wait for a former leader go first
         for call in calls:
             if not isinstance(call.target, tuple):
                 self._route(call, now)

@@ -15,7 +15,7 @@ import re2
 from zbroker.client.network.request_size import names_fit
 from zbroker.kafka.errors import Code, KafkaError
 from zbroker.kafka.wire import Message
-from zbroker.protocol.messages import NO_TOPICS
+from zbroker.protocol.messages import NO_TOPICS, TopicPartitions
 
 SESSION_TIMEOUT = 45.0
 """Seconds, as in Kafka: members cannot choose it, and need the time to find another gateway."""
@@ -36,6 +36,8 @@ class Subscription(msgspec.Struct):
     assignor: Literal["sticky", "range"] = "sticky"
     rebalance_timeout: int = 300_000
     heard_at: float = 0.0
+    owned: list[TopicPartitions] | None = None
+    """What it has last reported; None if it was told another assignment since."""
 
     def topics(self, known: Mapping[str, object]) -> list[str]:
         """The subscribed topics, with those of the known ones that match. Raises `KafkaError`."""
@@ -78,6 +80,17 @@ class Subscriptions:
         self._expire(now)
         return found
 
+    def on_reply(
+        self, key: tuple[str, str, str], owned: list[TopicPartitions] | None, assignment: list[TopicPartitions] | None
+    ) -> None:
+        """Keeps what a member owns, to be repeated in its next heartbeats.
+
+        zbroker may give and revoke a partition between two heartbeats, and then waits for its release. The member sees
+        no change, and would never report one.
+        """
+        if (found := self._members.get(key)) is not None:
+            found.owned = owned if assignment is None or _flat(assignment) == _flat(owned or []) else None
+
     def forget(self, key: tuple[str, str, str]) -> None:
         """A member has left, or was refused."""
         self._members.pop(key, None)
@@ -85,6 +98,10 @@ class Subscriptions:
     def _expire(self, now: float) -> None:
         while len(self._members) > MEMBERS_MAX or now - next(iter(self._members.values())).heard_at > SESSION_TIMEOUT:
             del self._members[next(iter(self._members))]
+
+
+def _flat(topics: list[TopicPartitions]) -> set[tuple[str, int]]:
+    return {(each.topic_id, number) for each in topics for number in each.partitions}
 
 
 def _compile(regex: str) -> Any:

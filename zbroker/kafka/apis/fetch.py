@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from time import monotonic
 
 from zbroker.errors import CorruptBatch, ZBrokerError
@@ -123,7 +124,7 @@ class _Fetch:
             share = max(1, (self._max_bytes - self._size) // len(wave))
             async with self._session.gateway.readers:
                 for part, sent in [(part, self._send(part, min(share, self._room(part)))) for part in wave]:
-                    self._on_reply(part, await sent)
+                    await self._session.gateway.turns.run(partial(self._on_reply, part, await sent))
                     if part.batches and len(wave) > 1:
                         await asyncio.sleep(0)  # transcoding took a while, and others wait
             width = min(2 * width, WAVE_MAX) if self._size - before < share else WAVE_MIN

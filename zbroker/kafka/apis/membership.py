@@ -76,16 +76,16 @@ async def _coordinator(session: Session, kind: int, name: str) -> Broker:
 
 
 async def _check_right(session: Session, name: str) -> None:
-    """Has the node check the user's right on a group. The gateway's heartbeats check that of one user all the time."""
-    held = session.gateway.classic.groups.get(name)
-    if held is not None and held.client is not session.client:
-        await session.client.ask(messages.FetchOffsets(group=name, partitions=[]))
+    """Has the node check the user's right on a group."""
+    await session.client.ask(messages.FetchOffsets(group=name, partitions=[]))
 
 
 async def held_group(session: Session, name: str) -> HeldGroup:
     """The classic group of a request from one of its members. Raises `KafkaError` or `ZBrokerError`."""
-    await _check_right(session, group_name(name))
-    held = session.gateway.classic.groups.get(name)
+    held = session.gateway.classic.groups.get(group_name(name))
+    if held is not None and held.client is not session.client:  # the gateway's heartbeats check that user all the time
+        await _check_right(session, name)
+        held = session.gateway.classic.groups.get(name)
     if held is None or not held.member_id:
         group = await describe(session, name)
         is_elsewhere = group is not None and group.gateway not in ("", session.gateway.classic.name)
@@ -189,12 +189,14 @@ async def consumer_group_heartbeat(session: Session, request: Message) -> Fields
     member_id = request.member_id or uuid.uuid4().hex
     key = (session.client.metadata.user, request.group_id, member_id)
     try:
-        reply = await session.client.ask(await _native_heartbeat(session, key, request))
+        beat = await _native_heartbeat(session, key, request)
+        reply = await session.client.ask(beat)
     except REFUSALS as error:
         if isinstance(error, KafkaError) or not error.retriable:
             session.gateway.subscriptions.forget(key)
         response = group_failure(error)
         return response | {"error_code": HEARTBEAT_CODES.get(response["error_code"], response["error_code"])}
+    session.gateway.subscriptions.on_reply(key, beat.owned, reply.assignment)
     topics = [{"topic_id": each.topic_id, "partitions": each.partitions} for each in reply.assignment or ()]
     return {
         "member_id": member_id,
@@ -217,7 +219,7 @@ async def _native_heartbeat(session: Session, key: tuple[str, str, str], request
     beat.session_timeout = int(SESSION_TIMEOUT * 1000)
     # zbroker counts from its decision. The member needs one heartbeat to learn of that, and one to confirm.
     beat.rebalance_timeout = min(found.rebalance_timeout + 2 * HEARTBEAT_INTERVAL_MS, REBALANCE_TIMEOUT_MAX_MS)
-    beat.client_id = session.client_id
+    beat.client_id, beat.owned = session.client_id, found.owned
     if request.topic_partitions is not None:
         beat.owned = [messages.TopicPartitions(**vars(each)) for each in request.topic_partitions]
     return beat

@@ -33,8 +33,9 @@ async def offset_commit(session: Session, request: Message) -> Fields:
     codes: Codes = {}
     member_id, epoch = request.member_id, request.generation_id_or_member_epoch
     member: HeldGroup | tuple[str, int] = (member_id[:64], epoch) if epoch >= 0 else ("", -1)
+    held = session.gateway.classic.groups.get(request.group_id)
     try:
-        if epoch >= 0 and (session.version < 9 or request.group_id in session.gateway.classic.groups or not member_id):
+        if epoch >= 0 and (session.version < 9 or (held is not None and held.member_id) or not member_id):
             member = await held_group(session, request.group_id)
             member.group.heartbeat(member_id, request.group_instance_id, epoch, monotonic())
             member.group.refuse_in("CompletingRebalance")

@@ -45,7 +45,7 @@ async def produce(session: Session, request: Message) -> Callable[[], Awaitable[
     for topic in request.topic_data:
         for partition in topic.partition_data:
             appends.append(_Append(session, topic.name, partition))
-            appends[-1].send(request, unknown)
+            await session.gateway.turns.run(partial(appends[-1].send, request, unknown))
             if time.monotonic() > turn_ends:
                 await asyncio.sleep(0)
                 turn_ends = time.monotonic() + TURN

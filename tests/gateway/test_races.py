@@ -1,0 +1,102 @@
+"""What goes wrong only if clients act at the same time, or between two heartbeats."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+
+from gateway.kafka_clients import WAIT
+
+from zbroker.client.network.network_client import Transmit
+from zbroker.kafka import gateway
+from zbroker.kafka.errors import Code
+from zbroker.kafka.request_loop import Call, RequestLoop
+from zbroker.protocol import messages
+from zbroker.testing.nodes import wait_for
+from zbroker.units import Address
+
+
+class Member:
+    """A member of the consumer protocol. Like Kafka's clients, it names its partitions only when they change."""
+
+    def __init__(self, raw, topic, name):
+        self.raw, self.names = raw, {"group_id": topic, "member_id": name}
+        self.epoch, self.assigned, self.reported = 0, [], None
+        self.beat(subscribed_topic_names=[topic], rebalance_timeout_ms=300_000)
+
+    def beat(self, **fields):
+        """Returns how many partitions it has confirmed."""
+        if self.reported != self.assigned:
+            fields["topic_partitions"] = self.reported = self.assigned
+        reply = self.raw.ask("ConsumerGroupHeartbeat", **{"member_epoch": self.epoch, **self.names, **fields})
+        assert reply.error_code == 0
+        self.epoch = reply.member_epoch
+        if reply.assignment is not None:
+            self.assigned = [vars(each) for each in reply.assignment.topic_partitions]
+        return sum(len(each["partitions"]) for each in self.reported)
+
+
+def test_a_partition_that_came_and_went_between_two_heartbeats_is_released(raw, topic):
+    def shares():
+        (group,) = raw.ask("ConsumerGroupDescribe", group_ids=[topic]).groups
+        return [len(each.partitions) for member in group.members for each in member.assignment.topic_partitions]
+
+    leaves, stays = Member(raw, topic, "a"), Member(raw, topic, "b")
+    wait_for(lambda: (leaves.beat(), stays.beat()) == (1, 1), WAIT)
+    leaves.beat(member_epoch=-1)
+    wait_for(lambda: shares() == [2], WAIT)
+    restarted = Member(raw, topic, "c")
+    wait_for(lambda: (restarted.beat(), stays.beat()) == (1, 1), WAIT)
+
+
+def test_a_partition_that_a_member_has_heard_of_waits_for_its_release(raw, topic):
+    slow = Member(raw, topic, "a")
+    other = Member(raw, topic, "b")
+    for _ in range(3):
+        slow.reported = slow.assigned  # it is busy with its first assignment, and confirms nothing
+        slow.beat()
+        assert other.beat() == 0
+
+
+def test_a_classic_member_that_is_refused_fails_no_commit_of_the_others(raw, topic):
+    member = Member(raw, topic, "a")
+    raw.send_join(topic)
+    assert raw.receive().error_code == Code.INCONSISTENT_GROUP_PROTOCOL
+    assert raw.commit(topic, 1, member.epoch, **member.names) == 0
+
+
+def test_a_new_batch_stays_behind_those_that_waited_for_the_former_leader():
+    core = RequestLoop((Address("127.0.0.1", 1),), lambda _events: None)
+    nodes = [messages.Node(name=f"n{at}", host="127.0.0.1", port=at) for at in (1, 2)]
+
+    def elect(number):
+        partition = messages.Partition(partition=0, leader=f"n{number}", leader_epoch=number)
+        topics = [messages.Topic(name="t", partitions=[partition])]
+        core.metadata.update(messages.MetadataReply(nodes=nodes, topics=topics, metadata_offset=number), 0.0)
+
+    def submit(*bodies):
+        core.submit([Call(messages.Produce(), ("t", 0), body, 1.0, None) for body in bodies], 0.0)
+        core.step(0.0)
+        return [each.body for each in core.network.take_effects() if isinstance(each, Transmit)]
+
+    elect(1)
+    core.step(0.0)
+    core._queued[Address("127.0.0.1", 2)] = deque()  # as after a call for another partition
+    submit(*[b"in flight"] * core.network.free_slots(Address("127.0.0.1", 1)), b"first")
+    elect(2)
+    assert submit(b"second") == [b"first", b"second"]
+
+
+def test_the_event_loop_turns_between_long_transcodings(monkeypatch):
+    monkeypatch.setattr(gateway, "LONG_TURN", -1)
+    turns, events = gateway.Turns(), []
+
+    def transcode():
+        events.append("transcoded")
+        asyncio.get_running_loop().call_soon(events.append, "turned")
+
+    async def three_at_once():
+        await asyncio.gather(*(turns.run(transcode) for _ in range(3)))
+
+    asyncio.run(three_at_once())
+    assert events == ["transcoded", "turned"] * 3
