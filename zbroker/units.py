@@ -181,6 +181,9 @@ def parse_address(text: str) -> Address:
 
     >>> parse_address("localhost:5550"), parse_address("[::1]:5550")
     (Address(host='localhost', port=5550), Address(host='::1', port=5550))
+    >>> parse_address("9092")
+    Traceback (most recent call last):
+    zbroker.units.UnitError: found '9092', expected HOST:PORT, such as 127.0.0.1:9092
     >>> parse_address("::1:5550")
     Traceback (most recent call last):
     zbroker.units.UnitError: found '::1:5550', expected an IPv6 address in brackets, such as [::1]:5550
@@ -191,7 +194,9 @@ def parse_address(text: str) -> Address:
     host, colon, port = stripped.rpartition(":")
     if not (colon and host) or stripped.endswith("]"):
         expected = _ADDRESS_EXPECTED
-        if re.fullmatch(r"[A-Za-z0-9._-]{1,60}", stripped):
+        if _PORT.fullmatch(stripped):
+            expected = f"expected HOST:PORT, such as 127.0.0.1:{stripped}"
+        elif re.fullmatch(r"[A-Za-z0-9._-]{1,60}", stripped):
             expected = f"expected HOST:PORT, such as {stripped}:5550"
         raise UnitError(f"found {_quoted(text)}, {expected}")
     if ":" in host and not host.startswith("["):

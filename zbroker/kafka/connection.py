@@ -71,12 +71,12 @@ class Connection(asyncio.Protocol):
         self._connections.add(self)
         self._task = asyncio.create_task(self._run(sock, tls))
 
-    def close(self, reason: str = "") -> None:
+    def close(self, reason: str = "", event: str = "closed") -> None:
         """Ends the connection at once, and logs the reason if there is one."""
         if self not in self._connections:
             return
         if reason:
-            self.session.warn("closed", f"connection closed: {reason}")
+            self.session.warn(event, f"connection closed: {reason}")
         self._connections.remove(self)
         self._gateway.memory -= self.memory
         self._chunks.clear()
@@ -171,7 +171,9 @@ class Connection(asyncio.Protocol):
         try:
             await asyncio.get_running_loop().connect_accepted_socket(lambda: self, sock, ssl=tls)
         except OSError as error:
-            self.close(f"TLS has failed; check its security.protocol and the certificate that it trusts ({error!r})")
+            self.close(
+                f"TLS has failed; check its security.protocol and the certificate that it trusts ({error!r})", "tls"
+            )
             return
         await asyncio.gather(self._repeat(self._take_request), self._repeat(self._finish_produce))
 
@@ -260,5 +262,7 @@ class Connection(asyncio.Protocol):
 
 
 def _check_size(size: int, limit: int) -> None:
+    if size == -1 << 24:  # the beginning of ZeroMQ's greeting
+        raise CloseConnection("this port is for Kafka's clients; give zbroker's own the address of the node")
     if not _HEADER.size <= size <= limit:
         raise CloseConnection(f"found a request of {size} bytes, expected {_HEADER.size} to {limit}")

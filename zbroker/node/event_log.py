@@ -152,7 +152,7 @@ EVENTS: dict[str, tuple[int, str]] = {
         logging.WARNING,
         "refused a connection from {peer}: its key {key}… is unknown, removed, or not for that port",
     ),
-    "forbidden": (logging.WARNING, "forbidden: user {user} sent {request} for {object!r} without a right to"),
+    "forbidden": (logging.WARNING, "forbidden: user {user} sent {request} for {object!r} without the right"),
     "changed": (logging.INFO, "changed: user {user} sent {request} for {object!r} ({outcome})"),
     "strangers_closed": (
         logging.WARNING,

@@ -140,7 +140,7 @@ def bind_error(host: str, port: int, reason: str | None, setting: Setting = "lis
         local = ", ".join(local_addresses()) or "none"
         remedy = f"change `{setting}`, for {host} is no address of this machine, which has {local}"
     elif setting == "listen":
-        remedy = "stop what uses it, or change the node's address in its configuration"
+        remedy = "stop what uses it, or change the node's address in its configuration (`zbroker dev --port`)"
     else:
         remedy = f"stop what uses it, or change `{setting}` in the node's configuration"
     warning = ephemeral_ports.warning([port])
