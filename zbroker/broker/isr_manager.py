@@ -45,7 +45,7 @@ class IsrManager:
                 and leader_and_isr is not None
                 and leadership not in self._confirming
             ):
-                # The ISR became smaller without this leader's doing. It says that it lives, by proposing what is so.
+                # The ISR has become smaller. The leader confirms that it is alive by proposing the present ISR.
                 self._confirming.add(leadership)
                 isr = leader_and_isr.isr
                 self._change_isr(partition, isr, lambda _: self._confirming.discard(leadership), now)

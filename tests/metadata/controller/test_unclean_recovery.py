@@ -169,8 +169,12 @@ def test_who_left_while_a_leader_lived_is_not_waited_for() -> None:
     assert partition.leader == "c"
 
 
-def test_a_leader_that_shrinks_its_isr_lives() -> None:
+def test_a_leader_that_shrinks_its_isr_has_to_confirm_it() -> None:
     state, partition = dark()
+    apply(state, change_isr(state, "a", "a"))
+    assert partition.last_known_isr.keys() == set("abc"), "it may lose its power before it learns of the change"
+    repeated = ChangeIsr(topic_id="t", partition=0, epoch=partition.epoch, version=partition.version - 1, isr={"a": 1})
+    assert partition_leaders.change_isr(state, "a", repeated) == []
     apply(state, change_isr(state, "a", "a"))
     assert partition.last_known_isr == {"a": "disk-a"}
     register(state, "a", 2)

@@ -238,8 +238,11 @@ def change_isr(state: ClusterState, leader: str, request: ChangeIsr) -> list[Met
             f"not {leader} under {epoch}"
         )
     wanted = sorted(request.isr)
+    # A leader may lose its power, and its unflushed records, before it learns that the ISR has shrunk. So a replica
+    # stays in the last known ISR until the leader confirms the version without it.
+    may_lose = unclean_recovery.may_lose_committed(state, topic)
     if version in (partition.version, partition.version - 1) and wanted == sorted(partition.isr):
-        return _confirm_isr(state, ref, wanted)
+        return [] if may_lose and version != partition.version else _confirm_isr(state, ref, wanted)
     if version != partition.version:
         raise StaleEpoch(f"partition {number} of {topic.name!r} is at version {partition.version}, not {version}")
     if leader not in wanted or not set(wanted) <= set(partition.replicas):
@@ -247,6 +250,8 @@ def change_isr(state: ClusterState, leader: str, request: ChangeIsr) -> list[Met
     for node in wanted:
         if not state.is_up(node) or state.nodes[node].incarnation != request.isr[node]:
             raise StaleEpoch(f"{node} is not up, or not in the start that {leader} knows")
+    if may_lose and not set(partition.isr) <= set(wanted):
+        return _change_isr(ref, wanted)
     return [*_change_isr(ref, wanted), *_confirm_isr(state, ref, wanted)]
 
 
