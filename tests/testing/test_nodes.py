@@ -189,7 +189,7 @@ def test_pytest_loads_the_package_only_when_asked(tmp_path: Path) -> None:
 
 
 def test_ports_are_chosen_once_by_whichever_process() -> None:
-    ours = free_ports(400)
+    ours = [free_ports(20) for _ in range(20)]  # not one range: other tests leave no long one free
     code = "from zbroker.testing.nodes import free_ports; print(*[free_ports(20) for _ in range(50)])"
     others = [
         int(base)
@@ -198,7 +198,7 @@ def test_ports_are_chosen_once_by_whichever_process() -> None:
         ).stdout.split()
     ]
     assert len(others) == 50
-    taken = [(ours, 400), *((base, 20) for base in others)]
+    taken = [(base, 20) for base in (*ours, *others)]
     for (one, length), (other, width) in itertools.combinations(taken, 2):
         assert one + length <= other or other + width <= one
 
