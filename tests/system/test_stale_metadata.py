@@ -110,3 +110,15 @@ def test_a_coordinator_commits_and_finds_positions_in_topics_that_it_does_not_kn
     assert isinstance(reply, FetchOffsetsReply)
     assert [each.offset for each in reply.offsets] == [5, -1]
     assert all(each.topic_id for each in reply.offsets)
+
+
+def test_a_node_without_a_majority_does_not_name_the_dead_controller() -> None:
+    scenario = Scenario()
+    controller = scenario.controller
+    assert controller is not None
+    survivor, other = (each for each in scenario.cluster.up if each is not controller)
+    assert asked(scenario, survivor, Metadata(topics=[])).controller == controller.name
+    other.kill()
+    controller.kill()
+    scenario.cluster.run(1)
+    assert asked(scenario, survivor, Metadata(topics=[])).controller is None

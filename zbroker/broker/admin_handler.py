@@ -103,6 +103,7 @@ class AdminHandler:
         reply: SendReply,
         new_id: NewId,
         authorizer: Authorizer,
+        live_controller: Callable[[], str | None],
     ) -> None:
         self.started_at = 0
         self._settings = settings
@@ -115,6 +116,7 @@ class AdminHandler:
         self._reply = reply
         self._new_id = new_id
         self._authorizer = authorizer
+        self._live_controller = live_controller
         self._producer_ids = range(0)
 
     # This node ---
@@ -216,7 +218,7 @@ class AdminHandler:
                 self._authorizer.on_forbidden("metadata", forbidden(user.name, "read", hidden[0]), now)
         reply = messages.MetadataReply(
             cluster_id=state.cluster_id or "", cluster_name=state.cluster_name,
-            metadata_offset=self._quorum.version, controller=self._quorum.leader, topics=topics,
+            metadata_offset=self._quorum.version, controller=self._live_controller(), topics=topics,
             nodes=[_describe_node(state, node) for node in state.nodes.values()],
         )  # fmt: skip
         if self._settings.cluster_keys:

@@ -119,7 +119,7 @@ class ClusterView:
 
 
 def _controller(name: str | None, nodes: list[dict[str, Any]]) -> str | None:
-    """Nodes that have lost the majority go on naming the last controller."""
+    """None without a majority. The metadata may be from before that was lost."""
     answers = {node["name"]: node["alive"] and not node["silent"] for node in nodes if node["voter"]}
     return name if answers.get(name) or 2 * sum(answers.values()) > len(answers) else None
 
