@@ -18,6 +18,7 @@ from typing import TypedDict
 import click
 from simulation.faults import PROFILES
 from simulation.run import Result, Simulation, simulate
+from transitions import check_transitions
 
 PROGRESS_SECONDS = 10.0
 
@@ -52,7 +53,7 @@ def main(
     replay: int | None,
 ) -> None:
     """Runs simulated clusters in which everything goes wrong, and says what was wrong with the brokers."""
-    logging.disable()  # what clients warn of is the point of all this
+    _prepare_process()
     flags = Flags(streams=streams, keys=keys)
     if replay is not None:
         sys.exit(_replay(replay, "mixed" if profile == "all" else profile, flags))
@@ -61,6 +62,11 @@ def main(
     count = seeds if minutes is None else sys.maxsize
     work = ((seed, names[seed % len(names)]) for seed in range(start, start + count))
     sys.exit(_run(work, until, jobs, flags))
+
+
+def _prepare_process() -> None:
+    logging.disable()  # what clients warn of is the point of all this
+    check_transitions()
 
 
 def _replay(seed: int, profile: str, flags: Flags) -> int:
@@ -104,7 +110,7 @@ def _results(work: Iterator[tuple[int, str]], until: float | None, jobs: int, fl
             if not more():
                 return
         return
-    with ProcessPoolExecutor(jobs, initializer=logging.disable) as pool:
+    with ProcessPoolExecutor(jobs, initializer=_prepare_process) as pool:
         waiting: set[Future[Result]] = set()
         for seed, profile in work:
             waiting.add(pool.submit(simulate, seed, profile, **flags))

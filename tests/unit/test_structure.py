@@ -1,4 +1,4 @@
-"""Rules for the shape of the source that no linter checks: no import cycles, and no class with too many methods."""
+"""Rules for the shape of the source that no linter checks: import cycles, sizes of classes, transition tables."""
 
 from __future__ import annotations
 
@@ -6,6 +6,13 @@ import ast
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
+
+import pytest
+from transitions import MACHINES
+
+from zbroker.replication.catch_up_throttle import CatchUpThrottle
+from zbroker.replication.follower_progress import FollowerProgress
+from zbroker.replication.replica import Replica
 
 ROOT = Path(__file__).parents[2]
 MAX_METHODS = 40
@@ -62,3 +69,30 @@ def test_no_class_has_too_many_methods() -> None:
         > MAX_METHODS
     }
     assert not large
+
+
+def sets_state(node: ast.AST) -> bool:
+    match node:
+        case ast.Assign([ast.Attribute(ast.Name("self"), "state" | "_state" | "life")], ast.Constant(str())):
+            return True
+    return False
+
+
+def test_every_class_that_sets_a_state_is_checked_against_its_table() -> None:
+    found = {
+        node.name
+        for tree in modules().values()
+        for node in tree.body
+        if isinstance(node, ast.ClassDef) and any(map(sets_state, ast.walk(node)))
+    }
+    assert found == {machine.__name__ for machine in (*MACHINES, FollowerProgress)}
+
+
+def test_a_transition_that_the_table_lacks_is_refused() -> None:
+    replica = object.__new__(Replica)
+    replica.state = "following"
+    with pytest.raises(AssertionError, match="from following to leading"):
+        replica.state = "leading"
+    session = FollowerProgress("n2", 1, CatchUpThrottle(1), state="waiting")
+    with pytest.raises(AssertionError, match="from waiting to streaming"):
+        session.state = "streaming"

@@ -11,7 +11,7 @@ absent     the metadata have a cluster, and not this    registering a new token 
 registering it is committed                              registered
 registering the disk does not continue what is committed failed     the node stops
 registered it is fenced: it was silent for too long     absent
-registered `RENEWAL_INTERVAL_MS` have passed                       registered a new token is saved, then proposed
+registered `RENEWAL_INTERVAL_MS` have passed            registered a new token is saved, then proposed
 any        a peer has a token of this disk that the     failed     the node stops
            disk lacks
 any        the same, and this node votes alone          absent     the metadata go on from what it has, each partition

@@ -18,7 +18,7 @@ idle        tombstones are gone that it never had,   truncating  the log is begu
             or what is compacted would be cut                    that is allowed; else `full_resync`
 idle        the leader's log is compacted where      truncating  that is noted, fsynced
             this one is to go on
-truncating  log Truncated                            following   acknowledged
+truncating  log Truncated                            idle        following at once if the logs agree now, else `behind`
 truncating  a probe of a newer session               truncating  kept: looked at, as idle, once the log is cut
 truncating  anything else                            truncating  dropped: the leader asks again
 following   an append that continues the log         following   appended; acknowledged when written and when flushed
@@ -27,7 +27,7 @@ following   an append behind a hole                  idle        `gap`
 following   the leader compacted what is to come     idle        `gap`: the next probe tells
 following   log AppendFailed                         idle        `full`
 following   records of the log are found damaged     idle        `gap`: the next probe has them copied again
-any         a probe of a newer session               as idle     the older session is over
+any         a probe of a newer session               idle        the older session is over; the probe is looked at
 any         an append of an older session            same        dropped: its leader has moved on
 =========== ======================================== =========== ======================================================
 """

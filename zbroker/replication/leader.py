@@ -23,7 +23,7 @@ waiting    `ready`                         probing    the follower has taken up 
 any        `full`                          waiting    probes again after `FULL_MS`
 any        `full_resync`                   waiting    out of the ISR with it; then a probe that allows the resync
 any        `full_resync` by an observer    waiting    `needs_snapshot` is set: applied metadata are never cut
-any        `stale`                         any        `newer_epoch` is set: the owner waits for the metadata that say so
+any        `stale`                         waiting    `newer_epoch` is set: the owner waits for the metadata that say so
 any        a new incarnation               probing    a new session, from the start
 any        a probe below the log start     waiting    metadata only: `needs_snapshot` is set; `resume` once it is there
 ========== =============================== ========== =================================================================

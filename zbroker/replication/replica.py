@@ -3,24 +3,25 @@
 Owns the change of roles: one at a time, in the order of their epochs, and never while the log is being cut. Never
 decides who leads: its owner hands it appointments, the controller's or its own election's.
 
-========= ================================== ========= ================================================================
-state     on                                 next      effect
-========= ================================== ========= ================================================================
-opening   log Opened                         idle      the newest appointment is taken up
-opening   log AppendFailed: it cannot be yet opening   `has_resigned`, where another replica is in sync
-idle      an appointment to follow           following a `Follower` of that epoch; so too once this node is up again
-idle      an appointment to lead             beginning the epoch is begun in the log
-beginning log EpochBegun of that epoch       leading   a `Leader` of that epoch; followers are probed
-beginning log AppendFailed: no room for it   beginning `has_resigned`, where another replica is in sync
-leading   log AppendFailed, batches were sent idle     `has_resigned`: this epoch may not use those offsets again
-idle      to lead, but records are damaged   idle      `has_resigned`, where another in-sync replica is up
-leading   damage is found                    idle      the same
-leading   an appointment of a newer epoch    idle      the role ends; what was not committed is the owner's to answer
-following an appointment of a newer epoch    idle      the same, once a cut that is under way is done
-any       close                              closing   the log is flushed and closed
-closing   log Closed                         closed
-any       log Broken                         failed    the node stops
-========= ================================== ========= ================================================================
+========= ======================================== ========= ===========================================================
+state     on                                       next      effect
+========= ======================================== ========= ===========================================================
+opening   `LogOpened`                              idle      the newest `LeaderAndIsr` is applied
+opening   `AppendFailed`: no room to open          opening   `has_resigned`, if another replica is in sync
+idle      another node leads, and this one is up   following a `Follower` of that epoch
+idle      this node is to lead                     beginning the epoch is begun in the log
+idle      the same, but records are damaged        idle      `has_resigned`, if another in-sync replica is up
+beginning `EpochBegun` of that epoch               leading   a `Leader` of that epoch; followers are probed
+beginning `AppendFailed`: no room for the epoch    beginning `has_resigned`, if another replica is in sync
+beginning a newer epoch, or another leader         idle      that is applied
+leading   the same                                 idle      the owner answers for what was not committed
+following the same                                 idle      not before a truncation under way is done
+leading   `AppendFailed` of batches that were sent idle      `has_resigned`: this epoch may not use those offsets again
+leading   damage is found                          idle      `has_resigned`, if another in-sync replica is up
+any       `close`                                  closing   the log is flushed and closed
+closing   `LogClosed`                              closed
+any       `LogFailed`                              failed    the node stops
+========= ======================================== ========= ===========================================================
 """
 
 from __future__ import annotations

@@ -4,15 +4,18 @@ Owns the member's id and epoch, and what it holds. Pure: it takes answers with t
 `NetworkClient`. Never reads a partition and never commits: it tells its owner (`consumer_coordinator`) of changes,
 and the owner says which partitions have been released.
 
-======== ==================================================== ======================================================
-state    means                                                goes on to
-======== ==================================================== ======================================================
-away     not in the group: not begun, left, or out            joining, by `join`, under a new id
-joining  a heartbeat with epoch 0 is to be answered           member, when it is; leaving, by `leave`
-member   each answered heartbeat is followed by the next,     away, when the coordinator says that it is out
-         which the coordinator holds while nothing is new     leaving, by `leave`
-leaving  a heartbeat with epoch -1 or -2 is to be answered    away, when it is, or when its time is up
-======== ==================================================== ======================================================
+======= ====================================== ======= =================================================================
+state   on                                     next    effect
+======= ====================================== ======= =================================================================
+away    `join`                                 joining a heartbeat with a new id and epoch 0
+joining the heartbeat is answered              member
+member  a heartbeat is answered                member  the next one, which the coordinator holds while nothing is new
+joining `leave`                                leaving a heartbeat with epoch -1, or -2 for a restart
+member  `leave`                                leaving the same
+leaving it is answered, or the time is up      away    `on_left`
+any     the coordinator refuses the member for away    the member owns nothing any more
+        good, or `end`
+======= ====================================== ======= =================================================================
 
 A partition, as the coordinator says it and as the member holds it:
 

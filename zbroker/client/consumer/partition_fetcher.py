@@ -3,17 +3,19 @@
 Pure: it takes metadata, replies and pushes with the time, and leaves requests in the `NetworkClient` and batches in the
 `PrefetchBuffer`. Never decides which partitions are read, and never decodes a record.
 
-========= ================================= ==========================================================
-state     means                             goes on to
-========= ================================= ==========================================================
-starting  where to begin is asked for       fetching
-fetching  batches are fetched, the next     live, once it is at the head and its subscription is heard
-          when one has come                 of
-live      batches are pushed; a gap or a    fetching, when the pushes fall silent, the leader changes
-          dropped tail is fetched           or the buffer is full
-stopped   paused, at its end, or an error   starting or fetching, by `apply_position` and
-          waits for the application         `resume_after_error`
-========= ================================= ==========================================================
+======== ================================================== ======== ===================================================
+state    on                                                 next     effect
+======== ================================================== ======== ===================================================
+starting the first offset is known                          fetching batches are fetched, one request at a time
+fetching it has caught up, and a push has arrived           live     batches are pushed; a gap is fetched
+live     pushes fall silent, a fetch fails, the leader      fetching
+         changes, or the buffer is full
+any      a seek, a reset of the offset, or a new topic of   starting the request in flight is abandoned
+         the same name
+any      a pause, the end with `until_end`, or an error for stopped  the subscription ends
+         the application
+stopped  the application calls again after an error         fetching or starting, if the error came in that state
+======== ================================================== ======== ===================================================
 
 A partition gets another leader: what is under way to the one before is abandoned, and the new one is asked and
 subscribed to at once. Its first answer to a fetch says whether its log still has the record before the position. Where

@@ -4,7 +4,7 @@ The `Route` of a `RoutedRequest` names the nodes: the leader of a partition, the
 node. `on_complete` is called exactly once. A `RoutedRequest` does no I/O: it sends through the `NetworkClient`.
 
 ======= ============================================ ======= ===========================================================
-state   event                                        next    effect
+state   on                                           next    effect
 ======= ============================================ ======= ===========================================================
 waiting the route names nodes, no pause is on        asked   the first node is asked
 waiting the route says that no node ever can         done    the route's error
