@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from time import monotonic
+
 import pytest
 import zmq
 from gateway.kafka_clients import NOW, WAIT, batch, batches_in, stored, values_in
@@ -173,6 +175,24 @@ def test_15_a_consumer_reaches_the_end_of_a_compacted_topic(node, raw, admin, na
     for offset in range(4):
         last = batches_in(raw.fetch(name, offset).records)[-1]
         assert last.base_offset + last.last_offset_delta + 1 == raw.offset_at(name, -1).offset == 4
+
+
+@pytest.mark.soak
+def test_15_only_the_last_batch_of_a_response_is_empty(raw, admin, name):
+    """kafka-go panics at two empty batches in a row, and goes back to offset 1 after one that comes alone and early."""
+
+    def counts(**fields):
+        return [len(list(each)) for each in batches_in(raw.fetch(name, **fields).records)]
+
+    admin.create_topic(name, cleanup="compact", segment_age="50ms", tombstone_grace="0ms", min_dirty=1)
+    for value in (b"a", b"b", None):  # each producer's last batch stays, even without records
+        raw.produce(name, batch(value, key=b"gone", base_sequence=0, **raw.new_producer()))
+    wait_for(lambda: not any(values_in(raw.fetch(name, offset)) for offset in range(3)), WAIT, "compaction")
+    asked_at = monotonic()
+    assert counts(max_wait_ms=100) == [0]
+    assert monotonic() - asked_at > 0.1
+    raw.produce(name, batch(b"new", key=b"kept"))
+    assert counts(max_wait_ms=30_000) == [1]
 
 
 def test_16_a_search_by_time_finds_the_first_record_that_is_as_late_or_nothing(raw, topic):

@@ -154,7 +154,8 @@ def to_kafka(chunk: Buffer, at: int, header: BatchHeader, codec: int = codecs.NO
 
 def gap(start: int, end: int) -> bytearray:
     """A batch without records, which takes a consumer over offsets whose batches compaction has removed."""
-    last = min(end - start, native.MAX_SPAN) - 1
+    start = max(start, end - native.MAX_SPAN)
+    last = end - start - 1
     return _sealed(
         bytearray(HEADER.pack(start, HEADER.size - LENGTH_END, -1, MAGIC, 0, 0, last, -1, -1, -1, -1, -1, 0))
     )

@@ -1,4 +1,9 @@
-"""Fetch and ListOffsets. A fetch reads what there is, from `tails` or from the leaders, and then waits for pushes."""
+"""Fetch and ListOffsets. A fetch reads what there is, from `tails` or from the leaders, and then waits for pushes.
+
+Compaction leaves gaps, and batches without records. kafka-go panics at two such batches in a row. It goes back to
+offset 1 if it gets nothing but one of them before its own deadline. So a fetch reads on behind a gap and waits for
+records as usual. Only a gap at the end of the response becomes a batch.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +24,8 @@ from zbroker.protocol.batch import Buffer, iter_batches
 RESPONSE_MAX, RESPONSE_SHORT = 8 << 20, 256 << 10
 """Bytes of records in a response, and while memory is short. The first batch always fits."""
 WAIT_MAX = 30.0
+GAP_DELAY = 0.005
+"""Seconds by which a response with nothing but a gap is late. kafka-go rounds its deadline down."""
 RECHECK = 1.0
 """Seconds after which a waiting fetch looks whether its leaders still push."""
 WAVE_MIN, WAVE_MAX = 8, 64
@@ -40,10 +47,15 @@ class _Part:
         self.name, self.topic_id = name, ""
         self.number: int = wanted.partition
         self.offset: int = wanted.fetch_offset
+        self.batches_end = self.offset
         self.max_bytes: int = wanted.partition_max_bytes
         self.batches: list[Buffer] = []
         self.code = Code.NONE
         self.high_watermark = self.log_start_offset = -1
+
+    @property
+    def ends_with_gap(self) -> bool:
+        return self.batches_end < self.offset and not self.code
 
     def response(self) -> Fields:
         return {
@@ -52,7 +64,7 @@ class _Part:
             "high_watermark": self.high_watermark,
             "last_stable_offset": self.high_watermark,
             "log_start_offset": self.log_start_offset,
-            "records": self.batches,
+            "records": self.batches + ([records.gap(self.batches_end, self.offset)] if self.ends_with_gap else []),
         }
 
 
@@ -94,9 +106,14 @@ class _Fetch:
         while True:
             await self._read_from_leaders([part for part in self._parts if not part.code and not self._read_tail(part)])
             left = deadline - monotonic()
-            if self._is_urgent or self._size >= self._request.min_bytes or left <= 0:
+            if self._is_urgent or self._size >= self._request.min_bytes:
                 break
-            await self._wait(min(left, RECHECK))
+            gaps = [part for part in self._parts if part.ends_with_gap]
+            left += GAP_DELAY if gaps else 0
+            if left <= 0:
+                break
+            if not any(part.offset < part.high_watermark for part in gaps):
+                await self._wait(min(left, RECHECK))
 
     def _tail(self, part: _Part) -> Tail | None:
         return self._client.tails.by_id.get((part.topic_id, part.number))
@@ -142,6 +159,7 @@ class _Fetch:
             return
         assert isinstance(reply, messages.FetchReply)
         part.high_watermark, part.log_start_offset = reply.high_watermark, reply.log_start_offset
+        asked_for = part.offset
         try:
             for at, header in iter_batches(chunk or b""):
                 if not self._has_room(part, header.uncompressed_size):
@@ -150,10 +168,9 @@ class _Fetch:
         except ZBrokerError as error:
             self._fail(part, CorruptBatch(str(error)))
             return
-        if part.offset < reply.next_offset:
-            self._add(part, records.gap(part.offset, reply.next_offset), records.HEADER.size)
+        part.offset = max(part.offset, reply.next_offset)
         if part.offset < reply.high_watermark:
-            self._is_urgent = True
+            self._is_urgent |= bool(part.batches) or part.offset == asked_for
         elif self._request.max_wait_ms > 0:
             self._client.tails.follow(part.name, part.topic_id, part.number, monotonic())
 
@@ -164,8 +181,11 @@ class _Fetch:
         return fits
 
     def _add(self, part: _Part, batch: Buffer, size: int) -> None:
-        part.batches.append(batch)
         part.offset = records.next_offset(batch)
+        if len(batch) == records.HEADER.size:
+            return
+        part.batches.append(batch)
+        part.batches_end = part.offset
         part.max_bytes -= size
         self._size += size
         self._session.gateway.fetched += size
