@@ -55,6 +55,13 @@ def test_versions_that_are_not_offered_get_a_code(raw, topic):
     assert raw.ask("Fetch", 13).error_code == raw.produce(topic, GOOD, version=2).error_code == Code.UNSUPPORTED_VERSION
 
 
+def test_the_versions_that_an_old_sarama_sends_without_asking(raw, topic):
+    raw.ask("OffsetCommit", 1, group_id=topic, topics=[{"name": topic, "partitions": [{"committed_offset": 7}]}])
+    assert raw.committed(topic) == [7]
+    (found,) = raw.ask("DescribeConfigs", 0, resources=[{"resource_type": 2, "resource_name": topic}]).results
+    assert {each.is_default for each in found.configs} == {True}
+
+
 BAD_BATCHES = {
     "nothing": (b"", Code.INVALID_RECORD),
     "cut short": (GOOD[:-1], Code.INVALID_RECORD),

@@ -37,7 +37,8 @@ APIS = {
     1: Api("Fetch", 4, 12, fetch.fetch),
     2: Api("ListOffsets", 1, 6, fetch.list_offsets),
     3: Api("Metadata", 0, 12, cluster.metadata),
-    8: Api("OffsetCommit", 2, 9, offsets.offset_commit),
+    # Sarama 1.40 sends version 1, and version 0 of DescribeConfigs, whatever is offered.
+    8: Api("OffsetCommit", 1, 9, offsets.offset_commit),
     9: Api("OffsetFetch", 1, 9, offsets.offset_fetch),
     10: Api("FindCoordinator", 0, 4, membership.find_coordinator),
     11: Api("JoinGroup", 0, 9, membership.join_group),
@@ -53,7 +54,7 @@ APIS = {
     20: Api("DeleteTopics", 1, 6, topics.delete_topics),
     21: Api("DeleteRecords", 0, 2, topics.delete_records),
     22: Api("InitProducerId", 0, 4, produce.init_producer_id),
-    32: Api("DescribeConfigs", 1, 4, topics.describe_configs),
+    32: Api("DescribeConfigs", 0, 4, topics.describe_configs),
     33: Api("AlterConfigs", 0, 2, topics.alter_configs),
     36: Api("SaslAuthenticate", 0, 2, cluster.sasl_authenticate, needs_login=False),
     37: Api("CreatePartitions", 0, 3, topics.create_partitions),

@@ -207,6 +207,7 @@ def _topic_configs(client: ClusterClient, topic: messages.Topic) -> list[Fields]
             "name": name,
             "value": value,
             "config_source": FROM_DEFAULT if value == defaults[name] else FROM_TOPIC,
+            "is_default": value == defaults[name],
             "config_type": CONFIGS[name].type if name in CONFIGS else STRING,
         }
         for name, value in values.items()
