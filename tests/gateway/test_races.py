@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from contextlib import closing
 
-from gateway.kafka_clients import WAIT
+from gateway.kafka_clients import WAIT, batch
 
 from zbroker.client.network.network_client import Transmit
-from zbroker.kafka import gateway
+from zbroker.kafka import gateway, wire
+from zbroker.kafka.apis import fetch
+from zbroker.kafka.cluster_client import ClusterClient
 from zbroker.kafka.errors import Code
 from zbroker.kafka.request_loop import Call, RequestLoop
+from zbroker.kafka_settings import GatewaySettings
 from zbroker.protocol import messages
+from zbroker.security.keys import find_key
 from zbroker.testing.nodes import wait_for
-from zbroker.units import Address
+from zbroker.units import Address, parse_address
 
 
 class Member:
@@ -85,6 +90,30 @@ def test_a_new_batch_stays_behind_those_that_waited_for_the_former_leader():
     submit(*[b"in flight"] * core.network.free_slots(Address("127.0.0.1", 1)), b"first")
     elect(2)
     assert submit(b"second") == [b"first", b"second"]
+
+
+def gateway_of(node):
+    """A gateway in this process, without a port."""
+    servers = (parse_address(node.servers),)
+    settings = GatewaySettings(servers=servers, listen=servers[0], advertised=servers[0], node="node1")
+    return gateway.Gateway(settings, ClusterClient(servers, find_key(node.key)))
+
+
+def test_batches_beyond_a_response_are_neither_held_nor_skipped(node, raw, topic, monkeypatch):
+    raw.send_produce(topic, batch(b"a"), batch(b"b"))
+    raw.receive()
+    bodies, complete = [], ClusterClient._complete
+    monkeypatch.setattr(fetch, "RESPONSE_MAX", 1)
+    monkeypatch.setattr(ClusterClient, "_complete", lambda *given: (bodies.append(given[-1]), complete(*given)))
+    data = wire.encode("FetchRequest", 4, {"topics": [{"topic": topic, "partitions": [{}, {"partition": 1}]}]})
+
+    async def fetch_both():
+        session = gateway.Session(gateway_of(node), "")
+        with closing(session.client):
+            return await fetch.fetch(session, wire.codec("FetchRequest", 4).read(wire.Reader(data)))
+
+    partitions = asyncio.run(fetch_both())["responses"][0]["partitions"]
+    assert sum(len(each["records"]) for each in partitions) == sum(map(bool, bodies)) == 1
 
 
 def test_the_event_loop_turns_between_long_transcodings(monkeypatch):

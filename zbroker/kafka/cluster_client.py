@@ -20,7 +20,7 @@ from zbroker.errors import (
     clone_error,
     error_from_code,
 )
-from zbroker.kafka.request_loop import Call, Completed, Event, Partition, Pushed, RequestLoop
+from zbroker.kafka.request_loop import Allowance, Call, Completed, Event, Partition, Pushed, RequestLoop
 from zbroker.kafka.tails import Tails
 from zbroker.protocol import messages
 from zbroker.security.keys import KeyFile
@@ -75,6 +75,7 @@ class ClusterClient:
         target: Partition | str | None = None,
         body: Body = None,
         timeout: float = TIMEOUT,
+        allowance: Allowance | None = None,
     ) -> asyncio.Future[Outcome]:
         """Sends a request, in the order of these calls. The future never raises: an error is its result."""
         future: asyncio.Future[Outcome] = self._loop.create_future()
@@ -83,7 +84,7 @@ class ClusterClient:
             return future
         if not self._outbox:
             self._loop.call_soon(self._flush)
-        self._outbox.append(Call(message, target, body, timeout, future))
+        self._outbox.append(Call(message, target, body, timeout, future, allowance))
         self._pending.add(future)
         return future
 

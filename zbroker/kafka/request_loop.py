@@ -39,6 +39,21 @@ SILENCE_MAX = 35.0
 """Seconds after which a node that has not answered a call is reconnected. That fails the calls of other clients too."""
 
 
+class Allowance:
+    """Bytes of batches that some fetches may bring together. A node sends one batch, however little is asked for."""
+
+    def __init__(self, size: int) -> None:
+        self._left = size
+
+    def admit(self, reply: messages.FetchReply, body: Body) -> Body:
+        """The body to keep. Once the allowance is used up, a reply loses its batches and covers no offsets."""
+        if self._left <= 0:
+            reply.next_offset = 0
+            return None
+        self._left -= len(body or b"")
+        return body
+
+
 class Call(NamedTuple):
     """A request to a partition's leader, to a node by its name, or (None) to the node that its type needs."""
 
@@ -47,6 +62,7 @@ class Call(NamedTuple):
     body: Body
     timeout: float
     token: Any
+    allowance: Allowance | None = None
 
 
 class Completed(NamedTuple):
@@ -138,7 +154,10 @@ class RequestLoop(LoopHandler):
     def _on_reply(self, request: InFlightRequest, outcome: ReplyOrError, body: Body, now: float) -> None:
         if isinstance(outcome, ZBrokerError) and (outcome.hint == "refresh" or outcome.outcome_unknown):
             self.metadata.refresh_urgently(now)
-        self._events.append(Completed(self._in_flight.pop(request).token, outcome, body))
+        call = self._in_flight.pop(request)
+        if call.allowance is not None and isinstance(outcome, messages.FetchReply):
+            body = call.allowance.admit(outcome, body)  # on this thread, because the event loop may be far behind
+        self._events.append(Completed(call.token, outcome, body))
 
     def _on_metadata(self, now: float) -> None:
         """A leader whose machine is off never answers, so its calls end once it is known to lead no more."""

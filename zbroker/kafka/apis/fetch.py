@@ -16,6 +16,7 @@ from zbroker.kafka import codecs, records
 from zbroker.kafka.cluster_client import ClusterClient, Outcome
 from zbroker.kafka.errors import REFUSALS, Code, KafkaError, Refusal, code_of, failure
 from zbroker.kafka.gateway import Session
+from zbroker.kafka.request_loop import Allowance
 from zbroker.kafka.tails import Tail
 from zbroker.kafka.wire import Fields, Message
 from zbroker.protocol import messages
@@ -139,18 +140,19 @@ class _Fetch:
         while parts and not (self._is_urgent and self._size > self._max_bytes // 2):
             wave, parts, before = parts[:width], parts[width:], self._size
             share = max(1, (self._max_bytes - self._size) // len(wave))
+            allowance = Allowance(RESPONSE_MAX)
             async with self._session.gateway.readers:
-                for part, sent in [(part, self._send(part, min(share, self._room(part)))) for part in wave]:
+                for part, sent in [(part, self._send(part, min(share, self._room(part)), allowance)) for part in wave]:
                     await self._session.gateway.turns.run(partial(self._on_reply, part, await sent))
                     if part.batches and len(wave) > 1:
                         await asyncio.sleep(0)  # transcoding took a while, and others wait
             width = min(2 * width, WAVE_MAX) if self._size - before < share else WAVE_MIN
 
-    def _send(self, part: _Part, max_bytes: int) -> asyncio.Future[Outcome]:
+    def _send(self, part: _Part, max_bytes: int, allowance: Allowance) -> asyncio.Future[Outcome]:
         message = messages.Fetch(
             topic=part.name, topic_id=part.topic_id, partition=part.number, offset=part.offset, max_bytes=max_bytes
         )
-        return self._client.send(message, (part.name, part.number))
+        return self._client.send(message, (part.name, part.number), allowance=allowance)
 
     def _on_reply(self, part: _Part, outcome: Outcome) -> None:
         reply, chunk = outcome
