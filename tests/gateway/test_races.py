@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections import deque
-from contextlib import closing
+from contextlib import ExitStack, closing
 
-from gateway.kafka_clients import WAIT, batch
+from gateway.kafka_clients import WAIT, batch, frame
 
 from zbroker.client.network.network_client import Transmit
 from zbroker.kafka import gateway, wire
 from zbroker.kafka.apis import fetch
 from zbroker.kafka.cluster_client import ClusterClient
+from zbroker.kafka.connection import Connection
 from zbroker.kafka.errors import Code
 from zbroker.kafka.request_loop import Call, RequestLoop
 from zbroker.kafka_settings import GatewaySettings
@@ -114,6 +116,24 @@ def test_batches_beyond_a_response_are_neither_held_nor_skipped(node, raw, topic
 
     partitions = asyncio.run(fetch_both())["responses"][0]["partitions"]
     assert sum(len(each["records"]) for each in partitions) == sum(map(bool, bodies)) == 1
+
+
+def test_a_small_request_overtakes_a_flood_and_each_answer_is_a_sign_of_life(node, monkeypatch, capfd):
+    monkeypatch.setattr(gateway, "LONG_TURN", -1)
+    monkeypatch.setattr(gateway, "LIFE_INTERVAL", 0, raising=False)
+
+    async def order_of_answers(sizes):
+        shared, answered = gateway_of(node), asyncio.Queue()
+        monkeypatch.setattr(Connection, "_respond", lambda *given: answered.put_nowait(given[3]))
+        with closing(shared.client), ExitStack() as stack:
+            for size in sizes:
+                ours, theirs = map(stack.enter_context, socket.socketpair())
+                ours.sendall(frame(18, 0, bytes(size), correlation_id=size))
+                stack.enter_context(closing(Connection(shared, set(), ""))).start(theirs, None)
+            return [await answered.get() for _ in sizes]
+
+    assert asyncio.run(order_of_answers([2000, 2001, 2002, 0])) == [0, 2000, 2001, 2002]
+    assert capfd.readouterr().out == "...."
 
 
 def test_the_event_loop_turns_between_long_transcodings(monkeypatch):

@@ -12,6 +12,7 @@ import socket
 import struct
 from collections import deque
 from collections.abc import Awaitable, Callable
+from functools import partial
 from time import monotonic
 from typing import Any, NamedTuple
 
@@ -30,6 +31,8 @@ GREETING_TIMEOUT, IDLE_TIMEOUT = 30.0, 600.0
 """Seconds for the login, and without progress afterwards."""
 TURN = 0.002
 """Seconds after which a connection with more requests lets the others go first."""
+SMALL_REQUEST = 1024
+"""Bytes up to which a request is decoded at once, so that heartbeats do not queue behind large requests."""
 CLIENT_ID_MAX = 200
 ELEMENT_BYTES = 1000
 """About what one element of a request's arrays takes in memory while the request is handled."""
@@ -181,6 +184,7 @@ class Connection(asyncio.Protocol):
         try:
             while self in self._connections:
                 await step()
+                self._gateway.show_life()
                 self._count_memory()
         except (EOFError, CloseConnection) as reason:
             self.close(str(reason))
@@ -223,9 +227,9 @@ class Connection(asyncio.Protocol):
         if not api.min_version <= version <= api.max_version:
             self._refuse_version(key, version, correlation_id)
             return
-        if wire.is_flexible(f"{api.name}Request", version):
-            reader.skip_tags()
-        request = wire.codec(f"{api.name}Request", version).read(reader)
+        decode = partial(_decode, f"{api.name}Request", version, reader)
+        turns = self._gateway.turns if key == PRODUCE else self._gateway.decoding
+        request = decode() if self._handling <= SMALL_REQUEST else await turns.run(decode)
         self._handling += reader.elements * ELEMENT_BYTES
         self._count_memory()
         self._is_waiting = api.name in ("Fetch", "JoinGroup", "SyncGroup")
@@ -259,6 +263,12 @@ class Connection(asyncio.Protocol):
         self._pipeline_bytes -= pending.size
         if not self._wanted:  # else the next request waits only for its bytes
             self._changed.set()
+
+
+def _decode(name: str, version: int, reader: wire.Reader) -> Any:
+    if wire.is_flexible(name, version):
+        reader.skip_tags()
+    return wire.codec(name, version).read(reader)
 
 
 def _check_size(size: int, limit: int) -> None:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
+import os
 import socket
 from collections.abc import Callable
 from time import monotonic
+from typing import TypeVar
 
 from zbroker.kafka.classic_coordinator import ClassicCoordinator
 from zbroker.kafka.cluster_client import ClusterClient
@@ -22,7 +25,10 @@ MEMORY_MAX = 512 << 20
 READERS_MAX = 32
 """Fetches that read from the nodes at a time."""
 LONG_TURN = 0.02
-"""Seconds of transcoding after which no other connection transcodes in the same turn of the event loop."""
+"""Seconds of work after which the other connections' work waits for the next turn of the event loop."""
+LIFE_INTERVAL = 0.25
+
+T = TypeVar("T")
 
 
 class Turns:
@@ -33,14 +39,19 @@ class Turns:
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
+        self._spent = 0.0
 
-    async def run(self, transcode: Callable[[], None]) -> None:
+    async def run(self, work: Callable[[], T]) -> T:
         """Calls a function, in the order of these calls."""
         async with self._lock:
             started_at = monotonic()
-            transcode()
-            if monotonic() - started_at > LONG_TURN:
-                await asyncio.sleep(0)
+            try:
+                return work()
+            finally:  # a request may be malformed at its very end
+                self._spent += monotonic() - started_at
+                if self._spent > LONG_TURN:
+                    self._spent = 0.0
+                    await asyncio.sleep(0)
 
 
 class Gateway:
@@ -50,6 +61,8 @@ class Gateway:
         client: with the gateway's own key. If there is a key, no client's request goes through it.
         memory: bytes that the connections hold.
         fetched: bytes that fetches have collected for their responses.
+        turns: for the work on records.
+        decoding: for large requests without records, so that records do not queue behind them.
     """
 
     def __init__(self, settings: GatewaySettings, client: ClusterClient) -> None:
@@ -62,8 +75,16 @@ class Gateway:
         self.sequences = Sequences()
         self.memory = self.fetched = 0
         self.readers = asyncio.Semaphore(READERS_MAX)
-        self.turns = Turns()
+        self.turns, self.decoding = Turns(), Turns()
         self.session_ids = itertools.count()
+        self._life_due = 0.0
+
+    def show_life(self) -> None:
+        """Tells the node that its gateway does not hang. A timer alone comes too late if thousands of requests wait."""
+        if self.settings.node and (now := monotonic()) >= self._life_due:
+            self._life_due = now + LIFE_INTERVAL
+            with contextlib.suppress(BrokenPipeError):  # the node has died, and the gateway is about to end
+                os.write(1, b".")
 
     @property
     def is_short_of_memory(self) -> bool:

@@ -113,8 +113,7 @@ class _Server:
     async def tick(self) -> None:
         gateway = self.gateway
         while gateway.client.error is None:
-            if gateway.settings.node:
-                os.write(1, b".")  # the node kills a gateway that hangs
+            gateway.show_life()
             now = monotonic()
             for connection in list(self._connections):
                 if gateway.monitor.is_cut_off:
