@@ -60,6 +60,7 @@ def pytest_collection_finish() -> None:
     """Hides the collected tests from the garbage collector: each visit to them would stop every thread of a test."""
     gc.collect()
     gc.freeze()
+    gc.set_threshold(20_000)  # simulations make many objects and few cycles
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

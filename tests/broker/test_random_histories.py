@@ -1,6 +1,6 @@
 """Random lives of a node, from seeds: nothing acknowledged is lost, doubled or invented, whatever the disk does.
 
-A failing seed replays: pytest tests/broker/test_random_histories.py -k "seed12-"
+A failing seed replays: pytest tests/broker/test_random_histories.py -m "" -k "seed12-"
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 import pytest
 from broker.simulated_node import SimulatedNode, batch, rows
+from seeds import seeds
 
 from zbroker.protocol.messages import ErrorReply, Fetch, InitProducerId, Produce
 
@@ -191,7 +192,7 @@ def crash(history: History) -> None:
 
 
 @pytest.mark.parametrize("fsync", ["always", "never"])
-@pytest.mark.parametrize("seed", range(SEEDS), ids=lambda seed: f"seed{seed}")
+@pytest.mark.parametrize("seed", seeds(SEEDS), ids=lambda seed: f"seed{seed}")
 def test_nothing_acknowledged_is_lost(seed: int, fsync: str) -> None:
     history = live(seed, fsync)
     history.check()

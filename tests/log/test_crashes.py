@@ -9,6 +9,7 @@ import os
 
 import pytest
 from log.histories import History
+from seeds import seeds
 
 pytestmark = pytest.mark.slow  # the same decisions on every Python
 
@@ -17,7 +18,7 @@ ROUNDS = int(os.environ.get("ZBROKER_ROUNDS", "1"))
 CHUNKS, SEEDS, STEPS = 20, 75, 60
 
 
-@pytest.mark.parametrize("chunk", range(1 if CHOSEN else CHUNKS))
+@pytest.mark.parametrize("chunk", seeds(1 if CHOSEN else CHUNKS))
 def test_no_history_loses_what_was_flushed(chunk: int) -> None:
     size = SEEDS * ROUNDS
     for seed in [int(CHOSEN)] if CHOSEN else range(chunk * size, (chunk + 1) * size):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from metadata.quorum_simulation import TIMEOUT, QuorumSimulation
+from seeds import seeds
 
 from zbroker.errors import DataFolderError
 from zbroker.log import file_names
@@ -87,7 +88,7 @@ def history(seed: int, steps: int = 500) -> QuorumSimulation:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", seeds(SEEDS))
 def test_what_raft_promises(seed: int) -> None:
     world = history(seed)
     world.check_healed()

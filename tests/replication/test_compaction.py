@@ -10,6 +10,7 @@ from log.cleaner.keyed_log import keyed_batch
 from replication.compaction_simulation import GRACE, CompactionSimulation
 from replication.test_follower import FollowerHarness
 from replication.test_replication import fault
+from seeds import seeds
 
 from zbroker.protocol import compacted_batch
 
@@ -226,7 +227,7 @@ def be_away(world: CompactionSimulation) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("flushed", [True, False])
-@pytest.mark.parametrize("seed", [int(CHOSEN)] if CHOSEN else range(100))
+@pytest.mark.parametrize("seed", [int(CHOSEN)] if CHOSEN else seeds(100))
 def test_no_key_is_lost_and_no_deleted_one_comes_back(seed: int, flushed: bool) -> None:
     world = history(seed, flushed=flushed)
     world.check_healed()

@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from seeds import seeds
 from simulation.faults import PROFILES, Faults
 from simulation.run import Simulation, simulate
 
@@ -22,7 +23,7 @@ SEEDS = 2
 """Of each profile: whoever changes what is decided here runs hundreds, by the command above."""
 
 
-@pytest.mark.parametrize("seed", range(1000, 1000 + SEEDS))
+@pytest.mark.parametrize("seed", seeds(SEEDS, first=1000))
 @pytest.mark.parametrize("profile", PROFILES)
 def test_a_cluster_keeps_its_promises_whatever_happens(profile: str, seed: int, pytestconfig: pytest.Config) -> None:
     result = simulate(seed, profile)

@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import doctest
 import importlib
-import pkgutil
+from pathlib import Path
 
 import pytest
 
 import zbroker
 
+PACKAGE = Path(zbroker.__file__).parent
 MODULES = sorted(
-    module.name
-    for module in pkgutil.walk_packages(zbroker.__path__, "zbroker.")
-    if not module.name.endswith("__main__")
+    ".".join(file.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__")
+    for file in PACKAGE.rglob("*.py")
+    if b">>> " in file.read_bytes()
 )
 
 
 @pytest.mark.parametrize("name", MODULES)
 def test_examples(name: str) -> None:
     module = importlib.import_module(name)
-    assert doctest.testmod(module).failed == 0
+    failed, attempted = doctest.testmod(module)
+    assert attempted
+    assert not failed

@@ -9,6 +9,7 @@ import pytest
 from log.cleaner.keyed_log import COMPACT, Keyed, keyed_batch
 from log.world import FOLDER, World
 from msgspec.structs import replace
+from seeds import seeds
 
 from zbroker.log import CompactionDone, DuplicateBatch, LogStartMoved
 from zbroker.log.verifier import verify_folder
@@ -148,7 +149,7 @@ CHOSEN = os.environ.get("ZBROKER_SEED")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [int(CHOSEN)] if CHOSEN else range(150))
+@pytest.mark.parametrize("seed", [int(CHOSEN)] if CHOSEN else seeds(150))
 def test_histories(seed: int) -> None:
     """Everything at once, in any order: writes, compactions, moves of the log start, kills and power failures."""
     try:
