@@ -58,8 +58,8 @@ def groups() -> Operation[list[GroupSummary]]:
 
 def describe_group(name: str) -> Operation[GroupDescription]:
     """See `Admin.describe_group`."""
+    reply = yield from _describe(name)  # first, because it finds out if the former coordinator is cut off
     coordinator = yield from ask(messages.FindCoordinator(group=name), messages.FindCoordinatorReply)
-    reply = yield from _describe(name)
     topics = {one.topic for one in reply.offsets} | {one.topic for each in reply.members for one in each.assignment}
     return group_description(name, coordinator.node, reply, (yield from _high_watermarks(topics)))
 

@@ -8,6 +8,7 @@ event                                           effect
 the coordinator is not known                    nodes are asked until one knows it
 a request to it fails (`on_failure`)            it is looked up after a growing pause; if the error names another
                                                 node, that node is used at once
+it is not ready, or does not answer in time     the same; other nodes are asked first, for the metadata too
 the metadata say that its node is down          it is looked up at once
 a request to it is answered (`on_success`)      the next pause is short again
 =============================================== ==============================================================
@@ -22,7 +23,7 @@ from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import NetworkClient, ReplyOrError
 from zbroker.client.network.routed_request import RoutedRequest
 from zbroker.client.network.routes import AnyNode
-from zbroker.errors import NotCoordinator, StaleMemberEpoch, ZBrokerError
+from zbroker.errors import NotCoordinator, NotReady, RequestTimedOut, StaleMemberEpoch, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.units import Address
 
@@ -117,12 +118,16 @@ class CoordinatorLocator:
             self.address = self._metadata.nodes.get(name)
             if self.address is not None:
                 return None
+        if isinstance(error, NotReady | RequestTimedOut):  # if the node is cut off, it names itself for ever
+            self._metadata.on_failure(address, error, now)
+            self._metadata.refresh_urgently(now)
         self._retry_at = now + self._retries.after(error)
         return None
 
-    def on_success(self, _address: Address) -> None:
+    def on_success(self, address: Address) -> None:
         """The coordinator has answered."""
         self._retries.reset()
+        self._metadata.on_success(address)
 
     def no_answer(self, last: ZBrokerError | None) -> ZBrokerError:
         """Which nodes did not answer, and why."""
