@@ -8,7 +8,7 @@ event                                           effect
 the coordinator is not known                    nodes are asked until one knows it
 a request to it fails (`on_failure`)            it is looked up after a growing pause; if the error names another
                                                 node, that node is used at once
-it is not ready, or does not answer in time     the same; other nodes are asked first, for the metadata too
+it names no other node, or does not answer      other nodes are asked first, for the metadata too
 the metadata say that its node is down          it is looked up at once
 a request to it is answered (`on_success`)      the next pause is short again
 =============================================== ==============================================================
@@ -118,7 +118,7 @@ class CoordinatorLocator:
             self.address = self._metadata.nodes.get(name)
             if self.address is not None:
                 return None
-        if isinstance(error, NotReady | RequestTimedOut):  # if the node is cut off, it names itself for ever
+        if isinstance(error, NotCoordinator | NotReady | RequestTimedOut):  # a cut-off node names itself for ever
             self._metadata.on_failure(address, error, now)
             self._metadata.refresh_urgently(now)
         self._retry_at = now + self._retries.after(error)

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from zbroker.client.network.backoff import is_leadership_change
 from zbroker.client.network.metadata import MetadataCache
-from zbroker.errors import NotLeader, RequestTimedOut, ServersUnreachable, UnknownPartition, ZBrokerError
+from zbroker.errors import NotLeader, NotReady, RequestTimedOut, ServersUnreachable, UnknownPartition, ZBrokerError
 from zbroker.units import Address
 
 
@@ -96,10 +96,12 @@ class PartitionLeader(AnyNode):
         leader = self._metadata.leader(self._topic, self._partition)
         return leader is None or leader.address in (None, address)
 
-    def on_failure(self, _address: Address, error: ZBrokerError, now: float) -> Address | None:
+    def on_failure(self, address: Address, error: ZBrokerError, now: float) -> Address | None:
         """There may be another leader: takes it from the error, or has the metadata refreshed."""
         if isinstance(error, NotLeader):
             self._metadata.on_not_leader(self._topic, self._partition, error.details, now)
+        if isinstance(error, NotReady | RequestTimedOut):  # if the node is cut off, its metadata stay old
+            self._metadata.on_failure(address, error, now)
         if is_leadership_change(error):
             self._metadata.refresh_urgently(now)
         return None
