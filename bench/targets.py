@@ -187,18 +187,16 @@ WHY = (
     (
         "latency of three",
         (
-            "Three nodes, producer and consumer share two cores, and at a thousand records a second, each sent alone, "
-            "they take most of both (see Wakes): records queue. About a third of it is the kernel waking threads, the "
-            "rest Python at the leader and both followers, with no single place in it; fewer threads on a record's way "
-            "would change it, and a machine for each node."
+            "Three nodes, the producer and the consumer share two cores, so records queue for them (see Wakes). The "
+            "time goes to waking threads, and to many small Python calls in the leader and both followers."
         ),
     ),
     ("three replicas", "Three nodes in Python and the producer share two cores and one disk."),
     (
         "latency",
         (
-            "A record sent alone wakes seven threads one after the other, from the producer's to the consumer's. Each "
-            "takes its time to wake up, and some more for its Python: below is where the time goes, stage by stage."
+            "A lone record wakes seven threads one after the other, four of them libzmq's. The next section shows "
+            "where the time goes, stage by stage."
         ),
     ),
     (
