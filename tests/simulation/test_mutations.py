@@ -177,8 +177,8 @@ def elect_who_is_out_of_sync(patch: Patch) -> None:
     """Where nobody in sync is up, whoever is up leads (an unclean election that nobody asked for)."""
     real = partition_leaders.fence_node
 
-    def fence(state: Any, node: str, reason: Any) -> Any:
-        records = real(state, node, reason)
+    def fence(state: Any, node: str, *args: Any) -> Any:
+        records = real(state, node, *args)
         changed = []
         for record in records:
             if isinstance(record, LeaderChanged) and record.leader is None:
@@ -306,6 +306,7 @@ MISTAKES: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
     (forget_sequences, "network", 0),
     (lead_whoever_is_back_last, "dark", 1),
     (wait_for_nobody, "dark", 1),
+    (elect_who_is_out_of_sync, "dark", 1),
     (refuse_without_confirmation, "network", 4),
     (forget_where_logs_ended, "network", 0),
     (count_age_by_wall_clocks, "clocks", 0),
@@ -319,7 +320,6 @@ MISTAKES: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
 RARE: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
     (lead_on_after_a_restart, DEPOSED, 0),
     (ignore_pending, "mixed", 20),
-    (elect_who_is_out_of_sync, "process", 45),
     (take_torn_writes_for_damage, "disk", 20),
 ]
 """Those that matter in one seed of twenty or less: tests of their own layer notice them each time."""
