@@ -268,7 +268,7 @@ def test_who_waits_for_records_of_a_node_that_cannot_be_reached_is_told(
                 with pytest.raises(ServersUnreachable, match=said):
                     consumer.poll(10)
         with (
-            Producer(cluster.servers, delivery_timeout=1.0) as producer,
+            Producer(cluster.servers, delivery_timeout=3.0) as producer,  # the grace begins after the name's look-up
             pytest.raises(DeliveryTimeout, match=said),
         ):
             producer.send("t", b"").result(10)
