@@ -27,7 +27,7 @@ ARENAS = {
 def told_of(topic: str, rate: int, plan: Plan) -> dict[str, Any]:
     """What producer and consumer are told."""
     return {
-        "topic": topic, "size": SIZE, "rate": rate, "seconds": 3 if plan.quick else 7,
+        "topic": topic, "size": SIZE, "rate": rate, "seconds": 3 if plan.quick else 15,
         "skip": 1 if plan.quick else 2, "linger": 0 if rate <= 1000 else 1,
     }  # fmt: skip
 
