@@ -4,23 +4,20 @@ from __future__ import annotations
 
 import doctest
 import importlib
-from pathlib import Path
+import pkgutil
 
 import pytest
 
 import zbroker
 
-PACKAGE = Path(zbroker.__file__).parent
 MODULES = sorted(
-    ".".join(file.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__")
-    for file in PACKAGE.rglob("*.py")
-    if b">>> " in file.read_bytes()
+    module.name
+    for module in pkgutil.walk_packages(zbroker.__path__, "zbroker.")
+    if not module.name.endswith("__main__")
 )
 
 
 @pytest.mark.parametrize("name", MODULES)
 def test_examples(name: str) -> None:
     module = importlib.import_module(name)
-    failed, attempted = doctest.testmod(module)
-    assert attempted
-    assert not failed
+    assert doctest.testmod(module).failed == 0

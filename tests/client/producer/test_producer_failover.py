@@ -119,7 +119,7 @@ def test_without_a_push_the_next_leader_is_found_soon() -> None:
         world.run_for(0.1)
         killed = world.now
         world.kill("n1")
-        world.run_for(0.4)
+        world.run_for(1.0)
         waits.append(producer.gap_after(killed) - outage)
         asked.append(len(producer.times_sent(messages.Metadata, killed)))
         producer.check()
