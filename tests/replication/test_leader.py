@@ -561,3 +561,47 @@ def test_who_has_something_on_its_way_lets_others_go_first() -> None:
     budget.release(100)
     budget.wake_waiting()
     assert told[3:] == [], "nobody waits"
+
+
+NEXT: Any = SimpleNamespace(base_offset=10, span=1, next_offset=11)
+
+
+def test_a_batch_is_sent_ahead_to_followers_that_have_all_before_it_and_only_once() -> None:
+    bench = LeaderHarness()
+    bench.hear("b", 10)  # c has not answered its probe
+    bench.sent.clear()
+    bench.leader.send_ahead(b"batch", NEXT)
+    ahead = list(bench.sent)
+    bench.leader.append(b"batch", NEXT)
+    assert [(node, message.base_offset) for node, message in ahead] == [("b", 10)]
+    assert bench.sent == ahead
+
+
+def only_replica(*, isr: str = "a", min_insync: int = 1, flushed: bool = False) -> LeaderHarness:
+    bench = LeaderHarness(isr="a")
+    bench.leader.set_followers({}, bench.now)
+    assert bench.flush() == 10
+    bench.leader.on_isr_committed(list(isr))
+    bench.leader.settings = msgspec.structs.replace(bench.leader.settings, min_insync=min_insync, flushed=flushed)
+    return bench
+
+
+def test_the_only_replica_commits_ahead() -> None:
+    leader = only_replica().leader
+    assert leader.commit_ahead(NEXT)
+    assert leader.high_watermark == 11
+
+
+@pytest.mark.parametrize("why", [{"isr": "ab"}, {"min_insync": 2}, {"flushed": True}], ids=str)
+def test_nothing_is_committed_ahead_that_a_write_does_not_commit(why: dict[str, Any]) -> None:
+    leader = only_replica(**why).leader
+    assert not leader.commit_ahead(NEXT)
+    assert leader.high_watermark == 10
+
+
+def test_nothing_is_committed_ahead_of_an_uncommitted_batch_or_of_a_follower() -> None:
+    behind, followed = only_replica(), only_replica()
+    behind.append()
+    followed.leader.set_followers({"b": 1}, followed.now)
+    assert not behind.leader.commit_ahead(NEXT)
+    assert not followed.leader.commit_ahead(NEXT)

@@ -19,6 +19,7 @@ from zbroker.client.consumer.partition_fetcher import PartitionFetcher
 from zbroker.client.producer.direct_sender import DirectSender
 from zbroker.client.producer.producer_loop import ProducerLoop
 from zbroker.log.storage import Completion
+from zbroker.replication.leader import Leader
 from zbroker.testing.simulator.clients import SimulatedProducer
 from zbroker.testing.simulator.cluster import DelayedStorage, Process
 from zbroker.testing.simulator.network import Network
@@ -71,6 +72,8 @@ class Recording:
         self._wrap(Network, "send", self._send)
         self._wrap(DelayedStorage, "write_now", self._write_now)
         self._wrap(DelayedStorage, "submit", self._submit)
+        self._wrap(Leader, "send_ahead", self._send_ahead)
+        self._wrap(Leader, "commit_ahead", self._fast_path)
         self._wrap(Process, "_after_call", self._after_call)
         self._wrap(SimulatedProducer, "put", self._put)
         self._wrap(Fetcher, "on_push", self._on_push)
@@ -92,6 +95,12 @@ class Recording:
     def _send(self, real: Any, network: Network, *message: Any) -> None:
         self.steps.append(state_of(message))
         real(network, *message)
+
+    def _send_ahead(self, real: Any, leader: Leader, *batch: Any) -> None:
+        steps = len(self.steps)
+        if self._fast:
+            real(leader, *batch)
+        self.taken["send_ahead"] += len(self.steps) > steps
 
     def _write_now(self, real: Any, storage: DelayedStorage, *write: Any) -> bool:
         if not real(storage, *write):
@@ -153,10 +162,10 @@ def compare(seed: int, profile: str, nodes: int | None = None, seconds: float | 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("nodes", [1, 3])
-def test_fast_and_usual_paths_agree(nodes: int) -> None:
+@pytest.mark.parametrize(("nodes", "of_the_leader"), [(1, "commit_ahead"), (3, "send_ahead")])
+def test_fast_and_usual_paths_agree(nodes: int, of_the_leader: str) -> None:
     taken = compare(0, "dark", nodes, seconds=3)
-    assert taken.keys() == {"write_now", "send", "_is_calm", "take_next_batch", "_collect_only_batch"}
+    assert taken.keys() >= {"write_now", of_the_leader, "send", "_is_calm", "take_next_batch", "_collect_only_batch"}
 
 
 @pytest.mark.soak

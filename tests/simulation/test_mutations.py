@@ -32,7 +32,7 @@ from zbroker.metadata.raft.election import Election
 from zbroker.metadata.raft.vote_state import LoadVoteState, SaveVoteState, VoteState
 from zbroker.metadata.records import LeaderChanged
 from zbroker.metadata.state import ClusterState
-from zbroker.protocol.batch import read_header
+from zbroker.protocol.batch import BatchHeader, read_header
 from zbroker.protocol.peer_messages import VoteRequest
 from zbroker.replication import leader as leader_module
 from zbroker.replication.follower import Follower
@@ -266,6 +266,16 @@ def write_now_without_writing(patch: Patch) -> None:
     patch.setattr(DelayedStorage, "write_now", lambda *_: True)
 
 
+def commit_alone_despite_followers(patch: Patch) -> None:
+    """The fast path of the only replica is taken by a leader that has followers."""
+
+    def commit_ahead(self: Leader, header: BatchHeader) -> bool:
+        self.high_watermark = header.next_offset
+        return True
+
+    patch.setattr(Leader, "commit_ahead", commit_ahead)
+
+
 def count_an_interrupted_send_as_unsent(patch: Patch) -> None:
     """A record that the application may have sent itself is sent again with a new sequence."""
     real = DirectSender.reclaim
@@ -313,6 +323,7 @@ MISTAKES: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
     (tell_the_log_start_with_records_only, "clocks", 0),
     (take_torn_writes_for_damage, "dark", 0),
     (write_now_without_writing, "dark", 0),
+    (commit_alone_despite_followers, "dark", 0),
     (count_an_interrupted_send_as_unsent, "calm", 0),
     (take_any_push_for_the_next, "network", 0),
 ]

@@ -412,7 +412,7 @@ class Partition:
         """Stamps a batch, in place where its frame allows that, and appends it; the header as stamped.
 
         Args:
-            write_now: as for `Log.append`. If the batch is written, the caller calls `on_written_now`.
+            write_now: try `Log.write_ahead`. If that writes the batch, the caller calls `on_written_now`.
         """
         log = self.log
         if isinstance(batch, memoryview) and not batch.readonly:
@@ -432,11 +432,18 @@ class Partition:
         return header
 
     def append_stamped(self, batch: bytearray | memoryview, header: BatchHeader, *, write_now: bool = False) -> None:
-        """Appends a stamped batch, and counts it."""
+        """Appends a stamped batch, and counts it. Followers and subscribers get it before the log's bookkeeping."""
         leader = self.replica.leader
         assert leader is not None
-        leader.append(batch, header, write_now=write_now)
-        self._count_uncommitted(len(batch))
+        if leader.followers:
+            leader.send_ahead(batch, header)
+        is_written = write_now and self.log.write_ahead(batch, header)
+        if is_written and leader.commit_ahead(header):
+            self._publisher.publish(self.replica, (batch,))
+            self.log.append(batch, header, is_written=True)
+        else:
+            leader.append(batch, header, is_written=is_written)
+            self._count_uncommitted(len(batch))
         self.ingest_meter.records += header.span
         self.ingest_meter.size += len(batch)
 
@@ -458,7 +465,7 @@ class Partition:
         batches = [batch for _, batch in leader.take_committed_batches()]
         if batches:
             self._count_uncommitted(-sum(map(len, batches)))
-            if not self.restoring and self._publisher.has_subscribers:
+            if not self.restoring:
                 self._publisher.publish(self.replica, batches)
         self.fetch_purgatory.complete(leader.high_watermark)
 

@@ -25,7 +25,9 @@ class PushPublisher:
         return self._transport.has_subscribers(self._subject)
 
     def publish(self, replica: Replica, batches: Iterable[Buffer | None]) -> None:
-        """Pushes batches in order; None: only where the partition begins and ends."""
+        """Pushes batches in order, if anybody has subscribed; None: only where the partition begins and ends."""
+        if not self._transport.has_subscribers(self._subject):
+            return
         head = self._head
         head.leader_epoch, head.high_watermark = replica.epoch, replica.high_watermark
         head.log_start_offset = replica.log.start_offset

@@ -3,7 +3,7 @@
 `Log` owns the offsets, the log's state, and the order in which requests go to the storage. At most one write and one
 maintenance request (a flush, a checkpoint, a truncation) are outstanding. Batches that are appended during a write go
 out together with the next one, and share its flush where the topic has `fsync: always`. The log never reads a clock and
-never waits. A small batch that finds the log at rest may be written during its append (`append`, `write_now`).
+never waits. A small batch that finds the log at rest may be written just before its append (`write_ahead`).
 
 Callers use the log's parts directly: `log.reader` reads, `log.retention` moves the log start offset, `log.cleaner`
 compacts, `log.producers` tells duplicates, and `log.epochs` says where leader epochs begin. `tail` and `checkpointer`
@@ -206,7 +206,28 @@ class Log:
 
     # Appending ---
 
-    def append(self, batch: Buffer, header: BatchHeader, *, defer_flush: bool = False, write_now: bool = False) -> None:
+    def write_ahead(self, batch: Buffer, header: BatchHeader) -> bool:
+        """The fast path for a lone record: writes a batch at once, if `append` would submit that write and no more.
+
+        The log's state does not change. If this returns True, the caller calls `append` with `is_written` before it
+        returns to the reactor. It may pass the batch on in between, which saves the time of the log's bookkeeping.
+        """
+        tail, settings, size = self.tail, self.settings, len(batch)
+        segment = tail.segment
+        if (
+            settings.fsync == "always" or size > INLINE_MAX or header.flush_mark
+            or self.state != "open" or self.full or self._truncation is not None
+            or tail.current is not None or tail.writes
+            or segment is None or tail.must_roll(size, header.run_time, settings)
+            or header.base_offset != self.end_offset or header.leader_epoch != self.last_epoch or self._epochs_unsaved
+            or self.flushed_offset != self._marked_flushed_offset or not self.checkpointer.is_marked_in_use
+        ):  # fmt: skip
+            return False
+        return self._storage.write_now(self.folder, segment.base_offset, tail.size, batch)
+
+    def append(
+        self, batch: Buffer, header: BatchHeader, *, defer_flush: bool = False, is_written: bool = False
+    ) -> None:
         """Appends a stamped batch, whose bytes may not change from now on.
 
         Args:
@@ -215,8 +236,8 @@ class Log:
                 log that the batch is copied from. Leader epoch and run time do not fall.
             defer_flush: nobody waits for this batch to be flushed, so it may be flushed later, with many others, even
                 under `fsync: always`.
-            write_now: the batch may be written at once, without a request and its completion: the fast path for a lone
-                record. If `written_offset` has moved, the caller passes the news on, and then calls `on_tick`.
+            is_written: `write_ahead` has just written the batch, so no completion follows. The caller passes the new
+                `written_offset` on, and then calls `on_tick`.
         """
         size, run_time, settings = len(batch), header.run_time, self.settings
         assert self.state == "open", self.state
@@ -234,28 +255,13 @@ class Log:
         self.end_offset = header.base_offset + header.span
         self.last_run_time = run_time
         self.pending_bytes += size
-        if self.tail.current is None and not (write_now and self._write_now()):
+        if is_written:
+            write = self.tail.take_only_write()
+            assert write.segment is not None
+            self._written_epochs = write.epoch_count
+            self._apply_write(write, write.segment, flushed=False)
+        elif self.tail.current is None:
             self._write_next()
-
-    def _write_now(self) -> bool:
-        """Does what `_write_next` and `_on_written` would do, if the only write is one batch and nothing else."""
-        tail = self.tail
-        write = tail.writes[0]
-        segment = write.segment
-        if (
-            write is not tail.open_write or segment is None or write.create
-            or write.batch_count != 1 or write.size > INLINE_MAX
-            or self.settings.fsync == "always" or self._epochs_unsaved
-            or self.flushed_offset != self._marked_flushed_offset
-            or not self.checkpointer.is_marked_in_use
-            or not self._storage.write_now(self.folder, segment.base_offset, write.position, write.buffers[0])
-        ):  # fmt: skip
-            return False
-        tail.writes.clear()
-        tail.open_write = None
-        self._written_epochs = write.epoch_count
-        self._apply_write(write, segment, flushed=False)
-        return True
 
     def record_epochs(self, epochs: list[tuple[int, int]]) -> None:
         """Records epochs (epoch, start offset) that begin in a gap that compaction left before the next batch.
@@ -438,7 +444,9 @@ class Log:
         tail, cleaner = self.tail, self.cleaner
         if tail.writes:
             self._write_next()
-        cleaner.proceed()
+        is_compacting = cleaner.is_running
+        if is_compacting:
+            cleaner.proceed()
         if self._maintenance is not None:
             return
         is_still = tail.current is None and (not tail.writes or self.full) and not cleaner.is_busy
@@ -447,7 +455,7 @@ class Log:
                 self._maintain(self._truncation())
         elif self.retention.moves:
             self._start_maintenance("move")
-        elif self.state == "open" and (swap_range := cleaner.swap_range) is not None:
+        elif self.state == "open" and is_compacting and (swap_range := cleaner.swap_range) is not None:
             if self.reader.block_range(*swap_range):
                 self._start_maintenance("swap")
         elif self.state == "closing":

@@ -81,12 +81,8 @@ class LogTail:
     ) -> None:
         """Adds a batch at the log's end, and rolls the segment first where it is large or old enough."""
         size, run_time = len(batch), header.run_time
-        segment, position, age = self.segment, self.size, settings.segment_age
-        if (
-            segment is None
-            or (position and position + size > settings.segment_size)
-            or (position and age is not None and run_time - segment.first_run_time > age)
-        ):
+        segment, position = self.segment, self.size
+        if segment is None or self.must_roll(size, run_time, settings):
             segment, position = self.roll(end_offset, settings.index_interval), 0
         write = self.open_write
         if write is None or write.size + size > WRITE_MAX:
@@ -104,6 +100,21 @@ class LogTail:
         write.last_run_time = run_time
         write.max_timestamp = index.max_timestamp
         self.size = position + size
+
+    def must_roll(self, size: int, run_time: int, settings: LogSettings) -> bool:
+        """Whether the active segment is too large or too old for a batch of this size and run time."""
+        if self.segment is None or not self.size:
+            return False
+        age = settings.segment_age
+        is_old = age is not None and run_time - self.segment.first_run_time > age
+        return is_old or self.size + size > settings.segment_size
+
+    def take_only_write(self) -> PendingWrite:
+        """Removes the one write that waits."""
+        (write,) = self.writes
+        self.writes.clear()
+        self.open_write = None
+        return write
 
     def roll(self, end_offset: int, index_interval: int) -> Segment:
         """Begins a new segment at the log's end. Its first write creates the file."""

@@ -292,8 +292,9 @@ class Follower:
             if message.epoch_starts:
                 self._begin_epochs(message.epoch_starts)
                 self._record_epochs(message.epoch_starts, header.base_offset)
+            is_written = is_lone and log.write_ahead(batch, header)
             # What was committed without this replica needs no flush of its own.
-            log.append(batch, header, defer_flush=header.next_offset < message.high_watermark, write_now=is_lone)
+            log.append(batch, header, defer_flush=header.next_offset < message.high_watermark, is_written=is_written)
         if not is_lone:
             self._begin_epochs(message.epoch_starts)
             self._make_epoch_durable()
@@ -342,7 +343,8 @@ class Follower:
         log = self.log
         self.high_watermark = max(self.high_watermark, min(message.high_watermark, log.end_offset))
         self._log_start = message.log_start
-        self._move_start()
+        if self._log_start > log.start_offset:
+            self._move_start()
 
     def _move_start(self) -> None:
         """The log begins where the leader's does, as soon as it is written up to there."""
@@ -391,7 +393,8 @@ class Follower:
         """Tells the leader what is written and flushed, where that is news. Called after every completion."""
         if self.state != "following":
             return
-        self._move_start()
+        if self._log_start > self.log.start_offset:
+            self._move_start()
         news = (self.log.written_offset, self.log.flushed_offset, self._durable_epoch)
         if always or news != self._reported:
             self._answer("ok")

@@ -173,18 +173,39 @@ class Leader:
 
     # Appending ---
 
-    def append(self, batch: Buffer, header: BatchHeader, *, write_now: bool = False) -> None:
-        """Appends a stamped batch as `Log.append` does, and sends it to every follower that has all before it."""
+    def send_ahead(self, batch: Buffer, header: BatchHeader) -> None:
+        """Sends a stamped batch as `append` would, to every follower that has all before it. `append` follows at once.
+
+        So the followers write the batch while this node does.
+        """
+        end, following = self.log.end_offset, header.base_offset + header.span
+        for follower in self.followers.values():
+            is_live = follower.state == "streaming" and not follower.is_reading and follower.next_offset == end
+            if is_live and follower.sent_bytes < follower.send_limit:
+                self._send_append(follower, [batch], following)
+
+    def append(self, batch: Buffer, header: BatchHeader, *, is_written: bool = False) -> None:
+        """Appends a stamped batch as `Log.append` does, and sends it to the followers."""
         end = self.log.end_offset  # before the batch's own offset, where there is a gap
-        self.log.append(batch, header, write_now=write_now)
+        self.log.append(batch, header, is_written=is_written)
         following = self.log.end_offset
         self.uncommitted.append((end, following, batch))
         for follower in self.followers.values():
-            if follower.state == "streaming" and not follower.is_reading:
-                if follower.next_offset == end and follower.sent_bytes < follower.send_limit:
-                    self._send_append(follower, [batch], following)  # as `_send_pending` would
-                else:
-                    self._send_pending(follower)
+            if follower.next_offset < following:
+                self._send_pending(follower)
+
+    def commit_ahead(self, header: BatchHeader) -> bool:
+        """Commits the batch that `Log.write_ahead` has just written, if this is the only replica.
+
+        If this returns True, the caller appends the batch to the log itself. The result is then that of `append`,
+        `advance` and `take_committed_batches`.
+        """
+        if self.followers or self.joining or self.high_watermark != self.log.end_offset:
+            return False
+        if self.settings.flushed or not self.settings.min_insync <= len(self.isr) == 1:
+            return False
+        self.high_watermark = header.base_offset + header.span
+        return True
 
     def on_append_failed(self, from_offset: int) -> None:
         """Nothing that was appended at an offset or later was kept: the disk is full, or the log failed.
@@ -250,7 +271,8 @@ class Leader:
             follower.next_offset = answer.log_end
             follower.disk_full = follower.needs_resync = False
         self._update_progress(follower, answer)
-        self._send_pending(follower)
+        if follower.next_offset < self.log.end_offset:
+            self._send_pending(follower)
 
     def _on_gap(self, follower: FollowerProgress, answer: AppendEntriesReply) -> None:
         """Starts a new session where the follower's log ends: at once, but only once within `RETRY_MS`."""
