@@ -605,3 +605,12 @@ def test_nothing_is_committed_ahead_of_an_uncommitted_batch_or_of_a_follower() -
     followed.leader.set_followers({"b": 1}, followed.now)
     assert not behind.leader.commit_ahead(NEXT)
     assert not followed.leader.commit_ahead(NEXT)
+
+
+def test_nothing_is_committed_ahead_of_a_batch_that_is_not_pushed_yet() -> None:
+    bench, following = only_replica(), SimpleNamespace(base_offset=11, span=1)
+    bench.append()
+    assert bench.flush() == 11
+    assert not bench.leader.commit_ahead(following)
+    bench.leader.take_committed_batches()
+    assert bench.leader.commit_ahead(following)

@@ -200,7 +200,7 @@ class Leader:
         If this returns True, the caller appends the batch to the log itself. The result is then that of `append`,
         `advance` and `take_committed_batches`.
         """
-        if self.followers or self.joining or self.high_watermark != self.log.end_offset:
+        if self.followers or self.joining or self.uncommitted or self.high_watermark != self.log.end_offset:
             return False
         if self.settings.flushed or not self.settings.min_insync <= len(self.isr) == 1:
             return False
