@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -22,6 +23,7 @@ from zbroker.log.storage import Completion
 from zbroker.replication.leader import Leader
 from zbroker.testing.simulator.clients import SimulatedProducer
 from zbroker.testing.simulator.cluster import DelayedStorage, Process
+from zbroker.testing.simulator.disk import PowerLost
 from zbroker.testing.simulator.network import Network
 
 SHARED = ("_storage", "_transport", "_context", "owner", "_lock", "cluster_clock", "throttle", "_reporter")
@@ -69,6 +71,7 @@ class Recording:
         self._patch, self._fast = patch, fast
         self._written: tuple[Any, ...] | None = None
         self._request: Any = None
+        self._unsent: Callable[[], None] | None = None
         self._wrap(Network, "send", self._send)
         self._wrap(DelayedStorage, "write_now", self._write_now)
         self._wrap(DelayedStorage, "submit", self._submit)
@@ -100,11 +103,20 @@ class Recording:
         steps = len(self.steps)
         if self._fast:
             real(leader, *batch)
+        else:
+            self._unsent = partial(real, leader, *batch)
         self.taken["send_ahead"] += len(self.steps) > steps
 
     def _write_now(self, real: Any, storage: DelayedStorage, *write: Any) -> bool:
-        if not real(storage, *write):
-            return False
+        try:
+            if not real(storage, *write):
+                return False
+        except PowerLost:
+            # The usual path, too, has sent the batch before its write begins. Only this test does that write earlier.
+            unsent, self._unsent = self._unsent, None
+            if unsent is not None:
+                unsent()
+            raise
         self._written = write
         self.taken["write_now"] += 1
         return self._fast
@@ -119,6 +131,7 @@ class Recording:
 
     def _after_call(self, real: Any, process: Process) -> None:
         written, request, self._written, self._request = self._written, self._request, None, None
+        self._unsent = None
         if request is not None:
             process.completed(Completion(request))
         if written is not None:
