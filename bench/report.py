@@ -13,10 +13,11 @@ import json
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from bench import chart, targets
+from bench import call_times, chart, targets
 from bench.chart import TITLES
 from bench.results import Results, better
 from bench.streams import targets as stream_targets
@@ -28,6 +29,7 @@ LATENCY, COMPARISON, RARE, STAGES, COSTS, MODEL = (
     RESULTS / f"{name}.json" for name in ("latency", "comparison", "rare", "stages", "costs", "model")
 )
 STREAMS, STREAMS_MEMORY = RESULTS / "streams.json", RESULTS / "streams-memory.json"
+LONE, CALL_TIMES = RESULTS / "lone.json", RESULTS / "call-times.json"
 COMPARED = {
     COMPARISON: "",
     LATENCY: "Latencies, for longer each: ",
@@ -35,7 +37,7 @@ COMPARED = {
 }
 """What a comparison is put together from, and what is said of each: `LATENCY` has more records than a quick run, and
 `RARE` what takes too long to be measured each time."""
-PAGES = (ROOT / "README.md", ROOT / "docs" / "performance.md")
+PAGES = (ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "docs" / "latency.md")
 PICTURES = {theme: ROOT / "docs" / f"comparison-{theme}.svg" for theme in chart.THEMES}
 PART = re.compile(r"(<!-- measured: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 GROUPS = (
@@ -102,7 +104,11 @@ def measured_head() -> str:
 
 def measured_chart() -> str:
     """The chart's caption."""
-    return conditions(Results.read(COMPARISON).head) + "\n"
+    latency = Results.read(LATENCY).head
+    return (
+        f"{conditions(Results.read(COMPARISON).head)} The latencies: `{latency['command']}`; "
+        f"[more runs](docs/latency.md) on another machine.\n"
+    )
 
 
 def measured_everything() -> str:
@@ -152,6 +158,10 @@ def measured_skipped() -> str:
 
 def measured_targets() -> str:
     """What was aimed at, and what was found."""
+    return _targets(comparison())
+
+
+def _targets(results: Results) -> str:
     rows = [
         [
             one.what,
@@ -159,7 +169,7 @@ def measured_targets() -> str:
             f"{one.found:g}",
             "yes" if one.met else "**no**",
         ]
-        for one in targets.reached(comparison())
+        for one in targets.reached(results)
     ]
     return table(("what", "aimed at", "found", "reached"), rows)
 
@@ -174,17 +184,58 @@ def measured_behind() -> str:
     return "\n".join(lines or ["Nowhere in this run."]) + "\n"
 
 
+def measured_lone() -> str:
+    """The latencies of a lone record: a line a case and client, then the targets."""
+    results, metrics = Results.read(LONE), ("p50 ms", "p99 ms", "worst ms")
+    rows = []
+    for row in sorted(results.rows, key=lambda row: (_place(results, row.case), row.median)):
+        if row.metric == metrics[0]:
+            mine = [each for each in results.rows if (each.case, each.client) == (row.case, row.client)]
+            figures = [
+                f"**{said(each.median)}** ({' to '.join(map(said, each.spread))})"
+                for metric in metrics
+                for each in mine
+                if each.metric == metric
+            ]
+            rows.append([row.case, f"{TITLES.get(row.system, 'the yardstick')}, {row.client}", *figures])
+    failures = "".join(f"FAILED: {entry['system']}, {entry['case']}.\n\n" for entry in results.failed)
+    return (
+        f"{conditions(results.head)} The lowest and the highest figure of all runs are in brackets.\n\n"
+        + table(("case", "client", *metrics), rows)
+        + f"\n{failures}The targets divide the latency of the other system's best client by zbroker's, run by run.\n\n"
+        + _targets(results)
+    )
+
+
 def measured_stages() -> str:
     """Where the time goes of a record that travels alone."""
     found = json.loads(STAGES.read_text(encoding="utf-8"))
-    rows = [
-        [row["stage"], f"{row['p50_us']:.0f}", f"{row['p90_us']:.0f}"]
-        for row in found["rows"]
-        if row["stage"] != "whole"
+    parts = [conditions(found["head"]) + "\n"]
+    for cluster, rows in groupby(found["rows"], _cluster):
+        *stages, whole = ([row["stage"], f"{row['p50_us']:,}", f"{row['p90_us']:,}"] for row in rows)
+        stages.append([f"**{cell}**" for cell in ("all of it", *whole[1:])])
+        parts.append(table((cluster, "p50, µs", "p90, µs"), stages))
+    return "\n".join(parts)
+
+
+def measured_call_times() -> str:
+    """The CPU time of each process for a lone record, and of each of its calls."""
+    found = json.loads(CALL_TIMES.read_text(encoding="utf-8"))
+    totals = [[_cluster(row), row["process"], str(row["python_us"]), str(row["libzmq_us"])] for row in found["rows"]]
+    parts = [
+        conditions(found["head"]) + "\n",
+        table(("cluster", "process", "Python's threads, µs", "libzmq's threads, µs"), totals),
     ]
-    whole = next(row for row in found["rows"] if row["stage"] == "whole")
-    rows.append(["**all of it**", f"**{whole['p50_us']:.0f}**", f"**{whole['p90_us']:.0f}**"])
-    return conditions(found["head"]) + "\n\n" + table(("stage", "p50, µs", "p90, µs"), rows)
+    for row in found["rows"]:
+        if row["nodes"] == 1 or row["process"] in ("leader", "follower"):  # clients do the same with three nodes
+            calls = "\n".join(call_times.lines(row["calls"]))
+            summary = f"<summary>The {row['process']}: {_cluster(row)}</summary>"
+            parts.append(f"<details>\n{summary}\n\n```text\n{calls}\n```\n\n</details>\n")
+    return "\n".join(parts)
+
+
+def _cluster(row: dict[str, Any]) -> str:
+    return f"{row['nodes']} node{'s' * (row['nodes'] > 1)}, {row['rate']:,} records a second"
 
 
 def measured_costs() -> str:

@@ -195,8 +195,8 @@ WHY = (
     (
         "latency",
         (
-            "A lone record wakes seven threads one after the other, four of them libzmq's. The next section shows "
-            "where the time goes, stage by stage."
+            "A lone record wakes seven threads one after the other, four of them libzmq's, and makes some two "
+            "hundred Python calls."
         ),
     ),
     (

@@ -1,21 +1,29 @@
-"""The yardstick as one more system: the smallest pipeline that the machine and the libraries allow."""
+"""The yardstick as one more system: the smallest pipeline, and the smallest relay, that the libraries allow."""
 
 from __future__ import annotations
 
 import sys
 from pathlib import Path
 
-from bench.peers.base import FSYNC, Client, Deployment, Servers, Unsupported, load_command
+from bench.peers.base import FSYNC, Client, Deployment, Servers, load_command, wait_port
+from bench.peers.load.relay import APPENDS
+from bench.worker import ROOT
+from zbroker.testing.nodes import free_ports
+
+RELAY = load_command("relay", sys.executable)
 
 
 class Limit:
-    """The driver; it has no server of its own."""
+    """The driver."""
 
     name = "limit"
     title = "the yardstick"
     warm_with: tuple[str, ...] = ()
     by_topic: frozenset[str] = frozenset(FSYNC)
-    clients = (Client("pipeline", load_command("limit", sys.executable), frozenset({"produce"}), python=True),)
+    clients = (
+        Client("pipeline", load_command("limit", sys.executable), frozenset({"produce"}), python=True),
+        Client("relay", RELAY, frozenset({"latency_produce", "latency_consume"}), python=True),
+    )
 
     def why_not(self) -> str | None:
         """It is always there."""
@@ -26,9 +34,7 @@ class Limit:
         return ""
 
     def start(self, folder: Path, deployment: Deployment, *, wait: bool = True) -> LimitServers:
-        """Nothing to start: the pipeline starts its broker itself."""
-        if deployment.nodes > 1:
-            raise Unsupported("the yardstick has one node")
+        """The relay's nodes. The pipeline starts its broker itself."""
         return LimitServers(folder, deployment)
 
     def footprint(self) -> dict[str, float]:
@@ -37,12 +43,17 @@ class Limit:
 
 
 class LimitServers(Servers):
-    """No servers."""
-
-    def __init__(self, folder: Path, deployment: Deployment) -> None:
-        super().__init__(folder, deployment)
+    """The relay's nodes; the first one leads."""
 
     def __enter__(self) -> LimitServers:
+        ports = [free_ports() for _ in range(self.deployment.nodes)]
+        self.addresses = [f"127.0.0.1:{port}" for port in ports]
+        self.servers = self.addresses[0]
+        for number, address in enumerate(self.addresses):
+            words = [f"nodes={','.join(self.addresses)}", f"address={address}", f"log={self.folder}/{number}"]
+            self.serve([*RELAY, "follow" if number else "lead", *words], f"relay{number}", cwd=ROOT)
+        for number, (port, process) in enumerate(zip(ports, self.processes, strict=True)):
+            wait_port(port + (APPENDS if number else 0), lambda process=process: process.poll() is None)
         return self
 
     def create(self, topic: str, *, partitions: int = 1, topics: int = 1) -> None:

@@ -54,7 +54,8 @@ def case(where: str, rate: int, plan: Plan) -> Case:
                 found = reader.result(30)
         return {f"{name} ms": found[name] for name in FIGURES}
 
-    return Case("latency", f"{rate:,}/s, {where}", ARENAS[where], "latency_consume", measure, rate == 1000)
+    name, skipped = f"{rate:,}/s, {where}", {"limit": "the relay makes no batches"} if rate > 1000 else {}
+    return Case("latency", name, ARENAS[where], "latency_consume", measure, rate == 1000, skipped=skipped)
 
 
 def cases(plan: Plan) -> list[Case]:

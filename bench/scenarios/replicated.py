@@ -6,6 +6,8 @@ replicas.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from bench.harness import Case, Plan
 from bench.peers.base import Deployment
 from bench.scenarios.produce import case
@@ -13,5 +15,5 @@ from bench.scenarios.produce import case
 
 def cases(plan: Plan) -> list[Case]:
     """100 B and 1 KiB, without fsync."""
-    deployment = Deployment(3, "never")
-    return [case(deployment, size, quick=True, scenario="replicated") for size in (100, 1024)]
+    deployment, skipped = Deployment(3, "never"), {"limit": "the pipeline has one node"}
+    return [replace(case(deployment, size, quick=True, scenario="replicated"), skipped=skipped) for size in (100, 1024)]

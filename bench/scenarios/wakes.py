@@ -23,6 +23,7 @@ RATE = 1000
 class Used(NamedTuple):
     """What one thread has done since it began."""
 
+    name: str
     wakes: int
     nanoseconds: int
 
@@ -36,7 +37,7 @@ def used(pids: Iterable[int]) -> dict[int, Used]:
                 words = (task / "status").read_text(encoding="ascii").split()
                 wakes = int(words[words.index("voluntary_ctxt_switches:") + 1])
                 ran = int((task / "schedstat").read_text(encoding="ascii").split()[0])
-                found[int(task.name)] = Used(wakes, ran)
+                found[int(task.name)] = Used(words[words.index("Name:") + 1], wakes, ran)
     return found
 
 
