@@ -46,12 +46,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     versions = {system.name: system.version() for system in systems if system.name != "limit"}
     command = ["python -m bench", *argv]
     found.head = results.head(command, versions, quick=plan.quick, runs=plan.runs)
-    todo = [
-        case
-        for scenario in args.scenarios or scenarios.names()
-        for case in scenarios.cases(scenario, plan)
-        if args.case in case.name
-    ]
+    cases = [case for scenario in args.scenarios or scenarios.names() for case in scenarios.cases(scenario, plan)]
+    todo = [case for case in cases if args.case in case.name]
+    if args.case and not todo:
+        names = "; ".join(dict.fromkeys(case.name for case in cases))
+        raise SystemExit(f"no case has {args.case!r} in its name; there are: {names}")
     session = harness.Session(
         plan, systems, todo, found, lambda line: print(line, flush=True),
         keep=lambda: found.write(args.json) if args.json else None,
@@ -80,7 +79,7 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--keys", action="store_true", help=keys.HELP)
     parser.add_argument("--json", type=Path, help="where every value goes")
     parser.add_argument("--case", default="", help="only cases whose name has this in it")
-    parser.add_argument("--seconds", type=float, help="how long a producer sends: 2; 0.6 with --quick")
+    parser.add_argument("--seconds", type=float, help="how long a throughput is measured: 2; 0.6 with --quick")
     parser.add_argument("--size", type=parse_size, help="of the log that is restarted: 10GiB; 128MiB")
     args = parser.parse_args(argv)
     unknown = set(args.scenarios) - set(scenarios.names())

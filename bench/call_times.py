@@ -175,7 +175,7 @@ def main() -> int:
     """Measures, prints the calls, and keeps them."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, nargs="+", choices=probed.RATES, default=list(probed.RATES))
-    parser.add_argument("--seconds", type=int, default=12, help=f"of each run; the first {probed.SKIP_S} do not count")
+    probed.add_seconds_option(parser, 12)
     parser.add_argument("--json", type=Path, help="where the times go")
     args = parser.parse_args()
     begins = head(["python", "-m", "bench.call_times", *sys.argv[1:]], {"zbroker": __version__}, runs=1)

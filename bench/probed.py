@@ -7,6 +7,7 @@ returns a function that the process calls at its end, for what the probe has not
 
 from __future__ import annotations
 
+import argparse
 import atexit
 import contextlib
 import json
@@ -49,6 +50,17 @@ class Run(NamedTuple):
     due: list[int]
     arrived: list[int]
     processes: dict[str, Process]
+
+
+def add_seconds_option(parser: argparse.ArgumentParser, default: int) -> None:
+    """Adds `--seconds`, the length of each run."""
+
+    def seconds(text: str) -> int:
+        if int(text) <= SKIP_S:
+            raise argparse.ArgumentTypeError(f"it is at least {SKIP_S + 1}, because the first {SKIP_S} do not count")
+        return int(text)
+
+    parser.add_argument("--seconds", type=seconds, default=default, help=f"of each run; more than {SKIP_S}")
 
 
 def run(probe: str, *, nodes: int, rate: int, seconds: int) -> Run:

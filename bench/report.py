@@ -9,6 +9,7 @@ from the JSON files in `bench/results` alone. Measures nothing.
 
 from __future__ import annotations
 
+import argparse
 import json
 import re
 import sys
@@ -202,8 +203,9 @@ def measured_lone() -> str:
     return (
         f"{conditions(results.head)} The lowest and the highest figure of all runs are in brackets.\n\n"
         + table(("case", "client", *metrics), rows)
-        + f"\n{failures}The targets divide the latency of the other system's best client by zbroker's, run by run.\n\n"
-        + _targets(results)
+        + f"\n{failures}The targets are ratios: the latency of the other system's best client, divided by zbroker's in "
+        "the same run. Above 1, zbroker is faster. 0.77 means that zbroker takes 1.3 times as long. Rows that name no "
+        "replicas are for one node.\n\n" + _targets(results)
     )
 
 
@@ -350,8 +352,10 @@ def changes() -> Iterator[tuple[Path, str]]:
 
 def main() -> int:
     """Writes, or checks."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--check", action="store_true", help="write nothing")
+    check = parser.parse_args().check
     found = list(changes())
-    check = "--check" in sys.argv[1:]
     for path, text in found:
         print(f"{path.relative_to(ROOT)} {'would change' if check else 'is written'}")
         if not check:

@@ -124,7 +124,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, nargs="+", choices=STAGES, default=list(STAGES))
     parser.add_argument("--runs", type=int, default=3)
-    parser.add_argument("--seconds", type=int, default=6, help=f"of each run; the first {probed.SKIP_S} do not count")
+    probed.add_seconds_option(parser, 6)
     parser.add_argument("--json", type=Path)
     args = parser.parse_args()
     begins = head(["python", "-m", "bench.stages", *sys.argv[1:]], {"zbroker": __version__}, runs=args.runs)

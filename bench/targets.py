@@ -130,7 +130,7 @@ class Reached(NamedTuple):
 
 def compares(system: System, client: Client, scenario: str, case: str) -> bool:
     """Whether something hangs on what a client does in a case."""
-    if system.name == "zbroker" or (scenario, case) in ALL:
+    if system.name == "zbroker" or (scenario, case) in ALL or (system.name, scenario) == ("limit", "latency"):
         return True
     return any(
         target.others in (FASTEST, client.name) or (target.others == PYTHON and client.python)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from bench import costs, model, scenarios, targets
-from bench.__main__ import choose
+from bench.__main__ import choose, main
 from bench.harness import Case, Environment, Plan, Session
 from bench.peers import facts, known
 from bench.peers.base import Client, Deployment, Unsupported
@@ -210,3 +211,9 @@ def test_a_cost_that_has_grown_is_named(tmp_path: Path) -> None:
     assert list(costs.grown(now, kept)) == ["a b: 3 rounds of the reference loop, was 2"]
     again = [costs.Cost("b", "a b", 1, "ns", 2.1), costs.Cost("a", "an a", 1, "ns", 9)]
     assert list(costs.grown(costs.least(now, again), kept)) == [], "it was the machine"
+
+
+def test_a_case_that_does_not_exist_is_an_error_that_names_the_cases(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("os.environ", dict(os.environ))  # `main` sets what its children need
+    with pytest.raises(SystemExit, match=r"no case has '1000/s' .* 1,000/s, one node"):
+        main(["latency", "--case", "1000/s", "--peers", "none"])

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import argparse
+
 import pytest
 
-from bench import call_times, stages
+from bench import call_times, probed, stages
 
 MS = 1_000_000
 
@@ -20,6 +22,14 @@ def test_calls_are_a_tree_in_order_whose_times_add_up_to_the_cpu_time() -> None:
         "   120.0  120.0    write (2 times)",
         "    60.0   60.0    push",
     ]
+
+
+def test_a_run_in_which_no_second_counts_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    parser = argparse.ArgumentParser()
+    probed.add_seconds_option(parser, 6)
+    with pytest.raises(SystemExit):
+        parser.parse_args(["--seconds", "2"])
+    assert "it is at least 3" in capsys.readouterr().err
 
 
 @pytest.mark.soak
