@@ -68,6 +68,20 @@ def kill_all(cluster: ClusterProcesses) -> None:
         cluster.kill(name)
 
 
+def kill_all_with_equal_metadata(cluster: ClusterProcesses) -> None:
+    """`tear` must not make up an entry at an offset where another node has a real one of the same epoch."""
+    for _ in range(10):
+        for name in cluster.nodes:
+            cluster.freeze(name)  # or the controller would fence the node that is killed first
+        kill_all(cluster)
+        segments = [(node.data / METADATA).glob(f"*{file_names.LOG}") for node in cluster.nodes.values()]
+        if len({sum(file.stat().st_size for file in files) for files in segments}) == 1:
+            return
+        cluster.start()
+        cluster.wait_until_healed()
+    pytest.fail("the metadata logs never ended at the same entry")
+
+
 def values(cluster: ClusterProcesses) -> list[bytes | None]:
     with Consumer(cluster.servers, "t", start="earliest", until_end=True) as consumer:
         return [record.value for record in consumer]
@@ -78,7 +92,7 @@ def test_metadata_logs_that_end_in_a_torn_write(tmp_path: Path, nodes: int, torn
     """The nodes start, and have every topic that there was."""
     with running(tmp_path, nodes) as cluster:
         cluster.admin.create_topic("t")
-        kill_all(cluster)
+        kill_all_with_equal_metadata(cluster)
         for node in [*cluster.nodes.values()][:torn]:
             tear(node.data, METADATA, no_op)
         cluster.start()
