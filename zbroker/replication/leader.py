@@ -294,21 +294,17 @@ class Leader:
         follower.send_limit = max(follower.send_limit, answer.send_limit)
         if follower.catch_up_reads:
             follower.release_arrived()
-        follower.update_caught_up(self._now, self._caught_up_offset(follower), self.log.end_offset)
-
-    def _caught_up_offset(self, follower: FollowerProgress) -> int:
-        """How far a follower counts as caught up: nowhere, while it has not kept the beginning of this epoch."""
-        if follower.durable_epoch < self.epoch:
-            return -1
-        return follower.counted_offset(flushed=self.settings.flushed)
+        caught_up = follower.caught_up_offset(self.epoch, flushed=self.settings.flushed)
+        follower.update_caught_up(self._now, caught_up, self.log.end_offset)
 
     # Time ---
 
     def on_tick(self, now: int) -> None:
         """About every 100 ms: repeats what was not answered, and tells followers the high watermark and log start."""
         self._now = now = max(self._now, now)
+        epoch, flushed = self.epoch, self.settings.flushed
         for node, follower in self.followers.items():
-            if self._caught_up_offset(follower) >= self.log.end_offset:
+            if follower.caught_up_offset(epoch, flushed=flushed) >= self.log.end_offset:
                 follower.caught_up_at = now
             silent = now - max(follower.heard_at, follower.asked_at)
             if follower.state == "waiting":
@@ -318,7 +314,7 @@ class Leader:
             elif follower.state == "probing":
                 if now - follower.sent_at >= follower.reply_timeout:
                     self._begin_session(follower, follower.next_offset)
-            elif silent >= follower.reply_timeout and self._is_unanswered(follower):
+            elif silent >= follower.reply_timeout and follower.is_unanswered(epoch, self.epoch_start, flushed=flushed):
                 self._begin_session(follower, follower.written)
             elif (
                 follower.acked_high_watermark < min(self.high_watermark, follower.next_offset)
@@ -409,12 +405,6 @@ class Leader:
     def _log_start(self) -> int:
         """Below which offset followers may delete. Nodes delete metadata by their own snapshots instead."""
         return 0 if self.settings.by_majority else self.log.start_offset
-
-    def _is_unanswered(self, follower: FollowerProgress) -> bool:
-        durable = follower.counted_offset(flushed=self.settings.flushed)
-        begins = follower.durable_epoch < self.epoch and follower.next_offset >= self.epoch_start
-        ignored = follower.asked_at > follower.heard_at
-        return not follower.is_reading and (durable < follower.next_offset or begins or ignored)
 
     @property
     def everyone_has_below(self) -> int:
@@ -634,7 +624,8 @@ class Leader:
         follower = self.followers.get(node)
         if follower is None or follower.needs_resync or follower.disk_full:
             return True
-        if follower.state == "streaming" and self._caught_up_offset(follower) >= self.log.end_offset:
+        caught_up = follower.caught_up_offset(self.epoch, flushed=self.settings.flushed)
+        if follower.state == "streaming" and caught_up >= self.log.end_offset:
             return False
         lag_max = self.settings.max_lag_ms
         if follower.state != "streaming" and now - follower.throttle.heard_at < lag_max:
