@@ -213,6 +213,7 @@ class FakeBroker:
                 self._answer(identity, fetch, *answer)
             if now >= self._beacon_at:
                 self._beacon_at = now + 0.1
+                self._announced = 1  # like a real node, it repeats a change for those who have subscribed too late
                 for topic, partitions in self.topics.items():
                     for number in range(len(partitions)):
                         if self._leads(topic, number):
