@@ -179,6 +179,8 @@ def test_an_answer_that_does_not_come_is_not_waited_for_where_there_is_another_w
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """As where a name server is down: that alone takes it many seconds to be known."""
+    assert log.flush(20)
+    caplog.clear()  # lines of an earlier test may have waited for the log's thread
     cluster = client()
     exchange = cluster.node_addresses._network
     exchange.send(TOLD, messages.Status(), lambda *_: None, now=1.0, timeout=10.0)
@@ -259,6 +261,10 @@ def test_who_has_read_before_goes_on_once_a_way_opens(
 def test_who_waits_for_records_of_a_node_that_cannot_be_reached_is_told(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    def resolve_host(_host: str) -> tuple[str, ...]:
+        raise OSError(-2, "Name or service not known")  # at once, however slow the machine's name server is
+
+    monkeypatch.setattr("zbroker.client.network.sockets.resolve_host", resolve_host)
     monkeypatch.setattr(node_addresses, "UNREACHABLE_GRACE", 0.2)
     said = r"node2 is up, and cannot be reached .* at node2\.invalid:5550, its address in the cluster's config"
     with FakeCluster({"t": 1}, 1, hidden) as cluster:
