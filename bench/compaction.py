@@ -29,9 +29,9 @@ from typing import Any
 
 from zbroker import Admin, Consumer, Producer
 from zbroker.log import CompactionDone, Log, LogClosed, LogOpened, LogSettings
-from zbroker.node.files import RealFiles
+from zbroker.node.disk.files import RealFiles
+from zbroker.node.disk.storage import ThreadedStorage
 from zbroker.node.run import SWITCH_INTERVAL_S
-from zbroker.node.storage import ThreadedStorage
 from zbroker.protocol.batch import encode_batch, read_header, stamp
 from zbroker.testing.nodes import running_node
 

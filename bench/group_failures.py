@@ -24,7 +24,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.group_members import (
+from tests.support.group_members import (
     Journal,
     MemberProcess,
     find_duplicates,

@@ -21,7 +21,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 
-from tests.real_data import as_input, packages
+from tests.support.real_data import as_input, packages
 from zbroker.testing.nodes import ClusterProcesses, wait_for
 
 TOPIC = "packages"

@@ -71,9 +71,9 @@ def probe(kind: str) -> Callable[[], Any]:
 
     if kind == "node":
         from zbroker.broker.broker import Broker
-        from zbroker.broker.peer_connections import PeerConnections
-        from zbroker.broker.request_handler import RequestHandler
-        from zbroker.node.files import RealFiles
+        from zbroker.broker.cluster.peer_connections import PeerConnections
+        from zbroker.broker.requests.request_handler import RequestHandler
+        from zbroker.node.disk.files import RealFiles
         from zbroker.node.listeners.zeromq import ZmqListener
 
         note("received", RequestHandler, "on_message", lambda _, __, frames, *___: len(frames) > 1)

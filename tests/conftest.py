@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
-from transitions import check_transitions
+from support.transitions import check_transitions
 
 from zbroker.testing.nodes import NodeProcess, running_node, set_test_key
 

@@ -9,9 +9,9 @@ import pytest
 from broker.simulated_node import SimulatedNode
 from simulation.scenario import Scenario
 
-from zbroker.broker.controller_channel import ControllerChannel
-from zbroker.broker.controller_service import ControllerResult
-from zbroker.broker.peer_connections import PeerConnection
+from zbroker.broker.cluster.controller_channel import ControllerChannel
+from zbroker.broker.cluster.controller_service import ControllerResult
+from zbroker.broker.cluster.peer_connections import PeerConnection
 from zbroker.errors import InvalidRequest, NotReady
 from zbroker.protocol import messages
 from zbroker.protocol.peer_messages import (

@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 from metadata.states import apply, nodes, set_isr, topic
 
-from zbroker.broker.controller_service import PREFERRED_ELECTION_MS, PREFERRED_ELECTION_STEPS, ControllerService
+from zbroker.broker.cluster.controller_service import PREFERRED_ELECTION_MS, PREFERRED_ELECTION_STEPS, ControllerService
 from zbroker.broker.interfaces import BrokerSettings
 from zbroker.metadata.cluster_clock import ClusterClock
 from zbroker.metadata.controller import partition_leaders, reassignment

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from zbroker.broker.disk_space import DiskSpace
+from zbroker.broker.health.disk_space import DiskSpace
 
 GB, MINUTE = 10**9, 60_000
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from broker.simulated_node import SimulatedNode
 
-from zbroker.broker.partition import Partition
-from zbroker.broker.tick_scheduler import IDLE_CHECKED_MAX
+from zbroker.broker.partitions.partition import Partition
+from zbroker.broker.partitions.tick_scheduler import IDLE_CHECKED_MAX
 from zbroker.protocol.messages import AlterTopic, DeleteTopic, Fetch
 
 MANY = IDLE_CHECKED_MAX + 100

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from zbroker.broker.cluster.peer_connections import SILENT_MS, PeerConnections
 from zbroker.broker.interfaces import BrokerSettings
-from zbroker.broker.peer_connections import SILENT_MS, PeerConnections
 from zbroker.errors import MalformedMessage
 from zbroker.metadata import rollback_protection
 from zbroker.protocol import peer_messages

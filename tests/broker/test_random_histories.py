@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 import pytest
 from broker.simulated_node import SimulatedNode, batch, rows
-from seeds import seeds
+from support.seeds import seeds
 
 from zbroker.protocol.messages import ErrorReply, Fetch, InitProducerId, Produce
 

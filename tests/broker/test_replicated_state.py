@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from broker.simulated_node import SimulatedNode
 
-from zbroker.broker import replicated_state
-from zbroker.broker.partition import Partition
-from zbroker.broker.replicated_state import ReplicatedState
+from zbroker.broker.coordinator import replicated_state
+from zbroker.broker.coordinator.replicated_state import ReplicatedState
+from zbroker.broker.partitions.partition import Partition
 from zbroker.errors import NotReady, ShuttingDown
 
 

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from zbroker.broker.watermark_history import MARKS_MAX, WatermarkHistory
+from zbroker.broker.partitions.watermark_history import MARKS_MAX, WatermarkHistory
 
 SECOND = 1_000_000
 

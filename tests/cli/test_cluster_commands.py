@@ -16,8 +16,8 @@ from collections.abc import Iterator
 import click
 import pytest
 from click.testing import CliRunner, Result
-from scripted import ScriptedCluster, partition
-from shell_completion import complete
+from support.scripted import ScriptedCluster, partition
+from support.shell_completion import complete
 
 from zbroker.cli.cluster import status_lines
 from zbroker.cli.root import cli

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from processes import gone, is_there
+from support.processes import gone, is_there
 
 from zbroker import Admin, Consumer, Producer
 from zbroker.testing.nodes import free_ports, wait_for

@@ -11,7 +11,7 @@ import threading
 from collections import defaultdict
 
 import pytest
-from real_data import as_input, packages
+from support.real_data import as_input, packages
 
 from zbroker import Admin
 from zbroker.testing.nodes import NodeProcess, wait_for

@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 import pytest
 from click.testing import CliRunner, Result
-from shell_completion import complete
+from support.shell_completion import complete
 
 from zbroker import __version__
 from zbroker.cli.root import COMMANDS, cli

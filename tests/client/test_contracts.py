@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fakebroker import FakeBroker
-from rawclient import RawClient
+from support.fakebroker import FakeBroker
+from support.rawclient import RawClient
 
 import zbroker
 from zbroker import (

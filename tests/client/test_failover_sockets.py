@@ -10,7 +10,7 @@ import time
 from typing import Any
 
 import pytest
-from fakebroker import FakeBroker, FakeCluster
+from support.fakebroker import FakeBroker, FakeCluster
 
 from zbroker import Admin, Consumer, Producer, RecordMetadata
 from zbroker.errors import Diverged

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterator
 
 import pytest
-from fakebroker import FakeBroker
+from support.fakebroker import FakeBroker
 
 SCRIPT = """
 import asyncio, os, sys, warnings

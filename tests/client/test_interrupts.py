@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 from client.tracing import interrupted
-from fakebroker import FakeBroker
-from fakegroups import FakeGroups
+from support.fakebroker import FakeBroker
+from support.fakegroups import FakeGroups
 
 from zbroker import Consumer, OffsetOutOfRange, Producer
 from zbroker.testing.nodes import wait_for

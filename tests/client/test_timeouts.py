@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fakebroker import FakeBroker
+from support.fakebroker import FakeBroker
 
 from zbroker import (
     Admin,

@@ -11,7 +11,7 @@ from typing import Any
 import msgpack
 import pytest
 from console.visitors import PATIENCE, Visitor
-from rawclient import RawClient
+from support.rawclient import RawClient
 
 from zbroker import Admin, Consumer, Producer
 from zbroker.client.producer.partitioner import partition_of

@@ -9,7 +9,7 @@ import yaml
 
 from zbroker import config
 from zbroker.node.listeners import bind_address
-from zbroker.node.listeners.http import host_name
+from zbroker.node.monitoring.http import host_name
 
 FOLDER = Path(__file__).parents[2] / "examples/docker"
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from zbroker.broker.group_service import GroupLag
-from zbroker.node import event_log, metrics
+from zbroker.broker.coordinator.group_service import GroupLag
+from zbroker.node.monitoring import event_log, metrics
 from zbroker.protocol.messages import Finding
 
 ROOT = Path(__file__).parents[2]

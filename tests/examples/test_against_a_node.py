@@ -12,8 +12,8 @@ from queue import Queue
 from typing import Any
 
 import pytest
-from rawclient import RawClient
 from security.lab import Lab
+from support.rawclient import RawClient
 
 from zbroker import Consumer, Producer
 from zbroker.client.producer.partitioner import partition_of

@@ -11,9 +11,9 @@ import trustme
 from gateway.kafka_clients import KEYS, WAIT, RawClient, batch, credentials, frame, member, rdkafka, take, values_in
 
 from zbroker import Admin
-from zbroker.kafka.cluster_client import ClusterClient
+from zbroker.kafka.client.cluster_client import ClusterClient
+from zbroker.kafka.client.logins import Logins
 from zbroker.kafka.errors import Code
-from zbroker.kafka.logins import Logins
 from zbroker.security.keys import cluster_key, find_key
 from zbroker.testing.nodes import running_node, wait_for
 from zbroker.units import parse_address

@@ -13,10 +13,11 @@ from hypothesis import strategies as st
 from kafka.protocol import admin, consumer, metadata, producer, sasl
 
 from zbroker.errors import InvalidTimestamp
-from zbroker.kafka import codecs, records, tails, wire
+from zbroker.kafka import codecs, records, wire
 from zbroker.kafka.apis.table import APIS
 from zbroker.kafka.brokers import Brokers, broker_ids
 from zbroker.kafka.classic_group import ClassicGroup, Join
+from zbroker.kafka.client import tails
 from zbroker.kafka.errors import Code, KafkaError
 from zbroker.kafka.sequences import Sequences
 from zbroker.protocol import batch as native

@@ -12,10 +12,10 @@ from gateway.kafka_clients import WAIT, batch, frame
 from zbroker.client.network.network_client import Transmit
 from zbroker.kafka import gateway, wire
 from zbroker.kafka.apis import fetch
-from zbroker.kafka.cluster_client import ClusterClient
+from zbroker.kafka.client.cluster_client import ClusterClient
+from zbroker.kafka.client.request_loop import Call, RequestLoop
 from zbroker.kafka.connection import Connection
 from zbroker.kafka.errors import Code
-from zbroker.kafka.request_loop import Call, RequestLoop
 from zbroker.kafka_settings import GatewaySettings
 from zbroker.protocol import messages
 from zbroker.security.keys import find_key

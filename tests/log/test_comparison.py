@@ -9,7 +9,7 @@ import pytest
 
 from zbroker.log import file_names
 from zbroker.log.comparison import LogCopy, compare_copies
-from zbroker.node.files import RealFiles
+from zbroker.node.disk.files import RealFiles
 from zbroker.protocol import compacted_batch
 from zbroker.protocol.batch import encode_batch, read_header, stamp
 

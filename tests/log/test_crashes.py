@@ -9,7 +9,7 @@ import os
 
 import pytest
 from log.histories import History
-from seeds import seeds
+from support.seeds import seeds
 
 pytestmark = pytest.mark.slow  # the same decisions on every Python
 

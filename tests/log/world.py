@@ -26,7 +26,7 @@ from zbroker.log import (
     execute,
 )
 from zbroker.log.torn_writes import without_flush_mark
-from zbroker.node.files import RealFiles
+from zbroker.node.disk.files import RealFiles
 from zbroker.protocol import batch as batches
 from zbroker.protocol.batch import BatchHeader
 from zbroker.testing.simulator.disk import SimulatedDisk, SimulatedStorage

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from metadata.quorum_simulation import TIMEOUT, QuorumSimulation
-from seeds import seeds
+from support.seeds import seeds
 
 from zbroker.errors import DataFolderError
 from zbroker.log import file_names

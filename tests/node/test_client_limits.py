@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 import zmq
-import zmtp
-from rawclient import RawClient, batch, use_key
+from support import zmtp
+from support.rawclient import RawClient, batch, use_key
 
 from zbroker import Admin
 from zbroker.protocol import frames as wire

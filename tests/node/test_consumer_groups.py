@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from rawclient import RawClient
+from support.rawclient import RawClient
 
 from zbroker.protocol.messages import (
     CommitOffsets,

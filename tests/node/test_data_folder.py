@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from zbroker.errors import DataFolderError
-from zbroker.node.data_folder import DataFolder
-from zbroker.node.disk_monitor import DiskMonitor
+from zbroker.node.disk.data_folder import DataFolder
+from zbroker.node.disk.disk_monitor import DiskMonitor
 from zbroker.testing.nodes import wait_for
 
 
@@ -68,7 +68,7 @@ def test_the_lock_is_removed_in_order_and_does_not_outlive_its_process(tmp_path:
     folder.close()
     assert not (tmp_path / "lock").exists()
     script = (
-        "import os, sys, pathlib; from zbroker.node.data_folder import DataFolder; "
+        "import os, sys, pathlib; from zbroker.node.disk.data_folder import DataFolder; "
         "DataFolder(pathlib.Path(sys.argv[1]), 'node1'); os._exit(9)"
     )
     assert subprocess.run([sys.executable, "-c", script, str(tmp_path)], check=False).returncode == 9

@@ -7,7 +7,7 @@ import sys
 
 ALL_TAKEN = """
 import errno, os, resource
-from zbroker.node import descriptors
+from zbroker.node.limits import descriptors
 
 _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
 resource.setrlimit(resource.RLIMIT_NOFILE, (60, min(hard, 70)))

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from zbroker import Admin, Consumer, Producer, ZBrokerError
-from zbroker.node.disk_reserve import NAME, STEP, DiskReserve
-from zbroker.node.files import RealFiles
+from zbroker.node.disk.disk_reserve import NAME, STEP, DiskReserve
+from zbroker.node.disk.files import RealFiles
 from zbroker.testing.nodes import NodeProcess, running_node, wait_for
 
 

@@ -7,7 +7,7 @@ import random
 from pathlib import Path
 
 import pytest
-from rawclient import RawClient, batch
+from support.rawclient import RawClient, batch
 
 from zbroker.protocol.batch import decode_records, iter_batches
 from zbroker.protocol.messages import (

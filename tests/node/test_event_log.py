@@ -10,8 +10,8 @@ import sys
 
 import pytest
 
-from zbroker.node.event_log import LOGGER, configure, reporter
-from zbroker.node.stderr_writer import StderrWriter
+from zbroker.node.monitoring.event_log import LOGGER, configure, reporter
+from zbroker.node.monitoring.stderr_writer import StderrWriter
 
 
 @pytest.mark.parametrize(("voters", "lost"), [("node3", "node1, node2"), ("node3, node4", "node1"), ("node3", "node1")])

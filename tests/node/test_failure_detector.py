@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import pytest
 
-from zbroker.node.failure_detector import FailureDetector, Probe, ProbeOutcome, ProbeResult
+from zbroker.node.peers.failure_detector import FailureDetector, Probe, ProbeOutcome, ProbeResult
 from zbroker.testing.nodes import free_ports, wait_for
 from zbroker.units import Address
 

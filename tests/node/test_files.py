@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from zbroker.node.files import RealFiles
+from zbroker.node.disk.files import RealFiles
 
 
 def test_a_folder_in_which_another_thread_removes_goes_all_the_same(

@@ -18,12 +18,12 @@ from typing import Any
 
 import pytest
 import zmq
-import zmtp
-from linkends import FRAME_MAX, LANES, End, now_ms, run, start_peer
+from support import zmtp
+from support.linkends import FRAME_MAX, LANES, End, now_ms, run, start_peer
 
 from zbroker.errors import AddressInUse
-from zbroker.node import peer_sender, peer_transport
-from zbroker.node.peer_transport import FRAMES_MAX
+from zbroker.node.peers import peer_sender, peer_transport
+from zbroker.node.peers.peer_transport import FRAMES_MAX
 from zbroker.testing.nodes import free_ports, wait_for
 
 KIB, MIB = 1 << 10, 1 << 20

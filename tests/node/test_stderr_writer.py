@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from zbroker.node.stderr_writer import QUEUE_MAX, StderrWriter
+from zbroker.node.monitoring.stderr_writer import QUEUE_MAX, StderrWriter
 from zbroker.testing.nodes import wait_for
 
 LINE = b"x" * 99 + b"\n"

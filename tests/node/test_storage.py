@@ -15,8 +15,8 @@ from zbroker.log.file_names import LOG, path
 from zbroker.log.storage import Completion, Files, Lane, StorageRequest
 from zbroker.log.torn_writes import without_flush_mark
 from zbroker.log.write_requests import INLINE_MAX, Write
-from zbroker.node.files import RealFiles
-from zbroker.node.storage import INLINE_MAX_S, INLINE_PAUSE_MAX_S, INLINE_PAUSE_S, ThreadedStorage
+from zbroker.node.disk.files import RealFiles
+from zbroker.node.disk.storage import INLINE_MAX_S, INLINE_PAUSE_MAX_S, INLINE_PAUSE_S, ThreadedStorage
 from zbroker.testing.nodes import wait_for
 
 

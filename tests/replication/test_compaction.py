@@ -10,7 +10,7 @@ from log.cleaner.keyed_log import keyed_batch
 from replication.compaction_simulation import GRACE, CompactionSimulation
 from replication.test_follower import FollowerHarness
 from replication.test_replication import fault
-from seeds import seeds
+from support.seeds import seeds
 
 from zbroker.protocol import compacted_batch
 

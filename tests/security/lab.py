@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import zmq
-from rawclient import RawClient, use_key
+from support.rawclient import RawClient, use_key
 
 from zbroker import Admin
 from zbroker.protocol.frames import decode_cluster_change

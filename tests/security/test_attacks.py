@@ -15,18 +15,18 @@ from typing import Any
 
 import pytest
 import zmq
-import zmtp
 from msgspec.structs import replace
 from nacl.public import Box, PrivateKey, PublicKey
-from rawclient import RawClient, batch
 from security.lab import PATIENCE, Lab
+from support import zmtp
+from support.rawclient import RawClient, batch
 from zmq.utils import z85
 from zmq.utils.monitor import recv_monitor_message
 
 from zbroker import Admin, ConfigError, Consumer, KeyRefused, Producer
 from zbroker.client.network.handshakes import Handshakes
 from zbroker.node.listeners.subscriptions import Subscriptions
-from zbroker.node.peer_transport import _checksum
+from zbroker.node.peers.peer_transport import _checksum
 from zbroker.protocol import messages as m
 from zbroker.protocol.batch import stamp
 from zbroker.protocol.frames import body_crc, decode_push, decode_reply, encode

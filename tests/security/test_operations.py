@@ -12,8 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from rawclient import RawClient
 from security.lab import PATIENCE, Lab
+from support.rawclient import RawClient
 
 from zbroker import Admin, ConfigError, Consumer, InvalidRequest, KeyRefused, Producer, User, config
 from zbroker.node.listeners import bind_address

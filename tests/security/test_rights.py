@@ -7,8 +7,8 @@ from fnmatch import fnmatchcase
 from typing import Any, get_args
 
 import pytest
-from rawclient import batch
 from security.lab import PATIENCE, Lab
+from support.rawclient import batch
 
 from zbroker import Admin, Consumer, Forbidden, InvalidRequest, KeyRefused, Producer, User
 from zbroker.protocol import messages as m

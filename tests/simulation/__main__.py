@@ -18,7 +18,7 @@ from typing import TypedDict
 import click
 from simulation.faults import PROFILES
 from simulation.run import Result, Simulation, simulate
-from transitions import check_transitions
+from support.transitions import check_transitions
 
 PROGRESS_SECONDS = 10.0
 

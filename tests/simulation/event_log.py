@@ -13,7 +13,7 @@ import msgspec
 from simulation.invariants import Invariants
 
 from zbroker.broker.interfaces import RequestContext
-from zbroker.broker.partition import partition_folder
+from zbroker.broker.partitions.partition import partition_folder
 from zbroker.metadata import records
 from zbroker.protocol import frames, messages
 from zbroker.protocol import peer_messages as peers

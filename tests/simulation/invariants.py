@@ -17,7 +17,7 @@ from simulation.leader_invariants import LeaderObserver
 from simulation.retention_invariants import RetentionObserver
 
 from zbroker.broker.interfaces import RequestContext
-from zbroker.broker.partition import partition_folder
+from zbroker.broker.partitions.partition import partition_folder
 from zbroker.log import durable_file
 from zbroker.metadata.quorum import FOLDER
 from zbroker.metadata.raft.vote_state import MAGIC, NAME, VoteState

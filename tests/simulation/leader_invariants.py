@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from zbroker.broker.interfaces import RequestContext
-from zbroker.broker.partition import partition_folder
+from zbroker.broker.partitions.partition import partition_folder
 from zbroker.errors import (
     DataDamaged,
     Diverged,

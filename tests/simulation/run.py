@@ -25,7 +25,7 @@ from simulation.invariants import Invariants
 from simulation.retention_invariants import RetentionObserver
 from simulation.stream_workload import StreamWorkload
 
-from zbroker.broker.partition import partition_folder
+from zbroker.broker.partitions.partition import partition_folder
 from zbroker.errors import DataDamaged, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.testing.simulator.clients import (

@@ -8,7 +8,7 @@ from typing import Any
 from simulation.event_log import EventLog, show_log
 from simulation.scenario import Scenario
 
-from zbroker.broker.partition import partition_folder
+from zbroker.broker.partitions.partition import partition_folder
 from zbroker.client.records import RecordMetadata
 from zbroker.errors import ZBrokerError
 from zbroker.protocol import messages

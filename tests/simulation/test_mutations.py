@@ -15,10 +15,10 @@ from simulation.faults import PROCESS, Profile
 from simulation.run import Simulation, simulate
 from simulation.scenario import Scenario, cut_off_with_a_record
 
-from zbroker.broker import node_identity
-from zbroker.broker import peer_connections as mesh_module
-from zbroker.broker.partition import Partition
-from zbroker.broker.watermark_history import PastWatermark, WatermarkHistory
+from zbroker.broker.cluster import node_identity
+from zbroker.broker.cluster import peer_connections as mesh_module
+from zbroker.broker.partitions.partition import Partition
+from zbroker.broker.partitions.watermark_history import PastWatermark, WatermarkHistory
 from zbroker.client.consumer.fetch_merger import FetchMerger
 from zbroker.client.producer.direct_sender import DirectSender
 from zbroker.log import recovery as log_recovery

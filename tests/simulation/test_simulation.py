@@ -11,9 +11,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from seeds import seeds
 from simulation.faults import PROFILES, Faults
 from simulation.run import Simulation, simulate
+from support.seeds import seeds
 
 from zbroker.testing.simulator.cluster import SimulatedCluster
 

@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import gone
 from streams import nexmark_model
 from streams.apps import EXAMPLES, counter, window_counter
 from streams.deployment import COUNTER, PATIENCE, Deployment, numbered
+from support.processes import gone
 
 from zbroker import Consumer, InvalidApp, UnknownTopic
 from zbroker.streams import App, tumbling

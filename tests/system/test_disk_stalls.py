@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from simulation.scenario import Scenario
 
-from zbroker.broker.disk_stalls import WatchedStorage
+from zbroker.broker.health.disk_stalls import WatchedStorage
 from zbroker.log.settings import LogSettings
 from zbroker.log.storage import StorageRequest
 from zbroker.log.write_requests import Recover, Write

@@ -13,7 +13,7 @@ from simulation.group_invariants import find_state_differences
 from simulation.invariants import Invariants, InvariantViolated
 from simulation.scenario import Scenario
 
-from zbroker.broker.replicated_state import ReplicatedState
+from zbroker.broker.coordinator.replicated_state import ReplicatedState
 from zbroker.client.consumer.subscription import SubscriptionState
 from zbroker.errors import ZBrokerError
 from zbroker.groups import offsets, rebalance

@@ -13,15 +13,15 @@ from typing import Any
 
 import pytest
 from log.world import Inline
-from rawclient import RawClient, batch
+from support.rawclient import RawClient, batch
 
 from zbroker import Consumer
-from zbroker.broker.partition import partition_folder
+from zbroker.broker.partitions.partition import partition_folder
 from zbroker.log import Log, LogSettings, file_names
 from zbroker.log.torn_writes import SECTOR
 from zbroker.metadata.quorum import FOLDER as METADATA
 from zbroker.metadata.raft.unapplied_entries import encode_entry
-from zbroker.node.files import RealFiles
+from zbroker.node.disk.files import RealFiles
 from zbroker.protocol.batch import read_header, stamp
 from zbroker.protocol.messages import ErrorReply, InitProducerId, Produce
 from zbroker.testing.nodes import ClusterProcesses

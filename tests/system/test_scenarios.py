@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from simulation.scenario import Scenario
 
-from zbroker.broker.controller_service import ControllerResult
+from zbroker.broker.cluster.controller_service import ControllerResult
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.messages import DeleteRecords, Metadata, MetadataReply
 from zbroker.testing.simulator.clients import SimulatedProducer

@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 from simulation.scenario import Scenario
 
-from zbroker.broker.partition import partition_folder
+from zbroker.broker.partitions.partition import partition_folder
 from zbroker.errors import InvalidRequest
 from zbroker.protocol.messages import (
     AcceptLoss,

@@ -12,7 +12,7 @@ import textwrap
 from pathlib import Path
 
 import pytest
-from processes import gone
+from support.processes import gone
 
 from zbroker import Consumer, Producer
 from zbroker.testing.nodes import ClusterProcesses, NodeProcess, free_ports, running_node, wait_for

@@ -8,7 +8,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from transitions import MACHINES
+from support.transitions import MACHINES
 
 from zbroker.replication.catch_up_throttle import CatchUpThrottle
 from zbroker.replication.follower_progress import FollowerProgress

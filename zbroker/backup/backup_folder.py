@@ -16,10 +16,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import BinaryIO
 
+from zbroker._util.folder_check import describe_contents
 from zbroker.backup import manifest as manifests
 from zbroker.backup.manifest import Manifest, SavedFile, SavedPartition
 from zbroker.errors import BackupError, CorruptBatch, ZBrokerError
-from zbroker.folder_check import describe_contents
 from zbroker.protocol.batch import iter_batches, read_header
 
 FILE_SIZE = 128 << 20

@@ -1,6 +1,6 @@
-"""One node deciding: every message goes to the machine that owns it, every effect out through a port.
+"""One node's decisions: `broker` takes each message to the part that owns it.
 
-`interfaces` names what a broker needs of its surroundings. `request_handler` is the way in for requests, `partition`
-leads or follows one partition, and `broker` owns the node's life. The same code runs under ZeroMQ (`zbroker.node`) and
-under a simulator (`zbroker.testing`).
+`interfaces` names what a broker needs of its surroundings. The same code runs under ZeroMQ (`zbroker.node`) and under a
+simulator (`zbroker.testing`). Of the folders, each imports only those after it: `requests`, `coordinator`, `health`,
+`partitions`, `cluster`.
 """

@@ -52,7 +52,7 @@ def _describe_data_folder(folder: Path, node: str) -> str:
     Raises:
         DataFolderError: it belongs to another node, or cannot be read.
     """
-    from zbroker.node import data_folder_info
+    from zbroker.node.disk import data_folder_info
     from zbroker.topics import is_internal
 
     try:

@@ -63,9 +63,9 @@ def console(
         install = f"{shlex.quote(sys.executable)} -m pip install 'zbroker[web]'"
         raise click.ClickException(f"the console needs the extra `web`; run `{install}`")
 
+    from zbroker._util.http_hosts import host_name
     from zbroker.console.app import ConsoleSettings
     from zbroker.console.server import serve
-    from zbroker.http_hosts import host_name
     from zbroker.security.keys import find_key
 
     def on_link(link: str, is_first: bool) -> None:

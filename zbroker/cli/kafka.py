@@ -16,7 +16,7 @@ from zbroker.units import Address, parse_address, parse_servers
 
 
 def _parse_listen(text: str) -> Address:
-    from zbroker._addresses import http_address
+    from zbroker.config.addresses import http_address
 
     return http_address(text)
 
@@ -68,7 +68,7 @@ def kafka(
     import msgspec
 
     from zbroker import kafka_settings
-    from zbroker.node import event_log, stderr_writer
+    from zbroker.node.monitoring import event_log, stderr_writer
 
     kafka_settings.check_installed()
     if for_node:

@@ -381,7 +381,7 @@ class LogFolder(NamedTuple):
     @property
     def files(self) -> Files:
         """The files below `root`."""
-        from zbroker.node.files import RealFiles
+        from zbroker.node.disk.files import RealFiles
 
         return RealFiles(str(self.root), descriptors=8)
 

@@ -158,7 +158,7 @@ def dev(
 
 def _write_stderr_by_thread() -> None:
     """Keeps a node going when nobody reads its log."""
-    from zbroker.node import stderr_writer
+    from zbroker.node.monitoring import stderr_writer
 
     stderr_writer.replace_stderr()
 

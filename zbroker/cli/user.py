@@ -194,11 +194,11 @@ def apply(admin: Admin, file: Path, dry_run: bool, yes: bool) -> None:
 
 
 def _read_users(file: Path) -> list[User]:
-    from zbroker import _yaml
     from zbroker.client.admin.user_operations import new_user
+    from zbroker.config import yaml
 
     users = []
-    for name, (place, entry) in _yaml.read(file).entries("a mapping of user names to their rights").items():
+    for name, (place, entry) in yaml.read(file).entries("a mapping of user names to their rights").items():
         fields = entry.fields((*_OPTIONS, "admin"), expected="rights, such as {read: [orders]}")
         is_admin = "admin" in fields and fields.pop("admin").flag()
         names: dict[str, Iterable[str]] = {

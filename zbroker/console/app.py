@@ -28,6 +28,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import Message, Receive, Scope, Send
 
+from zbroker._util.http_hosts import host_name, is_this_machine
 from zbroker.console import forms, reading
 from zbroker.console.access import Visit, Visits
 from zbroker.console.actions import ACTIONS, Name
@@ -44,7 +45,6 @@ from zbroker.errors import (
     ServersUnreachable,
     ZBrokerError,
 )
-from zbroker.http_hosts import host_name, is_this_machine
 from zbroker.security.keys import KeyFile, parse_key
 from zbroker.topics import SETTINGS
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from zbroker.client.network.request_size import LIST_BYTES_MAX
 from zbroker.errors import GroupNotEmpty, ZBrokerError
 from zbroker.kafka.classic_group import ClassicGroup, Member
-from zbroker.kafka.cluster_client import ClusterClient
+from zbroker.kafka.client.cluster_client import ClusterClient
 from zbroker.kafka.consumer_protocol import CONSUMER, read_assignment
 from zbroker.kafka.errors import Code, KafkaError
 from zbroker.kafka.log import warn

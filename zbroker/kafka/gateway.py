@@ -12,9 +12,9 @@ from time import monotonic
 from typing import TypeVar
 
 from zbroker.kafka.classic_coordinator import ClassicCoordinator
-from zbroker.kafka.cluster_client import ClusterClient
+from zbroker.kafka.client.cluster_client import ClusterClient
+from zbroker.kafka.client.logins import Logins
 from zbroker.kafka.log import warn
-from zbroker.kafka.logins import Logins
 from zbroker.kafka.monitor import Monitor
 from zbroker.kafka.sequences import Sequences
 from zbroker.kafka.subscriptions import Subscriptions

@@ -7,7 +7,7 @@ import ssl
 import struct
 
 from zbroker.kafka.brokers import Broker, Brokers
-from zbroker.kafka.cluster_client import ClusterClient
+from zbroker.kafka.client.cluster_client import ClusterClient
 from zbroker.kafka.log import warn
 from zbroker.kafka_settings import GatewaySettings
 from zbroker.protocol import messages

@@ -15,7 +15,7 @@ from collections import Counter
 from time import monotonic
 
 from zbroker.errors import ZBrokerError
-from zbroker.kafka.cluster_client import ClusterClient
+from zbroker.kafka.client.cluster_client import ClusterClient
 from zbroker.kafka.connection import Connection
 from zbroker.kafka.gateway import Gateway
 from zbroker.kafka.log import logger, warn

@@ -15,7 +15,7 @@ from collections.abc import Collection
 
 import zmq
 
-from zbroker.zmq_calls import POLLIN, poll
+from zbroker._util.zmq_calls import POLLIN, poll
 
 Pollable = zmq.Socket[bytes] | int
 

@@ -19,20 +19,22 @@ from zbroker.broker.broker import Broker
 from zbroker.broker.interfaces import BrokerSettings
 from zbroker.config import FRAME_OVERHEAD, Config
 from zbroker.errors import DataFolderError
-from zbroker.node import data_folder_info, descriptors, event_log, metrics
-from zbroker.node.connection_limiter import ConnectionLimiter
-from zbroker.node.data_folder import DataFolder
-from zbroker.node.disk_monitor import DiskMonitor
-from zbroker.node.files import RealFiles
+from zbroker.node.disk import data_folder_info
+from zbroker.node.disk.data_folder import DataFolder
+from zbroker.node.disk.disk_monitor import DiskMonitor
+from zbroker.node.disk.files import RealFiles
+from zbroker.node.disk.storage import ThreadedStorage
 from zbroker.node.gateway_process import GatewayProcess
+from zbroker.node.limits import descriptors
+from zbroker.node.limits.connection_limiter import ConnectionLimiter
+from zbroker.node.limits.memory import MemoryGuard
 from zbroker.node.listeners import address_check, bind_address
-from zbroker.node.listeners.http import HttpServer
 from zbroker.node.listeners.zeromq import ZmqListener
-from zbroker.node.memory import MemoryGuard
-from zbroker.node.peer_transport import ZmqPeerTransport
+from zbroker.node.monitoring import event_log, metrics
+from zbroker.node.monitoring.http import HttpServer
+from zbroker.node.peers.peer_transport import ZmqPeerTransport
 from zbroker.node.reactor import Reactor, monotonic_ms
 from zbroker.node.signals import Signals
-from zbroker.node.storage import ThreadedStorage
 from zbroker.security.keys import KeyFile
 from zbroker.units import Address
 from zbroker.version import __version__

@@ -16,7 +16,7 @@ import zmq
 
 from bench import load
 from bench.load import LoadArgs
-from zbroker.zmq_calls import MORE, NOBLOCK, POLLIN, poll, send
+from zbroker._util.zmq_calls import MORE, NOBLOCK, POLLIN, poll, send
 
 HEAD = bytes(80)
 """Stands for a message's head."""

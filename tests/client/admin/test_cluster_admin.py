@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from scripted import TOPIC_ID, ScriptedCluster, partition
+from support.scripted import TOPIC_ID, ScriptedCluster, partition
 
 from zbroker import Admin, AsyncAdmin, InvalidRequest, NotReady, UnknownTopic
 from zbroker.protocol import messages

@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 from client.consumer.member_harness import MemberHarness, topic_id, tp
 from client.tracing import traced_by
-from fakebroker import FakeBroker
-from fakegroups import FakeGroups
+from support.fakebroker import FakeBroker
+from support.fakegroups import FakeGroups
 
 from zbroker import AsyncConsumer, Consumer, OffsetOutOfRange, Producer, Record, ZBrokerError
 from zbroker.client.aio.consumer import LOOP_SLICE

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from group_members import (
+from support.group_members import (
     DeliveredRange,
     Duplicate,
     Journal,

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from fakebroker import FakeBroker
-from fakegroups import FakeGroups
+from support.fakebroker import FakeBroker
+from support.fakegroups import FakeGroups
 
 from zbroker import AsyncConsumer, Consumer, InvalidRequest, OffsetOutOfRange, Producer, Record
 from zbroker.errors import InvalidTimestamp

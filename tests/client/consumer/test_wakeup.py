@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from fakebroker import FakeBroker
+from support.fakebroker import FakeBroker
 
 from zbroker import AsyncConsumer, AsyncProducer, Consumer, InvalidRequest, Producer
 from zbroker.client.aio import producer as aio

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import zmq
-from fakebroker import FakeBroker
+from support.fakebroker import FakeBroker
 
 from zbroker import Admin, AsyncAdmin, ClientClosed, Consumer, Producer
 from zbroker.client.network import sockets

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fakebroker import FakeBroker, FakeCluster
+from support.fakebroker import FakeBroker, FakeCluster
 
 from zbroker import Admin, Consumer, Producer
 from zbroker.client.admin.requests import AdminRequest, AdminRequests

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 from client.consumer.member_harness import HERE, MemberHarness, topic_id, tp
-from fakebroker import FakeBroker
-from fakegroups import FakeGroups
+from support.fakebroker import FakeBroker
+from support.fakegroups import FakeGroups
 
 from zbroker import Admin
 from zbroker.client.consumer.group_membership import to_wire_partitions

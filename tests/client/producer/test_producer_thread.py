@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from fakebroker import FakeBroker
+from support.fakebroker import FakeBroker
 
 from zbroker import (
     BufferFull,

@@ -9,7 +9,7 @@ import pytest
 from log.cleaner.keyed_log import COMPACT, Keyed, keyed_batch
 from log.world import FOLDER, World
 from msgspec.structs import replace
-from seeds import seeds
+from support.seeds import seeds
 
 from zbroker.log import CompactionDone, DuplicateBatch, LogStartMoved
 from zbroker.log.verifier import verify_folder

@@ -11,14 +11,14 @@ from collections.abc import Iterator
 
 import pytest
 import zmq
-import zmtp
-from rawclient import RawClient, batch, use_key
+from support import zmtp
+from support.rawclient import RawClient, batch, use_key
 
-from zbroker.node import peer_transport as node_links
 from zbroker.node.listeners import zeromq as node_sockets
 from zbroker.node.listeners.zap import ZapHandler
 from zbroker.node.listeners.zeromq import ZmqListener
-from zbroker.node.peer_transport import ZmqPeerTransport
+from zbroker.node.peers import peer_transport as node_links
+from zbroker.node.peers.peer_transport import ZmqPeerTransport
 from zbroker.protocol import frames as wire
 from zbroker.protocol.messages import DeleteTopic, ErrorReply, Produce, Status
 from zbroker.testing.nodes import NodeProcess, free_ports, wait_for

@@ -30,17 +30,17 @@ from time import monotonic
 
 import zmq
 
+from zbroker._util.dns import is_numeric, resolve_host
+from zbroker._util.zmq_calls import EVENTS, MORE, NOBLOCK, POLLIN, POLLOUT, send
 from zbroker.client.logger import log
 from zbroker.client.network.handshakes import Handshakes, Reason, read_mechanism
 from zbroker.client.network.loop_handler import LoopHandler, SendOutcome
 from zbroker.client.network.network_client import Body, Disconnect, SubjectSubscription, Transmit
-from zbroker.dns import is_numeric, resolve_host
 from zbroker.errors import Forbidden, KeyRefused, ZBrokerError
 from zbroker.protocol import frames, messages
 from zbroker.security.keys import KeyFile
 from zbroker.units import Address
 from zbroker.version import __version__
-from zbroker.zmq_calls import EVENTS, MORE, NOBLOCK, POLLIN, POLLOUT, send
 
 ZERO_COPY_MIN = 64 * 1024
 """Bytes from which on a frame is not copied."""

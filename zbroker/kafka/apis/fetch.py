@@ -1,4 +1,4 @@
-"""Fetch and ListOffsets. A fetch reads what there is, from `tails` or from the leaders, and then waits for pushes.
+"""Fetch. It reads what there is, from `tails` or from the leaders, and then waits for pushes.
 
 Compaction leaves gaps, and batches without records. kafka-go panics at two such batches in a row. It goes back to
 offset 1 if it gets nothing but one of them before its own deadline. So a fetch reads on behind a gap and waits for
@@ -13,11 +13,11 @@ from time import monotonic
 
 from zbroker.errors import CorruptBatch, ZBrokerError
 from zbroker.kafka import codecs, records
-from zbroker.kafka.cluster_client import ClusterClient, Outcome
-from zbroker.kafka.errors import REFUSALS, Code, KafkaError, Refusal, code_of, failure
+from zbroker.kafka.client.cluster_client import Outcome
+from zbroker.kafka.client.request_loop import Allowance
+from zbroker.kafka.client.tails import Tail
+from zbroker.kafka.errors import REFUSALS, Code, KafkaError, Refusal, code_of
 from zbroker.kafka.gateway import Session
-from zbroker.kafka.request_loop import Allowance
-from zbroker.kafka.tails import Tail
 from zbroker.kafka.wire import Fields, Message
 from zbroker.protocol import messages
 from zbroker.protocol.batch import Buffer, iter_batches
@@ -31,7 +31,6 @@ RECHECK = 1.0
 """Seconds after which a waiting fetch looks whether its leaders still push."""
 WAVE_MIN, WAVE_MAX = 8, 64
 """Partitions that are read at a time. Reading all at once could bring far more than the response takes."""
-LATEST, EARLIEST = -1, -2
 
 
 async def fetch(session: Session, request: Message) -> Fields:
@@ -215,36 +214,3 @@ class _Fetch:
             timer.cancel()
             for _, tail in tails:
                 tail.waiters.discard(moved.set)
-
-
-async def list_offsets(session: Session, request: Message) -> Fields:
-    client = session.client
-    unknown = await client.look_up(topic.name for topic in request.topics)
-    wanted = list(
-        {
-            (topic.name, each.partition_index): each.timestamp for topic in request.topics for each in topic.partitions
-        }.items()
-    )
-    by_topic: dict[str, list[Fields]] = {}
-    for at in range(0, len(wanted), WAVE_MAX):
-        wave = wanted[at : at + WAVE_MAX]
-        found = await asyncio.gather(*(_find_offset(client, unknown, *partition, time) for partition, time in wave))
-        for ((name, number), _), result in zip(wave, found, strict=True):
-            by_topic.setdefault(name, []).append({"partition_index": number, **result})
-    return {"topics": [{"name": name, "partitions": parts} for name, parts in by_topic.items()]}
-
-
-async def _find_offset(
-    client: ClusterClient, unknown: dict[str, ZBrokerError], name: str, number: int, time: int
-) -> Fields:
-    if time < EARLIEST:
-        return {"error_code": Code.UNSUPPORTED_VERSION}
-    message = messages.ListOffsets(topic=name, partition=number, timestamp=max(time, 0))
-    message.at = "latest" if time == LATEST else "earliest" if time == EARLIEST else "time"
-    try:
-        client.find(name, unknown, number)
-        reply = await client.ask(message, (name, number))
-    except ZBrokerError as error:
-        return failure(error, Code.NOT_LEADER_OR_FOLLOWER)
-    # If no record is as late, zbroker answers with the end and Kafka with -1.
-    return {} if time >= 0 and reply.timestamp < 0 else {"offset": reply.offset, "timestamp": reply.timestamp}

@@ -9,7 +9,7 @@ from functools import lru_cache, partial
 
 from zbroker.errors import InvalidRecord, NotEnoughReplicas, ZBrokerError
 from zbroker.kafka import records
-from zbroker.kafka.cluster_client import Outcome
+from zbroker.kafka.client.cluster_client import Outcome
 from zbroker.kafka.errors import NO_TRANSACTIONS, REFUSALS, CloseConnection, Code, KafkaError, Refusal, failure
 from zbroker.kafka.gateway import Session
 from zbroker.kafka.sequences import Writer

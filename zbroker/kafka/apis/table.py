@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
-from zbroker.kafka.apis import cluster, fetch, groups, membership, offsets, produce, topics
+from zbroker.kafka.apis import cluster, fetch, groups, list_offsets, membership, offsets, produce, topics
 from zbroker.kafka.gateway import Session
 from zbroker.kafka.wire import Fields, Message
 
@@ -35,7 +35,7 @@ APIS = {
     # Versions 0 to 2 are refused. Unless they are offered, librdkafka before 2.11.1 does not compress (KAFKA-18659).
     PRODUCE: Api("Produce", 0, 11, produce.produce),
     1: Api("Fetch", 4, 12, fetch.fetch),
-    2: Api("ListOffsets", 1, 6, fetch.list_offsets),
+    2: Api("ListOffsets", 1, 6, list_offsets.list_offsets),
     3: Api("Metadata", 0, 12, cluster.metadata),
     # Sarama 1.40 sends version 1, and version 0 of DescribeConfigs, whatever is offered.
     8: Api("OffsetCommit", 1, 9, offsets.offset_commit),

@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Any
 
 from zbroker.errors import ZBrokerError
-from zbroker.kafka.cluster_client import ClusterClient
+from zbroker.kafka.client.cluster_client import ClusterClient
 from zbroker.kafka.errors import REFUSALS, Code, KafkaError, failure
 from zbroker.kafka.gateway import Session
 from zbroker.kafka.topic_configs import CONFIGS, IGNORED, LIST, STRING, resolve, to_configs, to_settings

@@ -9,10 +9,10 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 
-from zbroker._addresses import LOCALHOST, machine_of
+from zbroker._util.dns import is_numeric, resolve_host
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.config import NodeConfig
-from zbroker.dns import is_numeric, resolve_host
+from zbroker.config.addresses import LOCALHOST, machine_of
 from zbroker.node.listeners import bind_address
 from zbroker.node.listeners.bind_address import ANY, ANY_IPV4
 

@@ -23,8 +23,8 @@ import struct
 import sys
 from typing import Literal
 
+from zbroker._util.dns import is_numeric
 from zbroker.config import Config, NodeConfig
-from zbroker.dns import is_numeric
 from zbroker.errors import AddressInUse, ConfigError
 from zbroker.node.listeners import ephemeral_ports
 from zbroker.security.keys import KeyFile, read_cluster_key

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 
 import zmq
 
+from zbroker._util.zmq_calls import MORE, NOBLOCK, POLLIN, poll, send
 from zbroker.broker.interfaces import RequestContext
 from zbroker.errors import InvalidRequest, Overloaded, ZBrokerError
 from zbroker.node.listeners import acceptor, bind_address, routing_ids
@@ -28,7 +29,6 @@ from zbroker.protocol.batch import Buffer
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import ClusterChange, ErrorReply, FetchReply, Push, Reply
 from zbroker.security.keys import KeyFile
-from zbroker.zmq_calls import MORE, NOBLOCK, POLLIN, poll, send
 
 REPLIES_MAX = 1000
 """Replies that may wait for one client before more are dropped."""

@@ -14,8 +14,8 @@ from prometheus_client import CollectorRegistry, MetricsHandler
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from zbroker._util.http_hosts import host_name, is_this_machine
 from zbroker.errors import AddressInUse
-from zbroker.http_hosts import host_name, is_this_machine
 from zbroker.streams.task.task import Task
 from zbroker.streams.task.task_manager import TaskManager
 from zbroker.units import Address

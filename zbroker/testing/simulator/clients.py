@@ -11,7 +11,7 @@ import random
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from zbroker.broker.partition import partition_folder
+from zbroker.broker.partitions.partition import partition_folder
 from zbroker.client.consumer.consumer_settings import (
     ConsumerSettings,
     StartPosition,

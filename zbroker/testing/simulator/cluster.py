@@ -32,7 +32,7 @@ from zbroker.broker.interfaces import BrokerSettings, RequestContext
 from zbroker.errors import ZBrokerError
 from zbroker.log.storage import Completion, StorageRequest
 from zbroker.log.write_requests import Truncate, TruncateFully, Write
-from zbroker.node.peer_address import PeerAddress
+from zbroker.node.peers.peer_address import PeerAddress
 from zbroker.protocol import frames as wire
 from zbroker.protocol.batch import Buffer
 from zbroker.protocol.messages import ClusterChange, Push, Reply

@@ -1,0 +1,91 @@
+"""State machines whose transition tables stand in their modules' docstrings: every test checks that they keep to them.
+
+A table has the columns `state`, `on`, `next` and `effect`; the first is named after the attribute. `any` stands for
+every state. A state may always stay the `same`.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from functools import cache
+from typing import Any
+
+from zbroker.broker.broker import Broker
+from zbroker.broker.partitions.partition import Partition
+from zbroker.client.consumer.group_membership import GroupMembership
+from zbroker.client.consumer.partition_fetcher import PartitionFetcher
+from zbroker.client.network.routed_request import RoutedRequest
+from zbroker.kafka.classic_group import ClassicGroup
+from zbroker.metadata.bootstrap import ClusterBootstrap
+from zbroker.metadata.quorum import MetadataQuorum
+from zbroker.metadata.raft.election import Election
+from zbroker.metadata.raft.snapshot_manager import SnapshotManager
+from zbroker.replication.follower import Follower
+from zbroker.replication.follower_progress import FollowerProgress
+from zbroker.replication.leader import Leader
+from zbroker.replication.replica import Replica
+
+MACHINES = (
+    Broker, ClassicGroup, ClusterBootstrap, Election, Follower, GroupMembership, MetadataQuorum, Partition,
+    PartitionFetcher, Replica, RoutedRequest, SnapshotManager,
+)  # fmt: skip
+
+
+def read_table(machine: type) -> dict[str, set[str]]:
+    """The transition table of a machine's module: the next states by state.
+
+    Raises:
+        ValueError: there is none, or its columns are out of line.
+    """
+    lines = (sys.modules[machine.__module__].__doc__ or "").splitlines()
+    head = next((at for at, line in enumerate(lines) if re.match(r"(state|life) +on +next +effect", line)), None)
+    if head is None:
+        raise ValueError(f"{machine.__module__} has no transition table")
+    columns = [match.span() for match in re.finditer("=+", lines[head - 1])]
+    table: dict[str, set[str]] = {}
+    for line in lines[head + 2 : lines.index(lines[head - 1], head + 2)]:
+        if any(line[end : end + 1].strip() for _, end in columns[:-1]):
+            raise ValueError(f"{machine.__module__}: the columns are out of line in {line!r}")
+        state, _, following, _ = (line[begin:end].strip() for begin, end in columns)
+        if state and following != "same":
+            table.setdefault(state, set()).add(following)
+    everywhere = table.pop("any", set())
+    return {state: table.get(state, set()) | everywhere for state in {*table, *everywhere}.union(*table.values())}
+
+
+class CheckedState:
+    """Stands in for a machine's `state`, and refuses a change that the machine's table does not have.
+
+    Reading the attribute costs nothing: without `__get__`, Python takes it from the instance.
+    """
+
+    def __init__(self, machine: type, attribute: str = "state") -> None:
+        self._name, self._table, self._attribute = machine.__name__, read_table(machine), attribute
+
+    def __set__(self, machine: Any, state: str) -> None:
+        self.check(vars(machine).get(self._attribute, state), state)
+        vars(machine)[self._attribute] = state
+
+    def check(self, before: str, state: str) -> None:
+        assert state in self._table, f"{self._name} is {state}, which its transition table does not have"
+        assert state == before or state in self._table[before], (
+            f"{self._name} went from {before} to {state}, which its transition table does not have"
+        )
+
+
+@cache
+def check_transitions() -> None:
+    """Has all machines of this process checked from now on."""
+    for machine in MACHINES:
+        attribute = "life" if machine is Partition else "state"
+        setattr(machine, attribute, CheckedState(machine, attribute))
+
+    # The leader's table is about each follower's session. That is a struct, which has slots instead of a dictionary.
+    sessions, slot = CheckedState(Leader), vars(FollowerProgress)["state"]
+
+    def set_session(follower: FollowerProgress, state: str) -> None:
+        sessions.check(follower.state, state)
+        slot.__set__(follower, state)
+
+    FollowerProgress.state = property(slot.__get__, set_session)  # type: ignore[assignment]

@@ -1,0 +1,1 @@
+"""Small helpers that both the nodes and the clients use."""

@@ -1,0 +1,1 @@
+"""This node among the others: its identity, its peers and the controller."""

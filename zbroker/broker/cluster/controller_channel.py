@@ -1,0 +1,222 @@
+"""Requests of this node to the controller, wherever that is: its own, and those that it passes on for clients.
+
+Owns who waits for the controller's answer. A request is repeated to whoever is the controller until it is answered, for
+messages may be lost and controllers change; every request is made so that the same again does no harm. An answer takes
+effect once this node has applied the metadata that it goes by: so whoever hears it here sees what it says.
+
+======== ======================================== ======== ========================================================
+state    on                                       next     effect
+======== ======================================== ======== ========================================================
+asked    an answer that another try can better    asked    asked again after `RETRY_MS`
+asked    any other answer                         answered waits for the metadata
+asked    another controller, or `RETRY_MS` passed asked    asked again
+asked    its time is up                           done     told that the outcome is unknown
+answered the metadata are applied so far          done     told the result, or the refusal
+answered they are not after `APPLY_TIMEOUT_MS`    asked    asked again: no controller can have meant that answer
+======== ======================================== ======== ========================================================
+
+Any node answers questions about topics from the metadata that it has applied. Where these are behind, whoever knows
+better refuses what they name, and the client asks again; but "there is no such topic" ends the matter. So before a node
+says that, it asks the controller how far the metadata are committed, and applies them up to there (`when_caught_up`).
+
+On the other side, a request that another node's start repeats is decided once: it is answered again as it was, or once
+its decision is committed. An answer never goes to another start than the one that asked, for each counts from one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from zbroker.broker.cluster.controller_service import ControllerResult, ControllerService
+from zbroker.broker.cluster.peer_connections import PeerConnections
+from zbroker.broker.linearizable_reads import OnConfirmed
+from zbroker.errors import NotReady, ZBrokerError, error_from_code
+from zbroker.metadata.quorum import MetadataQuorum
+from zbroker.protocol.peer_messages import ControllerRequest, ForwardedReply, ForwardedRequest, ReadIndex
+
+RETRY_MS = 200
+"""How long an answer is waited for before the question is repeated, and as much again for each `BACKLOG` that wait."""
+BACKLOG = 50
+APPLY_TIMEOUT_MS = 10_000
+READ_INDEX_MS = 1000
+"""How long the controller has to say how far the metadata are committed: a client asks another node meanwhile."""
+REPLIES_KEPT = 256
+"""Answers to one node that are known again when it repeats the request."""
+
+OnResult = Callable[[ControllerResult], None]
+
+
+class _PendingRequest(msgspec.Struct):
+    """One request that waits."""
+
+    number: int
+    request: ControllerRequest
+    on_result: OnResult
+    deadline: int | None
+    sent_at: int = -1_000_000
+    sent_to: str | None = None
+    result: ControllerResult | None = None
+    result_at: int = 0
+    retry_reason: str = ""
+
+
+class ControllerChannel:
+    """All requests of one node to the controller. See the module for what becomes of each."""
+
+    def __init__(
+        self, node: str, quorum: MetadataQuorum, controller_service: ControllerService, peers: PeerConnections
+    ) -> None:
+        self._node = node
+        self._quorum = quorum
+        self._controller_service = controller_service
+        self._peers = peers
+        self._pending: dict[int, _PendingRequest] = {}
+        self._replies: dict[str, tuple[int, dict[int, ForwardedReply | None]]] = {}
+        """What the present start of each other node was answered, by its incarnation; None while that is decided."""
+        self._last_number = 0
+        self._catching_up: list[OnConfirmed] = []
+        """Who waits for the metadata to be as new as a request, and came before the controller was asked for that."""
+        self._catching_up_next: list[OnConfirmed] = []
+        """The same of those who came later: the next question is for them."""
+        self._now = self._wall = 0
+
+    def ask(self, request: ControllerRequest, on_result: OnResult, now: int, *, timeout: int | None = None) -> None:
+        """Asks the controller; `on_result` hears of the answer once it holds here.
+
+        Args:
+            timeout: ms after which the outcome is unknown; None waits for as long as it takes.
+        """
+        self._now = now
+        self._last_number += 1
+        deadline = None if timeout is None else now + timeout
+        pending = self._pending[self._last_number] = _PendingRequest(self._last_number, request, on_result, deadline)
+        self._send(pending)
+
+    def when_caught_up(self, callback: OnConfirmed, now: int) -> None:
+        """Calls `callback` once the metadata here are as new as now, or with an error where that cannot be known."""
+        self._catching_up_next.append(callback)
+        if not self._catching_up:
+            self._read_index(now)
+
+    def _read_index(self, now: int) -> None:
+        self._catching_up, self._catching_up_next = self._catching_up_next, []
+
+        def applied(result: ControllerResult) -> None:
+            waiting, self._catching_up = self._catching_up, []
+            error = None if result.error is None else NotReady(f"this node cannot ask the controller: {result.error}")
+            for callback in waiting:
+                callback(error)
+            if self._catching_up_next and not self._catching_up:
+                self._read_index(self._now)
+
+        self.ask(ReadIndex(), applied, now, timeout=READ_INDEX_MS)
+
+    def on_forwarded_request(self, sender: str, incarnation: int, message: ForwardedRequest, wall: int) -> None:
+        """Another node's request: answered if this node is the controller."""
+        replies = self._replies_to(sender, incarnation)
+        number = message.number
+        if number in replies:
+            again = replies[number]
+            if again is not None:
+                self._peers.send(sender, again)
+            return
+
+        def on_result(found: ControllerResult) -> None:
+            reply = _to_reply(number, found)
+            if isinstance(found.error, NotReady):
+                replies.pop(number, None)  # another try may find it otherwise
+            else:
+                replies[number] = reply
+            if self._is_current_start(sender, incarnation):
+                self._peers.send(sender, reply)
+
+        replies[number] = None
+        self._controller_service.handle(sender, message.request, on_result, wall)
+
+    def _replies_to(self, sender: str, incarnation: int) -> dict[int, ForwardedReply | None]:
+        """What one start of a node was answered; what earlier ones were is forgotten."""
+        known, replies = self._replies.get(sender, (0, {}))
+        if known != incarnation:
+            replies = {}
+            self._replies[sender] = (incarnation, replies)
+        if len(replies) > REPLIES_KEPT:
+            done = [number for number, reply in replies.items() if reply is not None]
+            for number in done[: len(replies) - REPLIES_KEPT]:
+                del replies[number]
+        return replies
+
+    def _is_current_start(self, node: str, incarnation: int) -> bool:
+        peer = self._peers.by_name.get(node)
+        return peer is not None and peer.incarnation == incarnation
+
+    def on_forwarded_reply(self, message: ForwardedReply) -> None:
+        """The controller's answer."""
+        error: ZBrokerError | None = None
+        if message.code:
+            error = error_from_code(
+                message.code, message.message, message.details, outcome_unknown=message.outcome_unknown
+            )
+        self._on_result(message.number, ControllerResult(message.applied_below, message.result, error))
+
+    def on_tick(self, now: int, wall: int) -> None:
+        """About every 100 ms."""
+        self._now, self._wall = now, wall
+        pause = RETRY_MS * (1 + len(self._pending) // BACKLOG)
+        for pending in list(self._pending.values()):
+            if pending.deadline is not None and now >= pending.deadline:
+                del self._pending[pending.number]
+                why = pending.retry_reason or "the controller did not answer in time"
+                pending.on_result(ControllerResult(0, error=NotReady(why, outcome_unknown=True)))
+            elif pending.result is None and now - pending.sent_at >= pause:
+                self._send(pending)
+            elif pending.result is not None and now - pending.result_at >= APPLY_TIMEOUT_MS:
+                pending.result = None
+                self._send(pending)
+
+    def on_metadata(self, now: int) -> None:
+        """The metadata grew, or another node leads them."""
+        self._now = now
+        applied, leader = self._quorum.applied_offset, self._quorum.leader
+        for pending in list(self._pending.values()):
+            if pending.result is None:
+                if leader is not None and pending.sent_to != leader:
+                    self._send(pending)
+            elif pending.result.end <= applied and pending.number in self._pending:
+                del self._pending[pending.number]
+                pending.on_result(pending.result)
+
+    def _send(self, pending: _PendingRequest) -> None:
+        leader = self._quorum.leader
+        pending.sent_to, pending.sent_at = leader, self._now
+        number = pending.number
+        if leader == self._node:
+            self._controller_service.handle(
+                self._node, pending.request, lambda answer: self._on_result(number, answer), self._wall
+            )
+        elif leader is not None:
+            self._peers.send(leader, ForwardedRequest(number=number, request=pending.request))
+
+    def _on_result(self, number: int, result: ControllerResult) -> None:
+        pending = self._pending.get(number)
+        if pending is None or pending.result is not None:
+            return
+        if isinstance(result.error, NotReady):
+            pending.sent_to = None
+            pending.retry_reason = str(result.error)
+            return  # asked again when its time comes
+        pending.result, pending.result_at = result, self._now
+        if result.end <= self._quorum.applied_offset:
+            del self._pending[number]
+            pending.on_result(result)
+
+
+def _to_reply(number: int, result: ControllerResult) -> ForwardedReply:
+    """An answer as another node is told it."""
+    reply = ForwardedReply(number=number, applied_below=result.end, result=result.values)
+    error = result.error
+    if error is not None:
+        reply.code, reply.message = error.code, str(error)
+        reply.details, reply.outcome_unknown = error.details, error.outcome_unknown
+    return reply

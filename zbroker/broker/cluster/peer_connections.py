@@ -1,0 +1,354 @@
+"""The other nodes as this one knows them: who is in which start, on which disk, and whether they know this start.
+
+Owns the envelope of every message between nodes. A peer's messages are taken only from the start that it greeted with,
+for this very start and this very cluster; whatever else comes is a leftover of an earlier process or of another
+cluster: it is dropped and counted. Never looks into a message but a greeting.
+
+A disk that went back, as a data folder does that was put back from a copy, has forgotten votes and records: nothing
+that its node says is believed. This node's metadata log tells; see `zbroker.metadata.rollback_protection`. So nobody is
+spoken to before that log is read.
+
+========= ================================== ========= =============================================================
+a peer is on                                 next      effect
+========= ================================== ========= =============================================================
+unknown   its greeting                       greeted   answered with a greeting at once, unless it knows this start
+greeted   a greeting that names this start   linked    messages go out
+linked    a greeting of another start        greeted   who talked to the earlier start is told
+any       a greeting of an earlier start on  same      dropped
+          the same disk
+any       a greeting of another start, on a    same      dropped; it is told the token that its disk lacks
+          disk that went back
+linked    a greeting of another start, while   same      dropped: there are two of one name, and the other is told
+          this one is there                              so; unless the other is on the node's own disk by the
+                                                         metadata, or belongs to a cluster, and this one does not
+========= ================================== ========= =============================================================
+
+Greetings go out every `HANDSHAKE_MS` until the peer is linked and heard, then every `LINKED_HANDSHAKE_MS`, so that a
+peer that lost this start's greeting learns of it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Literal
+
+import msgspec
+
+from zbroker.broker.cluster.identity_conflicts import IdentityConflicts
+from zbroker.broker.cluster.node_identity import NodeIdentity
+from zbroker.broker.interfaces import BrokerSettings, PeerTransport
+from zbroker.errors import ZBrokerError
+from zbroker.metadata.records import FEATURE_LEVEL
+from zbroker.metadata.rollback_protection import is_rolled_back
+from zbroker.protocol import peer_messages
+from zbroker.protocol.batch import Buffer
+from zbroker.protocol.frames import Frame
+from zbroker.protocol.messages import Finding
+from zbroker.protocol.peer_messages import (
+    METADATA_TOPIC_ID,
+    AppendEntries,
+    BootstrapCluster,
+    Envelope,
+    Handshake,
+    InstallSnapshot,
+    NameInUse,
+    Peer,
+)
+
+HANDSHAKE_MS = 100
+LINKED_HANDSHAKE_MS = 2000
+ALIVE_MS = 500
+"""How long after its last word a start is taken for alive, unless its port refuses."""
+SILENT_MS = 2500
+"""How long after its last word, greetings included, a peer counts as silent: longer than between two greetings."""
+TICK_MAX_MS = 500
+"""How much silence counts between two ticks: in a longer pause this node itself did not run, and heard nobody."""
+
+Received = tuple[str, int, Peer, Sequence[Frame]]
+
+
+class PeerConnection(msgspec.Struct):
+    """One peer.
+
+    Attributes:
+        incarnation: the start that it greeted with, 0 before.
+        handshake: its last greeting.
+        cluster: its cluster's id, empty where it has none.
+        knows_this_start: it knows this node's start.
+        refuses_connections: its port refused this node's last connect.
+        heard_at: when it last said anything but a greeting; ms, monotonic.
+        silence: since it last said anything, greetings included; ms in which this node ran.
+        handshake_at: when it was last sent a greeting; ms, monotonic.
+    """
+
+    incarnation: int = 0
+    handshake: Handshake | None = None
+    cluster: str = ""
+    knows_this_start: bool = False
+    refuses_connections: bool = False
+    heard_at: int = -1_000_000
+    silence: int = 0
+    handshake_at: int = -1_000_000
+
+    @property
+    def linked(self) -> bool:
+        """Whether both know each other's start."""
+        return self.incarnation != 0 and self.knows_this_start
+
+
+class PeerConnections:
+    """All links of one node. See the module.
+
+    Attributes:
+        cluster: this node's cluster id, empty before it has one.
+        lacks_first_voters: this disk does not know who voted first.
+        is_open: others are spoken to, and heard.
+        dropped: what was dropped, by reason.
+        findings: what this node finds wrong with itself, for the others to know.
+        topic_count: how many the cluster has, -1 before that is known; for nodes of other clusters to know.
+        identity_conflicts: who says to be somebody else.
+    """
+
+    def __init__(
+        self,
+        settings: BrokerSettings,
+        peer_transport: PeerTransport,
+        *,
+        on_linked: Callable[[str], None],
+        identity: Callable[[], NodeIdentity],
+    ) -> None:
+        """
+        Args:
+            on_linked: told a peer's name when it is linked, or in another start.
+            identity: what is known of this node's disk and name, and of other disks; asked once this is open.
+        """
+        self.is_open = False
+        self.cluster = ""
+        self.lacks_first_voters = True
+        self.dropped: Counter[str] = Counter()
+        self.findings: list[Finding] = []
+        self.topic_count = -1
+        self.by_name: dict[str, PeerConnection] = {name: PeerConnection() for name in settings.peers}
+        self._settings = settings
+        self._peer_transport = peer_transport
+        self._on_linked = on_linked
+        self._identity = identity
+        self.identity_conflicts = IdentityConflicts(peer_transport, self._encode_envelope)
+        self._now = self._ticked_at = 0
+        self._envelopes: dict[str, tuple[int, str, bytes]] = {}
+
+    def open(self, now: int) -> None:
+        """It is known what this node's disk has: others may hear of it."""
+        self.is_open = True
+        self._now = now
+        self.handshake_all()
+
+    # Sending ---
+
+    def send(self, node: str, message: Peer, batches: Sequence[Buffer] = ()) -> None:
+        """Sends to a peer that is linked; to others, and where the link has no room, it is lost.
+
+        Records and snapshots have a lane of their own, so that no heartbeat waits behind them.
+        """
+        peer = self.by_name.get(node)
+        if peer is None or not peer.linked:
+            self.dropped["not_linked"] += 1
+            return
+        has_records = isinstance(message, AppendEntries) and message.topic_id != METADATA_TOPIC_ID
+        lane: Literal["control", "data"] = "data" if has_records or isinstance(message, InstallSnapshot) else "control"
+        self._peer_transport.send(node, lane, [self._envelope(node, peer), peer_messages.encode(message), *batches])
+
+    def _envelope(self, node: str, peer: PeerConnection) -> bytes:
+        known = self._envelopes.get(node)
+        if known is None or known[:2] != (peer.incarnation, self.cluster):
+            known = self._envelopes[node] = (peer.incarnation, self.cluster, self._encode_envelope(peer.incarnation))
+        return known[2]
+
+    def _encode_envelope(self, to: int) -> bytes:
+        """What precedes each message to one start of a node."""
+        settings = self._settings
+        return peer_messages.encode(
+            Envelope(peer_messages.PEER_VERSION, self.cluster, settings.node, settings.incarnation, to)
+        )
+
+    def _send_handshake(self, node: str, peer: PeerConnection) -> None:
+        peer.handshake_at = self._now
+        settings, identity = self._settings, self._identity()
+        known = None if peer.handshake is None else identity.known_token(peer.handshake.disk_id)
+        handshake = Handshake(
+            disk_id=settings.disk_id, peer_incarnation=peer.incarnation, hears_peer=self._is_alive(peer),
+            disk_tokens=list(identity.tokens), peer_disk_token=known or 0,
+            peer_votes_alone=identity.is_only_voter(node), voters=list(settings.voters),
+            disk_is_empty=self.lacks_first_voters, host=settings.host, port=settings.port,
+            software=settings.software, feature_level=FEATURE_LEVEL, findings=self.findings,
+            expected_node=node, topic_count=self.topic_count,
+        )  # fmt: skip
+        self._peer_transport.send(node, "control", [self._envelope(node, peer), peer_messages.encode(handshake)])
+
+    # Receiving ---
+
+    def receive(self, frames: Sequence[Frame], now: int) -> Received | None:
+        """A message that counts: the sender's name and start, the message, its batches; None for all else."""
+        self._now = now
+        if not self.is_open:
+            return self._drop("too_early")
+        try:
+            envelope = peer_messages.decode_envelope(frames[0])
+            if envelope.version != peer_messages.PEER_VERSION:
+                return self._drop("other_version")
+            message = peer_messages.decode(frames[1])
+        except (ZBrokerError, IndexError):
+            return self._drop("malformed")
+        if isinstance(message, Handshake):
+            is_accepted = self._on_handshake(envelope, message)
+            return (envelope.sender, envelope.incarnation, message, ()) if is_accepted else None
+        if isinstance(message, NameInUse):
+            if envelope.to == self._settings.incarnation:
+                self._identity().on_name_conflict(message)
+            return None
+        peer = self.by_name.get(envelope.sender)
+        if peer is None:
+            return self._drop("unknown_peer")
+        if envelope.to != self._settings.incarnation:
+            return self._drop("for_another_start")
+        if envelope.incarnation != peer.incarnation:
+            return self._drop("of_another_start")
+        founding = isinstance(message, BootstrapCluster) and not self.cluster
+        if envelope.cluster != self.cluster and not founding:
+            return self._drop("of_another_cluster")
+        peer.heard_at = now
+        peer.silence = 0
+        return envelope.sender, envelope.incarnation, message, frames[2:]
+
+    def _drop(self, reason: str) -> Received | None:
+        self.dropped[reason] += 1
+        return None
+
+    def _on_handshake(self, envelope: Envelope, handshake: Handshake) -> bool:
+        name, settings, identity = envelope.sender, self._settings, self._identity()
+        if envelope.cluster and self.cluster and envelope.cluster != self.cluster:
+            self.dropped["of_another_cluster"] += 1
+            if name in settings.peers:
+                self.identity_conflicts.on_foreign_node(name, handshake, self._now)
+            return False
+        if handshake.expected_node in settings.peers:
+            self.identity_conflicts.on_misdirected(handshake.expected_node, name, self._now)
+        if name == settings.node:
+            self.dropped["own_name"] += 1
+            return False
+        peer = self.by_name.get(name)
+        if peer is None:
+            peer = self.by_name[name] = PeerConnection()
+        if handshake.peer_incarnation == settings.incarnation and identity.on_known_token(
+            name, handshake.peer_disk_token, alone=handshake.peer_votes_alone
+        ):
+            self._send_handshake(name, peer)
+        before = peer.handshake
+        if before is not None and before.disk_id == handshake.disk_id and envelope.incarnation < peer.incarnation:
+            self.dropped["of_another_start"] += 1
+            return False
+        is_another = envelope.incarnation != peer.incarnation
+        keeps_present = is_another and self._keeps_present(name, peer, envelope, handshake)
+        if not keeps_present:
+            self._update_address(name, before, handshake)
+        known = identity.known_token(handshake.disk_id)
+        is_new = is_another or not peer.linked
+        if is_new and known is not None and is_rolled_back(handshake.disk_tokens, known):
+            self._refuse_rolled_back(name, peer, envelope.incarnation, handshake)
+            return False
+        if keeps_present and before is not None:
+            self.dropped["two_of_one_name"] += 1
+            self.identity_conflicts.on_duplicate(
+                name, envelope.incarnation, handshake, rightful=before, silence=peer.silence,
+                is_registered=identity.is_registered(name, peer.incarnation), now=self._now,
+            )  # fmt: skip
+            return False
+        was = (peer.linked, peer.incarnation)
+        if is_another:
+            peer.knows_this_start = False
+        peer.incarnation = envelope.incarnation
+        peer.handshake, peer.cluster = handshake, envelope.cluster
+        peer.refuses_connections = False
+        peer.silence = 0
+        peer.knows_this_start = peer.knows_this_start or handshake.peer_incarnation == settings.incarnation
+        if not peer.knows_this_start or was[1] != peer.incarnation:
+            self._send_handshake(name, peer)
+        if (peer.linked, peer.incarnation) != was:
+            self._on_linked(name)
+        return True
+
+    def _update_address(self, name: str, before: Handshake | None, handshake: Handshake) -> None:
+        """Sees to it that the node is reached where it is."""
+        settings, place = self._settings, (handshake.host, handshake.port)
+        if name not in settings.peers:
+            if before is None or (before.host, before.port) != place:
+                self._peer_transport.connect(name, *place)
+        elif not handshake.hears_peer:
+            self._peer_transport.try_address(name, *place, self._now)
+
+    def _keeps_present(self, name: str, peer: PeerConnection, envelope: Envelope, other: Handshake) -> bool:
+        """Whether the start that is linked is there, and counts for as much as one that greets in its place."""
+        present = peer.handshake
+        if present is None or not peer.linked:
+            return False
+        if present.disk_id == other.disk_id:
+            return self._now - peer.heard_at < ALIVE_MS
+        if self._identity().is_disk_of(name, other.disk_id) or (envelope.cluster and not peer.cluster):
+            return False
+        return self._is_alive(peer)
+
+    def _is_alive(self, peer: PeerConnection) -> bool:
+        return peer.linked and not peer.refuses_connections and peer.silence < SILENT_MS
+
+    def _refuse_rolled_back(self, name: str, peer: PeerConnection, incarnation: int, handshake: Handshake) -> None:
+        """A node's disk went back: it hears which token it lacks, and who was there before it stays."""
+        self.dropped["went_back"] += 1
+        refused = PeerConnection(incarnation=incarnation, handshake=handshake)
+        if peer.incarnation in (0, incarnation):
+            peer.incarnation, peer.knows_this_start, peer.handshake = 0, False, handshake
+        self._send_handshake(name, refused)
+
+    # Links and time ---
+
+    @property
+    def handshakes(self) -> dict[str, Handshake]:
+        """The last greeting of each linked peer."""
+        return {
+            name: peer.handshake for name, peer in self.by_name.items() if peer.linked and peer.handshake is not None
+        }
+
+    def alive(self) -> list[str]:
+        """The linked peers that are there now. A peer stays linked when its process ends, for it may only be slow."""
+        return [name for name, peer in self.by_name.items() if self._is_alive(peer)]
+
+    def on_link(self, node: str, event: Literal["gone", "up"]) -> None:
+        """The node's own port refused a connect, or took one."""
+        peer = self.by_name.get(node)
+        if peer is not None:
+            peer.refuses_connections = event == "gone"
+            if peer.refuses_connections:
+                peer.heard_at = -1_000_000
+                peer.silence = SILENT_MS  # whoever is there next has to say something first
+            if event == "up" and not peer.linked:
+                peer.handshake_at = -1_000_000
+
+    def on_tick(self, now: int) -> None:
+        """About every 100 ms: greetings."""
+        self._now = now
+        passed = min(now - self._ticked_at, TICK_MAX_MS)
+        self._ticked_at = now
+        if not self.is_open:
+            return
+        self.identity_conflicts.on_tick(now)
+        for node, peer in self.by_name.items():
+            peer.silence += passed
+            pause = LINKED_HANDSHAKE_MS if self._is_alive(peer) else HANDSHAKE_MS
+            if now - peer.handshake_at >= pause:
+                self._send_handshake(node, peer)
+
+    def handshake_all(self) -> None:
+        """This node belongs to a cluster now: everyone is told."""
+        if self.is_open:
+            for node, peer in self.by_name.items():
+                self._send_handshake(node, peer)

@@ -1,0 +1,161 @@
+"""The groups of one partition of `__groups` on one node, and what this node decides on them while it leads.
+
+Never decides anything about a group: a `GroupCoordinator` does. When that may be, and when its answers may be given, is
+up to `ReplicatedState`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from zbroker.broker.coordinator.replicated_state import Decisions, ReplicatedState
+from zbroker.broker.interfaces import ReportEvent, RequestContext, Response
+from zbroker.broker.partitions.partition import Partition
+from zbroker.errors import ZBrokerError
+from zbroker.groups.coordinator import GroupCoordinator, GroupRequest
+from zbroker.groups.records import decode, encode
+from zbroker.groups.state import GroupsState
+from zbroker.groups.topic_catalog import TopicCatalog
+from zbroker.protocol.batch import EncodedRecord
+from zbroker.protocol.messages import ListGroups
+
+EXPIRE_OFFSETS_MS = 60_000
+
+
+class Requester:
+    """A request of a group: whom to answer, and whether it is counted as in flight."""
+
+    __slots__ = ("counted", "to")
+
+    def __init__(self, to: RequestContext) -> None:
+        self.to = to
+        self.counted = True
+
+
+class GroupShard:
+    """See the module.
+
+    Attributes:
+        state: of the groups, as far as it is applied: committed records, and while this node coordinates, all.
+        coordinator: the decisions, while this node coordinates.
+    """
+
+    def __init__(
+        self,
+        partition: Partition,
+        *,
+        catalog: Callable[[], TopicCatalog],
+        respond: Callable[[Requester, Response], None],
+        park: Callable[[Requester], None],
+        on_loaded: Callable[[int], None],
+        report: ReportEvent,
+        offsets_retention: int,
+    ) -> None:
+        """
+        Args:
+            respond: sends an answer.
+            park: a request is held: it does not count as in flight any more.
+            on_loaded: this node coordinates from now on.
+            offsets_retention: ms that the positions of an empty group are kept.
+        """
+        self.partition = partition
+        self.state = GroupsState()
+        self.coordinator: GroupCoordinator | None = None
+        self._replicated = partition.listener = ReplicatedState(partition, self, respond, kind="group")
+        self._former_rebalances = 0
+        self._catalog = catalog
+        self._park = park
+        self._on_loaded = on_loaded
+        self._report = report
+        self._offsets_retention = offsets_retention
+        self._next_expiration = 0
+
+    @property
+    def rebalances(self) -> int:
+        """Targets made here, by this coordinator and those before it."""
+        return self._former_rebalances + (0 if self.coordinator is None else self.coordinator.targets.rebalances)
+
+    # Requests ---
+
+    def handle(self, requester: Requester, request: GroupRequest | ListGroups, now: int, wall: int) -> None:
+        """Lets a request be decided; it is answered now or later.
+
+        Raises:
+            NotLeader, NotReady, ShuttingDown: nothing is decided here, or not yet.
+        """
+        self._replicated.check_loaded()
+        coordinator = self.coordinator
+        assert coordinator is not None
+        self.partition.wake(now)
+        coordinator.result.refusal = self._replicated.append_error()
+        error: ZBrokerError | None = None
+        try:
+            coordinator.handle(requester, request, now, self.partition.cluster_clock.stamp_at(now), wall)
+        except ZBrokerError as refused:
+            if refused.retriable:
+                error = refused
+            else:  # it is for good, such as that there is no such group: only the present coordinator may say so
+                coordinator.result.answer(requester, refused)
+        decisions = self._take_decisions(coordinator)
+        self._replicated.propose(decisions, wall)
+        if error is not None:
+            raise error
+        if all(answered is not requester for answered, _ in decisions[1]):
+            self._park(requester)
+
+    def on_topics_changed(self, catalog: TopicCatalog, *, changed: bool, deleted: bool) -> None:
+        """The topics are others, or only their leaders (not `changed`)."""
+        if self.coordinator is not None:
+            self.coordinator.targets.catalog = catalog
+            if changed:
+                self.partition.resume_ticks()
+                self.coordinator.targets.on_topics_changed()
+            if deleted:
+                self._next_expiration = 0
+
+    def _take_decisions(self, coordinator: GroupCoordinator) -> Decisions:
+        records, answers = coordinator.result.take()
+        for event, facts in coordinator.result.events:
+            self._report(event, **facts)
+        coordinator.result.events.clear()
+        return [encode(record) for record in records], answers
+
+    # The state machine ---
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether there is no group to watch over."""
+        return self.coordinator is None or (not self.state.groups and self.coordinator.targets.is_idle)
+
+    def reset(self) -> None:
+        """The state begins anew."""
+        self.state = GroupsState()
+
+    def replay(self, record: EncodedRecord) -> None:
+        """Applies a committed record."""
+        self.state.apply(decode(record[1], record[2]))
+
+    def on_loaded(self) -> None:
+        """This node coordinates the groups from now on; their members' sessions begin anew."""
+        now = self.partition.now
+        self.coordinator = GroupCoordinator(self.state, self._catalog(), now)
+        self._next_expiration = now
+        if self.state.groups:
+            self._report("coordinating", partition=self.partition.name, groups=len(self.state.groups))
+        self._on_loaded(now)
+
+    def on_unloaded(self) -> Iterable[Requester]:
+        """This node coordinates no more. Returns the members that wait."""
+        coordinator, self._former_rebalances, self.coordinator = self.coordinator, self.rebalances, None
+        return () if coordinator is None else coordinator.take_waiting()
+
+    def on_tick(self, now: int) -> Decisions:
+        """Ends what has waited, or was silent, for too long."""
+        coordinator, cluster_clock = self.coordinator, self.partition.cluster_clock
+        assert coordinator is not None
+        coordinator.result.refusal = self._replicated.append_error()
+        coordinator.on_tick(now, cluster_clock.stamp_at(now))
+        if now >= self._next_expiration:
+            self._next_expiration = now + EXPIRE_OFFSETS_MS
+            coordinator.expire_offsets(cluster_clock.run_time, self._offsets_retention)
+        return self._take_decisions(coordinator)

@@ -1,0 +1,212 @@
+"""What this node finds wrong with its cluster and with itself: kept up to date, told to the others, and logged.
+
+Owns when a finding is told in the log: once it has lasted for a while, again every so often, and when it is over. What
+is wrong, `zbroker.metadata.health.checks` says.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from zbroker.broker.cluster.peer_connections import PeerConnections
+from zbroker.broker.health.disk_space import DiskSpace
+from zbroker.broker.health.disk_stalls import DiskStallDetector
+from zbroker.broker.health.readiness import Readiness
+from zbroker.broker.interfaces import BrokerSettings, PeerTransport, ReportEvent
+from zbroker.broker.partitions.replica_manager import ReplicaManager
+from zbroker.errors import DiskFull, LimitReached
+from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS, run_checks
+from zbroker.metadata.health.cluster_checks import ClusterFacts
+from zbroker.metadata.health.fault_tolerance import FaultTolerance, fault_tolerance
+from zbroker.metadata.health.node_checks import DuplicateName, NodeFacts, OtherClusterNode
+from zbroker.metadata.quorum import MetadataQuorum
+from zbroker.protocol.messages import Finding
+from zbroker.protocol.peer_messages import Handshake
+from zbroker.topics import is_internal
+
+REPORT_AFTER_MS = 5000
+"""How long a finding lasts before the log tells of it: a node that is started again is none."""
+REPORT_AGAIN_MS = 600_000
+ENOUGH_FREE = 32 << 20
+"""Bytes with which no write fails for want of room."""
+
+
+class _ActiveFinding(msgspec.Struct):
+    """A finding that is there.
+
+    Attributes:
+        since: when it was first seen. `reported_at`: when the log last told of it, None where it has not.
+    """
+
+    finding: Finding
+    since: int
+    reported_at: int | None = None
+
+
+class HealthMonitor:
+    """All findings that one node knows of.
+
+    Attributes:
+        facts: what this node knows by itself, as of the last second.
+    """
+
+    def __init__(
+        self,
+        settings: BrokerSettings,
+        quorum: MetadataQuorum,
+        peers: PeerConnections,
+        peer_transport: PeerTransport,
+        readiness: Readiness,
+        replica_manager: ReplicaManager,
+        disk_space: DiskSpace,
+        disk_stalls: DiskStallDetector,
+        report: ReportEvent,
+    ) -> None:
+        self.facts = NodeFacts(node=settings.node)
+        self._settings = settings
+        self._quorum = quorum
+        self._peers = peers
+        self._peer_transport = peer_transport
+        self._readiness = readiness
+        self._replica_manager = replica_manager
+        self._disk_space = disk_space
+        self._disk_stalls = disk_stalls
+        self._report = report
+        self._checked_at: tuple[object, ...] = ()
+        self._cluster_findings: list[Finding] = []
+        self._tolerance = FaultTolerance(0, "")
+        self._active: dict[tuple[str, str], _ActiveFinding] = {}
+        self._reported_tolerance: tuple[FaultTolerance, int, bool] | None = None
+        """What the cluster bears, since when, and whether the log has told of it."""
+
+    def findings(self) -> list[Finding]:
+        """What is wrong now, the worst first: with the cluster, with this node, and what other nodes say of theirs."""
+        heard = {name: self._peers.by_name[name] for name in self._peers.alive()}
+        handshakes = {name: peer.handshake for name, peer in heard.items() if peer.handshake}
+        self._update_peer_facts(handshakes)
+        found = self._check_node()
+        if not self.facts.waiting_for:  # else its metadata may be of the past
+            controller = self._readiness.live_controller()
+            starts = tuple((name, peer.incarnation) for name, peer in heard.items())
+            seen = (self._quorum.applied_offset, controller, starts)
+            if seen != self._checked_at:  # a look at all partitions is for when something has changed
+                self._checked_at = seen
+                self._check_cluster(controller, handshakes)
+            found = [*self._cluster_findings, *found]
+        found = found + [each for handshake in handshakes.values() for each in handshake.findings]
+        once: dict[tuple[str, str], Finding] = {}  # several nodes may say the same
+        for each in found:
+            once.setdefault((each.code, each.subject), each)
+            if each.code == "other_disk":
+                once.setdefault(("waiting", each.subject), each)  # that is for what it waits
+        return sorted(dict.fromkeys(once.values()), key=lambda finding: not finding.unhealthy)
+
+    def tolerance(self) -> FaultTolerance:
+        """How many more machines can be lost now, as of the last `findings`."""
+        if self.facts.waiting_for:
+            return FaultTolerance(0, f"{self.facts.node} does not serve yet")
+        return self._tolerance
+
+    def _check_node(self) -> list[Finding]:
+        """What this node finds wrong by itself; the others hear at once of what is new or over."""
+        before, found = self._peers.findings, run_checks(NODE_CHECKS, self.facts)
+        self._peers.findings = found
+        if [(each.code, each.subject) for each in found] != [(each.code, each.subject) for each in before]:
+            self._peers.handshake_all()
+        return found
+
+    def on_serving(self) -> None:
+        """This node waits for nothing any more."""
+        self.facts.waiting_for = ""
+        self._check_node()
+
+    def _update_peer_facts(self, handshakes: Mapping[str, Handshake]) -> None:
+        """What the links to other nodes show."""
+        conflicts, nodes = self._peers.identity_conflicts, self._quorum.cluster_state.nodes
+        self.facts.duplicate_names = [
+            DuplicateName(name, str(rival.rightful_address), str(rival.address), rival.copied)
+            for name, rival in conflicts.duplicates.items()
+            if rival.are_both_alive
+        ]
+        self.facts.foreign_nodes = {
+            name: OtherClusterNode(str(stranger.address), stranger.topics)
+            for name, stranger in conflicts.foreign_nodes.items()
+        }
+        self.facts.topics = self._peers.topic_count
+        self.facts.misdirected = {node: sorted(seekers) for node, seekers in conflicts.misdirected.items()}
+        self.facts.never_joined = {
+            name: self._peer_transport.connection_problem(name)
+            for name in self._settings.peers
+            if nodes and name not in nodes and name not in handshakes and name not in conflicts.foreign_nodes
+        }
+
+    def _check_cluster(self, controller: str | None, handshakes: Mapping[str, Handshake]) -> None:
+        quorum = self._quorum
+        facts = ClusterFacts(
+            quorum.cluster_state, controller, self._settings.voters, handshakes,
+            quorum.voter_set.missing(list(handshakes)), self._readiness.quorum_loss_advice(),
+        )  # fmt: skip
+        self._cluster_findings = run_checks(CLUSTER_CHECKS, facts)
+        self._peers.topic_count = sum(not is_internal(each.name) for each in quorum.cluster_state.topics.values())
+        self._tolerance = fault_tolerance(quorum.cluster_state)
+        if controller is None:
+            self._tolerance = FaultTolerance(0, "there is no controller")
+
+    def _update_disk_facts(self) -> None:
+        facts, disk_space = self.facts, self._disk_space
+        logs = [self._quorum.replica.log, *self._replica_manager.refused_logs]
+        refusals = [log.limit_error for log in logs if log.limit_error]
+        # Full although there is room: it is inodes that are missing, and the refusal says so.
+        has_free_space = disk_space.free is not None and disk_space.free >= ENOUGH_FREE
+        facts.disk_full = not has_free_space and any(isinstance(refusal, DiskFull) for refusal in refusals)
+        limits = [str(refusal) for refusal in refusals if has_free_space or isinstance(refusal, LimitReached)]
+        facts.limit_reached = limits[0] if limits else ""
+        facts.disk_stalled = self._disk_stalls.seconds > 0
+        facts.disk_free, facts.disk_full_in = disk_space.free, disk_space.full_in
+        # That takes a look at every log, and matters only while the disk fills.
+        facts.disk_used = 0 if disk_space.full_in is None else self._replica_manager.total_size()
+
+    def on_second(self, now: int, waiting_for: str) -> None:
+        """Once a second: tells the log what is new, what lasts, and what is over.
+
+        Args:
+            waiting_for: what this node waits for, empty where it serves.
+        """
+        self.facts.waiting_for = waiting_for
+        self._update_disk_facts()
+        present = {(finding.code, finding.subject): finding for finding in self.findings()}
+        present.pop(("waiting", self.facts.node), None)  # that is told already, more often
+        for key in [key for key in self._active if key not in present]:
+            over = self._active.pop(key)
+            if over.reported_at is not None:
+                self._report_finding("finding_over", over.finding)
+        for key, finding in present.items():
+            known = self._active.setdefault(key, _ActiveFinding(finding, now))
+            known.finding = finding
+            last = known.reported_at
+            due = known.since + REPORT_AFTER_MS if last is None else last + REPORT_AGAIN_MS
+            if now >= due:
+                known.reported_at = now
+                self._report_finding("finding", finding)
+        self._report_tolerance(now)
+
+    def _report_tolerance(self, now: int) -> None:
+        """Says what the cluster can lose, once that has been so for a while; of a single node nobody expects any."""
+        if len(self._quorum.cluster_state.nodes) < 2 or self.facts.waiting_for:
+            return
+        present = self.tolerance()
+        if self._reported_tolerance is None or self._reported_tolerance[0].machines != present.machines:
+            self._reported_tolerance = (present, now, False)
+        _, since, told = self._reported_tolerance
+        if not told and now - since >= REPORT_AFTER_MS:
+            self._reported_tolerance = (present, since, True)
+            self._report("can_lose", machines=present.machines, number=present.in_words, because=present.reason)
+
+    def _report_finding(self, event: str, finding: Finding) -> None:
+        remedy = f": `{finding.command}`" if finding.command else ""
+        self._report(
+            event, code=finding.code, subject=finding.subject, sentence=finding.sentence,
+            command=finding.command, remedy=remedy,
+        )  # fmt: skip

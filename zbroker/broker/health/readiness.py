@@ -1,0 +1,137 @@
+"""What a node waits for, and what can be done about it: in words for people.
+
+Owns the sentences of a node that does not serve yet, and of one that has no controller. Never decides anything: it
+reads what the others know.
+"""
+
+from __future__ import annotations
+
+from zbroker.broker.cluster.node_identity import NodeIdentity, name_taken_error
+from zbroker.broker.cluster.peer_connections import PeerConnections
+from zbroker.broker.interfaces import KEY_ADVICE, BrokerSettings, PeerTransport
+from zbroker.metadata.bootstrap import ClusterBootstrap
+from zbroker.metadata.health.node_checks import WRONG_ADDRESS, not_serving_because
+from zbroker.metadata.quorum import MetadataQuorum
+from zbroker.units import Address
+
+QUORUM_LOSS_ADVICE_MS = 10_000
+"""How long a node waits for a majority of the voters before it names the way to go on without one."""
+
+
+class Readiness:
+    """What one node waits for."""
+
+    def __init__(
+        self,
+        settings: BrokerSettings,
+        formation: ClusterBootstrap,
+        quorum: MetadataQuorum,
+        peers: PeerConnections,
+        peer_transport: PeerTransport,
+        identity: NodeIdentity,
+    ) -> None:
+        self._settings = settings
+        self._formation = formation
+        self._quorum = quorum
+        self._peers = peers
+        self._peer_transport = peer_transport
+        self._identity = identity
+
+    def waiting_for(self, waited: int) -> str:
+        """What a node that does not serve yet waits for.
+
+        Args:
+            waited: for how long, ms.
+        """
+        namesake = self._identity.name_conflict
+        if namesake is not None:
+            return f"its name: {name_taken_error(self._settings, namesake)}"
+        node, disk = self._settings.node, self._settings.disk_id
+        if self._formation.state == "loading":
+            return "its disk"
+        if self._formation.identity is None:
+            return f"{self._waiting_for_cluster()}; the data folder of {node} is new, and has no records"
+        if self._quorum.cluster_state.voters.get(node, disk) != disk:
+            return (
+                f"its replacement: this data folder is new, and the voter {node} had another. If that is there still, "
+                f"start {node} with it as its `data:`; if it is lost for good, `zbroker cluster replace-voter {node}` "
+                "gives the vote to this one"
+            )
+        if self.live_controller() is None:
+            return self._waiting_for_controller(waited)
+        known = self._quorum.cluster_state.nodes.get(node)
+        replaced = self._quorum.cluster_state.replacing_voter == node
+        if known is not None and known.disk_id != disk and not replaced:
+            return (
+                f"its place: {node} was at {known.host}:{known.port} until a moment ago, on another data folder. This "
+                "one takes its place if it is not back within half a minute"
+            )
+        return "its logs and the controller"
+
+    def _waiting_for_cluster(self) -> str:
+        """To be one of a cluster's nodes."""
+        formation = self._formation
+        missing = [
+            f"{problem} ({self._connection_problem(voter)})" if voter in formation.unheard_voters else problem
+            for voter, problem in formation.obstacles.items()
+        ]
+        if missing:
+            return "; ".join(missing)
+        founder = formation.bootstrap_node
+        handshake = self._peers.handshakes.get(founder)
+        said = [] if handshake is None else handshake.findings
+        reason = next((each.sentence for each in said if each.code == "waiting"), "")
+        waits = reason.removeprefix(not_serving_because(founder))
+        return f"{founder}, which forms the cluster" + (f" and waits for {waits}" if waits else "")
+
+    def _connection_problem(self, node: str) -> str:
+        """What came back from a node's address."""
+        said = [*self._peers.findings, *(each for one in self._peers.handshakes.values() for each in one.findings)]
+        for finding in said:
+            if (finding.code, finding.subject) == (WRONG_ADDRESS, node):
+                return finding.sentence
+        return self._peer_transport.connection_problem(node) or "nothing has come back yet"
+
+    def live_controller(self) -> str | None:
+        """The controller, if it is there; the quorum may still name one whose process is gone."""
+        leader = self._quorum.leader
+        there = leader == self._settings.node or leader in self._peers.alive()
+        return leader if there else None
+
+    def _waiting_for_controller(self, waited: int) -> str:
+        """Why there is no controller, as far as this node knows."""
+        settings, answering = self._settings, self._peers.alive()
+        heard = ", ".join(answering) or "nobody"
+        voters = sorted(self._quorum.voter_set.voters)
+        if not voters:
+            return (
+                "a controller, which takes a majority of the voters; this node's disk is new, and will hear from the "
+                f"controller who votes; it hears {heard}"
+            )
+        wanted = f"a controller, which takes a majority of the voters ({', '.join(voters)}); it hears {heard}"
+        unnamed = [each for each in voters if each not in (*settings.peers, settings.node)]
+        if unnamed:
+            wanted += f". This node's file does not name {', '.join(unnamed)}: start it with a file that does"
+        missing = self._quorum.voter_set.missing(answering)
+        silent = [node for node in missing if node in settings.peers and node not in answering]
+        if silent:
+            wanted += f" ({'; '.join(f'{node}: {self._connection_problem(node)}' for node in silent)})"
+        if waited < QUORUM_LOSS_ADVICE_MS or not missing:
+            return wanted
+        sentence, command = self.quorum_loss_advice()
+        return f"{wanted}; {sentence}" + (f": `{command}`" if command else "")
+
+    def quorum_loss_advice(self) -> tuple[str, str]:
+        """What to do where a majority of the voters does not answer, and the command if there is one."""
+        settings = self._settings
+        if any(self._peer_transport.connection_problem(node).endswith(KEY_ADVICE) for node in settings.peers):
+            return "give all nodes the same key file, and restart those that had another", ""
+        if settings.node not in self._quorum.voter_set.reachable(()):
+            # Only a voter can go on without them, and says so itself.
+            return "start the others with the data folders that they had", ""
+        advice = (
+            "start the others with the data folders that they had. If these are gone for good, or refused as older "
+            "copies, this node can go on without them"
+        )
+        place = Address(*(settings.advertised or (settings.host, settings.port)))
+        return advice, f"zbroker cluster accept-loss --servers {place}"

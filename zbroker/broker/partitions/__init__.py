@@ -1,0 +1,1 @@
+"""The partitions of this node: leading, following, acknowledging and pushing."""

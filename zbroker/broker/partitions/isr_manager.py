@@ -1,0 +1,65 @@
+"""Asks the controller for changes of the partitions that are led here: of their ISR, or for another leader.
+
+Owns which of these requests are not answered yet. Never decides who is in sync: a `Leader` does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from zbroker.broker.cluster.controller_channel import ControllerChannel, OnResult
+from zbroker.broker.partitions.partition import Partition
+from zbroker.protocol.peer_messages import ChangeIsr, ReplaceLeader
+
+Leadership = tuple[str, int, int]
+"""Topic id, partition, leader epoch."""
+
+
+class IsrManager:
+    """One node's requests."""
+
+    def __init__(self, node: str, incarnation: int, controller_channel: ControllerChannel) -> None:
+        self._node, self._incarnation = node, incarnation
+        self._controller_channel = controller_channel
+        self._confirming: set[Leadership] = set()
+        """Leaderships whose ISR is being confirmed."""
+        self._resigning: set[Leadership] = set()
+        """Leaderships that cannot go on, and for which another is asked for."""
+
+    def on_tick(self, partition: Partition, eligible: Collection[str], now: int) -> None:
+        """Asks for what a partition needs by now.
+
+        Args:
+            eligible: nodes that are registered and not fenced.
+        """
+        leader, epoch = partition.leader, partition.replica.epoch
+        leadership = (partition.topic_id, partition.number, epoch)
+        if leader is not None and partition.life in ("open", "stopping"):
+            leader_and_isr = partition.replica.leader_and_isr
+            wanted = leader.isr_to_propose(eligible, now)
+            if wanted is not None:
+                self._change_isr(partition, wanted, lambda _: partition.on_isr_answer(epoch), now)
+            elif (
+                partition.isr_unconfirmed
+                and leader.proposed is None
+                and leader_and_isr is not None
+                and leadership not in self._confirming
+            ):
+                # The ISR has become smaller. The leader confirms that it is alive by proposing the present ISR.
+                self._confirming.add(leadership)
+                isr = leader_and_isr.isr
+                self._change_isr(partition, isr, lambda _: self._confirming.discard(leadership), now)
+        if partition.replica.has_resigned and leadership not in self._resigning:
+            self._resigning.add(leadership)
+            request = ReplaceLeader(topic_id=partition.topic_id, partition=partition.number, epoch=epoch)
+            self._controller_channel.ask(request, lambda _: self._resigning.discard(leadership), now)
+
+    def _change_isr(self, partition: Partition, isr: Collection[str], on_result: OnResult, now: int) -> None:
+        followers = {} if partition.leader is None else partition.leader.followers
+        members = {node: followers[node].incarnation if node in followers else 0 for node in isr}
+        members[self._node] = self._incarnation
+        request = ChangeIsr(
+            topic_id=partition.topic_id, partition=partition.number, epoch=partition.replica.epoch,
+            version=partition.version, isr=members,
+        )  # fmt: skip
+        self._controller_channel.ask(request, on_result, now)

@@ -1,0 +1,67 @@
+"""What this node tells the controller of partitions that nobody leads: how far its logs go.
+
+Owns when that is said: once a log is open and the newest appointment, to nobody, is carried out here, so that nothing
+is appended any more; once a start, until the metadata have it. Never decides what follows: `unclean_recovery` does.
+"""
+
+from __future__ import annotations
+
+from zbroker.broker.cluster.controller_channel import ControllerChannel
+from zbroker.broker.interfaces import BrokerSettings
+from zbroker.broker.partitions.partition import Partition
+from zbroker.broker.partitions.replica_manager import ReplicaManager
+from zbroker.metadata.controller.unclean_recovery import reported_log_end
+from zbroker.metadata.quorum import MetadataQuorum
+from zbroker.metadata.records import UNCLEAN_RECOVERY_LEVEL
+from zbroker.protocol.peer_messages import LogEnd, ReportLogEnds
+
+LOGS_MAX = 1000
+"""Logs that one message speaks of."""
+
+
+class LogEndReporter:
+    """The reports of one node."""
+
+    def __init__(
+        self,
+        settings: BrokerSettings,
+        quorum: MetadataQuorum,
+        controller_channel: ControllerChannel,
+        replica_manager: ReplicaManager,
+    ) -> None:
+        self._settings = settings
+        self._quorum = quorum
+        self._controller_channel = controller_channel
+        self._replica_manager = replica_manager
+        self._is_reporting = False
+
+    def report_new(self, now: int) -> None:
+        """Says what the metadata do not have yet: about every 100 ms, and once a node that starts has its logs open."""
+        metadata = self._quorum.cluster_state
+        if self._is_reporting or metadata.feature_level < UNCLEAN_RECOVERY_LEVEL:
+            return
+        if not metadata.is_up(self._settings.node):
+            return
+        logs = [log for each in self._replica_manager.leaderless if (log := self._log_end(each)) is not None][:LOGS_MAX]
+        if logs:
+            self._is_reporting = True
+            request = ReportLogEnds(incarnation=self._settings.incarnation, logs=logs)
+            self._controller_channel.ask(request, lambda _: self._on_reported(), now)
+
+    def _on_reported(self) -> None:
+        self._is_reporting = False
+
+    def _log_end(self, partition: Partition) -> LogEnd | None:
+        """How far a log goes, if that is to be said."""
+        metadata, log = self._quorum.cluster_state, partition.log
+        appointed = partition.replica.leader_and_isr
+        if appointed is None or appointed.leader is not None or partition.replica.state != "idle":
+            return None
+        topic = metadata.topics.get(partition.topic_id)
+        if topic is None or log.written_offset != log.end_offset:
+            return None
+        state = topic.partitions[partition.number]
+        if state.epoch != appointed.epoch or reported_log_end(metadata, state, self._settings.node) is not None:
+            return None
+        end = log.end_offset
+        return LogEnd(partition.topic_id, partition.number, state.epoch, end, log.epoch_at(end - 1))

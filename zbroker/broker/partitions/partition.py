@@ -1,0 +1,641 @@
+"""One partition that this node keeps: its life, its role, and what follows from both for the requests that wait.
+
+As its leader it stamps and appends batches, pushes what is committed, and answers the requests that waited for that.
+The copy itself and its role are a `Replica`'s. `produce_handler` and `fetch_handler` have the operations of clients.
+Nothing is answered before what the answer promises is true, and nothing is served before the leader's high watermark is
+exposed.
+
+========= ========================================== ========= =========================================================
+life      on                                         next      effect
+========= ========================================== ========= =========================================================
+open      a new leader epoch                         open      the replica's role changes; see `replication.replica`
+open      the replica leads                          open      records are taken; read once the watermark is exposed
+open      the replica leads no more                  open      waiting requests: outcome unknown, look elsewhere
+open      log AppendFailed                           open      batches that were not kept are refused: `disk_full`
+open      the ISR falls below `min_insync`           open      producers that wait for a commit: outcome unknown
+open      stop                                       stopping  new records are refused; pending ones are finished
+open      delete                                     deleting  waiting requests: the topic is gone
+stopping  nothing pends, or it took too long         closing   the log is flushed and closed
+deleting  log Closed, no read pends                  deleted   the files go
+closing   log Closed, no read pends                  closed
+any       log Failed                                 failed    waiting requests: the disk failed; the node stops
+========= ========================================== ========= =========================================================
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Literal, Protocol
+
+from zbroker.broker.interfaces import ClientTransport, ReportEvent, Respond
+from zbroker.broker.linearizable_reads import CONFIRM_TIMEOUT_MS, LinearizableReads, OnConfirmed
+from zbroker.broker.partitions.ingest_meter import IngestMeter
+from zbroker.broker.partitions.log_reporter import LogReporter
+from zbroker.broker.partitions.purgatory import FetchPurgatory, ProducePurgatory
+from zbroker.broker.partitions.push_publisher import PushPublisher
+from zbroker.broker.partitions.watermark_history import WatermarkHistory
+from zbroker.broker.quotas import MemoryQuota
+from zbroker.errors import (
+    DataFolderError,
+    NotEnoughReplicas,
+    NotLeader,
+    NotReady,
+    RequestTimedOut,
+    ShuttingDown,
+    StorageFailed,
+    TopicRestoring,
+    UnknownTopic,
+    ZBrokerError,
+)
+from zbroker.log.events import (
+    AppendFailed,
+    CompactionDone,
+    LogEvent,
+    LogFailed,
+    LogOpened,
+    LogStartMoved,
+    OffsetFound,
+    ReadDone,
+)
+from zbroker.log.log import Log
+from zbroker.log.os_errors import full_error
+from zbroker.log.settings import LogSettings
+from zbroker.log.storage import Completion, Storage
+from zbroker.metadata.cluster_clock import ClusterClock
+from zbroker.protocol.batch import APPEND_TIME, BatchHeader, read_header, stamp
+from zbroker.protocol.frames import Frame, to_error_reply
+from zbroker.protocol.peer_messages import AppendEntriesReply
+from zbroker.replication.catch_up_throttle import CatchUpThrottle, SendAppendEntries
+from zbroker.replication.leader import Leader, LeaderSettings
+from zbroker.replication.replica import LeaderAndIsr, Replica
+from zbroker.topics import SEGMENT_SIZE_MIN, TopicSettings
+
+Life = Literal["open", "stopping", "closing", "closed", "deleting", "deleted", "failed"]
+
+TOPICS_FOLDER = "topics"
+"""Where the topics' logs are, under the data folder."""
+STOP_MS = 5000
+"""How long a partition that stops waits for pending records: followers may be gone for good."""
+ISR_LAG_SESSIONS = 1.5
+"""How many session timeouts an in-sync replica may be behind."""
+SEGMENT_AGE_MIN_MS = 1000
+"""The shortest age at which `retention` has a segment rolled; ms."""
+
+
+def partition_folder(topic_id: str, number: int) -> str:
+    """Where a partition's log is kept, under the data folder."""
+    return f"{TOPICS_FOLDER}/{topic_id}/{number}"
+
+
+def log_settings(settings: TopicSettings, *, restoring: bool = False) -> LogSettings:
+    """The settings of a topic's logs; `restoring`: a backup is being restored, and its records are all as new."""
+    deletes = settings.deletes
+    segment_size, segment_age = settings.segment_size, settings.segment_age
+    # Retention deletes whole segments. One that is larger than what is kept could fill a disk first, and one that is
+    # rolled long before its last record expires keeps its first record as much too long.
+    if deletes and settings.retention_size is not None:
+        segment_size = min(segment_size, max(settings.retention_size // 4, SEGMENT_SIZE_MIN))
+    if deletes and settings.retention is not None and not restoring:
+        segment_age = min(segment_age, max(settings.retention // 4, SEGMENT_AGE_MIN_MS))
+    return LogSettings(
+        fsync=settings.fsync,
+        fsync_interval=settings.fsync_interval,
+        segment_size=segment_size,
+        segment_age=segment_age,
+        retention=settings.retention if deletes else None,
+        retention_size=settings.retention_size if deletes else None,
+        compact=settings.compacts,
+        min_dirty=settings.min_dirty,
+        tombstone_grace=settings.tombstone_grace,
+    )
+
+
+class PartitionListener(Protocol):
+    """What lives on a partition's records, and so has to hear what happens to them."""
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing is due by time."""
+
+    def on_partition_changed(self) -> None:
+        """The partition's role, high watermark, or confirmations may be others."""
+
+    def on_append_failed(self, error: ZBrokerError) -> None:
+        """Some of what was appended is not in the log."""
+
+    def on_tick(self, now: int, wall: int) -> None:
+        """About every 100 ms."""
+
+    def stop(self) -> None:
+        """The node is stopping, or the partition ends."""
+
+
+class Partition:
+    """One node's part in one partition. See the module for its life.
+
+    Attributes:
+        name: the partition as people call it.
+        now: ms, monotonic, as last told.
+        is_idle: `on_tick` is not wanted until something else happens, or it is `due`.
+        due: when it is, for a partition at rest: ms, monotonic; None: never.
+        replica: the copy of the log, and the role in which it is kept.
+        leader: the leadership, while this node has it.
+        ingest_meter: the records and bytes taken in as a leader.
+        cluster_clock: how long the cluster has been running, which says how old records are.
+        clock: monotonic µs, where the time that is passed along is too coarse.
+        watermarks: where the committed records ended some time ago.
+        version: of the partition's metadata, as they were last applied here.
+        listener: what lives on the records, such as a group coordinator.
+        pending_reads: reads that the log has yet to answer; the partition stays open for them.
+        restoring: a backup is being restored into the topic: other clients can neither read nor write it.
+        isr_unconfirmed: the metadata have a smaller ISR than a leader is known to have lived under.
+    """
+
+    def __init__(
+        self,
+        *,
+        node: str,
+        topic_id: str,
+        topic: str,
+        number: int,
+        settings: TopicSettings,
+        session_timeout: int,
+        storage: Storage,
+        transport: ClientTransport,
+        send: SendAppendEntries,
+        answer: Callable[[str, AppendEntriesReply], None],
+        catch_up_throttles: Callable[[str], CatchUpThrottle],
+        report: ReportEvent,
+        memory_quota: MemoryQuota,
+        cluster_clock: ClusterClock,
+        clock: Callable[[], int],
+        on_woken: Callable[[Partition], None],
+    ) -> None:
+        """
+        Args:
+            on_woken: told when the partition was at rest and is so no more.
+        """
+        self.topic_id = topic_id
+        self.topic = topic
+        self.number = number
+        self.name = f"partition {number} of topic {topic!r}"
+        self.cluster_clock = cluster_clock
+        self.clock = clock
+        self.watermarks = WatermarkHistory()
+        self.settings = settings
+        self.life: Life = "open"
+        self.error: ZBrokerError | None = None
+        self.log = Log(partition_folder(topic_id, number), log_settings(settings), storage)
+        self._node = node
+        leader_settings = LeaderSettings(
+            node=node, topic_id=topic_id, partition=number,
+            flushed=settings.fsync == "always", min_insync=settings.min_insync,
+            max_lag_ms=int(session_timeout * ISR_LAG_SESSIONS),
+        )  # fmt: skip
+        self.replica = Replica(self.log, leader_settings, send=send, answer=answer, throttles=catch_up_throttles)
+        self.leader: Leader | None = None
+        self.version = -1
+        self.now = 0
+        self.is_idle = False
+        self.due: int | None = None
+        self._missed_ticks = False
+        """It has not been told the time since it was at rest, though it may be at rest no more."""
+        self._on_woken = on_woken
+        self.listener: PartitionListener | None = None
+        self.pending_reads = 0
+        self.restoring = False
+        self.isr_unconfirmed = False
+        self.ingest_meter = IngestMeter()
+        self.memory_quota = memory_quota
+        self._uncommitted_bytes = 0
+        """Bytes of uncommitted batches, counted in the quota."""
+        self._committed = -1
+        self._stop_deadline: int | None = None
+        self._reporter = LogReporter(self.log, topic, number, self.name, report)
+        self._publisher = PushPublisher(transport, topic_id, topic, number)
+        self.produce_purgatory = ProducePurgatory()
+        self.fetch_purgatory = FetchPurgatory()
+        self._linearizable_reads = LinearizableReads(self.name)
+
+    # State ---
+
+    @property
+    def high_watermark(self) -> int:
+        """All below it is committed, as far as is known here."""
+        return self.replica.high_watermark
+
+    @property
+    def leads(self) -> bool:
+        """Whether this node leads the partition."""
+        return self.leader is not None
+
+    @property
+    def serves(self) -> bool:
+        """Whether this node leads the partition, and knows what is committed."""
+        return self.leader is not None and self.leader.high_watermark >= 0
+
+    @property
+    def under_replicated(self) -> bool:
+        """Whether this node leads the partition and replicas are missing from its ISR."""
+        return self.leader is not None and len(self.leader.isr) < self.settings.replicas
+
+    # Life ---
+
+    def open(self, now: int) -> None:
+        """Reads the log; the replica takes up its role once that is done."""
+        self.now = now
+        self.replica.open(now)
+
+    def apply_leadership(self, leader_and_isr: LeaderAndIsr, version: int, now: int) -> None:
+        """The newest metadata of the partition."""
+        self.wake(now)
+        self.version = version
+        if self.life == "open":
+            self.replica.apply_leadership(leader_and_isr, now)
+            self._on_replica_changed()
+
+    def alter(self, settings: TopicSettings, *, restoring: bool = False) -> None:
+        """The topic's settings changed, or a backup is restored into it, or that is done."""
+        self.resume_ticks()
+        self.settings = settings
+        self.restoring = restoring
+        self.log.update_settings(log_settings(settings, restoring=restoring))
+        self.replica.update_settings(flushed=settings.fsync == "always", min_insync=settings.min_insync)
+
+    def stop(self, now: int) -> None:
+        """Refuses new records, finishes pending ones, then closes the log in order."""
+        self.wake(now)
+        self._reporter.report_deletions(leads=self.leads)
+        self.fetch_purgatory.resume_all()
+        if self.listener is not None:
+            self.listener.stop()
+        if self.life == "open":
+            self.life = "stopping"
+            self._stop_deadline = now + STOP_MS
+        self._close_when_idle()
+
+    def delete(self, now: int) -> None:
+        """The topic is gone: refuses waiting requests, and closes the log so that its files can go."""
+        self.wake(now)
+        self.life = "deleting"
+        if self.listener is not None:
+            self.listener.stop()
+        self._refuse_all(UnknownTopic(f"topic {self.topic!r} was deleted", outcome_unknown=True))
+        self._close()
+
+    def _close_when_idle(self) -> None:
+        if self.life != "stopping":
+            return
+        leader = self.leader
+        idle = not (self.produce_purgatory or (leader is not None and leader.uncommitted))
+        late = self._stop_deadline is not None and self.now >= self._stop_deadline
+        if idle or late or self.log.state == "failed":
+            self.life = "closing"
+            if leader is not None:
+                self._refuse_all(ShuttingDown("the node is stopping", outcome_unknown=True))
+            self._close()
+
+    def _close(self) -> None:
+        self.replica.close()
+        self.leader = None
+        self._finish_closing()
+
+    def _finish_closing(self) -> None:
+        """Ends once the log is closed, and its last reads are answered."""
+        if self.log.state == "closed" and not self.pending_reads:
+            if self.life == "deleting":
+                self.life = "deleted"
+            elif self.life == "closing":
+                self.life = "closed"
+
+    # Whether a request is taken ---
+
+    def check_readable(self) -> None:
+        """That the partition is led here and serves.
+
+        Raises:
+            NotReady, NotLeader, UnknownTopic, StorageFailed, ShuttingDown: with a sentence that says what to do.
+        """
+        if self.life in ("deleting", "deleted"):
+            raise UnknownTopic(f"topic {self.topic!r} was deleted")
+        if self.life == "failed":
+            raise StorageFailed(f"the disk under {self.name} failed: {self.error}")
+        if self.life in ("closing", "closed"):
+            raise ShuttingDown("the node is stopping")
+        if self.leader is None:
+            raise self.not_leader_error()
+        if self.leader.high_watermark < 0:
+            raise NotReady(
+                f"this node leads {self.name}, and waits for the other replicas to say what is committed; try again "
+                "in a moment"
+            )
+
+    def check_writable(self) -> Leader:
+        """The leadership under which records are taken here. Raises as `check_readable` does."""
+        if self.life != "open":
+            self.check_readable()
+            raise ShuttingDown("the node is stopping and takes nothing new; another try finds it again")
+        if self.leader is None:
+            raise self.not_leader_error()
+        return self.leader
+
+    def check_not_restoring(self) -> None:
+        """That the topic is open to everybody."""
+        if self.restoring:
+            raise TopicRestoring(
+                f"a backup is being restored into topic {self.topic!r}: it can be written and read once that is done"
+            )
+
+    def not_leader_error(self, *, outcome_unknown: bool = False) -> ZBrokerError:
+        """Why a request is refused where another node leads, or none."""
+        if self.replica.state == "opening":
+            if self.log.limit_error is not None:
+                return full_error(self.log.limit_error)
+            return NotReady(f"{self.name} is being opened; try again in a moment")
+        leader_and_isr = self.replica.leader_and_isr
+        leader = None if leader_and_isr is None else leader_and_isr.leader
+        if leader == self._node:
+            return NotReady(
+                f"this node is about to lead {self.name}; try again in a moment", outcome_unknown=outcome_unknown
+            )
+        who = "no node leads" if leader is None else f"node {leader!r} leads"
+        return NotLeader(
+            f"{who} {self.name} now", outcome_unknown=outcome_unknown, leader=leader, epoch=self.replica.epoch
+        )
+
+    def not_enough_replicas_error(self, *, outcome_unknown: bool = False) -> ZBrokerError:
+        """Why a request is refused where too few replicas are in sync."""
+        isr = [] if self.leader is None else self.leader.isr
+        return NotEnoughReplicas(
+            f"{self.name} has {len(isr)} replicas in sync ({', '.join(isr)}), and takes records for "
+            f"acks all from {self.settings.min_insync} on (min_insync)",
+            outcome_unknown=outcome_unknown,
+        )
+
+    # Answers that only the present leader may give ---
+
+    def when_leadership_confirmed(self, on_confirmed: OnConfirmed, timeout: int = CONFIRM_TIMEOUT_MS) -> None:
+        """Calls `on_confirmed` once it is known whether this node leads the partition, later than now.
+
+        Args:
+            timeout: ms after which it is told that this cannot be known.
+        """
+        if self.leader is None:
+            on_confirmed(self.not_leader_error())
+        else:
+            self._linearizable_reads.add(self.leader, on_confirmed, self.now, timeout)
+
+    def respond_as_leader(self, respond: Respond, answer: Callable[[], None], *, is_done: bool = False) -> None:
+        """Calls `answer` once it is known that this node leads, or refuses the request.
+
+        Args:
+            is_done: the request has changed something here, so that its outcome is unknown where it is refused.
+        """
+
+        def on_confirmed(error: ZBrokerError | None) -> None:
+            if error is None:
+                answer()
+            else:
+                refusal = to_error_reply(error, 0)
+                refusal.outcome_unknown = is_done
+                respond(refusal)
+
+        self.when_leadership_confirmed(on_confirmed)
+
+    def refuse_as_leader(self, respond: Respond, error: ZBrokerError) -> None:
+        """Refuses a request for good, because of what the log has not got."""
+        self.respond_as_leader(respond, lambda: respond(error))
+
+    # Appending and committing ---
+
+    def append(self, batch: Frame, wall: int, *, write_now: bool = False) -> BatchHeader:
+        """Stamps a batch, in place where its frame allows that, and appends it; the header as stamped.
+
+        Args:
+            write_now: try `Log.write_ahead`. If that writes the batch, the caller calls `on_written_now`.
+        """
+        log = self.log
+        if isinstance(batch, memoryview) and not batch.readonly:
+            stamped: bytearray | memoryview = batch
+        else:
+            stamped = bytearray(batch)
+        stamp(
+            stamped,
+            base_offset=log.end_offset,
+            append_time=wall,
+            run_time=max(self.cluster_clock.stamp_at(self.now), log.last_run_time),
+            leader_epoch=log.last_epoch,
+            stamp_attributes=APPEND_TIME if self.settings.timestamp == "append" else 0,
+        )
+        header = read_header(stamped)
+        self.append_stamped(stamped, header, write_now=write_now)
+        return header
+
+    def append_stamped(self, batch: bytearray | memoryview, header: BatchHeader, *, write_now: bool = False) -> None:
+        """Appends a stamped batch, and counts it. Followers and subscribers get it before the log's bookkeeping."""
+        leader = self.replica.leader
+        assert leader is not None
+        if leader.followers:
+            leader.send_ahead(batch, header)
+        is_written = write_now and self.log.write_ahead(batch, header)
+        if is_written and leader.commit_ahead(header):
+            self._publisher.publish(self.replica, (batch,))
+            self.log.append(batch, header, is_written=True)
+        else:
+            leader.append(batch, header, is_written=is_written)
+            self._count_uncommitted(len(batch))
+        self.ingest_meter.records += header.span
+        self.ingest_meter.size += len(batch)
+
+    def _count_uncommitted(self, size: int) -> None:
+        self._uncommitted_bytes += size
+        self.memory_quota.used += size
+
+    def acknowledge(self) -> None:
+        """Answers every producer whose batch is as safe as it asked."""
+        log = self.log
+        self.produce_purgatory.complete(
+            written=log.written_offset, flushed=log.flushed_offset, committed=self._committed,
+            commits_are_flushed=self.settings.fsync == "always",
+        )  # fmt: skip
+
+    def _on_committed(self, leader: Leader) -> None:
+        """The high watermark moved: pushes the batches that it has passed, and resumes fetches."""
+        self._committed = leader.high_watermark
+        batches = [batch for _, batch in leader.take_committed_batches()]
+        if batches:
+            self._count_uncommitted(-sum(map(len, batches)))
+            if not self.restoring:
+                self._publisher.publish(self.replica, batches)
+        self.fetch_purgatory.complete(leader.high_watermark)
+
+    def beacon(self) -> bool:
+        """Tells subscribers where the partition ends, so that a dropped tail is noticed; whether there are any."""
+        if not self._publisher.has_subscribers:
+            return False
+        if self.serves and not self.restoring and self.life in ("open", "stopping"):
+            self._publisher.publish(self.replica, [None])
+        return True
+
+    # What happens to the replica ---
+
+    def on_append_entries_reply(self, sender: str, incarnation: int, answer: AppendEntriesReply, now: int) -> None:
+        """A follower answers."""
+        self.wake(now)
+        self.replica.on_append_entries_reply(sender, incarnation, answer, now)
+        self._on_replica_changed()
+
+    def on_isr_answer(self, epoch: int) -> None:
+        """The controller's answer is definite, and the metadata that it rests on are applied here."""
+        leader = self.leader
+        if leader is not None and leader.epoch == epoch and leader.proposed is not None:
+            leader.on_isr_refused()
+            self._on_replica_changed()
+
+    def on_event(self, completion: Completion, now: int) -> None:
+        """A storage request of this partition's log is done."""
+        self.wake(now)
+        event = self.replica.on_event(completion, now)
+        if event is not None:
+            self._on_log_event(event)
+        self._on_replica_changed()
+        if event is not None:
+            self._finish_closing()
+
+    def on_written_now(self) -> None:
+        """The log has written a batch during its append. Pushes and replies go first, the log's upkeep last."""
+        self.replica.advance(self.now)
+        self._on_replica_changed()
+        self.log.on_tick(self.now)
+
+    def _on_log_event(self, event: LogEvent) -> None:
+        match event:
+            case ReadDone() | OffsetFound():
+                self.pending_reads -= 1
+                event.token(event)
+            case LogStartMoved():
+                event.token(event)
+            case AppendFailed():
+                self._on_append_failed(event)
+            case LogFailed():
+                self.error = error = event.error
+                self.life = "failed"
+                if self.listener is not None:
+                    self.listener.stop()
+                if not isinstance(error, DataFolderError):
+                    error = StorageFailed(f"the disk under {self.name} failed: {error}", outcome_unknown=True)
+                self._refuse_all(error)
+            case LogOpened():
+                self.watermarks.open(self.log.end_offset, self.clock())
+                self._reporter.on_opened(event)
+            case CompactionDone():
+                self._reporter.on_compacted(event)
+
+    def _on_append_failed(self, event: AppendFailed) -> None:
+        """Nothing at or above the offset was kept; a full disk is survived, everything else breaks the log."""
+        leader, error = self.leader, event.error
+        if self.replica.has_resigned:
+            error.outcome_unknown = True  # a follower may have it, and may lead next
+        if leader is not None:
+            self._count_uncommitted(sum(len(batch) for _, _, batch in leader.uncommitted) - self._uncommitted_bytes)
+        self.produce_purgatory.refuse_from(event.from_offset, error)
+        if self.listener is not None:
+            self.listener.on_append_failed(error)
+        self._reporter.on_append_failed(error, self.now)
+
+    def _on_replica_changed(self) -> None:
+        """Acts on a new role or a higher high watermark of the replica."""
+        if self.replica.leader is not self.leader:
+            if self.leader is not None:  # the next leader may or may not have what was not committed
+                self._refuse_all(self.not_leader_error(outcome_unknown=True))
+            self.leader = self.replica.leader
+            self._committed = -1
+        watermarks, high_watermark = self.watermarks, self.replica.high_watermark
+        if self.log.end_offset < watermarks.opened_end:
+            watermarks.truncate(self.log.end_offset)
+        if high_watermark != watermarks.last:
+            watermarks.record(high_watermark, self.clock())
+        leader = self.leader
+        if leader is not None:
+            if leader.high_watermark > self._committed:
+                self._on_committed(leader)
+            if self.produce_purgatory:
+                self.acknowledge()
+            if self._linearizable_reads:
+                self._linearizable_reads.advance(leader, self.now)
+        if self.listener is not None:
+            self.listener.on_partition_changed()
+        if self.life == "stopping":
+            self._close_when_idle()
+
+    def _refuse_all(self, error: ZBrokerError) -> None:
+        self.produce_purgatory.refuse_all(error)
+        self._linearizable_reads.refuse_all(error)
+        self.fetch_purgatory.resume_all(error)
+        self._count_uncommitted(-self._uncommitted_bytes)
+
+    # Time ---
+
+    def on_tick(self, now: int, wall: int) -> None:
+        """About every 100 ms: deadlines, flushes, checkpoints, and what followers have not answered."""
+        self.now = now
+        self._missed_ticks = False
+        self.replica.on_tick(now)
+        self._on_replica_changed()
+        if self.listener is not None:
+            self.listener.on_tick(now, wall)
+        if self.life in ("open", "stopping") and self.leader is not None:
+            self._expire_requests(self.leader, now)
+        if self._stop_deadline is not None:
+            self._close_when_idle()
+        self.is_idle = (
+            self.replica.is_idle
+            and not self.isr_unconfirmed
+            and not self._linearizable_reads
+            and (self.listener is None or self.listener.is_idle)
+        )
+        if self.is_idle:
+            self._missed_ticks = True
+            stop_by = self._stop_deadline if self.life == "stopping" else None
+            dues = (self.log.next_due, self.fetch_purgatory.due, self.produce_purgatory.due, stop_by)
+            self.due = min((due for due in dues if due is not None), default=None)
+
+    def _expire_requests(self, leader: Leader, now: int) -> None:
+        """Answers the requests whose time is up: a fetch without a record, a producer with an unknown outcome."""
+        self.fetch_purgatory.expire(now)
+        if self.produce_purgatory:
+            if len(leader.isr) < self.settings.min_insync:
+                self.produce_purgatory.refuse_commits(self.not_enough_replicas_error(outcome_unknown=True))
+            late = RequestTimedOut(f"{self.name} did not commit the batch in the time asked")
+            self.produce_purgatory.refuse_expired(now, late)
+        self._linearizable_reads.on_tick(leader, now)
+
+    def wake(self, now: int) -> None:
+        """Something happens. To a partition at rest it happens as if it had been told the time until now."""
+        self.now = now
+        if self._missed_ticks:
+            self._missed_ticks = False
+            self.resume_ticks()
+            self.replica.on_tick(now)
+
+    def resume_ticks(self) -> None:
+        """The partition is to be told the time again."""
+        if self.is_idle:
+            self.is_idle = False
+            self._on_woken(self)
+
+    def on_second(self, now: int) -> bool:
+        """Once a second, and less often where nothing happens: retention and rates.
+
+        Returns:
+            Whether there is something to do in the next second, too.
+        """
+        self._reporter.on_second(now, leads=self.leads)
+        if self.life == "open" and self.serves and not self.restoring:
+            self.log.retention.delete_old_segments(self.high_watermark, self.cluster_clock.run_time)
+        elif self.life == "open" and self.replica.follower is not None:
+            self.log.retention.roll_as_follower(self.cluster_clock.run_time)
+        if not self.log.is_idle:
+            self.resume_ticks()
+        self.ingest_meter.update_rates(now)
+        return self._reporter.has_news

@@ -1,0 +1,429 @@
+"""Every partition that this node keeps: opened, appointed, and ended as the committed metadata say.
+
+Owns which partitions are open here, and their way to the disk and to the other nodes. Acts on metadata only while they
+have this very start of this node registered and up: what they said before is of an earlier start. Never decides who
+leads or keeps what.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+import msgspec
+
+from zbroker.broker.cluster.controller_channel import ControllerChannel
+from zbroker.broker.cluster.peer_connections import PeerConnections
+from zbroker.broker.interfaces import BrokerSettings, ClientTransport, ReportEvent
+from zbroker.broker.partitions.cleaner_scheduler import CleanerScheduler
+from zbroker.broker.partitions.isr_manager import IsrManager
+from zbroker.broker.partitions.partition import TOPICS_FOLDER, Partition, partition_folder
+from zbroker.broker.partitions.tick_scheduler import TickScheduler
+from zbroker.broker.quotas import FetchQuota, MemoryQuota
+from zbroker.errors import ZBrokerError
+from zbroker.log.log import Log
+from zbroker.log.storage import Completion, Storage
+from zbroker.log.write_requests import DeleteFolder, delete_folder
+from zbroker.metadata.changed_partitions import ChangedPartitions
+from zbroker.metadata.controller import unclean_recovery
+from zbroker.metadata.quorum import MetadataQuorum
+from zbroker.metadata.state import ClusterState, PartitionState, TopicState
+from zbroker.protocol.frames import Frame
+from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply
+from zbroker.replication.catch_up_throttle import CatchUpThrottle
+from zbroker.replication.replica import LeaderAndIsr
+from zbroker.topics import GROUPS_TOPIC
+
+CATCH_UP_BYTES_MAX = 1 << 20
+"""Bytes of catch-up that may be on their way to one node."""
+
+
+class _AwaitedTopic(msgspec.Struct):
+    """A topic whose partitions are awaited that this node is to lead; those below `leading_below` take records."""
+
+    topic_id: str
+    on_leading: Callable[[TopicState | None], None]
+    deadline: int
+    leading_below: int = 0
+
+
+class ReplicaManager:
+    """The partitions of one node.
+
+    Attributes:
+        partitions: by topic id and number.
+        retries: those to open now that could not be opened when they should, since files of an earlier one were being
+            deleted.
+        leaderless: those that nobody leads, as far as the metadata are followed here.
+    """
+
+    def __init__(
+        self,
+        settings: BrokerSettings,
+        quorum: MetadataQuorum,
+        peers: PeerConnections,
+        controller_channel: ControllerChannel,
+        *,
+        storage: Storage,
+        transport: ClientTransport,
+        clock: Callable[[], int],
+        report: ReportEvent,
+        on_failed: Callable[[ZBrokerError], None],
+        attach: Callable[[Partition], None],
+    ) -> None:
+        """
+        Args:
+            clock: monotonic, µs.
+            on_failed: told why a partition failed, which is the end of the node.
+            attach: given each partition of `__groups` before it is opened.
+        """
+        self.partitions: dict[str, dict[int, Partition]] = {}
+        self.retries = ChangedPartitions()
+        self._postponed = ChangedPartitions()
+        """Those that are tried again once another partition has changed."""
+        self.leaderless: dict[Partition, None] = {}
+        self.memory_quota = MemoryQuota(settings.memory_max // 2)
+        self.fetch_quota = FetchQuota(
+            unread_bytes=transport.unread_bytes, per_client=settings.unread_max, total=settings.memory_max // 2
+        )
+        self._by_folder: dict[str, Partition] = {}
+        """Partitions by their log's folder: where completions go."""
+        self._scheduler = TickScheduler(self._by_folder)
+        self._all_settled = PartitionCheck(self._by_folder, lambda each: each.replica.is_settled)
+        self._all_finished = PartitionCheck(self._by_folder, lambda each: each.life != "stopping")
+        self._all_closed = PartitionCheck(self._by_folder, lambda each: each.life in ("closed", "deleted", "failed"))
+        self._cleaner_scheduler = CleanerScheduler()
+        self._isr_manager = IsrManager(settings.node, settings.incarnation, controller_channel)
+        self._subscribed: dict[Partition, None] = {}
+        """Partitions to which somebody may have subscribed."""
+        self._deleting_folders: set[str] = set()
+        """Folders that are being deleted: nothing is opened there before they are gone."""
+        self._catch_up_throttles: dict[str, CatchUpThrottle] = {}
+        self._awaited: list[_AwaitedTopic] = []
+        self._settings = settings
+        self._quorum = quorum
+        self._peers = peers
+        self._storage = storage
+        self._transport = transport
+        self._clock = clock
+        self._report = report
+        self._on_failed = on_failed
+        self._attach = attach
+
+    def __iter__(self) -> Iterator[Partition]:
+        return iter(list(self._by_folder.values()))
+
+    def __len__(self) -> int:
+        return len(self._by_folder)
+
+    def find(self, topic_id: str, number: int) -> Partition | None:
+        """The partition, where it is kept here."""
+        return self.partitions.get(topic_id, {}).get(number)
+
+    @property
+    def settled(self) -> bool:
+        """Whether every partition has carried out its newest appointment."""
+        return self._all_settled.passes
+
+    @property
+    def finished(self) -> bool:
+        """Whether no partition that stops has anything left to finish."""
+        return self._all_finished.passes
+
+    def blocks_startup(self) -> bool:
+        """Whether a partition has no leader only because what this node says of its log is not decided on yet."""
+        node, metadata = self._settings.node, self._quorum.cluster_state
+        return any(
+            unclean_recovery.waits_only_for(metadata, metadata.topics[topic_id].partitions[number], node)
+            for topic_id, partitions in self.partitions.items()
+            for number in partitions
+        )
+
+    # Metadata ---
+
+    def apply_metadata(self, changed: Mapping[str, set[int] | None], now: int) -> None:
+        """Makes what is kept here be as the metadata say of some topics, or of some partitions of them."""
+        metadata = self._quorum.cluster_state
+        for topic_id, numbers in changed.items():
+            topic = metadata.topics.get(topic_id)
+            if topic is None:
+                self._delete(topic_id, now)
+                continue
+            for number in range(len(topic.partitions)) if numbers is None else sorted(numbers):
+                self._apply_partition(metadata, topic, number, now)
+        self._complete_awaited()
+
+    def _apply_partition(self, metadata: ClusterState, topic: TopicState, number: int, now: int) -> None:
+        partitions, state = self.partitions.setdefault(topic.topic_id, {}), topic.partitions[number]
+        partition = partitions.get(number)
+        if self._settings.node not in state.replicas:
+            if partition is not None:  # moved elsewhere, and a committed record says so
+                del partitions[number]
+                self._delete_partition(partition, now)
+            return
+        if partition is None:
+            if partition_folder(topic.topic_id, number) in self._deleting_folders:
+                self._postponed.add(topic.topic_id, number)
+                return
+            partition = self._open(topic, number, now)
+            partitions[number] = partition
+        if (partition.settings, partition.restoring) != (topic.settings, topic.restoring):
+            partition.alter(topic.settings, restoring=topic.restoring)
+        if state.leader is None:
+            self.leaderless[partition] = None
+        else:
+            self.leaderless.pop(partition, None)
+        partition.isr_unconfirmed = unclean_recovery.needs_isr_confirmation(metadata, topic, state)
+        leadership = _leader_and_isr(metadata, state, self._quorum.applied_offset)
+        partition.apply_leadership(leadership, state.version, now)
+
+    def close_unknown(self, now: int) -> None:
+        """Closes what the metadata do not mention, and leaves its files: only a deletion that is applied deletes."""
+        for topic_id in [each for each in self.partitions if each not in self._quorum.cluster_state.topics]:
+            for partition in self.partitions.pop(topic_id).values():
+                self._report("set_aside", partition=partition.name, folder=partition.log.folder)
+                partition.stop(now)
+                self._on_life_changed(partition)
+
+    def _open(self, topic: TopicState, number: int, now: int) -> Partition:
+        settings, send = self._settings, self._peers.send
+        partition = Partition(
+            node=settings.node, topic_id=topic.topic_id, topic=topic.name, number=number,
+            settings=topic.settings, session_timeout=settings.session_timeout,
+            storage=self._storage, transport=self._transport, send=send, answer=send,
+            catch_up_throttles=self._catch_up_throttle, report=self._report, memory_quota=self.memory_quota,
+            cluster_clock=self._quorum.cluster_clock, clock=self._clock, on_woken=self._scheduler.wake,
+        )  # fmt: skip
+        if topic.name == GROUPS_TOPIC:
+            self._attach(partition)
+        self._by_folder[partition.log.folder] = partition
+        self._scheduler.wake(partition)
+        partition.open(now)
+        return partition
+
+    def _catch_up_throttle(self, node: str) -> CatchUpThrottle:
+        return self._catch_up_throttles.setdefault(node, CatchUpThrottle(CATCH_UP_BYTES_MAX))
+
+    def _delete(self, topic_id: str, now: int) -> None:
+        for partition in self.partitions.pop(topic_id, {}).values():
+            self._delete_partition(partition, now)
+        if not any(partition.topic_id == topic_id for partition in self._by_folder.values()):
+            self._delete_folder(f"{TOPICS_FOLDER}/{topic_id}")
+
+    def _delete_folder(self, path: str) -> None:
+        self._deleting_folders.add(path)
+        delete_folder(self._storage, path)
+
+    def _delete_partition(self, partition: Partition, now: int) -> None:
+        if partition.life == "open":
+            self._deleting_folders.add(partition.log.folder)
+            partition.delete(now)
+            self._on_life_changed(partition)
+
+    def stop(self, partitions: Iterable[Partition], now: int) -> None:
+        """Partitions finish what pends, and close."""
+        for partition in partitions:
+            partition.stop(now)
+            self._on_life_changed(partition)
+
+    @property
+    def closed(self) -> bool:
+        """Whether nothing is open any more."""
+        return self._all_closed.passes
+
+    # Messages of peers ---
+
+    def on_append_entries(self, sender: str, message: AppendEntries, batches: Sequence[Frame], now: int) -> None:
+        """A leader sends; where the partition is not kept here yet, it is told to try again."""
+        partition = self.find(message.topic_id, message.partition)
+        if partition is None:
+            answer = AppendEntriesReply(
+                topic_id=message.topic_id, partition=message.partition, epoch=message.epoch,
+                session=message.session, status="not_ready",
+            )  # fmt: skip
+            self._peers.send(sender, answer)
+        elif partition.life == "open":
+            partition.wake(now)
+            written = partition.log.written_offset
+            partition.replica.on_append_entries(sender, message, batches, now)
+            if partition.log.written_offset != written:
+                partition.on_written_now()
+
+    def on_append_entries_reply(self, sender: str, incarnation: int, message: AppendEntriesReply, now: int) -> None:
+        """A follower answers."""
+        partition = self.find(message.topic_id, message.partition)
+        if partition is not None:
+            partition.on_append_entries_reply(sender, incarnation, message, now)
+            throttle = self._catch_up_throttles.get(sender)
+            if throttle is not None:
+                throttle.wake_waiting()
+
+    # Events and time ---
+
+    def on_event(self, completion: Completion, now: int) -> bool:
+        """A storage request is done; whether it was of a partition's."""
+        owner = completion.request.owner
+        partition = self._by_folder.get(owner)
+        if partition is None:
+            if owner not in self._deleting_folders:
+                return False
+            if not isinstance(completion.request, DeleteFolder):
+                return True  # a read that came late: the folder is there still
+            self._deleting_folders.discard(owner)
+            if completion.error is not None:
+                self._report("storage_request_failed", folder=owner, error=str(completion.error))
+            self._on_change()
+            return True
+        before = (partition.life, partition.replica.state)
+        partition.on_event(completion, now)
+        if before != (partition.life, partition.replica.state):
+            self._on_life_changed(partition)
+        return True
+
+    def on_tick(self, now: int, wall: int) -> None:
+        """About every 100 ms."""
+        metadata = self._quorum.cluster_state
+        eligible = [node for node in metadata.nodes if metadata.is_up(node)]
+        self.fetch_quota.on_tick()
+        for throttle in self._catch_up_throttles.values():
+            throttle.wake_waiting()
+        for partition in self._scheduler.due_for_tick(now):
+            before = partition.life
+            partition.on_tick(now, wall)
+            if partition.life != before:
+                self._on_life_changed(partition)
+            self._isr_manager.on_tick(partition, eligible, now)
+            if partition.is_idle:
+                self._scheduler.suspend(partition)
+        self._complete_awaited(now)
+
+    @property
+    def refused_logs(self) -> list[Log]:
+        """The logs that the disk, or a limit of the system, refuses something; they are never at rest."""
+        logs = [partition.log for partition in self._scheduler.awake]
+        return [log for log in logs if log.full or log.limit_error]
+
+    def total_size(self) -> int:
+        """Bytes of all logs here."""
+        return sum(partition.log.size for partition in self._by_folder.values())
+
+    def on_subscribe(self, partition: Partition | None) -> None:
+        """Somebody subscribed to a partition; None: to what may be the beginning of several names."""
+        self._subscribed.update(dict.fromkeys(self._by_folder.values() if partition is None else [partition]))
+
+    def publish_beacons(self) -> None:
+        """Every partition led here to which somebody listens says where it ends."""
+        for partition in list(self._subscribed):
+            if not partition.beacon():
+                del self._subscribed[partition]
+
+    def on_second(self, now: int) -> None:
+        """Once a second: retention, rates, and compaction."""
+        partitions = self._scheduler.due_for_second()
+        for partition in partitions:
+            if not partition.on_second(now):
+                self._scheduler.settle(partition)
+        self._cleaner_scheduler.on_second(partitions)
+
+    # Within ---
+
+    def _on_life_changed(self, partition: Partition) -> None:
+        """A partition changed: what follows from that for the node."""
+        self._subscribed[partition] = None  # somebody may have waited for it to be led here
+        if partition.life == "failed":
+            assert partition.error is not None
+            self._on_failed(partition.error)
+        elif partition.life == "closed" and self.find(partition.topic_id, partition.number) is None:
+            self._forget(partition)
+        elif partition.life == "deleted":
+            self._forget(partition)
+            self._delete_folder(partition.log.folder)
+            topic_id = partition.topic_id
+            others = any(other.topic_id == topic_id for other in self._by_folder.values())
+            if not others and topic_id not in self.partitions:
+                self._delete_folder(f"{TOPICS_FOLDER}/{topic_id}")
+        self._on_change()
+
+    def _on_change(self) -> None:
+        """A partition changed, or its files are gone: those that could not be opened may be able to."""
+        self.retries.merge(self._postponed)
+        self._postponed.clear()
+        self._complete_awaited()
+
+    # Topics that are awaited ---
+
+    def when_leading(self, topic_id: str, on_leading: Callable[[TopicState | None], None], deadline: int) -> None:
+        """Calls back once every partition of a topic that this node is to lead takes records.
+
+        Args:
+            on_leading: is given the topic, None if it was deleted meanwhile.
+            deadline: when it is called at the latest; ms, monotonic.
+        """
+        self._awaited.append(_AwaitedTopic(topic_id, on_leading, deadline))
+        self._complete_awaited()
+
+    def _complete_awaited(self, now: int = 0) -> None:
+        """Partitions or metadata changed, or time passed."""
+        awaited, self._awaited = self._awaited, []
+        for each in awaited:
+            topic = self._quorum.cluster_state.topics.get(each.topic_id)
+            if topic is None or now >= each.deadline or self._is_leading(each, topic):
+                each.on_leading(topic)
+            else:
+                self._awaited.append(each)
+
+    def _is_leading(self, awaited: _AwaitedTopic, topic: TopicState) -> bool:
+        """Whether the wait is over. Each partition is looked at until it takes records, and then no more."""
+        while awaited.leading_below < len(topic.partitions):
+            if topic.partitions[awaited.leading_below].leader == self._settings.node:
+                partition = self.find(topic.topic_id, awaited.leading_below)
+                if partition is None or not (
+                    partition.leads or partition.replica.has_resigned or partition.log.limit_error
+                ):
+                    return False
+            awaited.leading_below += 1
+        return True
+
+    def _forget(self, partition: Partition) -> None:
+        self._by_folder.pop(partition.log.folder, None)
+        self._scheduler.forget(partition)
+        self.leaderless.pop(partition, None)
+        self._subscribed.pop(partition, None)
+
+
+def _leader_and_isr(metadata: ClusterState, state: PartitionState, applied: int) -> LeaderAndIsr:
+    """What the metadata say of a partition, as its replicas take it: only those that are up are sent to."""
+    return LeaderAndIsr(
+        epoch=state.epoch,
+        leader=state.leader,
+        isr=state.isr,
+        replicas={node: metadata.nodes[node].incarnation for node in state.replicas if metadata.is_up(node)},
+        elr=list(state.elr),
+        metadata_offset=applied,
+        unclean=state.unclean,
+    )
+
+
+class PartitionCheck:
+    """Whether something holds of every partition, asked after everything that happens.
+
+    Thousands of partitions are opened or closed together. So one of which it does not hold is kept, and looked at
+    first.
+    """
+
+    def __init__(self, partitions: Mapping[str, Partition], holds: Callable[[Partition], bool]) -> None:
+        """
+        Args:
+            partitions: by folder, in the order in which they get there; changed by its owner.
+        """
+        self._partitions = partitions
+        self._holds = holds
+        self._failing: Partition | None = None
+
+    @property
+    def passes(self) -> bool:
+        """Whether it holds of them all."""
+        last = self._failing
+        if last is None or self._partitions.get(last.log.folder) is not last or self._holds(last):
+            others = reversed(list(self._partitions.values()))
+            self._failing = next((each for each in others if not self._holds(each)), None)
+        return self._failing is None

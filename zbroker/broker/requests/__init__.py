@@ -1,0 +1,1 @@
+"""Requests of clients: rights, checks and answers."""

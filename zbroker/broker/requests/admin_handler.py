@@ -1,0 +1,380 @@
+"""What clients ask about this node and its cluster, and the changes that they ask for.
+
+Owns this node's block of producer ids. Never decides a change: it takes each to the controller, and answers once what
+that decided holds here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Annotated, TypeVar
+
+import msgspec
+
+from zbroker.broker.cluster.controller_channel import ControllerChannel
+from zbroker.broker.cluster.controller_service import ControllerResult
+from zbroker.broker.health.disk_space import DiskSpace
+from zbroker.broker.health.health_monitor import HealthMonitor
+from zbroker.broker.interfaces import BrokerSettings, ClientTransport, NewId, RequestContext, Response, SendReply
+from zbroker.broker.partitions.replica_manager import ReplicaManager
+from zbroker.broker.requests.authorizer import Authorizer
+from zbroker.broker.requests.fetch_handler import log_stats, partition_stats
+from zbroker.errors import (
+    ClusterMismatch,
+    Forbidden,
+    InternalError,
+    InvalidRequest,
+    UnknownTopic,
+    UnsupportedVersion,
+    ZBrokerError,
+)
+from zbroker.metadata.controller import unclean_recovery
+from zbroker.metadata.controller.reassignment import count_leaderships
+from zbroker.metadata.controller.topic_lifecycle import find_topic
+from zbroker.metadata.quorum import MetadataQuorum
+from zbroker.metadata.records import NodeRegistered
+from zbroker.metadata.state import ClusterState, TopicState
+from zbroker.protocol import messages
+from zbroker.protocol.peer_messages import AllocateProducerIds, ControllerRequest, ReadIndex
+from zbroker.security.rights import describable, forbidden, may
+from zbroker.topics import is_internal
+from zbroker.units import Address
+
+CONTROLLER_TIMEOUT_MS = 10_000
+"""How long a client's request waits for the controller before its outcome is unknown."""
+LEADING_TIMEOUT_MS = 5_000
+"""How long it then waits for the partitions led here to take records."""
+
+TopicChange = messages.CreateTopic | messages.AlterTopic | messages.ReassignPartitions | messages.AcceptLoss
+TOPIC_REPLIES: dict[type[TopicChange], Callable[..., messages.Reply]] = {
+    messages.CreateTopic: messages.CreateTopicReply,
+    messages.AlterTopic: messages.AlterTopicReply,
+    messages.ReassignPartitions: messages.ReassignPartitionsReply,
+    messages.AcceptLoss: messages.AcceptLossReply,
+}
+ClusterChange = messages.DeleteTopic | messages.DrainNode | messages.ForgetNode | messages.ChangeVoters
+
+
+class _DeletedTopic(msgspec.Struct):
+    """The controller's result of a deletion."""
+
+    topic_id: str
+
+
+class _ProducerIdBlock(msgspec.Struct):
+    """The controller's grant of producer ids."""
+
+    first: Annotated[int, msgspec.Meta(ge=0, le=2**62)]
+    count: Annotated[int, msgspec.Meta(ge=1, le=2**31)]
+
+
+Result = TypeVar("Result", _DeletedTopic, _ProducerIdBlock)
+
+
+def _parse_result(result: ControllerResult, kind: type[Result]) -> Result:
+    """The controller's result, which may be anything that a peer says.
+
+    Raises:
+        InternalError: it is not what was asked for.
+    """
+    try:
+        return msgspec.convert(result.values, kind)
+    except msgspec.ValidationError as error:
+        raise InternalError(f"the controller's answer makes no sense: {error}") from None
+
+
+class AdminHandler:
+    """Answers clients' requests about the cluster.
+
+    Attributes:
+        started_at: when this node started; ms, monotonic.
+    """
+
+    def __init__(
+        self,
+        settings: BrokerSettings,
+        quorum: MetadataQuorum,
+        controller_channel: ControllerChannel,
+        replica_manager: ReplicaManager,
+        health: HealthMonitor,
+        disk_space: DiskSpace,
+        *,
+        transport: ClientTransport,
+        reply: SendReply,
+        new_id: NewId,
+        authorizer: Authorizer,
+        live_controller: Callable[[], str | None],
+    ) -> None:
+        self.started_at = 0
+        self._settings = settings
+        self._quorum = quorum
+        self._controller_channel = controller_channel
+        self._replica_manager = replica_manager
+        self._health = health
+        self._disk_space = disk_space
+        self._transport = transport
+        self._reply = reply
+        self._new_id = new_id
+        self._authorizer = authorizer
+        self._live_controller = live_controller
+        self._producer_ids = range(0)
+
+    # This node ---
+
+    def hello(self, to: RequestContext, request: messages.Hello, _now: int, _wall: int) -> None:
+        """Says what this node speaks and allows."""
+        if messages.PROTOCOL_VERSION not in request.versions:
+            raise UnsupportedVersion(
+                f"this node speaks protocol version {messages.PROTOCOL_VERSION}, and the client offers "
+                f"{request.versions[:10]}",
+                versions=[messages.PROTOCOL_VERSION],
+            )
+        cluster = self._quorum.cluster_state.cluster_id or ""
+        if request.cluster_id is not None and request.cluster_id != cluster:
+            raise ClusterMismatch(f"this node belongs to cluster {cluster}, not to {request.cluster_id[:40]!r}")
+        settings = self._settings
+        reply = messages.HelloReply(
+            version=messages.PROTOCOL_VERSION, cluster_id=cluster, node=settings.node,
+            max_frame_bytes=settings.frame_max, max_in_flight=settings.in_flight_max,
+            software=settings.software, cluster_keys=list(settings.cluster_keys),
+        )  # fmt: skip
+        self._reply(to, reply)
+
+    def status(self, to: RequestContext, request: messages.Status, now: int, _wall: int) -> None:
+        """Says how this node is."""
+        replica_manager = self._replica_manager
+        partitions, names = list(replica_manager), self._quorum.cluster_state.topic_ids
+        reply = messages.StatusReply(
+            node=self._settings.node, software=self._settings.software,
+            uptime=now - self.started_at, clients=self._transport.client_count(),
+            topics=sum(not is_internal(name) for name in filter(describable(to.principal), names)),
+            partitions=len(partitions),
+            leading=sum(partition.leads for partition in partitions),
+            under_replicated=sum(partition.under_replicated for partition in partitions),
+            disk_full=any(log.full for log in replica_manager.refused_logs),
+            disk_free=self._disk_space.free, disk_full_in=self._disk_space.full_in,
+            size=replica_manager.total_size() + self._quorum.replica.log.size,
+        )  # fmt: skip
+        for each in partitions if request.include_logs else ():
+            if each.leader is not None and each.leader.knows_end and may(to.principal, "read", each.topic):
+                reply.logs.setdefault(each.topic_id, []).append(log_stats(each, now))
+        self._reply(to, reply)
+
+    def stats(self, to: RequestContext, request: messages.Stats, now: int, _wall: int) -> None:
+        """Describes the logs of a topic's partitions that this node leads."""
+        topic_id = find_topic(self._quorum.cluster_state, request.topic, request.topic_id).topic_id
+        led = [each for _, each in sorted(self._replica_manager.partitions.get(topic_id, {}).items()) if each.leads]
+        found: list[messages.PartitionStats | None] = []
+
+        def collect(stats: messages.PartitionStats | None) -> None:
+            found.append(stats)
+            if len(found) == len(led):
+                known = sorted((each for each in found if each), key=lambda each: each.partition)
+                self._reply(to, messages.StatsReply(topic_id=topic_id, partitions=known))
+
+        for partition in led:
+            partition.wake(now)
+            partition_stats(partition, collect)
+        if not led:
+            self._reply(to, messages.StatsReply(topic_id=topic_id))
+
+    # The cluster ---
+
+    def metadata(self, to: RequestContext, request: messages.Metadata, now: int, _wall: int) -> None:
+        """Answers with the cluster, and the topics asked for; says of none that it is not there before that is sure."""
+        names, may_describe = self._quorum.cluster_state.topic_ids, describable(to.principal)
+        if all(name in names and may_describe(name) for name in request.topics or ()):
+            self._describe(to, request, UnknownTopic.code, now)
+        else:
+
+            def caught_up(error: ZBrokerError | None) -> None:
+                self._describe(to, request, UnknownTopic.code if error is None else error.code, now)
+
+            self._controller_channel.when_caught_up(caught_up, now)
+
+    def _describe(self, to: RequestContext, request: messages.Metadata, error_if_unknown: str, now: int) -> None:
+        """
+        Args:
+            error_if_unknown: the error code of a topic that is not known here.
+        """
+        state = self._quorum.cluster_state
+        user = self._authorizer.as_of_now(to.principal)
+        may_describe = describable(user)
+        if request.topics is None:
+            topics = [
+                _describe_topic(state, topic)
+                for topic in state.topics.values()
+                if (request.include_internal or not is_internal(topic.name)) and may_describe(topic.name)
+            ]
+        else:
+            named = {name: state.topic_by_name(name) for name in request.topics}
+            topics = [
+                messages.Topic(name=name, error=error_if_unknown) if topic is None else _describe_topic(state, topic)
+                for name, topic in named.items()
+                if may_describe(name)
+            ]
+            if hidden := [name for name in named if not may_describe(name)]:
+                topics += [messages.Topic(name=name, error=Forbidden.code) for name in hidden]
+                self._authorizer.on_forbidden("metadata", forbidden(user.name, "read", hidden[0]), now)
+        reply = messages.MetadataReply(
+            cluster_id=state.cluster_id or "", cluster_name=state.cluster_name,
+            metadata_offset=self._quorum.version, controller=self._live_controller(), topics=topics,
+            nodes=[_describe_node(state, node) for node in state.nodes.values()],
+        )  # fmt: skip
+        if self._settings.cluster_keys:
+            reply.user, reply.cluster_keys = user.name, list(self._settings.cluster_keys)
+        if request.topics is None and not request.include_findings:
+            reply.settings = {f"topics.{name}": value for name, value in (state.topic_defaults or {}).items()}
+        if request.include_findings and user.admin:  # findings name topics
+            reply.findings = self._health.findings()
+            reply.can_lose, reply.limited_by = self._health.tolerance()
+            if own := state.nodes.get(self._settings.node):
+                reply.settings = own.cluster_settings
+        if request.events_from is not None:
+            reply.events = [
+                event
+                for event in state.events
+                if event.offset >= request.events_from
+                and (not event.kind.startswith("topic_") or may_describe(event.subject))
+            ]
+        self._reply(to, reply)
+
+    # What the controller decides ---
+
+    def change_topic(self, to: RequestContext, request: TopicChange, now: int, _wall: int) -> None:
+        """Has a topic made or changed; answers once its partitions that are led here take records."""
+        if isinstance(request, messages.AcceptLoss):
+            name = find_topic(self._quorum.cluster_state, request.topic, request.topic_id).name
+        else:
+            name = request.name
+        if isinstance(request, messages.CreateTopic):
+            request.request_id = request.request_id or self._new_id()
+
+        def decided(result: ControllerResult) -> None:
+            topic = self._quorum.cluster_state.topic_by_name(name)
+            if result.error is not None:
+                self._reply(to, result.error)
+            elif topic is None:
+                self._reply(to, UnknownTopic(f"topic {name!r} was deleted in the meantime"))
+            else:
+                deadline = now + CONTROLLER_TIMEOUT_MS + LEADING_TIMEOUT_MS
+                self._replica_manager.when_leading(topic.topic_id, leading, deadline)
+
+        def leading(topic: TopicState | None) -> None:
+            if topic is None:
+                self._reply(to, UnknownTopic(f"topic {name!r} was deleted"))
+            else:
+                described = _describe_topic(self._quorum.cluster_state, topic)
+                self._reply(to, TOPIC_REPLIES[type(request)](topic=described))
+
+        self._controller_channel.ask(request, decided, now, timeout=CONTROLLER_TIMEOUT_MS)
+
+    def change_cluster(self, to: RequestContext, request: ClusterChange, now: int, _wall: int) -> None:
+        """Has a topic deleted, a node drained or forgotten, or the voters changed; answers once that holds here."""
+        if isinstance(request, messages.DeleteTopic):
+            request.request_id = request.request_id or self._new_id()
+
+        def changed(result: ControllerResult) -> messages.Reply:
+            return _describe_change(self._quorum.cluster_state, request, result)
+
+        self._ask_controller(to, request, changed, now)
+
+    def describe_users(self, to: RequestContext, _: messages.DescribeUsers, now: int, _wall: int) -> None:
+        """Answers with the users, including every change that was acknowledged before."""
+
+        def describe(_result: ControllerResult) -> messages.Reply:
+            state = self._quorum.cluster_state
+            return messages.DescribeUsersReply(
+                users=[state.users[name] for name in sorted(state.users)], version=state.users_version
+            )
+
+        self._require_keys()
+        self._ask_controller(to, ReadIndex(), describe, now)
+
+    def alter_users(self, to: RequestContext, request: messages.AlterUsers, now: int, _wall: int) -> None:
+        """Has users changed; answers once that holds here."""
+        self._require_keys()
+        self._ask_controller(to, request, lambda _: messages.AlterUsersReply(), now)
+
+    def _require_keys(self) -> None:
+        """Anybody could add a user to an open cluster, and would keep its rights once keys are turned on."""
+        if not self._settings.cluster_keys:
+            raise InvalidRequest(
+                "this cluster has no keys, and so no users; run `zbroker key new`, add `key: cluster.key` to the "
+                "cluster's file, and start all nodes again"
+            )
+
+    def init_producer_id(self, to: RequestContext, _: messages.InitProducerId, now: int, _wall: int) -> None:
+        """Gives a producer id out of this node's block, or of the next."""
+        if self._producer_ids:
+            self._reply(to, self._next_producer_id())
+            return
+
+        def granted(result: ControllerResult) -> messages.Reply:
+            block = _parse_result(result, _ProducerIdBlock)
+            self._producer_ids = self._producer_ids or range(block.first, block.first + block.count)
+            return self._next_producer_id()
+
+        self._ask_controller(to, AllocateProducerIds(), granted, now)
+
+    def _next_producer_id(self) -> messages.InitProducerIdReply:
+        number, self._producer_ids = self._producer_ids[0], self._producer_ids[1:]
+        return messages.InitProducerIdReply(producer_id=number, producer_epoch=0)
+
+    def _ask_controller(
+        self,
+        to: RequestContext,
+        request: ControllerRequest,
+        make_reply: Callable[[ControllerResult], messages.Reply],
+        now: int,
+    ) -> None:
+        """Takes a request to the controller; answers once what that decided is applied here."""
+
+        def decided(result: ControllerResult) -> None:
+            response: Response
+            try:
+                response = make_reply(result) if result.error is None else result.error
+            except InternalError as error:
+                response = error
+            self._reply(to, response)
+
+        self._controller_channel.ask(request, decided, now, timeout=CONTROLLER_TIMEOUT_MS)
+
+
+def _describe_change(state: ClusterState, request: ClusterChange, result: ControllerResult) -> messages.Reply:
+    """What came of a change, as the metadata have it by now; of a drained node, what nobody else can lead."""
+    match request:
+        case messages.DeleteTopic():
+            return messages.DeleteTopicReply(topic_id=_parse_result(result, _DeletedTopic).topic_id)
+        case messages.DrainNode():
+            return messages.DrainNodeReply(leading=count_leaderships(state, request.node))
+        case messages.ForgetNode():
+            return messages.ForgetNodeReply()
+        case messages.ChangeVoters():
+            return messages.ChangeVotersReply(voters=sorted(state.voters))
+
+
+def _describe_node(state: ClusterState, node: NodeRegistered) -> messages.Node:
+    host, port = node.client_address
+    return messages.Node(
+        name=node.node, host=host, port=port, rack=node.rack,
+        internal_address=str(Address(node.host, node.port)) if node.advertised else "",
+        alive=state.is_up(node.node), voter=node.node in state.voters,
+        drained=node.node in state.drained, kafka=node.kafka,
+    )  # fmt: skip
+
+
+def _describe_topic(state: ClusterState, topic: TopicState) -> messages.Topic:
+    partitions = [
+        messages.Partition(
+            partition=number, leader=partition.leader, leader_epoch=partition.epoch, replicas=partition.replicas,
+            isr=partition.isr, unclean=partition.unclean, lost_from=partition.lost_from,
+            waiting_for=unclean_recovery.waiting_for(state, partition),
+            lost_disks=unclean_recovery.lost_disks(state, partition),
+        )
+        for number, partition in enumerate(topic.partitions)
+    ]  # fmt: skip
+    return messages.Topic(
+        name=topic.name, topic_id=topic.topic_id, partitions=partitions, settings=topic.settings.to_strings(),
+        restored_from=topic.restored_from, restoring=topic.restoring, insync_later=topic.pending_min_insync,
+    )  # fmt: skip

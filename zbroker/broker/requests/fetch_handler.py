@@ -1,0 +1,260 @@
+"""What reads a partition: fetches, offsets by their meaning or by time, and figures for people.
+
+These are operations of a partition's leader, whichever protocol the request came by. Nothing at or above the high
+watermark is served, nor anything for a position whose record was replaced.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from zbroker.broker.interfaces import Respond
+from zbroker.broker.partitions.partition import Partition
+from zbroker.broker.quotas import FetchQuota
+from zbroker.errors import DataDamaged, Diverged, NotReady, OffsetOutOfRange, StaleEpoch, ZBrokerError
+from zbroker.log.events import OffsetFound, ReadDone
+from zbroker.protocol.batch import Buffer
+from zbroker.protocol.messages import Fetch, FetchReply, ListOffsets, ListOffsetsReply, PartitionStats
+
+SENT_BEFORE_MS = 1000
+"""How long before it was committed a record may have got its timestamp."""
+STATS_MS = 500
+"""How long stats wait for the leadership to be confirmed; without that they leave the partition out."""
+
+
+class PendingFetch:
+    """One fetch, until it is answered: it waits for a record, for room in the client's quota, and for the log."""
+
+    __slots__ = ("_client", "_partition", "_quota", "_request", "_respond")
+
+    def __init__(
+        self, partition: Partition, request: Fetch, *, client: bytes, quota: FetchQuota, respond: Respond
+    ) -> None:
+        self._partition, self._request, self._respond = partition, request, respond
+        self._client, self._quota = client, quota
+
+    def start(self, now: int) -> None:
+        """Answers with what is committed from the offset on, or waits for a record.
+
+        Raises:
+            ZBrokerError: nothing is read here, or not now; another try may find it otherwise.
+        """
+        partition, request = self._partition, self._request
+        partition.check_readable()
+        partition.check_not_restoring()
+        if not self._is_position_valid():
+            return
+        if request.offset < partition.high_watermark:
+            self._quota.acquire(self._client, request.max_bytes, self._read)
+        elif request.max_wait and partition.life == "open":
+            partition.fetch_purgatory.add(request.offset, now + request.max_wait, self._resume)
+        else:
+            self._reply(request.offset, request.offset, b"")
+
+    def _resume(self, error: ZBrokerError | None) -> None:
+        """There is a record, or the fetch is to be answered without one."""
+        request = self._request
+        if error is not None:
+            self._respond(error)
+        elif request.offset >= self._partition.high_watermark:
+            self._reply(request.offset, request.offset, b"")
+        else:
+            try:
+                if self._is_position_valid():  # the log may have moved on from under it
+                    self._quota.acquire(self._client, request.max_bytes, self._read)
+            except ZBrokerError as refused:
+                self._respond(refused)
+
+    def _is_position_valid(self) -> bool:
+        """Whether the log has, or will have next, the offset, and still has what the reader read before it.
+
+        Where it has not, the fetch is refused, as only the present leader may do.
+        """
+        try:
+            _check_position(self._partition, self._request.offset, self._request.last_fetched_epoch)
+        except (OffsetOutOfRange, Diverged) as error:
+            self._partition.refuse_as_leader(self._respond, error)
+            return False
+        return True
+
+    def _read(self) -> None:
+        """There is room for the chunk."""
+        partition, request = self._partition, self._request
+        try:
+            partition.check_readable()  # its turn may have come late
+        except ZBrokerError as error:
+            self._respond(error)
+            self._quota.release(self._client, request.max_bytes)
+            return
+        partition.pending_reads += 1
+        partition.log.reader.read(self._on_read, request.offset, request.max_bytes, partition.high_watermark)
+
+    def _on_read(self, event: ReadDone) -> None:
+        partition = self._partition
+        error = _unreadable_error(partition) or event.error
+        if error is None:
+            self._reply(event.base_offset, event.next_offset, event.chunk)
+        elif isinstance(error, DataDamaged) and partition.replica.should_resign():
+            self._respond(NotReady(f"{error}; a replica that has them is about to lead {partition.name}"))
+        elif error.retriable:
+            self._respond(error)
+        else:
+            partition.refuse_as_leader(self._respond, error)
+        self._quota.release(self._client, self._request.max_bytes)
+
+    def _reply(self, base: int, following: int, chunk: Buffer) -> None:
+        partition = self._partition
+        log = partition.log
+        reply = FetchReply(
+            topic_id=partition.topic_id, partition=partition.number, leader_epoch=partition.replica.epoch,
+            base_offset=base, next_offset=following,
+            last_fetched_epoch=log.epoch_at(following - 1) if following > log.start_offset else -1,
+            high_watermark=partition.high_watermark, log_start_offset=log.start_offset,
+            tombstones_removed_below=log.cleaner.state.tombstones_removed_below,
+        )  # fmt: skip
+        self._respond(reply, chunk)
+
+
+def _unreadable_error(partition: Partition) -> ZBrokerError | None:
+    """Why the partition is no longer read here; it was when the log was asked."""
+    try:
+        partition.check_readable()
+    except ZBrokerError as error:
+        return error
+    return None
+
+
+def _check_position(partition: Partition, offset: int, epoch: int) -> None:
+    """That a reader who has read up to the offset, with the last record of the epoch, can go on there.
+
+    Raises:
+        OffsetOutOfRange, Diverged: with a sentence that says what is there; only the present leader may say so.
+        StaleEpoch, NotEnoughReplicas: another try may find it otherwise.
+    """
+    log, high_watermark, ours = partition.log, partition.high_watermark, partition.replica.epoch
+    if epoch >= 0 and offset > log.start_offset:  # asked first, for another history has another end
+        if epoch > ours:
+            raise StaleEpoch(f"{partition.name} is at leader epoch {ours} here, and the reader has seen {epoch}")
+        found, end = log.end_of_epoch(epoch)
+        if found != epoch or offset > end:
+            raise Diverged(
+                f"the record before offset {offset} of {partition.name} is not of epoch {epoch} any "
+                f"more: that history ends with epoch {found} at offset {min(end, offset)}",
+                epoch=found, end=min(end, offset),
+            )  # fmt: skip
+    if log.start_offset <= offset <= log.end_offset:
+        return
+    if offset > log.end_offset:
+        check_end_known(partition)
+    if high_watermark > log.start_offset:
+        there = f"holds offsets {log.start_offset} to {high_watermark - 1}"
+    else:
+        there = f"is empty and begins at offset {log.start_offset}"
+    raise OffsetOutOfRange(
+        f"{partition.name} {there}; offset {offset} is not there", start=log.start_offset, end=high_watermark
+    )
+
+
+# Offsets ---
+
+
+def list_offsets(partition: Partition, request: ListOffsets, respond: Respond, wall: int) -> None:
+    """Answers with the offset of the first record kept, of the next to be committed, or by time."""
+    partition.check_readable()
+    partition.check_not_restoring()
+    check_end_known(partition)
+    if request.ago and request.at == "latest":
+        _list_past_end(partition, request.ago, respond, wall)
+    elif request.at == "time":
+        partition.respond_as_leader(respond, lambda: _find_by_time(partition, request.timestamp, respond))
+    else:
+        earliest = request.at == "earliest"
+        partition.respond_as_leader(
+            respond,
+            lambda: _reply_offset(
+                partition, respond, partition.log.start_offset if earliest else partition.high_watermark
+            ),
+        )
+
+
+def _list_past_end(partition: Partition, ago: int, respond: Respond, wall: int) -> None:
+    """Answers with where the partition ended some time ago, µs."""
+    asked = partition.clock()
+    watermarks = partition.watermarks
+    if not watermarks.covers(asked - ago):
+        # This node was started since. Only the records say whether it was down then, or committed some after.
+        timestamp, opened_end = max(0, wall - ago // 1000 - SENT_BEFORE_MS), watermarks.opened_end
+        partition.respond_as_leader(respond, lambda: _find_by_time(partition, timestamp, respond, opened_end))
+        return
+    ended = watermarks.as_of(asked - ago)
+
+    def reply() -> None:
+        unchanged = -1 if ended.since < 0 else ended.since + partition.clock() - asked
+        _reply_offset(partition, respond, max(ended.offset, partition.log.start_offset), unchanged=unchanged)
+
+    partition.respond_as_leader(respond, reply)
+
+
+def _find_by_time(partition: Partition, timestamp: int, respond: Respond, limit: int = 1 << 62) -> None:
+    """Answers with the first record that is as late, or with `limit` where no committed record before it is."""
+
+    def on_found(event: OffsetFound) -> None:
+        error = _unreadable_error(partition) or event.error
+        if error is not None:
+            respond(error)
+        else:
+            _reply_offset(partition, respond, event.offset, event.timestamp)
+
+    partition.pending_reads += 1
+    partition.log.reader.find_offset_by_time(on_found, timestamp, min(limit, partition.high_watermark))
+
+
+def _reply_offset(
+    partition: Partition, respond: Respond, offset: int, timestamp: int = -1, *, unchanged: int = -1
+) -> None:
+    log = partition.log
+    reply = ListOffsetsReply(
+        topic_id=partition.topic_id, partition=partition.number, offset=offset, timestamp=timestamp,
+        unchanged_for=unchanged, last_fetched_epoch=log.epoch_at(offset - 1) if offset > log.start_offset else -1,
+        leader_epoch=partition.replica.epoch, high_watermark=partition.high_watermark,
+        log_start_offset=log.start_offset,
+    )  # fmt: skip
+    respond(reply)
+
+
+# Figures ---
+
+
+def log_stats(partition: Partition, now: int) -> PartitionStats:
+    """The figures of a partition's log on this node."""
+    log, meter = partition.log, partition.ingest_meter
+    meter.update_rates(now)
+    return PartitionStats(
+        partition=partition.number, leader_epoch=partition.replica.epoch, log_start_offset=log.start_offset,
+        high_watermark=partition.high_watermark, log_end_offset=log.end_offset,
+        flushed_offset=log.flushed_offset, size=log.size, segments=len(log.segments),
+        records_in=meter.records, bytes_in=meter.size, records_rate=meter.records_rate,
+        bytes_rate=meter.size_rate, damaged=list(log.damaged),
+    )  # fmt: skip
+
+
+def partition_stats(partition: Partition, on_stats: Callable[[PartitionStats | None], None]) -> None:
+    """Passes on figures of a partition's log; None if this node may not lead it any more."""
+
+    def on_confirmed(error: ZBrokerError | None) -> None:
+        if error is not None or partition.leader is None or not partition.leader.knows_end:
+            on_stats(None)
+            return
+        on_stats(log_stats(partition, partition.now))
+
+    partition.when_leadership_confirmed(on_confirmed, STATS_MS)
+
+
+def check_end_known(partition: Partition) -> None:
+    """That the partition's leader knows all that is committed.
+
+    Raises:
+        NotEnoughReplicas: too few are in sync to say.
+    """
+    if partition.leader is not None and not partition.leader.knows_end:
+        raise partition.not_enough_replicas_error()

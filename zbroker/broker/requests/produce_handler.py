@@ -1,0 +1,154 @@
+"""What changes a partition's records: producing, restoring a backup, deleting.
+
+These are operations of a partition's leader, whichever protocol the request came by. Each answers through `respond`,
+now or later, or raises the error to answer with.
+"""
+
+from __future__ import annotations
+
+from zbroker.broker.interfaces import Respond
+from zbroker.broker.partitions.partition import Partition
+from zbroker.broker.requests.fetch_handler import check_end_known
+from zbroker.broker.requests.restored_batches import restamp, saved_batches
+from zbroker.errors import InvalidRecord, InvalidRequest, MessageTooLarge, OffsetOutOfRange, Overloaded, ZBrokerError
+from zbroker.log.events import LogStartMoved
+from zbroker.log.os_errors import full_error
+from zbroker.protocol.batch import BatchHeader, payload_intact, read_header, validate_batch
+from zbroker.protocol.compacted_batch import require_keys
+from zbroker.protocol.frames import Frame
+from zbroker.protocol.messages import Acks, DeleteRecordsReply, ProduceReply, RestoreRecordsReply
+from zbroker.protocol.timestamps import check_timestamp_max
+
+
+def produce(partition: Partition, batch: Frame, *, acks: Acks, deadline: int, respond: Respond, wall: int) -> None:
+    """Checks, stamps and appends one batch; answers when it is as safe as asked, and never for `acks` none.
+
+    Args:
+        deadline: ms, monotonic, by which it is answered in any case.
+    """
+    leader = partition.check_writable()
+    partition.check_not_restoring()
+    _check_room(partition, len(batch))
+    if acks == "all" and len(leader.isr) < partition.settings.min_insync:
+        raise partition.not_enough_replicas_error()
+    header = _check_batch(partition, batch)
+    if header.producer_id >= 0:
+        if acks != "all":
+            raise InvalidRequest(f"an idempotent batch (producer_id {header.producer_id}) needs acks all, not {acks}")
+        try:
+            duplicate = partition.log.producers.check(header)
+        except ZBrokerError as error:
+            # To a producer it means that an earlier batch is not there, and it may send that once more.
+            partition.refuse_as_leader(respond, error)
+            return
+        if duplicate is not None:
+            reply = ProduceReply(
+                partition=partition.number, base_offset=duplicate.base_offset,
+                append_time=duplicate.append_time, leader_epoch=duplicate.leader_epoch, duplicate=True,
+            )  # fmt: skip
+            partition.produce_purgatory.add(respond, reply, duplicate.base_offset + header.span, deadline, commit=True)
+            partition.acknowledge()
+            return
+    header = partition.append(batch, wall, write_now=True)
+    end = partition.log.end_offset
+    if acks != "none":
+        reply = ProduceReply(
+            partition=partition.number, base_offset=header.base_offset,
+            append_time=header.append_time, leader_epoch=leader.epoch,
+        )  # fmt: skip
+        partition.produce_purgatory.add(respond, reply, end, deadline, commit=acks == "all")
+    if partition.log.written_offset == end:
+        partition.on_written_now()
+
+
+def _check_room(partition: Partition, size: int) -> None:
+    """That there is room for so many bytes, on the disk and in memory."""
+    if partition.log.full:
+        raise full_error(partition.log.limit_error)
+    quota = partition.memory_quota
+    if quota.used + size > quota.limit:
+        raise Overloaded(
+            f"{quota.used} bytes wait for the disk at this node, which takes {quota.limit} (limits: memory)"
+        )
+
+
+def _check_batch(partition: Partition, batch: Frame) -> BatchHeader:
+    """The header of a batch that the topic takes.
+
+    A batch that is in the log already passes too. The topic's settings may have changed before the producer repeated
+    it, and a producer that is refused sends its records again.
+    """
+    try:
+        header = validate_batch(batch, max_length=partition.settings.max_batch)
+        if partition.settings.compacts:
+            require_keys(batch, header)
+    except (MessageTooLarge, InvalidRecord):
+        header = read_header(batch)
+        if not (partition.log.producers.contains(header) and payload_intact(batch, 0, header)):
+            raise
+    check_timestamp_max(header.max_timestamp)
+    return header
+
+
+def restore(partition: Partition, chunk: Frame, *, previous_end_offset: int, deadline: int, respond: Respond) -> None:
+    """Appends those batches of a backup that the log lacks; answers when all that the log has is committed.
+
+    Args:
+        previous_end_offset: the end of the batches that were sent before these.
+        deadline: ms, monotonic.
+    """
+    leader = partition.check_writable()
+    if not partition.restoring:
+        raise InvalidRequest(f"topic {partition.topic!r} is not being restored: it takes records from producers")
+    _check_room(partition, len(chunk))
+    if len(leader.isr) < partition.settings.min_insync:
+        raise partition.not_enough_replicas_error()
+    log = partition.log
+    if previous_end_offset > log.end_offset:
+        missing = OffsetOutOfRange(
+            f"{partition.name} ends at offset {log.end_offset}, and what is to be restored goes on at "
+            f"{previous_end_offset}; send what lies between first",
+            start=log.start_offset, end=log.end_offset,
+        )  # fmt: skip
+        partition.refuse_as_leader(respond, missing)
+        return
+    for batch, saved in list(saved_batches(chunk, max_length=partition.settings.max_batch)):
+        if saved.next_offset <= log.end_offset:
+            continue
+        if saved.base_offset < log.end_offset:
+            raise InvalidRequest(
+                f"{partition.name} ends at offset {log.end_offset}, within a saved batch: it has other records than "
+                "the backup; delete the topic and restore it again"
+            )
+        header = restamp(
+            batch, saved, end_offset=log.end_offset, leader_epoch=log.last_epoch,
+            run_time=max(partition.cluster_clock.stamp_at(partition.now), log.last_run_time),
+        )  # fmt: skip
+        partition.append_stamped(batch, header)
+    reply = RestoreRecordsReply(partition=partition.number, end_offset=log.end_offset)
+    partition.produce_purgatory.add(respond, reply, log.end_offset, deadline, commit=True)
+    partition.acknowledge()
+
+
+def delete_records(partition: Partition, before_offset: int, respond: Respond) -> None:
+    """Moves the log start up; answers when that is on disk, and the in-sync replicas know it."""
+    partition.check_writable()
+    log = partition.log
+    if before_offset > partition.high_watermark:
+        check_end_known(partition)
+        error = OffsetOutOfRange(
+            f"{partition.name} holds offsets {log.start_offset} to {partition.high_watermark - 1}; "
+            f"records before {before_offset} cannot be deleted yet",
+            start=log.start_offset, end=partition.high_watermark,
+        )  # fmt: skip
+        partition.refuse_as_leader(respond, error)
+        return
+
+    def on_moved(event: LogStartMoved) -> None:
+        if event.error is not None:
+            respond(event.error)
+        else:
+            reply = DeleteRecordsReply(log_start_offset=event.start_offset)
+            partition.respond_as_leader(respond, lambda: respond(reply), is_done=True)
+
+    log.retention.delete_before(on_moved, before_offset)

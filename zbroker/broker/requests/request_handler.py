@@ -1,0 +1,314 @@
+"""The one way in for requests: the table of them all, with the right that each takes and what handles it.
+
+Owns when a client's request is taken at all, and finds the partition that a request for records means. A request is
+answered at most once, now or later. What only the controller decides has a `decide` in the table: clients' requests,
+which the node that they come to passes on, and what nodes ask for themselves. In a cluster with keys, the
+`Authorizer` checks the right before the handler is called.
+
+A refusal that rests on the metadata, such as that there is no such topic, is given once the metadata here are known to
+have been as new as the request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from zbroker.broker.cluster.controller_channel import ControllerChannel
+from zbroker.broker.cluster.controller_service import ControllerService, Decide
+from zbroker.broker.coordinator.group_service import GroupService
+from zbroker.broker.interfaces import BrokerSettings, RequestContext
+from zbroker.broker.partitions.partition import Partition
+from zbroker.broker.partitions.replica_manager import ReplicaManager
+from zbroker.broker.request_channel import RequestChannel
+from zbroker.broker.requests.admin_handler import AdminHandler
+from zbroker.broker.requests.authorizer import Authorizer, Need
+from zbroker.broker.requests.fetch_handler import PendingFetch, list_offsets
+from zbroker.broker.requests.produce_handler import delete_records, produce, restore
+from zbroker.errors import (
+    CorruptBatch,
+    Forbidden,
+    InvalidRecord,
+    MalformedMessage,
+    MessageTooLarge,
+    NotLeader,
+    NotReady,
+    TopicChanged,
+    UnknownPartition,
+    UnknownTopic,
+    ZBrokerError,
+)
+from zbroker.metadata.controller import partition_leaders, unclean_recovery
+from zbroker.metadata.controller.node_removal import forget_node
+from zbroker.metadata.controller.reassignment import drain_node, reassign_partitions
+from zbroker.metadata.controller.topic_lifecycle import allocate_producer_ids, delete_topic, find_topic
+from zbroker.metadata.controller.users import alter_users
+from zbroker.metadata.quorum import MetadataQuorum
+from zbroker.protocol import frames as wire
+from zbroker.protocol import messages, peer_messages
+from zbroker.protocol.frames import Frame
+from zbroker.protocol.messages import DeleteRecords, Fetch, ListOffsets, Produce, RecoverQuorum, RestoreRecords
+from zbroker.topics import check_not_internal
+
+WITH_BATCH = (Produce, RestoreRecords)
+METADATA_ERRORS = (UnknownTopic, UnknownPartition, TopicChanged, MessageTooLarge, InvalidRecord)
+"""Errors that metadata may be the reason of: what topics there are, and how they are set."""
+
+
+class Api(NamedTuple):
+    """What is done with one type of request.
+
+    Attributes:
+        right: what its user needs. Requests of nodes come over ports that take only the cluster's key.
+        handle: takes a client's request, with the time (monotonic, then since the epoch; ms), and before that the batch
+            that comes with some; None where only nodes send such a request.
+        decide: makes the controller's decision, where there is one to make.
+    """
+
+    right: Need
+    handle: Callable[..., None] | None = None
+    decide: Decide | None = None
+
+
+class RequestHandler:
+    """All requests of one node's clients. See the module.
+
+    Attributes:
+        apis: what is done with each type of request.
+        is_open: requests are taken.
+    """
+
+    def __init__(
+        self,
+        settings: BrokerSettings,
+        quorum: MetadataQuorum,
+        controller: ControllerService,
+        replica_manager: ReplicaManager,
+        admin: AdminHandler,
+        groups: GroupService,
+        controller_channel: ControllerChannel,
+        *,
+        request_channel: RequestChannel,
+        authorizer: Authorizer,
+        recover_quorum: Callable[[RequestContext, RecoverQuorum, int, int], None],
+        why_closed: Callable[[], ZBrokerError],
+    ) -> None:
+        """
+        Args:
+            recover_quorum: the last resort of a node that has no controller: taken whatever state it is in.
+            why_closed: why no requests are taken.
+        """
+        self.is_open = False
+        self._settings = settings
+        self._quorum = quorum
+        self._replica_manager = replica_manager
+        self._controller_channel = controller_channel
+        self._request_channel = request_channel
+        self._authorizer = authorizer
+        self._why_closed = why_closed
+        self.apis: dict[type[Any], Api] = {
+            # Records ---
+            Produce: Api("write", self._produce),
+            RestoreRecords: Api("manage", self._restore_records),
+            Fetch: Api("read", self._fetch),
+            ListOffsets: Api("read", self._list_offsets),
+            DeleteRecords: Api("manage", self._delete_records),
+            messages.InitProducerId: Api("known", admin.init_producer_id),
+            # Groups ---
+            messages.FindCoordinator: Api("known", groups.find_coordinator),
+            messages.GroupHeartbeat: Api("group", groups.handle),
+            messages.CommitOffsets: Api("group", groups.handle),
+            messages.FetchOffsets: Api("group", groups.handle),
+            messages.DescribeGroup: Api("group", groups.handle),
+            messages.ListGroups: Api("known", groups.list_groups),
+            messages.DeleteGroup: Api("group", groups.handle),
+            # The node and the cluster as they are ---
+            messages.Hello: Api("known", admin.hello),
+            messages.Status: Api("known", admin.status),
+            messages.Metadata: Api("known", admin.metadata),
+            messages.Stats: Api("read", admin.stats),
+            # Changes of the cluster, which the controller decides ---
+            messages.CreateTopic: Api("manage", admin.change_topic, controller.create_topic),
+            messages.AlterTopic: Api("manage", admin.change_topic, controller.alter_topic),
+            messages.DeleteTopic: Api(
+                "manage", admin.change_cluster, lambda state, _, request: delete_topic(state, request)
+            ),
+            messages.ReassignPartitions: Api(
+                "manage", admin.change_topic, lambda state, _, request: reassign_partitions(state, request)
+            ),
+            messages.AcceptLoss: Api("admin", admin.change_topic, controller.accept_loss),
+            messages.DrainNode: Api(
+                "admin", admin.change_cluster,
+                lambda state, _, request: drain_node(state, request.node, undo=request.undo),
+            ),
+            messages.ForgetNode: Api(
+                "admin", admin.change_cluster, lambda state, _, request: forget_node(state, request.node)
+            ),
+            messages.ChangeVoters: Api("admin", admin.change_cluster, controller.change_voters),
+            RecoverQuorum: Api("admin", recover_quorum),
+            messages.DescribeUsers: Api("admin", admin.describe_users),
+            messages.AlterUsers: Api("admin", admin.alter_users, lambda state, _, request: alter_users(state, request)),
+            # What nodes ask the controller for ---
+            peer_messages.RegisterNode: Api("admin", None, controller.register_node),
+            peer_messages.RenewDiskToken: Api("admin", None, controller.renew_disk_token),
+            peer_messages.ControlledShutdown: Api("admin", None, controller.shut_down_node),
+            peer_messages.ChangeIsr: Api("admin", None, partition_leaders.change_isr),
+            peer_messages.ReplaceLeader: Api("admin", None, partition_leaders.replace_leader),
+            peer_messages.ReportLogEnds: Api("admin", None, unclean_recovery.report_log_ends),
+            peer_messages.CreateInternalTopic: Api("admin", None, controller.create_internal_topic),
+            peer_messages.AllocateProducerIds: Api(
+                "admin", None, lambda state, node, _: [allocate_producer_ids(state, node)]
+            ),
+            peer_messages.ReadIndex: Api("admin", None, lambda *_: ()),
+        }  # fmt: skip
+
+    def on_message(self, client: bytes, frames: Sequence[Frame], now: int, wall: int, key: str = "") -> None:
+        """A request from a client with a public key, or without; whatever it holds, at most one reply comes of it."""
+        delimited, number = False, 0
+        try:
+            delimited, head, bodies = wire.split_request(frames)
+            try:
+                request = wire.decode_request(head)
+            except ZBrokerError:
+                number = wire.correlation_id(head)
+                raise
+            number = request.id
+            to: RequestContext | None = RequestContext(client, delimited, number)
+            if to and self._settings.cluster_keys:
+                if bodies and wire.has_foreign_body(request, bodies[0]):
+                    raise CorruptBatch("the frame behind the head is not the one that was sent with it (body_crc)")
+                to = self._authorize(to, key, request, now)
+            if to:
+                self._handle(to, request, bodies, now, wall)
+        except ZBrokerError as error:
+            self._request_channel.send(RequestContext(client, delimited, number), error)
+
+    def _authorize(self, to: RequestContext, key: str, request: messages.Request, now: int) -> RequestContext | None:
+        """The context with its user, or None if the request is refused."""
+        authorizer, right = self._authorizer, self.apis[type(request)].right
+
+        def refuse(_: ZBrokerError | None) -> None:
+            try:
+                authorizer.authorize(key, request, right)
+                raise NotReady("this node's metadata were behind; try again")
+            except ZBrokerError as error:
+                if isinstance(error, Forbidden):
+                    authorizer.on_forbidden(str(request.__struct_config__.tag), error, now)
+                self._request_channel.reply(to, error)
+
+        try:
+            user, screen = authorizer.user_of(key), authorizer.authorize(key, request, right)
+            return RequestContext(to.client, to.delimited, to.id, user, screen)
+        except Forbidden:
+            self._request_channel.add(to.client, wants_reply=True)
+        self._controller_channel.when_caught_up(refuse, now)  # another node may just have granted the right
+        return None
+
+    def _handle(
+        self, to: RequestContext, request: messages.Request, bodies: Sequence[Frame], now: int, wall: int
+    ) -> None:
+        handle = self.apis[type(request)].handle
+        assert handle is not None
+        if isinstance(request, RecoverQuorum):
+            handle(to, request, now, wall)
+            return
+        if not self.is_open:
+            raise self._why_closed()
+        largest = max(map(len, bodies)) if bodies else 0
+        if largest > self._settings.frame_max:
+            raise MessageTooLarge(
+                f"a frame has {largest} bytes, and this node takes {self._settings.frame_max} (limits: frame)",
+                size=largest, limit=self._settings.frame_max,
+            )  # fmt: skip
+        has_batch = isinstance(request, WITH_BATCH)
+        if len(bodies) != has_batch:
+            raise MalformedMessage(
+                f"{len(bodies)} frames follow the head, expected {'one batch' if has_batch else 'none'}"
+            )
+        wants_reply = not (isinstance(request, Produce) and request.acks == "none")
+        self._request_channel.add(to.client, wants_reply=wants_reply)
+        try:
+            handle(to, request, *bodies, now, wall)
+        except METADATA_ERRORS as error:
+            if wants_reply:
+                self._refuse_when_caught_up(to, error, now)
+        except ZBrokerError as error:
+            if wants_reply:
+                self._request_channel.reply(to, error)
+
+    def _refuse_when_caught_up(self, to: RequestContext, error: ZBrokerError, now: int) -> None:
+        """Refuses a request for what the metadata say, once they are known to have been as new as the request."""
+        applied = self._quorum.applied_offset
+
+        def caught_up(unsure: ZBrokerError | None) -> None:
+            refusal = error if unsure is None else unsure
+            if self._quorum.applied_offset != applied:
+                refusal = NotReady("this node's metadata were behind; try again")
+            self._request_channel.reply(to, refusal)
+
+        self._controller_channel.when_caught_up(caught_up, now)
+
+    # Records ---
+
+    def _produce(self, to: RequestContext, request: Produce, batch: Frame, now: int, wall: int) -> None:
+        partition = self._find_partition(request, now)
+        check_not_internal(partition.topic)
+        produce(
+            partition, batch, acks=request.acks, deadline=now + request.timeout,
+            respond=partial(self._request_channel.reply, to), wall=wall,
+        )  # fmt: skip
+
+    def _restore_records(self, to: RequestContext, request: RestoreRecords, batch: Frame, now: int, _: int) -> None:
+        partition = self._find_partition(request, now)
+        check_not_internal(partition.topic)
+        restore(
+            partition, batch, previous_end_offset=request.previous_end_offset, deadline=now + request.timeout,
+            respond=partial(self._request_channel.reply, to),
+        )  # fmt: skip
+
+    def _fetch(self, to: RequestContext, request: Fetch, now: int, _: int) -> None:
+        request.max_wait = min(request.max_wait, self._settings.wait_max)
+        request.max_bytes = max(1, min(request.max_bytes, self._settings.fetch_max))
+        partition, quota = self._find_partition(request, now), self._replica_manager.fetch_quota
+        respond = partial(self._request_channel.reply, to)
+        PendingFetch(partition, request, client=to.client, quota=quota, respond=respond).start(now)
+
+    def _list_offsets(self, to: RequestContext, request: ListOffsets, now: int, wall: int) -> None:
+        list_offsets(self._find_partition(request, now), request, partial(self._request_channel.reply, to), wall)
+
+    def _delete_records(self, to: RequestContext, request: DeleteRecords, now: int, _: int) -> None:
+        partition = self._find_partition(request, now)
+        check_not_internal(partition.topic)
+        delete_records(partition, request.before_offset, partial(self._request_channel.reply, to))
+
+    def _find_partition(
+        self, request: Produce | RestoreRecords | Fetch | ListOffsets | DeleteRecords, now: int
+    ) -> Partition:
+        """The partition that a request means, kept here, and told the time.
+
+        Raises:
+            UnknownTopic, TopicChanged, UnknownPartition, NotLeader: with a sentence that says what is there.
+        """
+        number = request.partition
+        partitions = self._replica_manager.partitions.get(request.topic_id or "")
+        if partitions is not None:
+            partition = partitions.get(number)
+            if partition is not None and request.topic in (partition.topic, None):
+                partition.wake(now)
+                return partition
+        topic = find_topic(self._quorum.cluster_state, request.topic, request.topic_id)
+        partition = self._replica_manager.find(topic.topic_id, number)
+        if partition is not None:
+            partition.wake(now)
+            return partition
+        if number >= len(topic.partitions):
+            raise UnknownPartition(
+                f"the topic has partitions 0 to {len(topic.partitions) - 1}, not {number}",
+                partitions=len(topic.partitions),
+            )
+        state = topic.partitions[number]
+        if state.leader == self._settings.node:
+            raise NotReady("the partition is being opened; try again in a moment")
+        who = "no node leads" if state.leader is None else f"node {state.leader!r} leads"
+        raise NotLeader(f"{who} partition {number} of topic {topic.name!r} now", leader=state.leader, epoch=state.epoch)

@@ -1,0 +1,176 @@
+"""The gateway's client of the cluster, for asyncio. There is one for each key, so that the nodes check the rights."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterable
+from functools import partial
+from time import monotonic
+from typing import Any
+
+from zbroker.client.network.connection import Connection
+from zbroker.client.network.network_client import Body, ReplyOrError
+from zbroker.errors import (
+    Forbidden,
+    InvalidTopic,
+    UnknownPartition,
+    UnknownTopic,
+    ZBrokerError,
+    clone_error,
+    error_from_code,
+)
+from zbroker.kafka.client.request_loop import Allowance, Call, Completed, Event, Partition, Pushed, RequestLoop
+from zbroker.kafka.client.tails import Tails
+from zbroker.protocol import messages
+from zbroker.security.keys import KeyFile
+from zbroker.topics import check_name
+from zbroker.units import Address
+
+TIMEOUT = 10.0
+"""Seconds for a call. Kafka's clients wait for 30 or more."""
+NAMES_PER_REQUEST = 200
+PUSHES_QUEUED_MAX = 64
+
+Outcome = tuple[ReplyOrError, Body]
+
+
+class ClusterClient:
+    """Calls to nodes, and the cluster as one user may see it.
+
+    Attributes:
+        metadata: the latest metadata. They follow the cluster's changes.
+        topics: their topics by name.
+        error: why the client has ended, such as a key that was removed.
+        used_at: when a call was last made, monotonic.
+    """
+
+    def __init__(self, servers: tuple[Address, ...], key: KeyFile | None) -> None:
+        self.metadata = messages.MetadataReply()
+        self.topics: dict[str, messages.Topic] = {}
+        self.error: ZBrokerError | None = None
+        self.used_at = monotonic()
+        self.tails = Tails(self._subscribe)
+        self._loop = asyncio.get_running_loop()
+        self._core = RequestLoop(servers, self._deliver)
+        self._connection = Connection(self._core, "zbroker-kafka", sub_rcvhwm=PUSHES_QUEUED_MAX, key=key)
+        self._outbox: list[Call] = []
+        self._pending: set[asyncio.Future[Outcome]] = set()
+        self._refreshing = asyncio.Lock()
+        self._refreshed_at = 0.0
+        self._connection.start()
+
+    @property
+    def topic_defaults(self) -> dict[str, str]:
+        """The cluster's own defaults for new topics."""
+        return {name.removeprefix("topics."): value for name, value in self.metadata.settings.items()}
+
+    def close(self) -> None:
+        """Ends the client without waiting. Its calls fail."""
+        self._connection.abort("the gateway has closed this connection to the cluster")
+
+    def send(
+        self,
+        message: messages.Request,
+        target: Partition | str | None = None,
+        body: Body = None,
+        timeout: float = TIMEOUT,
+        allowance: Allowance | None = None,
+    ) -> asyncio.Future[Outcome]:
+        """Sends a request, in the order of these calls. The future never raises: an error is its result."""
+        future: asyncio.Future[Outcome] = self._loop.create_future()
+        if self.error is not None:
+            future.set_result((clone_error(self.error), None))
+            return future
+        if not self._outbox:
+            self._loop.call_soon(self._flush)
+        self._outbox.append(Call(message, target, body, timeout, future, allowance))
+        self._pending.add(future)
+        return future
+
+    async def ask(
+        self, message: messages.Request, target: Partition | str | None = None, timeout: float = TIMEOUT
+    ) -> Any:
+        """The reply to a request. Raises `ZBrokerError`."""
+        outcome, _ = await self.send(message, target, None, timeout)
+        if isinstance(outcome, ZBrokerError):
+            raise outcome
+        return outcome
+
+    async def refresh(self, timeout: float = TIMEOUT) -> None:
+        """Gets metadata that are not older than this call. Concurrent calls share a request. Raises `ZBrokerError`."""
+        called_at = monotonic()
+        async with self._refreshing:
+            if self._refreshed_at <= called_at:
+                asked_at = monotonic()
+                await self.ask(messages.Metadata(), timeout=max(1.0, called_at + timeout - asked_at))
+                self._refreshed_at = asked_at
+
+    async def look_up(self, names: Iterable[str]) -> dict[str, ZBrokerError]:
+        """Asks for those topics that are not in `topics`. Returns the errors of the ones that stay unknown."""
+        errors: dict[str, ZBrokerError] = {}
+        missing = []
+        for name in dict.fromkeys(name for name in names if name not in self.topics):
+            try:
+                missing.append(check_name(name))
+            except InvalidTopic as error:
+                errors[name] = error
+        try:
+            for at in range(0, len(missing), NAMES_PER_REQUEST):
+                reply = await self.ask(messages.Metadata(topics=missing[at : at + NAMES_PER_REQUEST]))
+                errors |= {topic.name: _topic_error(topic, reply.user) for topic in reply.topics if topic.error}
+            if any(name not in errors for name in missing):
+                await self.refresh()
+        except ZBrokerError as error:
+            return dict.fromkeys(missing, error) | errors
+        return errors
+
+    def find(self, name: str, errors: dict[str, ZBrokerError], partition: int = 0) -> messages.Topic:
+        """A topic that has a partition, after `look_up` has returned `errors`. Raises `ZBrokerError`."""
+        topic = self.topics.get(name)
+        if topic is None:
+            raise errors.get(name, UnknownTopic(f"there is no topic {name!r}")).with_traceback(None)
+        if not 0 <= partition < len(topic.partitions):
+            raise UnknownPartition(f"topic {name!r} has no partition {partition}")
+        return topic
+
+    async def topic(self, name: str) -> messages.Topic:
+        """One topic. Raises `ZBrokerError`."""
+        return self.find(name, await self.look_up([name]))
+
+    def _flush(self) -> None:
+        calls, self._outbox, self.used_at = self._outbox, [], monotonic()
+        self._connection.post(partial(self._core.submit, calls))
+
+    def _subscribe(self, partition: Partition, wanted: bool) -> None:
+        self._connection.post(partial(self._core.subscribe, partition, wanted))
+
+    def _deliver(self, events: list[Event]) -> None:
+        with contextlib.suppress(RuntimeError):  # the gateway has stopped
+            self._loop.call_soon_threadsafe(self._on_events, events)
+
+    def _on_events(self, events: list[Event]) -> None:
+        for event in events:
+            if isinstance(event, Completed):
+                self._complete(*event)
+            elif isinstance(event, Pushed):
+                self.tails.on_push(event.push, event.body, monotonic())
+            elif isinstance(event, messages.MetadataReply):
+                self.metadata, self.topics = event, {topic.name: topic for topic in event.topics}
+            else:
+                self.error = event
+                for future in list(self._pending):
+                    self._complete(future, clone_error(event), None)
+
+    def _complete(self, future: asyncio.Future[Outcome], outcome: ReplyOrError, body: Body) -> None:
+        self._pending.discard(future)
+        if not future.done():
+            future.set_result((outcome, body))
+
+
+def _topic_error(topic: messages.Topic, user: str) -> ZBrokerError:
+    if topic.error == Forbidden.code:
+        return Forbidden(f"user {user} has no right on topic {topic.name!r}; see `zbroker user allow --help`")
+    if topic.error == UnknownTopic.code:
+        return UnknownTopic(f"there is no topic {topic.name!r}")
+    return error_from_code(topic.error or "", "", {})

@@ -1,0 +1,185 @@
+"""A node's data folder: its format, the identity of its disk, and the lock that keeps two nodes from sharing it.
+
+This module writes only `lock`, `node.json` and the disk reserve, all at the top of the folder.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import os
+import secrets
+import time
+from pathlib import Path
+
+from zbroker.errors import DataFolderError
+from zbroker.node.disk import data_folder_info
+from zbroker.node.disk.data_folder_info import FORMAT, IDENTITY, LOCK, PARTIAL
+from zbroker.node.disk.disk_reserve import DiskReserve
+
+RANDOM_BITS = 31
+"""The random bits of an incarnation; the bits above them are the time of the start."""
+START_MAX = 2**32 - 2**24
+"""The latest start time that is taken from the clock. If the clock was once far ahead, later starts still find larger
+numbers above this one."""
+
+
+class DataFolder:
+    """An open, locked data folder.
+
+    Attributes:
+        path: the folder.
+        disk_id: 32 random hexadecimal digits, chosen when the folder was created.
+        start: the time of this start in seconds since the epoch; always later than earlier starts on this disk.
+        clean_shutdown_token: the disk token at the last clean shutdown; 0 if the last shutdown was not clean.
+        reserve: disk space for everything but new records.
+    """
+
+    def __init__(self, path: Path, node: str) -> None:
+        """Creates the folder if it is missing, locks it, and reads or creates its identity.
+
+        Raises:
+            DataFolderError: another node uses the folder, it belongs to another node or a newer version, or it cannot
+                be written; the sentence says what to do.
+        """
+        self.path = path
+        self.reserve = DiskReserve(path)
+        try:
+            path.mkdir(parents=True, exist_ok=True)
+            data_folder_info.read_identity(path, node)  # first, so that a foreign folder gets no lock file
+            self._lock = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        except OSError as error:
+            raise DataFolderError(
+                f"the data folder {path} cannot be used: {error.strerror}; name another with `data:`"
+            ) from None
+        try:
+            self._take_lock()
+            self._node = node
+            self.clean_shutdown_token = 0
+            self._random = secrets.randbits(RANDOM_BITS)
+            self.disk_id, self.start = self._load_identity(node)
+            self.reserve.fill()
+            self._folder_stat = os.stat(path)
+        except BaseException:
+            os.close(self._lock)
+            raise
+
+    def exists(self) -> bool:
+        """Whether the folder is still at its path. Somebody may remove or move it while the node runs."""
+        try:
+            same = os.path.samestat(self._folder_stat, os.stat(self.path))
+        except FileNotFoundError:
+            return False
+        return same and (self.path / IDENTITY).exists()
+
+    def close(self) -> None:
+        """Removes the lock, so that this or another process can open the folder again."""
+        with contextlib.suppress(FileNotFoundError):
+            (self.path / LOCK).unlink()
+        os.close(self._lock)
+
+    def _take_lock(self) -> None:
+        try:
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            owner = os.pread(self._lock, 20, 0).decode(errors="replace").strip() or "unknown"
+            raise DataFolderError(
+                f"the data folder {self.path} is in use by another node (process {owner}); "
+                "stop that one, or name another folder with `data:`"
+            ) from None
+        if not self._owns_lock():
+            raise DataFolderError(
+                f"the data folder {self.path} was just released by another node; start this one again"
+            )
+        os.ftruncate(self._lock, 0)
+        os.pwrite(self._lock, f"{os.getpid()}\n".encode(), 0)
+
+    def _owns_lock(self) -> bool:
+        """Whether the locked file is still in the folder. Its last owner may just have removed it."""
+        try:
+            return os.path.samestat(os.fstat(self._lock), os.stat(self.path / LOCK))
+        except FileNotFoundError:
+            return False
+
+    @property
+    def incarnation(self) -> int:
+        """The number of this start: larger than those of earlier starts on this disk, and unique.
+
+        It consists of the time and random bits. So it is unique even if `node.json` was restored from a copy, or if two
+        nodes run on copies of the same folder.
+        """
+        return (self.start << RANDOM_BITS) + self._random
+
+    def _load_identity(self, node: str) -> tuple[str, int]:
+        """The disk's id and the time of this start. Both are on disk before another node can learn of them."""
+        file = self.path / IDENTITY
+        known = data_folder_info.read_identity(self.path, node)
+        if known is None:
+            return self._create_identity(file, node)
+        disk_id, self.clean_shutdown_token = str(known["disk_id"]), known["clean"]
+        start = max(known["start"] + 1, min(int(time.time()), START_MAX))
+        self._write_identity(file, node, disk_id, start)
+        return disk_id, start
+
+    def _create_identity(self, file: Path, node: str) -> tuple[str, int]:
+        """Creates the identity of a new folder."""
+        self._flush_parents()
+        disk_id = secrets.token_hex(16)
+        start = min(int(time.time()), START_MAX)
+        self._write_identity(file, node, disk_id, start)
+        return disk_id, start
+
+    def _flush_parents(self) -> None:
+        """Flushes all parent folders, because some of them may be new too.
+
+        Without this, a power failure could remove the data folder's name, although everything in it was flushed.
+        """
+        folder = self.path.resolve()
+        while not folder.is_mount():
+            folder = folder.parent
+            try:
+                _flush_folder(folder)
+            except PermissionError:
+                continue  # this user can hardly have created a folder that it may not read
+            except OSError as error:
+                raise DataFolderError(
+                    f"the data folder {self.path} cannot be used: flushing {folder} failed ({error.strerror}); "
+                    "name another with `data:`"
+                ) from None
+
+    def record_clean_shutdown(self, token: int) -> None:
+        """Notes that everything written is on disk. The next start relies on it if the disk still has this token."""
+        self._write_identity(self.path / IDENTITY, self._node, self.disk_id, self.start, clean_shutdown_token=token)
+
+    def _write_identity(
+        self, file: Path, node: str, disk_id: str, start: int, *, clean_shutdown_token: int = 0
+    ) -> None:
+        """Replaces `node.json` atomically."""
+        identity = {
+            "format": FORMAT, "node": node, "disk_id": disk_id, "start": start, "clean": clean_shutdown_token,
+        }  # fmt: skip
+        text = json.dumps(identity, indent=2) + "\n"
+        partial = self.path / PARTIAL
+        try:
+            self.reserve.run(lambda: self._replace(file, partial, text))
+        except OSError as error:
+            raise DataFolderError(
+                f"{file} cannot be written: {error.strerror}; a node notes there that it starts"
+            ) from None
+
+    def _replace(self, file: Path, partial: Path, text: str) -> None:
+        with partial.open("w", encoding="utf-8") as out:
+            out.write(text)
+            out.flush()
+            os.fsync(out.fileno())
+        partial.rename(file)
+        _flush_folder(self.path)
+
+
+def _flush_folder(path: Path) -> None:
+    folder = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(folder)
+    finally:
+        os.close(folder)

@@ -1,0 +1,51 @@
+"""Watches the disk on a thread of its own, because a call to a disk that hangs may block."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+
+from zbroker.errors import DataFolderError
+from zbroker.node.disk.data_folder import DataFolder
+
+INTERVAL_S = 2.0
+
+
+class DiskMonitor:
+    """Checks every two seconds how much space the disk has, and whether the data folder still exists.
+
+    If somebody removes the folder, the node still writes to its open files, but these vanish when the process ends.
+
+    Attributes:
+        free: bytes that this user may still write to the disk; None until that is known.
+        error: set once the folder is gone; the node must stop.
+    """
+
+    def __init__(self, folder: DataFolder) -> None:
+        self.free: int | None = None
+        self.error: DataFolderError | None = None
+        self._folder = folder
+        self._stopped = threading.Event()
+        threading.Thread(target=self._run, name="room", daemon=True).start()
+
+    def close(self) -> None:
+        """Ends the thread after its present check."""
+        self._stopped.set()
+
+    def _run(self) -> None:
+        while True:
+            with contextlib.suppress(OSError):
+                self._check()
+            if self.error is not None or self._stopped.wait(INTERVAL_S):
+                return
+
+    def _check(self) -> None:
+        if self._folder.exists():
+            disk = os.statvfs(self._folder.path)
+            self.free = disk.f_bavail * disk.f_frsize
+        else:
+            self.error = DataFolderError(
+                f"the data folder {self._folder.path} was removed or moved while the node ran, and what is written now "
+                "would be lost; put it back where it was, and start the node again"
+            )

@@ -1,0 +1,264 @@
+"""The log's `Files` interface on real files.
+
+Files stay open between requests. All calls are thread-safe: a file is closed only once no thread uses it.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import threading
+from collections import OrderedDict
+from collections.abc import Sequence
+
+from zbroker.log import file_names
+from zbroker.metadata.bootstrap import FOLDER as METADATA_FOLDER
+from zbroker.node.disk.disk_reserve import DiskReserve
+from zbroker.node.limits import descriptors
+from zbroker.protocol.batch import Buffer
+
+IOV_MAX = min(os.sysconf("SC_IOV_MAX"), 1024) if hasattr(os, "sysconf") else 16
+_JOIN_BELOW = 4096
+_COMPACTED = file_names.LOG + file_names.TEMPORARY
+"""Files that compaction writes. They may take half of the disk reserve, since compaction frees space in the end. The
+other half is left for small files."""
+_READ, _WRITE = os.O_RDONLY | os.O_CLOEXEC, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
+
+
+class _OpenFile:
+    """An open file. `users` counts the calls that use it; if `closing` is set, the last of them closes the file."""
+
+    __slots__ = ("closing", "fd", "users", "writable")
+
+    def __init__(self, fd: int, writable: bool) -> None:
+        self.fd = fd
+        self.writable = writable
+        self.users = 1
+        self.closing = False
+
+
+class RealFiles:
+    """The files of a data folder, as `zbroker.log.storage.Files`.
+
+    Args:
+        root: the data folder, which must exist.
+        descriptors: the most files that stay open between calls.
+        reserve: disk space for everything but new records (see `disk_reserve`).
+    """
+
+    def __init__(
+        self,
+        root: str | os.PathLike[str],
+        descriptors: int = 256,
+        reserve: DiskReserve | None = None,
+    ) -> None:
+        self._root = os.fspath(root)
+        self._reserve = reserve
+        self._limit = descriptors
+        self._lock = threading.Lock()
+        self._open_files: OrderedDict[str, _OpenFile] = OrderedDict()
+        self._renames = 0
+
+    def list(self, folder: str) -> list[str]:
+        """The names in a folder, sorted."""
+        try:
+            return sorted(os.listdir(self._path(folder)))
+        except FileNotFoundError:
+            return []
+
+    def size(self, path: str) -> int:
+        """A file's size in bytes, or -1 if there is no such file."""
+        try:
+            return os.stat(self._path(path)).st_size
+        except FileNotFoundError:
+            return -1
+
+    def read(self, path: str, position: int, length: int) -> bytes:
+        """Reads `length` bytes, or fewer at the end of the file."""
+        file = self._acquire(path, writable=False)
+        try:
+            data = os.pread(file.fd, length, position)
+            if len(data) == length or not data:
+                return data
+            parts = [data]
+            got = len(data)
+            while got < length and (more := os.pread(file.fd, length - got, position + got)):
+                parts.append(more)
+                got += len(more)
+            return b"".join(parts)
+        finally:
+            self._release(file)
+
+    def write(self, path: str, position: int, buffers: Sequence[Buffer]) -> None:
+        """Writes all buffers one after the other, in as few system calls as possible."""
+        if self._reserve is not None and (not buffers or _may_use_reserve(path)):
+            keep = self._reserve.size // 2 if path.endswith(_COMPACTED) else 0
+            self._reserve.run(lambda: self._write(path, position, buffers), keep)
+        else:
+            self._write(path, position, buffers)
+
+    def _write(self, path: str, position: int, buffers: Sequence[Buffer]) -> None:
+        file = self._acquire(path, writable=True)
+        try:
+            for group in (buffers,) if len(buffers) == 1 else _groups(buffers):
+                position += _write_whole(file.fd, position, group)
+        finally:
+            self._release(file)
+
+    def flush(self, path: str) -> None:
+        """Flushes a file's content and size to disk."""
+        file = self._acquire(path, writable=True, create=False)
+        try:
+            sync_file(file.fd)
+        finally:
+            self._release(file)
+
+    def flush_folder(self, folder: str) -> None:
+        """Flushes a folder's list of names to disk."""
+        fd = _open(self._path(folder), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            os.fsync(fd)
+        finally:
+            os.close(fd)
+
+    def truncate(self, path: str, length: int) -> None:
+        """Cuts the file to `length` bytes, or extends it with zeros."""
+        file = self._acquire(path, writable=True, create=False)
+        try:
+            os.ftruncate(file.fd, length)
+        finally:
+            self._release(file)
+
+    def rename(self, old: str, new: str) -> None:
+        """Renames a file or folder. A file that has the new name is replaced atomically."""
+        os.rename(self._path(old), self._path(new))
+        self._close_below(old)
+        self._close_below(new)
+
+    def remove(self, path: str) -> None:
+        """Removes a file."""
+        os.unlink(self._path(path))
+        self._close_below(path)
+
+    def make_folder(self, folder: str) -> None:
+        """Creates a folder and its parent folders."""
+        os.makedirs(self._path(folder), exist_ok=True)
+
+    def remove_folder(self, folder: str) -> None:
+        """Removes a folder and everything in it."""
+        self._close_below(folder)
+        path = self._path(folder)
+        while True:
+            try:
+                shutil.rmtree(path)
+            except FileNotFoundError:
+                # Another thread is removing a folder inside this one. The next try removes the rest.
+                if os.path.lexists(path):
+                    continue
+            return
+
+    def close(self) -> None:
+        """Closes all open files. Later calls open them again."""
+        with self._lock:
+            for path in list(self._open_files):
+                self._close_one(path)
+
+    # Descriptors ---
+
+    def _path(self, path: str) -> str:
+        return f"{self._root}/{path}" if path else self._root
+
+    def _acquire(self, path: str, *, writable: bool, create: bool = True) -> _OpenFile:
+        """Opens the file, or takes the open one, and counts the caller as a user. `_release` must follow."""
+        with self._lock:
+            file = self._open_files.get(path)
+            if file is not None and (file.writable or not writable):
+                file.users += 1
+                self._open_files.move_to_end(path)
+                return file
+            renames = self._renames
+        flags = _READ if not writable else _WRITE if create else _WRITE & ~os.O_CREAT
+        file = _OpenFile(_open(self._path(path), flags), writable)
+        with self._lock:
+            other = self._open_files.get(path)
+            if renames != self._renames or (other is not None and other.writable):
+                file.closing = True  # not kept: the name may mean another file by now, or another thread was faster
+                return file
+            if other is not None:
+                self._close_one(path)
+            self._open_files[path] = file
+            while len(self._open_files) > self._limit:
+                self._close_one(next(iter(self._open_files)))
+        return file
+
+    def _release(self, file: _OpenFile) -> None:
+        with self._lock:
+            file.users -= 1
+            last = file.closing and not file.users
+        if last:  # outside the lock: closing a large file that was removed takes time
+            os.close(file.fd)
+
+    def _close_below(self, path: str) -> None:
+        """Closes the open files with this name or below it, since the name now means another file."""
+        below = path + "/"
+        with self._lock:
+            self._renames += 1
+            for name in [name for name in self._open_files if name == path or name.startswith(below)]:
+                self._close_one(name)
+
+    def _close_one(self, path: str) -> None:
+        file = self._open_files.pop(path)
+        file.closing = True
+        if not file.users:
+            os.close(file.fd)
+
+
+def _open(path: str, flags: int) -> int:
+    """Opens a file, even if client connections have taken all descriptors but the reserve."""
+    return descriptors.with_reserve(lambda: os.open(path, flags, 0o644))
+
+
+def _groups(buffers: Sequence[Buffer]) -> list[Sequence[Buffer]]:
+    """Groups buffers for one system call each. Many small buffers are joined into one."""
+    count = len(buffers)
+    if count > 16 and sum(map(len, buffers)) < count * _JOIN_BELOW:
+        return [[b"".join(buffers)]]
+    return [buffers[at : at + IOV_MAX] for at in range(0, count, IOV_MAX)] or [[]]
+
+
+def _may_use_reserve(path: str) -> bool:
+    """Whether a write to this file may use the disk reserve: not new records, nor the probe for free space."""
+    if path.endswith(file_names.PROBE):
+        return False
+    return not path.endswith(file_names.LOG) or path.startswith(f"{METADATA_FOLDER}/")
+
+
+def _write_whole(fd: int, position: int, buffers: Sequence[Buffer]) -> int:
+    """Writes all buffers, even if the system writes only a part at a time. Returns their size."""
+    total = sum(map(len, buffers))
+    if not total:
+        return 0
+    done = os.pwritev(fd, buffers, position)
+    if done < total:
+        rest = memoryview(b"".join(buffers))
+        while done < total:
+            done += os.pwrite(fd, rest[done:], position + done)
+    return total
+
+
+if sys.platform == "darwin":
+    import fcntl
+
+    def sync_file(fd: int) -> None:
+        """Flushes a file. On macOS only F_FULLFSYNC does so: fsync leaves data in the disk's cache."""
+        try:
+            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
+        except OSError:  # the file system does not support it
+            os.fsync(fd)
+
+else:
+
+    def sync_file(fd: int) -> None:
+        """Flushes a file's data and size, but not its times."""
+        os.fdatasync(fd)

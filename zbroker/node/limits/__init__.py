@@ -1,0 +1,1 @@
+"""Guards of a node's connections, file descriptors and memory."""

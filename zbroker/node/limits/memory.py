@@ -1,0 +1,109 @@
+"""Measures the process's memory, and notices when connections use more than the limit.
+
+The broker counts the requests and replies in flight itself, and refuses more than `limits: memory`. But libzmq keeps
+the frames of a message until the message is complete, and the broker cannot count those. This module notices them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import functools
+import os
+import sys
+from collections.abc import Callable
+
+from zbroker.node.limits import descriptors
+
+SPARE_BYTES = 256 << 20
+"""Memory that a node needs beyond `limits: memory`: indexes, queues of small messages, the interpreter."""
+CONNECTION_BYTES = 40 << 10
+"""Memory that libzmq needs for an idle connection. `descriptors` limits the number of connections."""
+
+PAUSE_MS = 300
+"""How long memory is not checked after a connection was closed."""
+GROWTH_A_MS = 2 << 20
+"""The fastest growth of the process's memory, in bytes a millisecond: faster than libzmq can read from any network."""
+
+GROWTH_BYTES = 4 << 20
+"""Growth beyond the peak so far that makes the node look for strangers."""
+
+PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+
+
+@functools.cache
+def _statm() -> int:
+    """The file with the process's memory use. It stays open, since it is read several times a second."""
+    return os.open("/proc/self/statm", os.O_RDONLY | os.O_CLOEXEC)
+
+
+def resident_bytes() -> int:
+    """The process's resident memory, in bytes. Where the system has no `/proc`, this is the peak so far."""
+    try:
+        return int(os.pread(_statm(), 100, 0).split()[1]) * PAGE_BYTES
+    except OSError:
+        import resource
+
+        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        return peak if sys.platform == "darwin" else peak * 1024
+
+
+class MemoryGuard:
+    """Compares the growth of the process's memory since its start with the limit."""
+
+    def __init__(self, limit: int, measure: Callable[[], int] = resident_bytes) -> None:
+        """`limit` is the configured `limits: memory`, in bytes; `measure` returns the process's memory."""
+        self.allowed = limit * 2 + SPARE_BYTES
+        self._measure = measure
+        self._baseline = measure()
+        self._check_at = 0
+        self._peak = 0
+
+    def is_exceeded(self, now: int) -> bool:
+        """Whether connections must be closed to free memory.
+
+        Args:
+            now: monotonic, ms. The memory is measured only if it can have reached the limit since the last measurement.
+        """
+        if now < self._check_at:
+            return False
+        used = self.used()
+        if used > self.allowed:
+            trim_heap()
+            used = self.used() - CONNECTION_BYTES * descriptors.lowest_free()
+        if used > self.allowed:
+            return True
+        self._check_at = now + (self.allowed - used) // GROWTH_A_MS
+        return False
+
+    def has_grown(self) -> bool:
+        """Whether the memory has reached a new peak since the last call, or is beyond the limit."""
+        used = self.used()
+        if used < min(self._peak + GROWTH_BYTES, self.allowed):
+            return False
+        self._peak = used
+        return True
+
+    def on_strangers_closed(self, now: int) -> None:
+        """Their memory is about to be freed, and does not count as a peak."""
+        self._peak = 0
+        if self.used() < 2 * self.allowed:  # a stream of strangers must not cover for an endless message
+            self.pause(now)
+
+    def used(self) -> int:
+        """Memory beyond the baseline, in bytes."""
+        return self._measure() - self._baseline
+
+    def pause(self, now: int) -> None:
+        """A connection was closed: gives libzmq time to free its memory before the next check."""
+        self._check_at = now + PAUSE_MS
+
+    def reset_baseline(self) -> None:
+        """Makes the present memory the baseline. The allocator keeps freed memory, but will use it again."""
+        self._baseline = max(self._baseline, self._measure())
+
+
+def trim_heap() -> None:
+    """Returns freed memory to the operating system, which glibc's allocator does not always do by itself."""
+    with contextlib.suppress(AttributeError):
+        ctypes.CDLL(None).malloc_trim(0)

@@ -1,0 +1,218 @@
+"""The node's log on standard error: one line per event, as text for people or as JSON.
+
+The broker reports events by name, with their facts. `EVENTS` has the level and the sentence of each.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import sys
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Any, Literal
+
+from zbroker.node.monitoring import stderr_writer
+
+LogFormat = Literal["human", "json"]
+
+LOGGER = logging.getLogger("zbroker")
+
+EVENTS: dict[str, tuple[int, str]] = {
+    "starting": (
+        logging.INFO,
+        "zbroker {version}: starting node {node} of cluster {cluster}, data in {data} ({contents})",
+    ),
+    "serving": (
+        logging.INFO,
+        "node {node} is serving on {address}: {topics} topics, {partitions} partitions here",
+    ),
+    "address_doubt": (logging.WARNING, "{doubt}"),
+    "waiting": (logging.INFO, "waiting for {waiting_for}"),
+    "controller": (logging.INFO, "node {node} is the controller now (epoch {epoch})"),
+    "node_fenced": (
+        logging.WARNING,
+        "{peer} is fenced ({reason}): other nodes lead its partitions",
+    ),
+    "voter_added": (
+        logging.INFO,
+        "{voter} was added to the voters, as all nodes' files say (like `zbroker cluster add-voter {voter}`): {voters}",
+    ),
+    "node_forgotten": (
+        logging.INFO,
+        "{peer} was removed from the cluster: it is down, has no replicas, and no node's file names it",
+    ),
+    "recovery_began": (
+        logging.WARNING,
+        "partition {partition} of topic {topic} waits for {waiting_for}: all replicas crashed (epoch {epoch})",
+    ),
+    "leader_recovered": (
+        logging.WARNING,
+        "{leader} leads partition {partition} of topic {topic} up to {end}; records from {lost_from} on may be lost",
+    ),
+    "loss_accepted": (
+        logging.WARNING,
+        "a loss was accepted: {leader} leads partition {partition} of topic {topic} with its own log (epoch {epoch})",
+    ),
+    "voters_given_up": (
+        logging.WARNING,
+        "given up for good, by `zbroker cluster accept-loss`: {lost}; the cluster goes on with {voters}",
+    ),
+    "finding": (logging.WARNING, "{sentence}{remedy}"),
+    "finding_over": (logging.INFO, "solved: {sentence}"),
+    "can_lose": (logging.INFO, "the cluster can lose {number} now: {because}"),
+    "fenced": (
+        logging.WARNING,
+        "this node was fenced ({reason}) and leads no partitions; it registers again",
+    ),
+    "set_aside": (
+        logging.WARNING,
+        "{partition} was deleted while this node was away; its files are left in {folder}",
+    ),
+    "stopping": (logging.INFO, "stopping in order ({signal}); a second signal stops at once"),
+    "signal_ignored": (
+        logging.INFO,
+        "{signal} is ignored; restart the node to apply changes of its configuration",
+    ),
+    "lines_lost": (
+        logging.WARNING,
+        "{lines} lines are missing here, because standard error was not read in time",
+    ),
+    "stopped": (logging.INFO, "stopped: everything is on disk"),
+    "stop_not_noted": (
+        logging.WARNING,
+        "{error}; the next start will check the logs as after a crash",
+    ),
+    "stop_timed_out": (
+        logging.ERROR,
+        "stopped with unfinished writes: the disk has not answered for {seconds} s",
+    ),
+    "failed": (logging.CRITICAL, "the node must stop: {error}"),
+    "damage_found": (
+        logging.ERROR,
+        "{partition} is damaged: offsets {ranges} cannot be read, all others can",
+    ),
+    "torn_tail_cut": (
+        logging.WARNING,
+        "{partition}: cut off {bytes} bytes of a write that a crash had interrupted",
+    ),
+    "log_scanned": (
+        logging.INFO,
+        "{partition} was not closed in order: {bytes} bytes after its last checkpoint were checked",
+    ),
+    "coordinating": (logging.INFO, "this node now coordinates the {groups} groups of {partition}"),
+    "group_assigned": (
+        logging.INFO,
+        "group {group}: {partitions} partitions for {members} members (epoch {epoch}, {assignor})",
+    ),
+    "group_member_out": (
+        logging.WARNING,
+        "group {group}: {client} was removed ({reason}); other members get its partitions",
+    ),
+    "group_forgotten": (
+        logging.INFO,
+        "group {group} was deleted, with {offsets} offsets: it had no members and no commits for its retention time",
+    ),
+    "records_deleted": (
+        logging.INFO,
+        "partition {partition} of topic {topic}: {records} records below offset {before} were deleted ({reason})",
+    ),
+    "compacted": (
+        logging.INFO,
+        "{partition}: compacted up to offset {point}, removed {removed} records, from {read} to {written} bytes",
+    ),
+    "disk_stalled": (
+        logging.ERROR,
+        "the disk of {data} has not finished a write for {seconds} s: other nodes lead its partitions if they can",
+    ),
+    "metadata_refused": (
+        logging.ERROR,
+        "this node cannot write the cluster's metadata: other nodes lead its partitions if they can ({error})",
+    ),
+    "disk_answers": (logging.WARNING, "the disk accepts writes again, and this node catches up"),
+    "append_failed": (logging.ERROR, "{partition} accepts no records for now: {error}"),
+    "storage_request_failed": (logging.ERROR, "{folder}: {error}"),
+    "memory_exceeded": (
+        logging.ERROR,
+        "connections use {held} MiB, more than {allowed} MiB: all were closed, and clients reconnect",
+    ),
+    "connection_ended": (
+        logging.ERROR,
+        "a connection from {address} was closed: it had sent {received} MiB, and memory ran out (limits: memory)",
+    ),
+    "descriptors_gone": (
+        logging.ERROR,
+        "{connections} connections use all file descriptors: {ended} from {addresses} were closed; raise `ulimit -n`",
+    ),
+    "few_descriptors": (
+        logging.WARNING,
+        "{limit} file descriptors are enough for {possible} clients, not for {clients}; raise `ulimit -n`",
+    ),
+    "refused": (
+        logging.WARNING,
+        "refused a connection from {peer}: its key {key}… is unknown, removed, or not for that port",
+    ),
+    "forbidden": (logging.WARNING, "forbidden: user {user} sent {request} for {object!r} without the right"),
+    "changed": (logging.INFO, "changed: user {user} sent {request} for {object!r} ({outcome})"),
+    "strangers_closed": (
+        logging.WARNING,
+        "closed {connections} connections, such as from {peer}, that sent much data in place of a handshake",
+    ),
+    "key_exposed": (logging.WARNING, "every user of this machine can read {file}; run `chmod 600 {file}`"),
+    "gateway_failed": (logging.ERROR, "the Kafka gateway {reason}, and is started again"),
+    "http": (logging.INFO, "metrics and health on http://{address}"),
+    "http_host_refused": (
+        logging.WARNING,
+        "HTTP requests to {host} are refused: add the name to `http_hosts` if it is this node's",
+    ),
+}
+"""The level and the sentence of each event. The names in braces are the event's facts."""
+
+
+class _Human(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        when = datetime.fromtimestamp(record.created).astimezone().strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
+        return f"{when} {record.levelname.lower():8} {record.getMessage()}"
+
+
+class _Json(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        when = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
+        event = getattr(record, "event", record.name)
+        facts: dict[str, Any] = getattr(record, "facts", {})
+        line = {
+            "time": when,
+            "level": record.levelname.lower(),
+            "event": event,
+            "message": record.getMessage(),
+        }
+        return json.dumps({**line, **facts}, default=str, ensure_ascii=False)
+
+
+def configure(log_format: LogFormat, level: str) -> None:
+    """Sends the log to standard error, in this format and from this level on."""
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(_Json() if log_format == "json" else _Human())
+    LOGGER.handlers[:] = [handler]
+    LOGGER.setLevel(level.upper())
+    LOGGER.propagate = False
+    writer = stderr_writer.current()
+    if writer is not None:
+        writer.format_lost = lambda lines: handler.format(_record("lines_lost", {"lines": lines}))
+
+
+def _record(event: str, facts: dict[str, Any]) -> logging.LogRecord:
+    level, sentence = EVENTS[event]
+    extra = {"event": event, "facts": facts}
+    return LOGGER.makeRecord(LOGGER.name, level, "", 0, sentence.format_map(facts), (), None, extra=extra)
+
+
+def reporter(**common: Any) -> Callable[..., None]:
+    """A `ReportEvent` for the broker that writes to the log. Every event gets the `common` facts too."""
+
+    def report(event: str, /, **facts: Any) -> None:
+        level, sentence = EVENTS.get(event, (logging.INFO, event))
+        every = {**common, **facts}
+        LOGGER.log(level, "%s", sentence.format_map(every), extra={"event": event, "facts": facts})
+
+    return report

@@ -1,0 +1,201 @@
+"""The optional HTTP port: `/metrics` for Prometheus, `/health` for whatever restarts or balances nodes.
+
+Owns one small server on a thread, and which names it answers to. Never touches the broker: it serves the last snapshot.
+
+A web page can have a browser ask this port, but cannot read the answer, for no header allows it. It could if the page's
+own name led here (DNS rebinding), and a browser always says in `Host` which name it used. So only names that belong to
+the node are answered.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import threading
+import time
+from collections.abc import Callable, Collection
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+import msgspec
+
+from zbroker._util.http_hosts import host_name, is_this_machine
+from zbroker.broker.interfaces import ReportEvent
+from zbroker.node.listeners import bind_address
+from zbroker.node.monitoring.metrics import NodeMetrics, exposition
+
+CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+REPORT_EVERY_S = 60.0
+"""How often the log tells of a refused name: any web page can cause as many refusals as it likes."""
+REQUESTS_MAX = 64
+"""Requests that are answered at a time; more are ended unheard."""
+PAUSE_S = 0.1
+NAME_SHOWN_MAX = 100
+"""Characters of a refused name that are shown."""
+
+
+class _Server(ThreadingHTTPServer):
+    daemon_threads = True
+
+    def __init__(
+        self,
+        address: tuple[str, int],
+        latest_metrics: Callable[[], NodeMetrics],
+        names: Collection[str],
+        report: ReportEvent,
+    ) -> None:
+        self.latest_metrics = latest_metrics
+        self._names = frozenset(host_name(name) for name in names)
+        self._report = report
+        self._lock = threading.Lock()
+        self._slots = threading.Semaphore(REQUESTS_MAX)
+        self._reported_at = -REPORT_EVERY_S
+        self._cache: tuple[NodeMetrics, bytes] | None = None
+        super().__init__(address, _Handler)
+
+    def server_bind(self) -> None:
+        """Python's own would ask a name server what the address is called, and wait where none answers."""
+        self.socket.close()
+        host, port = self.server_address[:2]
+        assert isinstance(host, str)
+        self.socket = bind_address.open_server_socket(host, port, self.request_queue_size, setting="http")
+
+    def rendered_metrics(self) -> bytes:
+        """The last snapshot as Prometheus wants it, made once: with a thousand partitions that takes 100 ms."""
+        snapshot = self.latest_metrics()
+        with self._lock:
+            if self._cache is None or self._cache[0] is not snapshot:
+                self._cache = snapshot, exposition(snapshot)
+            return self._cache[1]
+
+    def accepts_host(self, host: str) -> bool:
+        """Whether a `Host` header names this node, or nobody."""
+        name = host_name(host)
+        return name in self._names or is_this_machine(name)
+
+    def report_refused(self, name: str) -> None:
+        """Has the log tell of a refused name, but not of each."""
+        now = time.monotonic()
+        with self._lock:
+            if now < self._reported_at + REPORT_EVERY_S:
+                return
+            self._reported_at = now
+        self._report("http_host_refused", host=name)
+
+    def get_request(self) -> Any:
+        """The next connection. Where it finds no descriptor it waits, and so does this thread."""
+        try:
+            return super().get_request()
+        except OSError:
+            time.sleep(PAUSE_S)
+            raise
+
+    def process_request(self, request: Any, client_address: Any) -> None:
+        """Answers on a thread of its own, while there are not too many."""
+        if self._slots.acquire(blocking=False):
+            super().process_request(request, client_address)
+        else:
+            self.shutdown_request(request)
+
+    def process_request_thread(self, request: Any, client_address: Any) -> None:
+        """The thread."""
+        try:
+            super().process_request_thread(request, client_address)
+        finally:
+            self._slots.release()
+
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        """Somebody who leaves before the answer is no error: the log would get a traceback each time."""
+        if not isinstance(sys.exception(), OSError):
+            super().handle_error(request, client_address)
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: _Server
+    timeout = 10
+    server_version = "zbroker"
+    sys_version = ""
+
+    def do_HEAD(self) -> None:
+        self.do_GET()
+
+    def do_GET(self) -> None:
+        # Only programs leave it out, such as load balancers that speak HTTP/1.0; a browser never does.
+        for host in self.headers.get_all("Host", ()):
+            if not self.server.accepts_host(host):
+                self._refuse(host)
+                return
+        path = self.path.partition("?")[0]
+        if path == "/metrics":
+            self._respond(HTTPStatus.OK, CONTENT_TYPE, self.server.rendered_metrics())
+        elif path == "/health":
+            snapshot = self.server.latest_metrics()
+            # The status is about this node alone: one that serves is not to be restarted for what others lack.
+            body = {
+                "node": snapshot.node,
+                "state": snapshot.state,
+                "waiting_for": snapshot.waiting_for,
+                "disk_full": snapshot.disk_full,
+                "can_lose": snapshot.can_lose,
+                "limited_by": snapshot.limited_by,
+                "findings": [msgspec.structs.asdict(each) for each in snapshot.findings],
+            }
+            status = HTTPStatus.OK if snapshot.healthy else HTTPStatus.SERVICE_UNAVAILABLE
+            self._respond(status, "application/json", json.dumps(body).encode() + b"\n")
+        else:
+            self._respond(HTTPStatus.NOT_FOUND, CONTENT_TYPE, b"there are /metrics and /health\n")
+
+    def _refuse(self, host: str) -> None:
+        # Without its port, which `http_hosts` does not take.
+        name = ascii(host_name(host)[:NAME_SHOWN_MAX])
+        self.server.report_refused(name)
+        sentence = (
+            f"{name} is not known as a name of this node: add it to http_hosts in the node's "
+            "configuration, or use the node's IP address\n"
+        )
+        # Prometheus and others show the status line and nothing else.
+        reason = "Host Not In http_hosts"
+        self._respond(HTTPStatus.MISDIRECTED_REQUEST, CONTENT_TYPE, sentence.encode(), reason)
+
+    def _respond(self, status: HTTPStatus, content_type: str, body: bytes, reason: str | None = None) -> None:
+        self.send_response(status, reason)
+        self.send_header("Content-Type", content_type)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        if self.command != "HEAD":
+            self.wfile.write(body)
+
+    def log_message(self, format: str, *args: Any) -> None:  # noqa: A002
+        """Requests are not logged: they come every few seconds."""
+
+
+class HttpServer:
+    """Serves a node's metrics and health until closed."""
+
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        latest_metrics: Callable[[], NodeMetrics],
+        *,
+        names: Collection[str],
+        report: ReportEvent,
+    ) -> None:
+        """
+        Args:
+            names: host names that are answered to, beside `localhost`, the machine's own and IP addresses.
+            report: is told of names that were refused, at most once a minute.
+
+        Raises:
+            AddressInUse: the port is taken.
+        """
+        self._server = _Server((host, port), latest_metrics, names, report)
+        self._thread = threading.Thread(target=self._server.serve_forever, args=(0.2,), name="http", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Stops serving."""
+        self._server.shutdown()
+        self._thread.join()
+        self._server.server_close()
