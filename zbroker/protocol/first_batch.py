@@ -1,0 +1,70 @@
+"""Batches in the layout of the first release (commit 8316e9e), for its data folders and its clients.
+
+That header has 88 bytes: it lacks `run_time` and the flush mark. Bytes 0 to 75 and the payload are as they are today,
+so the producer's CRC holds in both layouts. Both say version 1; only the header's CRC tells them apart.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+
+from zbroker.errors import InvalidBatch
+from zbroker.protocol import batch
+from zbroker.protocol.batch import BatchHeader, Buffer, crc32c
+
+HEADER_SIZE = 88
+
+_SHARED = 76
+_LENGTH_AT = 12
+_STAMP_END_AT = 84
+"""Where today's layout has the leader epoch and the stamp's attributes, which take 8 bytes."""
+_CRC_AT = 84
+_U32 = struct.Struct("<I")
+_NO_RUN_TIME, _NO_MARK = bytes(8), bytes(4)
+
+
+def header_intact(data: Buffer, at: int = 0) -> bool:
+    """Whether a stamped header of the first layout is at a position."""
+    head = memoryview(data)[at : at + HEADER_SIZE]
+    return len(head) == HEADER_SIZE and crc32c(head[:_CRC_AT]) == _U32.unpack_from(head, _CRC_AT)[0]
+
+
+def read_header(data: Buffer, at: int = 0) -> BatchHeader:
+    """The header at a position, as `to_current` makes it. Raises as `batch.read_header` does."""
+    return batch.read_header(to_current(memoryview(data)[at : at + HEADER_SIZE]))
+
+
+def iter_first(chunk: Buffer) -> Iterator[memoryview]:
+    """The batches in a chunk of the first layout. Nothing is checked, so the last one may be cut short."""
+    rest = memoryview(chunk)
+    while rest:
+        size = HEADER_SIZE + int.from_bytes(rest[_LENGTH_AT : _LENGTH_AT + _U32.size], "little")
+        yield rest[:size]
+        rest = rest[size:]
+
+
+def to_current(first: Buffer) -> bytes:
+    """A batch in today's layout, with a run time of 0. A header whose CRC was wrong does not get a right one.
+
+    Raises:
+        InvalidBatch: there is not even a header.
+    """
+    view = memoryview(first)
+    if len(view) < HEADER_SIZE:
+        raise InvalidBatch(f"a batch has a header of {HEADER_SIZE} bytes, and only {len(view)} are there")
+    head = b"".join((view[:_SHARED], _NO_RUN_TIME, view[_SHARED:_CRC_AT]))
+    return b"".join((head, _carry_crc(head, view, _CRC_AT), _NO_MARK, view[HEADER_SIZE:]))
+
+
+def to_first(current: Buffer) -> bytes:
+    """A batch of today's layout in the first one. A header whose CRC was wrong does not get a right one."""
+    view = memoryview(current)
+    head = b"".join((view[:_SHARED], view[_STAMP_END_AT : batch.HEADER_CRC_AT]))
+    return b"".join((head, _carry_crc(head, view, batch.HEADER_CRC_AT), view[batch.HEADER_SIZE :]))
+
+
+def _carry_crc(new_head: bytes, old: memoryview, crc_at: int) -> bytes:
+    """The CRC of a new header, wrong in the same bits as the old one is."""
+    error = crc32c(old[:crc_at]) ^ _U32.unpack_from(old, crc_at)[0]
+    return _U32.pack(crc32c(new_head) ^ error)
