@@ -1,4 +1,4 @@
-"""25 failures that users of other Kafka-compatible brokers have reported. Number 18 is in test_failover.py too."""
+"""Failures that users of other Kafka-compatible brokers have reported. `test_failover.py` repeats batches too."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from zbroker.security.keys import find_key
 from zbroker.testing.nodes import wait_for
 
 
-def test_01_responses_come_in_the_order_of_their_requests(raw, topic):
+def test_responses_come_in_the_order_of_their_requests(raw, topic):
     """kop#113"""
     for number in range(5):
         raw.send_produce(topic, batch(b"%d" % number))
@@ -27,7 +27,7 @@ def test_01_responses_come_in_the_order_of_their_requests(raw, topic):
     assert values_in(raw.fetched()) == [b"0", b"1", b"2", b"3", b"4"]
 
 
-def test_02_batches_in_flight_are_appended_in_order_also_to_a_topic_that_is_new(raw, admin, name):
+def test_batches_in_flight_are_appended_in_order_also_to_a_topic_that_is_new(raw, admin, name):
     """kop#253, kop#1174"""
     producer = raw.new_producer()
     admin.create_topic(name)
@@ -36,19 +36,19 @@ def test_02_batches_in_flight_are_appended_in_order_also_to_a_topic_that_is_new(
     assert [raw.produced().base_offset for _ in range(50)] == list(range(50))
 
 
-def test_03_acks_0_gets_no_response(raw, topic):
+def test_acks_0_gets_no_response(raw, topic):
     """kop#1898"""
     raw.send_produce(topic, batch(b"a"), acks=0)
     assert raw.produce(topic, batch(b"b"), acks=1).base_offset == 1
 
 
-def test_04_the_response_has_the_first_offset_of_the_batch(node, raw, topic):
+def test_the_response_has_the_first_offset_of_the_batch(node, raw, topic):
     """kop#335"""
     offsets = [raw.produce(topic, batch(b"first", b"b", b"c")).base_offset for _ in range(2)]
     assert offsets == [each.offset for each in stored(node.servers, topic, 6) if each.value == b"first"] == [0, 3]
 
 
-def test_05_describing_a_topic_does_not_create_it(raw, admin, name):
+def test_describing_a_topic_does_not_create_it(raw, admin, name):
     """kop#274"""
     (found,) = raw.ask("Metadata", topics=[{"name": name}], allow_auto_topic_creation=False).topics
     assert found.error_code == Code.UNKNOWN_TOPIC_OR_PARTITION
@@ -56,7 +56,7 @@ def test_05_describing_a_topic_does_not_create_it(raw, admin, name):
     assert len(raw.ask("Metadata", topics=[{"name": name}]).topics[0].partitions) == 2
 
 
-def test_06_read_committed_reads_up_to_the_high_watermark(raw, topic):
+def test_read_committed_reads_up_to_the_high_watermark(raw, topic):
     """kop#1321"""
     raw.produce(topic, batch(b"a", b"b"))
     found = raw.fetch(topic, isolation_level=1)
@@ -64,7 +64,7 @@ def test_06_read_committed_reads_up_to_the_high_watermark(raw, topic):
 
 
 @pytest.mark.slow
-def test_07_a_thousand_partitions_in_one_request(raw, admin, name):
+def test_a_thousand_partitions_in_one_request(raw, admin, name):
     """kop#354, kop#654, kop#1645"""
     admin.create_topic(name, partitions=1000)
     wanted = [{"name": name, "partitions": [{"partition_index": at, "timestamp": -1} for at in range(1000)]}]
@@ -80,7 +80,7 @@ def test_07_a_thousand_partitions_in_one_request(raw, admin, name):
 
 
 @pytest.mark.parametrize("state", ["PreparingRebalance", "CompletingRebalance", "Stable"])
-def test_08_a_member_that_leaves_holds_nobody_up(connect, name, state):
+def test_a_member_that_leaves_holds_nobody_up(connect, name, state):
     """kop#380"""
     leaver, other = connect(), connect()
     first = leaver.join_alone(name)
@@ -100,7 +100,7 @@ def test_08_a_member_that_leaves_holds_nobody_up(connect, name, state):
     assert [each.member_id for each in reply.members] == [reply.member_id] == [reply.leader]
 
 
-def test_09_a_member_that_got_an_id_and_died_holds_nobody_up(connect, raw, name):
+def test_a_member_that_got_an_id_and_died_holds_nobody_up(connect, raw, name):
     """redpanda#3898, redpanda#22749"""
     with connect() as dying:
         dying.new_member_id(name)
@@ -118,7 +118,7 @@ def join_together(clients, group):
     return [client.joined(group) for client in clients]
 
 
-def test_10_members_that_join_at_once_are_all_known(connect, name):
+def test_members_that_join_at_once_are_all_known(connect, name):
     """tansu: UNKNOWN_MEMBER_ID"""
     clients = [connect() for _ in range(4)]
     members = join_together(clients, name)
@@ -126,7 +126,7 @@ def test_10_members_that_join_at_once_are_all_known(connect, name):
     assert [client.ask("Heartbeat", **me).error_code for client, me in zip(clients, members, strict=True)] == [0] * 4
 
 
-def test_11_sync_group_has_the_assignment_before_and_after_the_leader_brings_it(connect, name):
+def test_sync_group_has_the_assignment_before_and_after_the_leader_brings_it(connect, name):
     """tansu#679"""
     leader, early, late = clients = [connect() for _ in range(3)]
     members = join_together(clients, name)
@@ -137,7 +137,7 @@ def test_11_sync_group_has_the_assignment_before_and_after_the_leader_brings_it(
     assert (early.receive().assignment, late.ask("SyncGroup", **members[2]).assignment) == (b"1", b"2")
 
 
-def test_12_a_static_member_restarts_and_nothing_moves(raw, name):
+def test_a_static_member_restarts_and_nothing_moves(raw, name):
     """redpanda#4189"""
     raw.send_join(name, group_instance_id="a")
     old = raw.joined(name)
@@ -148,14 +148,14 @@ def test_12_a_static_member_restarts_and_nothing_moves(raw, name):
     assert raw.ask("Heartbeat", group_instance_id="a", **old).error_code == Code.FENCED_INSTANCE_ID
 
 
-def test_13_a_fetch_inside_a_batch_gets_that_batch(raw, topic):
+def test_a_fetch_inside_a_batch_gets_that_batch(raw, topic):
     """tansu"""
     raw.fetch(topic, max_wait_ms=50)  # the batch is pushed to the gateway, too
     raw.produce(topic, batch(b"a", b"b", b"c"))
     assert values_in(raw.fetch(topic, 2, max_wait_ms=30_000)) == [b"a", b"b", b"c"]
 
 
-def test_14_only_records_take_offsets(raw, admin, topic):
+def test_only_records_take_offsets(raw, admin, topic):
     """redpanda#1135, redpanda#1184, redpanda#25918. test_failover.py checks the same for changes of the leader."""
     raw.produce(topic, batch(b"a", base_sequence=0, **raw.new_producer()))
     admin.alter_topic(topic, retention="1d", partitions=3)
@@ -164,7 +164,7 @@ def test_14_only_records_take_offsets(raw, admin, topic):
 
 
 @pytest.mark.slow
-def test_15_a_consumer_reaches_the_end_of_a_compacted_topic(node, raw, admin, name):
+def test_a_consumer_reaches_the_end_of_a_compacted_topic(node, raw, admin, name):
     """redpanda#8698, kafkajs#562"""
     admin.create_topic(name, cleanup="compact", segment_age="50ms", tombstone_grace="0ms", min_dirty=1)
     with Producer(node.servers) as producer:
@@ -178,7 +178,7 @@ def test_15_a_consumer_reaches_the_end_of_a_compacted_topic(node, raw, admin, na
 
 
 @pytest.mark.soak
-def test_15_only_the_last_batch_of_a_response_is_empty(raw, admin, name):
+def test_only_the_last_batch_of_a_response_is_empty(raw, admin, name):
     """kafka-go panics at two empty batches in a row, and goes back to offset 1 after one that comes alone and early."""
 
     def counts(**fields):
@@ -195,21 +195,21 @@ def test_15_only_the_last_batch_of_a_response_is_empty(raw, admin, name):
     assert counts(max_wait_ms=30_000) == [1]
 
 
-def test_16_a_search_by_time_finds_the_first_record_that_is_as_late_or_nothing(raw, topic):
+def test_a_search_by_time_finds_the_first_record_that_is_as_late_or_nothing(raw, topic):
     """redpanda#4308, kop#334"""
     raw.produce(topic, batch(b"a", b"b", b"c", times=[NOW, NOW + 10, NOW + 20]))
     found = [raw.offset_at(topic, time) for time in (0, NOW + 1, NOW + 20, NOW + 21)]
     assert [(each.offset, each.timestamp) for each in found] == [(0, NOW), (1, NOW + 10), (2, NOW + 20), (-1, -1)]
 
 
-def test_17_the_max_timestamp_of_a_client_is_not_trusted(raw, topic):
+def test_the_max_timestamp_of_a_client_is_not_trusted(raw, topic):
     """redpanda#25769"""
     raw.produce(topic, batch(b"a", b"b", b"c", times=[NOW, NOW + 500, NOW - 1], max_timestamp=NOW - 1))
     assert raw.offset_at(topic, NOW + 400).offset == 1
     assert batches_in(raw.fetch(topic).records)[0].max_timestamp == NOW + 500
 
 
-def test_18_a_repeated_batch_gets_its_first_offset_again(connect, raw, topic):
+def test_a_repeated_batch_gets_its_first_offset_again(connect, raw, topic):
     """redpanda#3039"""
     producer = raw.new_producer()
     batches = [batch(b"x", base_sequence=number, **producer) for number in range(5)]
@@ -234,7 +234,7 @@ def use_up_sequences(node, topic, producer_id):
 
 
 @pytest.mark.slow
-def test_19_sequences_wrap(node, connect, raw, topic):
+def test_sequences_wrap(node, connect, raw, topic):
     """redpanda#4854"""
     producer = raw.new_producer()
     use_up_sequences(node, topic, producer["producer_id"])
@@ -247,7 +247,7 @@ def test_19_sequences_wrap(node, connect, raw, topic):
     assert reconnected.produce(topic, batch(b"next", base_sequence=1, **producer)).base_offset == 2**31 + 1
 
 
-def test_20_a_producer_that_was_forgotten_can_renew_its_epoch(raw, topic):
+def test_a_producer_that_was_forgotten_can_renew_its_epoch(raw, topic):
     """redpanda#22670. A second UNKNOWN_PRODUCER_ID would be fatal to librdkafka."""
     producer = raw.new_producer()
     for sequence in (7, 8):
@@ -256,7 +256,7 @@ def test_20_a_producer_that_was_forgotten_can_renew_its_epoch(raw, topic):
     assert raw.produce(topic, batch(b"x", base_sequence=0, **producer | {"producer_epoch": 1})).base_offset == 0
 
 
-def test_21_there_are_no_fetch_sessions(raw, topic):
+def test_there_are_no_fetch_sessions(raw, topic):
     """redpanda#1123, redpanda#11748, kafka-python#2575"""
     raw.send_fetch(topic, 0, 0, session_epoch=0)
     reply = raw.receive()
@@ -264,14 +264,14 @@ def test_21_there_are_no_fetch_sessions(raw, topic):
     assert raw.ask("Fetch", session_id=5, session_epoch=1).error_code == Code.FETCH_SESSION_ID_NOT_FOUND
 
 
-def test_22_consumers_get_no_leader_epoch_to_check(raw, topic):
+def test_consumers_get_no_leader_epoch_to_check(raw, topic):
     """redpanda#5435, automq#2863"""
     assert 23 not in [each.api_key for each in raw.ask("ApiVersions").api_keys]
     raw.produce(topic, batch(b"a"))
     assert batches_in(raw.fetch(topic).records)[0].leader_epoch == raw.offset_at(topic, -1).leader_epoch == -1
 
 
-def test_23_a_topic_that_is_created_again_is_served(raw, topic):
+def test_a_topic_that_is_created_again_is_served(raw, topic):
     """librdkafka#4898"""
     raw.fetch(topic, max_wait_ms=50)
     raw.produce(topic, batch(b"old"))
@@ -284,7 +284,7 @@ def test_23_a_topic_that_is_created_again_is_served(raw, topic):
     assert values_in(raw.fetch(topic, max_wait_ms=30_000)) == [b"new"]
 
 
-def test_24_configs_are_described_as_they_were_set_and_can_be_set_back(raw, admin, name):
+def test_configs_are_described_as_they_were_set_and_can_be_set_back(raw, admin, name):
     """redpanda#591, redpanda#135, redpanda#4310, event-hubs#61"""
     resource = {"resource_type": 2, "resource_name": name}
 
@@ -314,7 +314,7 @@ def test_24_configs_are_described_as_they_were_set_and_can_be_set_back(raw, admi
     assert described() == before | {"retention.ms": "172800000", "cleanup.policy": "compact,delete"}
 
 
-def test_25_a_group_without_members_is_empty_and_keeps_its_offsets(raw, topic):
+def test_a_group_without_members_is_empty_and_keeps_its_offsets(raw, topic):
     """kafkactl#217, sarama#2677"""
     assert raw.group(topic).group_state == "Dead"
     me = raw.join_alone(topic)

@@ -1,7 +1,4 @@
-"""What a log does when its disk fails: full, failing its flushes, losing power, giving bad blocks.
-
-Numbers in names are those of the list of real bugs that a broker must not repeat.
-"""
+"""What a log does when its disk fails: full, failing its flushes, losing power, giving bad blocks."""
 
 from __future__ import annotations
 
@@ -61,7 +58,7 @@ def test_the_names_of_a_new_log_and_its_folders_outlive_a_power_loss(simulated: 
         assert world.log.end_offset == 1, seed
 
 
-def test_07_an_epoch_is_on_disk_before_its_first_record(simulated: World) -> None:
+def test_an_epoch_is_on_disk_before_its_first_record(simulated: World) -> None:
     world = simulated
     world.fill(1, epoch=1)
     steps = order(world)
@@ -73,7 +70,7 @@ def test_07_an_epoch_is_on_disk_before_its_first_record(simulated: World) -> Non
     assert steps.index("rename epochs.tmp") + 1 < steps.index(log)
 
 
-def test_04_an_empty_epoch_is_on_disk_when_it_has_begun(simulated: World) -> None:
+def test_an_empty_epoch_is_on_disk_when_it_has_begun(simulated: World) -> None:
     for seed in range(20):
         world = World(None, seed)
         world.open(msgspec.structs.replace(SMALL, fsync="never"))
@@ -84,7 +81,7 @@ def test_04_an_empty_epoch_is_on_disk_when_it_has_begun(simulated: World) -> Non
         assert world.log.last_epoch == 3
 
 
-def test_12_nothing_counts_as_flushed_before_its_flush(simulated: World) -> None:
+def test_nothing_counts_as_flushed_before_its_flush(simulated: World) -> None:
     world = simulated
     world.fill(1)
     world.append()
@@ -113,7 +110,7 @@ def test_interval_flushes_cover_only_what_was_written_when_they_began(simulated:
 # A full disk ---
 
 
-def test_14_a_full_disk_takes_nothing_back_that_was_written(simulated: World) -> None:
+def test_a_full_disk_takes_nothing_back_that_was_written(simulated: World) -> None:
     world = simulated
     world.fill(5, epoch=1, producer=(-1, -1, -1))
     world.append(2, producer=(9, 0, 0))
@@ -149,7 +146,7 @@ def test_14_a_full_disk_takes_nothing_back_that_was_written(simulated: World) ->
     assert world.read_all() == (world.kept(), [])
 
 
-def test_14_a_full_disk_and_a_restart_lose_nothing(simulated: World) -> None:
+def test_a_full_disk_and_a_restart_lose_nothing(simulated: World) -> None:
     world = simulated
     world.fill(30)
     world.disk.free_bytes = 0
@@ -575,7 +572,7 @@ def stop(now: bool) -> None:
 
 
 @pytest.mark.parametrize("kind", ["write", "flush"])
-def test_06_nothing_is_appended_after_an_error_of_the_disk(simulated: World, kind: str) -> None:
+def test_nothing_is_appended_after_an_error_of_the_disk(simulated: World, kind: str) -> None:
     world = simulated
     world.fill(3)
     world.append()
@@ -596,7 +593,7 @@ def test_06_nothing_is_appended_after_an_error_of_the_disk(simulated: World, kin
     assert world.read_all()[0][:3] == world.kept(0, 3)
 
 
-def test_06_an_index_that_cannot_be_saved_costs_no_offset(simulated: World) -> None:
+def test_an_index_that_cannot_be_saved_costs_no_offset(simulated: World) -> None:
     world = simulated
     world.fill(9)
     fail_at(world, "write", ".index.tmp", errno.ENOSPC)
@@ -608,7 +605,7 @@ def test_06_an_index_that_cannot_be_saved_costs_no_offset(simulated: World) -> N
 
 
 @pytest.mark.parametrize("name", ["checkpoint.tmp", "epochs.tmp", ".log"])
-def test_17_any_failed_flush_stops_the_log(simulated: World, name: str) -> None:
+def test_any_failed_flush_stops_the_log(simulated: World, name: str) -> None:
     world = simulated
     world.fill(3)
     fail_at(world, "flush", name, errno.EIO)
@@ -621,7 +618,7 @@ def test_17_any_failed_flush_stops_the_log(simulated: World, name: str) -> None:
     assert "fsync-failed" in world.names()
 
 
-def test_17_after_a_failed_flush_the_tail_is_rewritten_before_it_is_trusted(
+def test_after_a_failed_flush_the_tail_is_rewritten_before_it_is_trusted(
     simulated: World,
 ) -> None:
     world = simulated
@@ -678,7 +675,7 @@ def test_what_recovery_read_from_the_cache_is_flushed_before_it_counts(simulated
         assert world.read_all() == (world.kept(), [])
 
 
-def test_13_bad_blocks_are_damage_and_not_the_end(simulated: World) -> None:
+def test_bad_blocks_are_damage_and_not_the_end(simulated: World) -> None:
     world = simulated
     world.open(msgspec.structs.replace(SMALL, segment_size=1 << 20))
     world.fill(8, size=9000)
@@ -691,7 +688,7 @@ def test_13_bad_blocks_are_damage_and_not_the_end(simulated: World) -> None:
     assert world.log.end_offset == 8
 
 
-def test_13_a_flipped_bit_is_never_served(simulated: World) -> None:
+def test_a_flipped_bit_is_never_served(simulated: World) -> None:
     for seed in range(40):
         world = World(None, seed)
         world.open()

@@ -77,7 +77,7 @@ def test_an_older_epoch_is_fenced_and_a_newer_begins_at_zero() -> None:
         past.check(1, epoch=2)
 
 
-def test_10_the_window_holds_five_written_batches_and_all_that_are_not() -> None:
+def test_the_window_holds_five_written_batches_and_all_that_are_not() -> None:
     past = Past()
     for sequence in range(20):
         past.append(sequence)

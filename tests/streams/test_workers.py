@@ -1,4 +1,4 @@
-"""Real workers on real nodes. Numbered tests are reported failures, as in `task/test_reported_failures.py`.
+"""Real workers on real nodes. The first eight tests are reported failures, as in `task/test_reported_failures.py`.
 
 `pytest -m soak tests/streams` runs them at full size.
 """
@@ -37,7 +37,7 @@ def soak(*arguments: Any) -> Any:
 
 
 @pytest.mark.parametrize("keys", [4000, soak(1_000_000)])
-def test_01_workers_join_while_others_restore(deployment: Deployment, keys: int) -> None:
+def test_workers_join_while_others_restore(deployment: Deployment, keys: int) -> None:
     """quix-streams #1146"""
     deployment.create("in", "out", partitions=4)
     deployment.send(range(keys), keys)
@@ -54,9 +54,7 @@ def test_01_workers_join_while_others_restore(deployment: Deployment, keys: int)
 
 
 @pytest.mark.parametrize("handovers", [2, soak(1000)])
-def test_05_a_task_is_handed_over_between_processes_with_one_state_folder(
-    deployment: Deployment, handovers: int
-) -> None:
+def test_a_task_is_handed_over_between_processes_with_one_state_folder(deployment: Deployment, handovers: int) -> None:
     """faust #91, #92"""
     deployment.create("in", "out")
     deployment.write_program(COUNTER)
@@ -73,7 +71,7 @@ def test_05_a_task_is_handed_over_between_processes_with_one_state_folder(
 
 
 @pytest.mark.parametrize("updates", [50_000, soak(1_000_000)])
-def test_06_no_update_of_a_hot_key_is_lost_in_a_kill(deployment: Deployment, updates: int) -> None:
+def test_no_update_of_a_hot_key_is_lost_in_a_kill(deployment: Deployment, updates: int) -> None:
     """faust #333"""
     deployment.create("in", "out")
     deployment.write_program(COUNTER)
@@ -86,7 +84,7 @@ def test_06_no_update_of_a_hot_key_is_lost_in_a_kill(deployment: Deployment, upd
     assert deployment.values() == numbered(updates)
 
 
-def test_07_scaling_up_and_down_under_load_repeats_nothing(deployment: Deployment) -> None:
+def test_scaling_up_and_down_under_load_repeats_nothing(deployment: Deployment) -> None:
     """faust #502"""
     deployment.create("in", "out", partitions=4)
     deployment.write_program(COUNTER)
@@ -113,7 +111,7 @@ def test_07_scaling_up_and_down_under_load_repeats_nothing(deployment: Deploymen
     assert deployment.values() == numbered(sending.result(), 10)
 
 
-def test_09_two_apps_on_the_same_topics_do_not_fence_each_other(deployment: Deployment) -> None:
+def test_two_apps_on_the_same_topics_do_not_fence_each_other(deployment: Deployment) -> None:
     """robinhood/faust #367"""
     deployment.create("in", "out")
     with counter("one").started(), counter("two").started():
@@ -123,7 +121,7 @@ def test_09_two_apps_on_the_same_topics_do_not_fence_each_other(deployment: Depl
     assert deployment.values() == sorted(numbered(3) * 2)
 
 
-def test_12_each_worker_is_a_process_with_its_share_of_the_tasks(deployment: Deployment) -> None:
+def test_each_worker_is_a_process_with_its_share_of_the_tasks(deployment: Deployment) -> None:
     """bytewax #405. `python -m bench streams` measures the throughput."""
     deployment.create("in", "out", partitions=2)
     deployment.write_program(COUNTER)
@@ -137,7 +135,7 @@ def test_12_each_worker_is_a_process_with_its_share_of_the_tasks(deployment: Dep
     wait_for(lambda: gone(children), PATIENCE, "workers end with their parent")
 
 
-def test_29_a_damaged_local_store_is_restored_from_the_log(
+def test_a_damaged_local_store_is_restored_from_the_log(
     deployment: Deployment, caplog: pytest.LogCaptureFixture
 ) -> None:
     """KAFKA-21034"""
@@ -153,7 +151,7 @@ def test_29_a_damaged_local_store_is_restored_from_the_log(
 
 
 @pytest.mark.parametrize("keys", [1000, soak(1_000_000)])
-def test_30_after_a_kill_only_the_tail_of_the_log_is_read(
+def test_after_a_kill_only_the_tail_of_the_log_is_read(
     deployment: Deployment, monkeypatch: pytest.MonkeyPatch, keys: int
 ) -> None:
     """KAFKA-10247. `python -m bench streams` measures the time."""

@@ -1,6 +1,6 @@
 """Failures that users of other stream processors have reported.
 
-The numbers go from 1 to 32. Those that need real processes or files are in `tests/streams/test_workers.py`.
+Those that need real processes or files are in `tests/streams/test_workers.py`.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def joined(records: list[tuple[str, int]], *, live: bool = True, sides: str = "a
     return test
 
 
-def test_02_a_rebalance_at_each_step_of_a_restore() -> None:
+def test_a_rebalance_at_each_step_of_a_restore() -> None:
     """quix-streams #1067"""
     test = counter().simulate()
     test.run()
@@ -83,7 +83,7 @@ def test_02_a_rebalance_at_each_step_of_a_restore() -> None:
 
 
 @pytest.mark.parametrize("policy", ["raise", "earliest"])
-def test_03_input_that_retention_has_deleted_is_an_error_or_a_stated_jump(policy: str) -> None:
+def test_input_that_retention_has_deleted_is_an_error_or_a_stated_jump(policy: str) -> None:
     """quix-streams #1114"""
     test = counter(on_out_of_range=policy).simulate()
     test.run()
@@ -99,7 +99,7 @@ def test_03_input_that_retention_has_deleted_is_an_error_or_a_stated_jump(policy
         assert "going on at offset 2" in test.warnings[0]
 
 
-def test_04_a_state_of_ten_times_the_memory_is_restored() -> None:
+def test_a_state_of_ten_times_the_memory_is_restored() -> None:
     """faust #74"""
     test = hoarder(memory="1MiB").simulate()
     for first in range(0, 1000, 100):
@@ -110,7 +110,7 @@ def test_04_a_state_of_ten_times_the_memory_is_restored() -> None:
 
 
 @pytest.mark.parametrize("end", ["killed", "killed, and its requests lost", "frozen"])
-def test_08_a_worker_may_end_at_every_step(end: str) -> None:
+def test_a_worker_may_end_at_every_step(end: str) -> None:
     """faust #517, #323, #177"""
     app = window_counter(tumbling("1s", grace="0"), rekey=True)
     for steps in itertools.count():
@@ -133,7 +133,7 @@ def test_08_a_worker_may_end_at_every_step(end: str) -> None:
     assert steps > 30
 
 
-def test_10_a_worker_that_sleeps_through_a_rebalance_commits_nothing() -> None:
+def test_a_worker_that_sleeps_through_a_rebalance_commits_nothing() -> None:
     """aiokafka #844"""
     test = (app := counter()).simulate()
     test.run()
@@ -144,7 +144,7 @@ def test_10_a_worker_that_sleeps_through_a_rebalance_commits_nothing() -> None:
     assert (sleeper.tasks, committed(test).counts.processed, values(test)) == ({}, 2, [[1, 1], [2, 2]])
 
 
-def test_11_a_kill_before_the_first_commit_skips_nothing() -> None:
+def test_a_kill_before_the_first_commit_skips_nothing() -> None:
     """bytewax #181"""
     test = counter().simulate()
     test.run()
@@ -157,7 +157,7 @@ def test_11_a_kill_before_the_first_commit_skips_nothing() -> None:
 
 @settings(max_examples=40)
 @given(st.integers(1, 20), st.integers(0, 30), st.integers(0, 10**9), st.lists(st.integers(0, 99), max_size=20))
-def test_13_hopping_windows_of_any_size_hop_and_origin(hop: int, more: int, origin: int, moments: list[int]) -> None:
+def test_hopping_windows_of_any_size_hop_and_origin(hop: int, more: int, origin: int, moments: list[int]) -> None:
     """bytewax #413"""
     size = hop + more
     test = window_counter(hopping(f"{size}ms", f"{hop}ms", offset=f"{origin}ms")).simulate()
@@ -169,7 +169,7 @@ def test_13_hopping_windows_of_any_size_hop_and_origin(hop: int, more: int, orig
     assert counts(test) == [("k", start, start + size, n) for start, n in sorted(model.items())]
 
 
-def test_14_a_join_finds_the_same_pairs_with_its_sides_swapped() -> None:
+def test_a_join_finds_the_same_pairs_with_its_sides_swapped() -> None:
     """bytewax #406"""
     records = [("a", 0), ("b", 5), ("a", 10), ("b", 16)]
     assert values(joined(records, within="5ms")) == [[0, 5], [10, 5]]
@@ -178,7 +178,7 @@ def test_14_a_join_finds_the_same_pairs_with_its_sides_swapped() -> None:
 
 @pytest.mark.parametrize(("partitions", "rekey"), [(1, False), (4, False), (4, True)])
 @pytest.mark.parametrize("seconds", [1, 60])
-def test_15_one_record_and_then_silence_gives_a_result(seconds: int, partitions: int, rekey: bool) -> None:
+def test_one_record_and_then_silence_gives_a_result(seconds: int, partitions: int, rekey: bool) -> None:
     """quix-streams #790, streamiz #445: within the rest of the window, its grace and `idle`."""
     test = window_counter(tumbling(f"{seconds}s", grace="1s"), rekey=rekey, idle="5s").simulate(partitions=partitions)
     send_at(test, 0)
@@ -188,7 +188,7 @@ def test_15_one_record_and_then_silence_gives_a_result(seconds: int, partitions:
     assert counts(test) == [("k", 0, seconds * 1000, 1)]
 
 
-def test_16_a_replay_of_a_day_gives_what_the_day_gave() -> None:
+def test_a_replay_of_a_day_gives_what_the_day_gave() -> None:
     """sql-flow PR #234"""
     found = []
     for live in (True, False):
@@ -212,7 +212,7 @@ def test_16_a_replay_of_a_day_gives_what_the_day_gave() -> None:
 
 
 @pytest.mark.parametrize("live", [True, False])
-def test_17_lateness_is_exact_to_the_millisecond(live: bool) -> None:
+def test_lateness_is_exact_to_the_millisecond(live: bool) -> None:
     """quix-streams #700, #728"""
     test = window_counter(tumbling("1s", grace="100ms")).simulate()
     send_at(test, 999, 1000, 1099, 998, 1100, 997, 1000, -50_000, run=live)
@@ -220,7 +220,7 @@ def test_17_lateness_is_exact_to_the_millisecond(live: bool) -> None:
     assert (counts(test), times(test)) == ([("k", 0, 1000, 2), ("k", 1000, 2000, 4)], [-50_000, 997])
 
 
-def test_18_the_defaults_show_a_result_in_seconds_and_say_what_is_late() -> None:
+def test_the_defaults_show_a_result_in_seconds_and_say_what_is_late() -> None:
     """KAFKA-8504"""
     app = App("app")
     app.stream("in", str).window(tumbling("1s")).aggregate(n=count()).to("out")
@@ -241,20 +241,20 @@ def day_of(zone: str, moment: str) -> dict[str, int]:
 
 
 @pytest.mark.parametrize(("zone", "offset"), [("Europe/Berlin", "+02:00"), ("Asia/Kolkata", "+05:30")])
-def test_19_a_day_begins_at_local_midnight(zone: str, offset: str) -> None:
+def test_a_day_begins_at_local_midnight(zone: str, offset: str) -> None:
     """risingwave #14772, ksql #4460"""
     midnight = datetime.fromisoformat(f"2025-06-02T00:00{offset}").timestamp() * 1000
     assert day_of(zone, "2025-06-01T23:00Z")["start"] == midnight
 
 
 @pytest.mark.parametrize(("day", "hours"), [("2025-03-30", 23), ("2025-10-26", 25)])
-def test_20_days_on_which_the_clocks_change(day: str, hours: int) -> None:
+def test_days_on_which_the_clocks_change(day: str, hours: int) -> None:
     """kestra #18312"""
     window = day_of("Europe/Berlin", f"{day}T12:00Z")
     assert window["end"] - window["start"] == hours * 3_600_000
 
 
-def test_21_no_match_is_said_only_after_window_and_grace_and_is_final() -> None:
+def test_no_match_is_said_only_after_window_and_grace_and_is_final() -> None:
     """KAFKA-10847"""
     options = {"within": "10ms", "grace": "5ms", "how": "left"}
     assert values(joined([("a", 0), ("b", 15), ("a", 30), ("b", 10)], **options)) == [[0, 10]]
@@ -269,7 +269,7 @@ def test_21_no_match_is_said_only_after_window_and_grace_and_is_final() -> None:
     st.sampled_from(["inner", "left"]),
     st.booleans(),
 )
-def test_22_joins_with_one_sided_windows_and_records_out_of_order(
+def test_joins_with_one_sided_windows_and_records_out_of_order(
     steps: list[Any], span: Any, how: str, live: bool
 ) -> None:
     """KAFKA-13721, -15417, -16123, -19536"""
@@ -285,7 +285,7 @@ def test_22_joins_with_one_sided_windows_and_records_out_of_order(
     assert committed(test).counts.state_keys <= 1  # the serial number
 
 
-def test_23_rows_that_arrive_and_expire_in_one_commit() -> None:
+def test_rows_that_arrive_and_expire_in_one_commit() -> None:
     """SPARK-38684"""
     records = [("a", 0), ("b", 1), ("a", 20), ("a", 9000), ("b", 9000)]
     test = joined(records, live=False, within="5ms", how="left")
@@ -294,7 +294,7 @@ def test_23_rows_that_arrive_and_expire_in_one_commit() -> None:
 
 
 @pytest.mark.parametrize("running", [False, True])
-def test_24_a_table_is_read_to_its_end_first(running: bool) -> None:
+def test_a_table_is_read_to_its_end_first(running: bool) -> None:
     """timeplus proton #1188"""
     app = App("app")
     app.stream("in").join(app.table("users")).map(list).to("out")
@@ -309,7 +309,7 @@ def test_24_a_table_is_read_to_its_end_first(running: bool) -> None:
 
 
 @pytest.mark.parametrize("partitions", [1, 7])
-def test_25_totals_do_not_depend_on_the_partitions(partitions: int) -> None:
+def test_totals_do_not_depend_on_the_partitions(partitions: int) -> None:
     """faust #172"""
     test = window_counter(tumbling("1s", grace="0"), rekey=True).simulate(partitions=partitions)
     for number in range(60):
@@ -319,7 +319,7 @@ def test_25_totals_do_not_depend_on_the_partitions(partitions: int) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_26_a_restart_in_the_middle_of_a_window(kind: str) -> None:
+def test_a_restart_in_the_middle_of_a_window(kind: str) -> None:
     """faust #185"""
     test = window_counter(KINDS[kind]).simulate()
     for time in (0, 1):
@@ -330,7 +330,7 @@ def test_26_a_restart_in_the_middle_of_a_window(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_27_closed_windows_and_sent_results_are_freed(kind: str) -> None:
+def test_closed_windows_and_sent_results_are_freed(kind: str) -> None:
     """robinhood/faust #44, #383"""
     test, sizes = window_counter(KINDS[kind]).simulate(), set()
     for number in range(10, 20):
@@ -342,7 +342,7 @@ def test_27_closed_windows_and_sent_results_are_freed(kind: str) -> None:
     assert len(sizes) == 1
 
 
-def test_28_a_hundred_tasks_share_one_limit_of_memory() -> None:
+def test_a_hundred_tasks_share_one_limit_of_memory() -> None:
     """kafka PR #12925"""
     with hoarder(memory="2MiB").simulate(partitions=100) as test:
         for partition in range(100):
@@ -353,7 +353,7 @@ def test_28_a_hundred_tasks_share_one_limit_of_memory() -> None:
         assert 0 < sum(sum(map(sys.getsizeof, task.processor.store._cache.values())) for task in tasks) <= 1 << 20
 
 
-def test_31_an_output_topic_has_no_markers() -> None:
+def test_an_output_topic_has_no_markers() -> None:
     """risingwave #24717"""
     test = counter().simulate()
     for number in range(3):
@@ -362,7 +362,7 @@ def test_31_an_output_topic_has_no_markers() -> None:
     assert ([record.offset for record in test.read("out")], test.broker.logs["out"][0].end) == ([0, 1, 2], 3)
 
 
-def test_32_the_engine_has_a_budget_of_calls_for_a_record() -> None:
+def test_the_engine_has_a_budget_of_calls_for_a_record() -> None:
     """bytewax PR #418, #414. Calls are counted, because times on a busy machine say nothing."""
     app, calls = App("app"), Counter()
     app.stream("in").window(tumbling("1m")).aggregate(n=count(), sum=total("x")).to("out")
