@@ -16,6 +16,13 @@ from zbroker.replication.replica import Replica
 
 ROOT = Path(__file__).parents[2]
 MAX_METHODS = 40
+"""More is a hint that a class may have two jobs. One that has a single job is named below, with that job."""
+LARGE_CLASSES = {
+    "zbroker.broker.partitions.partition.Partition": "all that one partition does on a node, in any role",
+    "zbroker.client.consumer.subscription.SubscriptionState": "the positions that a consumer's two threads share",
+    "zbroker.log.log.Log": "the one way to a partition's segments, epochs and producers, which change together",
+    "zbroker.replication.leader.Leader": "the one state machine that moves the high watermark",
+}
 
 
 @cache
@@ -59,16 +66,15 @@ def test_no_two_modules_import_each_other() -> None:
     assert not cycles
 
 
-def test_no_class_has_too_many_methods() -> None:
-    large = {
-        f"{name}.{node.name}": methods
+def test_a_class_with_many_methods_is_named_with_its_reason() -> None:
+    methods = {
+        f"{name}.{node.name}": sum(isinstance(item, ast.FunctionDef | ast.AsyncFunctionDef) for item in node.body)
         for name, tree in modules().items()
         for node in ast.walk(tree)
         if isinstance(node, ast.ClassDef)
-        and (methods := sum(isinstance(item, ast.FunctionDef | ast.AsyncFunctionDef) for item in node.body))
-        > MAX_METHODS
     }
-    assert not large
+    assert {name for name, count in methods.items() if count > MAX_METHODS} <= set(LARGE_CLASSES)
+    assert set(LARGE_CLASSES) <= set(methods)
 
 
 def sets_state(node: ast.AST) -> bool:
