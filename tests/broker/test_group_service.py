@@ -362,7 +362,7 @@ def test_new_partitions_reach_a_member_that_waits(simulated: SimulatedNode) -> N
 
 @pytest.mark.parametrize("seed", range(30))
 def test_what_was_answered_survives_power_failures(seed: int) -> None:
-    """Commits and assignments that were answered are there after whatever the disk does (invariant 17)."""
+    """Commits and assignments that were answered are there after whatever the disk does (the rule `group-safety`)."""
     simulated = SimulatedNode(seed=seed + 1)
     simulated.start()
     rng = random.Random(seed)

@@ -32,7 +32,8 @@ def _metadata_differ(cluster: SimulatedCluster) -> Iterator[str]:
             first = (machine.name, state)
         elif first[1] != state:
             yield (
-                f"16: the metadata of {first[0]} and {machine.name} differ, applied up to {first[1][0]} and {state[0]}"
+                f"election-safety: the metadata of {first[0]} and {machine.name} differ, applied up to {first[1][0]} "
+                f"and {state[0]}"
             )
 
 
@@ -56,7 +57,7 @@ def _logs_differ(cluster: SimulatedCluster) -> Iterator[str]:
         logs = {node: _copy(cluster.machines[node].disk, folder) for node in nodes}
         for node, found in logs.items():
             if isinstance(found, str):
-                yield f"18: {folder} at {node}: {found}"
+                yield f"durability: {folder} at {node}: {found}"
         whole = {node: found for node, found in logs.items() if not isinstance(found, str)}
         yield from _compare(folder, whole)
 
@@ -74,7 +75,7 @@ def _compare(folder: str, logs: dict[str, LogCopy]) -> Iterator[str]:
         elif log.end_offset != reference[1].end_offset:
             at = min(log.end_offset, reference[1].end_offset)
         if at >= 0:
-            yield f"18: {folder} differs between {reference[0]} and {node} from offset {at} on"
+            yield f"durability: {folder} differs between {reference[0]} and {node} from offset {at} on"
 
 
 def _copy(disk: SimulatedDisk, folder: str) -> LogCopy | str:

@@ -1,4 +1,4 @@
-"""What must be true of consumer groups inside a simulated cluster at every step: invariant 17 of `docs/testing.md`.
+"""What must be true of consumer groups inside a simulated cluster at every step: the rule `group-safety`.
 
 Owns what coordinators have promised: positions that they answered as committed. Compares them with what is answered
 later, and looks at every coordinator's state for a partition with two owners. Never changes anything.
@@ -60,7 +60,7 @@ class GroupObserver(Observer):
         self.on_commit: Callable[[str, str, int, int], None] = lambda *_: None
         self._lost_from = lost_from
         self._is_gone = is_gone
-        self.checks = {"17 positions": 0, "17 owners": 0, "17 refusals": 0}
+        self.checks = {"group-safety positions": 0, "group-safety owners": 0, "group-safety refusals": 0}
         self._carried_out: dict[CommitAttempt, str] = {}
         """Commits that a process answered as done. The answer may have been lost."""
         self._topics: dict[CommitAttempt, tuple[Any, str]] = {}
@@ -140,30 +140,30 @@ class GroupObserver(Observer):
             self._check_refusal(attempt)
 
     def _check_refusal(self, attempt: CommitAttempt) -> None:
-        self.checks["17 refusals"] += 1
+        self.checks["group-safety refusals"] += 1
         if attempt in self._refused and attempt in self._carried_out:
             member, number, place = attempt
             raise InvariantViolated(
-                f"17: commit {number} of {member} was refused by {self._refused[attempt]}, and "
+                f"group-safety: commit {number} of {member} was refused by {self._refused[attempt]}, and "
                 f"{self._carried_out[attempt]} has committed its position in {place.topic}/{place.partition}"
             )
 
     def _check_positions(self, process: Any, group: str, known: dict[Place, int], offsets: list[GroupOffset]) -> None:
         for each in offsets:
-            self.checks["17 positions"] += 1
+            self.checks["group-safety positions"] += 1
             promised = known.get((group, each.topic_id, each.partition), -1)
             lost_from = self._lost_from(each.topic_id, each.partition)
             least = promised if lost_from is None else min(promised, lost_from)
             if each.offset < least and not self._is_gone(process, each.topic_id):
                 raise InvariantViolated(
-                    f"17: {process.name} says that group {group} is at {each.offset} of "
+                    f"group-safety: {process.name} says that group {group} is at {each.offset} of "
                     f"{each.topic}/{each.partition}, and {least} was answered as committed"
                 )
 
     def _check_owners(self, process: Any) -> None:
         for shard in process.broker.groups.shards():
             for group in shard.state.groups.values() if shard.coordinator is not None else ():
-                self.checks["17 owners"] += 1
+                self.checks["group-safety owners"] += 1
                 check_owners(process.name, group)
 
 
@@ -174,9 +174,9 @@ def check_owners(node: str, group: Group) -> None:
         for partition in (*member.assigned, *member.releasing):
             other = owners.setdefault(partition, name)
             if other != name:
-                raise InvariantViolated(f"17: at {node} {partition} is {other}'s and {name}'s")
+                raise InvariantViolated(f"group-safety: at {node} {partition} is {other}'s and {name}'s")
     if owners != group.owners:
-        raise InvariantViolated(f"17: at {node} the holders of {group.name} are not its members'")
+        raise InvariantViolated(f"group-safety: at {node} the holders of {group.name} are not its members'")
 
 
 def find_state_differences(cluster: SimulatedCluster) -> list[str]:
@@ -188,7 +188,9 @@ def find_state_differences(cluster: SimulatedCluster) -> list[str]:
             number, state = shard.partition.number, to_plain_data(shard.state)
             first = states.setdefault(number, (machine.name, state))
             if first[1] != state:
-                found.append(f"17: the groups of partition {number} differ between {first[0]} and {machine.name}")
+                found.append(
+                    f"group-safety: the groups of partition {number} differ between {first[0]} and {machine.name}"
+                )
     return found
 
 

@@ -2,7 +2,7 @@
 
 `Invariants` remembers everything that was ever committed, by the high watermarks of leaders and by what is truly on the
 disks (`disk_logs`). It compares that with whatever brokers say and do, and raises `InvariantViolated`, which names
-nodes, offsets and epochs. Its messages begin with the numbers of the table in `docs/testing.md`.
+nodes, offsets and epochs. Its messages begin with the name of a rule of the table in `docs/testing.md`.
 """
 
 from __future__ import annotations
@@ -96,12 +96,13 @@ class Invariants(Observer):
             self._check_cut(process, copy, cut)
         if added is copy.batches and copy.written < copy.flushed_before:
             raise InvariantViolated(
-                f"18: {process.name} had flushed {copy.folder} up to {copy.flushed_before}, and recovered it up to "
-                f"{copy.written}"
+                f"durability: {process.name} had flushed {copy.folder} up to {copy.flushed_before}, and recovered it "
+                f"up to {copy.written}"
             )
         if added is copy.batches and copy.unexplained:
             raise InvariantViolated(
-                f"18: {process.name} takes {copy.folder} for damaged at {copy.unexplained}, and nobody has harmed it"
+                f"durability: {process.name} takes {copy.folder} for damaged at {copy.unexplained}, and nobody has "
+                "harmed it"
             )
         if added:
             self._check_records(process, copy, added)
@@ -114,7 +115,9 @@ class Invariants(Observer):
             joined = before is not None and before.next == batch.base
             epoch = before.epoch if before is not None and joined else None
             if epoch is not None and epoch > batch.epoch:
-                raise InvariantViolated(f"10: {process.name} has {batch} in {copy.folder} behind epoch {epoch}")
+                raise InvariantViolated(
+                    f"log-matching: {process.name} has {batch} in {copy.folder} behind epoch {epoch}"
+                )
             if batch.compacted:
                 before = None
                 continue
@@ -122,29 +125,29 @@ class Invariants(Observer):
             first, prefix = known.setdefault(place, (batch, epoch))
             if first != batch or (prefix != epoch and None not in (prefix, epoch)):
                 raise InvariantViolated(
-                    f"10: {copy.folder} had {first} behind epoch {prefix}, and {process.name} has {batch} behind "
-                    f"epoch {epoch}"
+                    f"log-matching: {copy.folder} had {first} behind epoch {prefix}, and {process.name} has {batch} "
+                    f"behind epoch {epoch}"
                 )
             if prefix is None and epoch is not None:
                 known[place] = (first, epoch)
             before = batch
-        self._count("10 records")
+        self._count("log-matching records")
 
     def _check_cut(self, process: Process, copy: DiskLog, cut: int) -> None:
         ledger = self.committed_log(copy.folder)
-        self._count("13 cuts")
+        self._count("safe-truncation cuts")
         leader = self._leader_at(process, copy.folder)
         if leader is not None:
             raise InvariantViolated(
-                f"13: {process.name} leads {copy.folder} in epoch {leader.epoch}, and cut it to {cut}"
+                f"safe-truncation: {process.name} leads {copy.folder} in epoch {leader.epoch}, and cut it to {cut}"
             )
         if cut >= ledger.end:
             return
         state = self._state(copy.folder)
         if state is not None and process.name in state.isr and not state.unclean:
             raise InvariantViolated(
-                f"13: {process.name} is in the ISR {state.isr} of {copy.folder}, of which all below {ledger.end} is "
-                f"committed, and cut it to {cut}"
+                f"safe-truncation: {process.name} is in the ISR {state.isr} of {copy.folder}, of which all below "
+                f"{ledger.end} is committed, and cut it to {cut}"
             )
 
     def _leader_at(self, process: Process, folder: str) -> Leader | None:
@@ -232,7 +235,7 @@ class Invariants(Observer):
     ) -> None:
         """The new leader's log is the longest of the last known ISR, unless a person gave up the others."""
         assert state.leader is not None
-        self._count("21 recoveries")
+        self._count("longest-log recoveries")
         ledger = self.committed_log(path)
         found = cluster.machines[state.leader].disk_logs.of(path)
         extents = {state.leader: _extent(found)}
@@ -251,8 +254,8 @@ class Invariants(Observer):
         most = max(extents, key=lambda name: extents[name])
         if extents[most] > extents[state.leader]:
             raise InvariantViolated(
-                f"21: {state.leader} leads {path} in epoch {state.epoch} with {extents[state.leader]}, and {most} has "
-                f"{extents[most]} (epoch, end)"
+                f"longest-log: {state.leader} leads {path} in epoch {state.epoch} with {extents[state.leader]}, and "
+                f"{most} has {extents[most]} (epoch, end)"
             )
         ledger.on_unclean_election(state.epoch, list(found.batches), found.written, state.lost_from)
 
@@ -289,19 +292,21 @@ class Invariants(Observer):
         if not leader.settings.by_majority and leader.high_watermark >= 0:
             for member in joined:
                 self._check_member(process, ledger, leader, member, leader.high_watermark)
-                self._count("12 joined")
+                self._count("committed-on-isr joined")
 
     def _check_new_leader(self, process: Process, ledger: CommittedLog, leader: Leader) -> None:
-        self._count("16 leaders")
+        self._count("election-safety leaders")
         me = (process.name, process.incarnation)
         known = ledger.leaders.setdefault(leader.epoch, me)
         if known != me:
             raise InvariantViolated(
-                f"16: two leaders of epoch {leader.epoch} of {ledger.folder}: {known[0]} in start {known[1]}, and "
-                f"{me[0]} in start {me[1]}"
+                f"election-safety: two leaders of epoch {leader.epoch} of {ledger.folder}: {known[0]} in start "
+                f"{known[1]}, and {me[0]} in start {me[1]}"
             )
         if process.name not in leader.isr:
-            raise InvariantViolated(f"9: {process.name} leads {ledger.folder} and is not in its ISR {leader.isr}")
+            raise InvariantViolated(
+                f"committed-on-isr: {process.name} leads {ledger.folder} and is not in its ISR {leader.isr}"
+            )
 
     def _check_advance(self, process: Process, ledger: CommittedLog, leader: Leader) -> None:
         """After a high watermark has advanced: everything below it is on the replicas that must have it."""
@@ -313,14 +318,14 @@ class Invariants(Observer):
         if settings.by_majority:
             if to <= leader.epoch_start:
                 raise InvariantViolated(
-                    f"15: {process.name} exposes {to} of {ledger.folder}, and its epoch {leader.epoch} begins at "
-                    f"{leader.epoch_start}"
+                    f"new-leader-waits: {process.name} exposes {to} of {ledger.folder}, and its epoch {leader.epoch} "
+                    f"begins at {leader.epoch_start}"
                 )
             self._check_majority(process, ledger, leader)
         elif to > ledger.end:
             if len(leader.isr) < settings.min_insync:
                 raise InvariantViolated(
-                    f"9: {process.name} commits {ledger.folder} up to {to} with the ISR {leader.isr}"
+                    f"committed-on-isr: {process.name} commits {ledger.folder} up to {to} with the ISR {leader.isr}"
                 )
             members = sorted({*leader.isr, *leader.joining})
             for member in members:
@@ -331,7 +336,7 @@ class Invariants(Observer):
         """A member of the ISR has everything below an offset, and is in the leader's epoch."""
         machine = process.cluster.machines[member]
         copy = machine.disk_logs.by_folder.get(ledger.folder)
-        self._count("9 members")
+        self._count("committed-on-isr members")
         if copy is None and machine.disks > 1:
             return  # it answered, and then its disk was taken away
         state = self._state(ledger.folder)
@@ -345,13 +350,13 @@ class Invariants(Observer):
             if not leader.settings.flushed and member in ledger.powerless:
                 return  # it had it, and lost it
             raise InvariantViolated(
-                f"9: {process.name} has {ledger.folder} committed up to {to} in epoch {leader.epoch}, and {member} of "
-                f"its ISR {leader.isr} (pending {sorted(leader.joining)}) has all below {has}"
+                f"committed-on-isr: {process.name} has {ledger.folder} committed up to {to} in epoch {leader.epoch}, "
+                f"and {member} of its ISR {leader.isr} (pending {sorted(leader.joining)}) has all below {has}"
             )
         if copy.epoch < leader.epoch:
             raise InvariantViolated(
-                f"11: {process.name} has {ledger.folder} committed up to {to} in epoch {leader.epoch}, and {member} "
-                f"is in epoch {copy.epoch}"
+                f"isr-in-epoch: {process.name} has {ledger.folder} committed up to {to} in epoch {leader.epoch}, and "
+                f"{member} is in epoch {copy.epoch}"
             )
         own = process.machine.disk_logs.of(ledger.folder)
         if own.is_damaged_on_purpose or copy.is_damaged_on_purpose:
@@ -359,7 +364,7 @@ class Invariants(Observer):
         first = max(min(ledger.end, to), own.comparable_from, copy.comparable_from)
         if own.batches_between(first, to) != copy.batches_between(first, to):
             raise InvariantViolated(
-                f"9: {process.name} and {member} differ in {ledger.folder} between {first} and {to}: "
+                f"committed-on-isr: {process.name} and {member} differ in {ledger.folder} between {first} and {to}: "
                 f"{_difference(own.batches_between(first, to), copy.batches_between(first, to))}"
             )
 
@@ -368,7 +373,7 @@ class Invariants(Observer):
 
         More may be by then: what its last in-sync replica answered may be long on its way.
         """
-        self._count("16 complete")
+        self._count("election-safety complete")
         own = process.machine.disk_logs.of(ledger.folder)
         if own.is_damaged_on_purpose:
             return  # it will be found when somebody reads it
@@ -382,13 +387,13 @@ class Invariants(Observer):
         had, has = ledger.batches_between(first, end), own.batches_between(first, end)
         if had != has:
             raise InvariantViolated(
-                f"16: {process.name} leads {ledger.folder} in epoch {leader.epoch} without what was committed below "
-                f"{ledger.end}: {_difference(had, has)}"
+                f"election-safety: {process.name} leads {ledger.folder} in epoch {leader.epoch} without what was "
+                f"committed below {ledger.end}: {_difference(had, has)}"
             )
 
     def _check_majority(self, process: Process, ledger: CommittedLog, leader: Leader) -> None:
         """A majority of the voters has on disk what an elected leader commits."""
-        self._count("16 majorities")
+        self._count("election-safety majorities")
         to = leader.high_watermark
         first = min(ledger.end, to)
         reference = self._reference(process.cluster, leader.isr, first, to)
@@ -402,8 +407,8 @@ class Invariants(Observer):
                     having.append(voter)
         if not is_majority(having, leader.isr):
             raise InvariantViolated(
-                f"16: {process.name} commits the metadata up to {to} in epoch {leader.epoch}, and of the voters "
-                f"{leader.isr} only {having} have that on disk"
+                f"election-safety: {process.name} commits the metadata up to {to} in epoch {leader.epoch}, and of the "
+                f"voters {leader.isr} only {having} have that on disk"
             )
 
     def _reference(self, cluster: SimulatedCluster, nodes: Sequence[str], first: int, to: int) -> list[StoredBatch]:
@@ -440,12 +445,12 @@ class Invariants(Observer):
                 self._check_vote(process, message.epoch, process.name)
 
     def _check_vote(self, process: Process, epoch: int, candidate: str) -> None:
-        self._count("16 vote states")
+        self._count("election-safety vote states")
         voter = (process.name, process.machine.disks, epoch)
         before = self._votes.setdefault(voter, candidate)
         if before != candidate:
             raise InvariantViolated(
-                f"16: {process.name} voted for {before} in epoch {epoch}, and votes for {candidate} now"
+                f"election-safety: {process.name} voted for {before} in epoch {epoch}, and votes for {candidate} now"
             )
         path = f"{FOLDER}/{NAME}"
         data = process.machine.disk.after_power_loss(path)
@@ -453,7 +458,8 @@ class Invariants(Observer):
         vote_state = VoteState() if body is None else _decode_vote_state(body)
         if (vote_state.epoch, vote_state.voted_for) != (epoch, candidate) and vote_state.epoch <= epoch:
             raise InvariantViolated(
-                f"16: {process.name} speaks of its vote for {candidate} in epoch {epoch}, and its disk has {vote_state}"
+                f"election-safety: {process.name} speaks of its vote for {candidate} in epoch {epoch}, and its disk "
+                f"has {vote_state}"
             )
 
     def on_request(self, process: Process, route: bytes, head: bytes) -> None:
@@ -484,7 +490,7 @@ class Invariants(Observer):
             self._check_served(process, folder, message.high_watermark, body, "serves")
             if message.next_offset > max(self.committed_log(folder).end, message.base_offset):
                 raise InvariantViolated(
-                    f"14: {process.name} serves {folder} up to {message.next_offset}, and all below "
+                    f"committed-reads: {process.name} serves {folder} up to {message.next_offset}, and all below "
                     f"{self.committed_log(folder).end} is committed"
                 )
         elif isinstance(message, ListOffsetsReply):
@@ -501,11 +507,12 @@ class Invariants(Observer):
         return ledger
 
     def _check_acknowledged(self, process: Process, folder: str, offset: int) -> None:
-        self._count("18 acknowledged")
+        self._count("durability acknowledged")
         ledger = self._brought_up_to(process, folder, offset + 1)
         if offset >= ledger.end:
             raise InvariantViolated(
-                f"18: {process.name} acknowledges offset {offset} of {folder}, and all below {ledger.end} is committed"
+                f"durability: {process.name} acknowledges offset {offset} of {folder}, and all below {ledger.end} is "
+                "committed"
             )
 
     def on_push(self, process: Process, subject: bytes, head: Push, batch: Buffer | None) -> None:
@@ -517,11 +524,11 @@ class Invariants(Observer):
         self, process: Process, folder: str, high_watermark: int, chunk: Buffer | None, does: str
     ) -> None:
         ledger = self._brought_up_to(process, folder, high_watermark)
-        self._count("14 served")
+        self._count("committed-reads served")
         if high_watermark > ledger.end:
             raise InvariantViolated(
-                f"14: {process.name} {does} {folder} with a high watermark of {high_watermark}, and all below "
-                f"{ledger.end} is committed"
+                f"committed-reads: {process.name} {does} {folder} with a high watermark of {high_watermark}, and all "
+                f"below {ledger.end} is committed"
             )
         if not chunk:
             return
@@ -531,11 +538,12 @@ class Invariants(Observer):
             batch, committed = batch_identity(header), ledger.find(header.base_offset)
             if batch != committed and header.base_offset < ledger.end:
                 raise InvariantViolated(
-                    f"14: {process.name} {does} {batch} of {folder}, and {committed} was committed there"
+                    f"committed-reads: {process.name} {does} {batch} of {folder}, and {committed} was committed there"
                 )
             if header.base_offset >= ledger.end:
                 raise InvariantViolated(
-                    f"14: {process.name} {does} {batch} of {folder}, and all below {ledger.end} is committed"
+                    f"committed-reads: {process.name} {does} {batch} of {folder}, and all below {ledger.end} is "
+                    "committed"
                 )
 
 

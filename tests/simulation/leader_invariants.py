@@ -1,4 +1,4 @@
-"""What only a partition's present leader may say, in a simulated cluster: invariant 19 of `docs/testing.md`.
+"""What only a partition's present leader may say, in a simulated cluster: the rule `leader-answers`.
 
 Owns what was committed, and who led, when each request came to a node; compares the answer with that. Never changes
 anything.
@@ -79,7 +79,7 @@ class LeaderObserver(Observer):
         Args:
             leader_at: a process's leadership of a log, by the log's folder.
         """
-        self.checks = {"19 answers": 0, "19 out of range": 0}
+        self.checks = {"leader-answers answers": 0, "leader-answers out of range": 0}
         self._ledger = ledger
         self._leader_at = leader_at
         self._asked: dict[tuple[str, int, bytes, int], _PendingRequest] = {}
@@ -105,11 +105,11 @@ class LeaderObserver(Observer):
         refused = isinstance(message, ErrorReply) and message.code in LOG_ERRORS
         if not (refused or isinstance(message, ListOffsetsReply | DeleteRecordsReply)):
             return
-        self.checks["19 answers"] += 1
+        self.checks["leader-answers answers"] += 1
         leader = self._leader_at(process, asked.folder)
         if leader is None or leader.epoch < asked.epoch:
             raise InvariantViolated(
-                f"19: {process.name} answers {asked.request!r} with {message!r}, and another node had led "
+                f"leader-answers: {process.name} answers {asked.request!r} with {message!r}, and another node had led "
                 f"{asked.folder} in epoch {asked.epoch} before it was asked"
             )
         if isinstance(message, ErrorReply) and message.code == OffsetOutOfRange.code:
@@ -123,10 +123,10 @@ class LeaderObserver(Observer):
         """
         if isinstance(asked.request, Fetch) and asked.request.offset < start:
             return
-        self.checks["19 out of range"] += 1
+        self.checks["leader-answers out of range"] += 1
         lost_from = self._ledger(asked.folder).lost_from
         if end < (asked.end if lost_from is None else min(asked.end, lost_from)):
             raise InvariantViolated(
-                f"19: {process.name} answers {asked.request!r} that {asked.folder} ends at {end}, and all below "
-                f"{asked.end} was committed when it was asked"
+                f"leader-answers: {process.name} answers {asked.request!r} that {asked.folder} ends at {end}, and all "
+                f"below {asked.end} was committed when it was asked"
             )

@@ -1,4 +1,4 @@
-"""Whether retention deletes records at their time, in a simulated cluster: invariant 23 of `docs/testing.md`.
+"""Whether retention deletes records at their time, in a simulated cluster: the rule `timely-retention`.
 
 Owns when each record was appended, in the simulation's own time, and compares what has gone from any node with that.
 Looks only at topics that keep their records for seconds. Never changes anything.
@@ -51,7 +51,7 @@ class RetentionObserver(Observer):
     """
 
     def __init__(self) -> None:
-        self.checks = {"23 deletions": 0}
+        self.checks = {"timely-retention deletions": 0}
         self._logs: dict[str, _PartitionAges] = {}
 
     def on_broker_call(self, process: Process) -> None:
@@ -71,13 +71,13 @@ class RetentionObserver(Observer):
     def _check(self, process: Process, partition: Partition, log: _PartitionAges, retention: int) -> None:
         """Deleted records were kept for their time, by the fastest of the machines' monotonic clocks."""
         start = partition.log.start_offset
-        self.checks["23 deletions"] += 1
+        self.checks["timely-retention deletions"] += 1
         for base, following, appended in log.appended:
             age = _age(process.cluster, appended)
             if base < start and age < retention:
                 raise InvariantViolated(
-                    f"23: {process.name} has deleted {partition.name} up to {start}, and offsets {base} to "
-                    f"{following - 1} were {age} ms old, of {retention}"
+                    f"timely-retention: {process.name} has deleted {partition.name} up to {start}, and offsets {base} "
+                    f"to {following - 1} were {age} ms old, of {retention}"
                 )
         log.appended = [each for each in log.appended if each[1] > start]
         log.start = start

@@ -177,11 +177,11 @@ class Simulation:
         """Counts of the checks that only some runs make."""
         found = {} if self.invariants.retention is None else self.invariants.retention.checks
         if self.streams is not None:
-            return {**found, "24 results": self.streams.checked}
+            return {**found, "exactly-once results": self.streams.checked}
         if self.group is None:
             return found
         handed = self.group.deliveries.checks
-        return {**found, **self.invariants.groups.checks, "17 handed": handed}
+        return {**found, **self.invariants.groups.checks, "group-safety handed": handed}
 
     # Phases ---
 
@@ -361,7 +361,7 @@ class Simulation:
             if not str(error).startswith("not within"):
                 raise
             missing = what if isinstance(what, str) else what()
-            raise AssertionError(f"20: not healed within {HEAL_SECONDS} s: {missing}") from error
+            raise AssertionError(f"healing: not healed within {HEAL_SECONDS} s: {missing}") from error
 
     def _clear_crash_points(self) -> None:
         for machine in self.cluster.machines.values():

@@ -1,4 +1,4 @@
-"""A stream app on a simulated cluster, and rule 24: each input record has each of its results exactly once.
+"""A stream app on a simulated cluster, and the rule `exactly-once`: an input has each of its results once.
 
 The tasks are the real ones. In place of the group, tasks are assigned at random, and each worker hears of that after a
 delay of its own. So a task often has two owners, which is worse than anything that a group does. Workers are also
@@ -111,7 +111,7 @@ class SimulatedWorker(SimulatedClient):
         self._requests.step(self.now)  # may end requests, and so wake tasks
         self.reader.step()
         wake_at = min(self.manager.step(), self.reader.wake_at)
-        assert self.manager.error is None, f"24: {self.manager.error}"
+        assert self.manager.error is None, f"exactly-once: {self.manager.error}"
         return earliest(self._requests.step(self.now), None if wake_at == inf else max(wake_at, self.now))
 
     def clock(self) -> float:
@@ -210,7 +210,7 @@ class StreamWorkload:
             for worker in self._workers:
                 worker.restart(until_end=True)
             cluster.run_until(
-                lambda: all(one.manager.is_done for one in self._workers), FINISH_SECONDS, "24: the app ends"
+                lambda: all(one.manager.is_done for one in self._workers), FINISH_SECONDS, "exactly-once: the app ends"
             )
         deadline = cluster.now + FINISH_SECONDS
         while (problems := self._problems()) and cluster.now < deadline and all("missing" in one for one in problems):
@@ -219,7 +219,7 @@ class StreamWorkload:
             worker.manager.stop()
             worker.wake_soon()
         cluster.run_until(
-            lambda: all(one.manager.is_done for one in self._workers), FINISH_SECONDS, "24: the app stops"
+            lambda: all(one.manager.is_done for one in self._workers), FINISH_SECONDS, "exactly-once: the app stops"
         )
         return problems or self._problems()
 
@@ -259,4 +259,4 @@ class StreamWorkload:
             "windows have two results": [window for window, count in windows.items() if count > 1],
             "counts are wrong": [key for key, seen in numbers.items() if seen != list(range(1, len(seen) + 1))],
         }
-        return [f"24: {what} ({self._kind}): {list(cases)[:3]}" for what, cases in wrong.items() if cases]
+        return [f"exactly-once: {what} ({self._kind}): {list(cases)[:3]}" for what, cases in wrong.items() if cases]

@@ -419,10 +419,10 @@ def vote_twice_around_a_restart() -> Scenario:
 def test_a_voter_that_starts_anew_does_not_vote_again() -> None:
     """The simulation meets this one too rarely to find it: a stale request has to come just then."""
     scenario = vote_twice_around_a_restart()
-    assert scenario.invariants.checks["16 vote states"] > 0
+    assert scenario.invariants.checks["election-safety vote states"] > 0
 
 
 def test_votes_that_are_forgotten_at_the_start_are_noticed(monkeypatch: Patch) -> None:
     forget_votes_at_start(monkeypatch)
-    with pytest.raises(InvariantViolated, match=r"16: n. voted for n. in epoch"):
+    with pytest.raises(InvariantViolated, match=r"election-safety: n. voted for n. in epoch"):
         vote_twice_around_a_restart()

@@ -50,10 +50,23 @@ def test_every_check_is_made_and_every_outcome_is_met() -> None:
         for name, count in result.outcomes.items():
             outcomes[name] = outcomes.get(name, 0) + count
     expected = {
-        "9 members", "10 records", "12 joined", "13 cuts", "14 served", "16 vote states", "16 complete", "16 leaders",
-        "16 majorities", "17 handed", "17 owners", "17 positions", "17 refusals", "18 acknowledged", "19 answers",
-        "19 out of range",
-    }  # fmt: skip
+        "committed-on-isr members",
+        "log-matching records",
+        "committed-on-isr joined",
+        "safe-truncation cuts",
+        "committed-reads served",
+        "election-safety vote states",
+        "election-safety complete",
+        "election-safety leaders",
+        "election-safety majorities",
+        "group-safety handed",
+        "group-safety owners",
+        "group-safety positions",
+        "group-safety refusals",
+        "durability acknowledged",
+        "leader-answers answers",
+        "leader-answers out of range",
+    }
     assert set(checks) == expected
     assert all(checks.values())
     assert set(outcomes) == {"ok", "fail", "unknown"}

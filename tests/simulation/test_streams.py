@@ -1,4 +1,4 @@
-"""A stream app under the faults of a simulated cluster, and mistakes that rule 24 must notice."""
+"""A stream app under the faults of a simulated cluster, and mistakes that the rule `exactly-once` must notice."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 def test_each_result_is_written_once_whatever_happens(profile: str, seed: int) -> None:
     result = simulate(seed, profile, streams=True)
     assert not result.problems, "\n".join([*result.problems, result.place])
-    assert result.checks["24 results"] > 0
+    assert result.checks["exactly-once results"] > 0
 
 
 def send_outputs_before_the_commit(patch: pytest.MonkeyPatch) -> None:
@@ -58,4 +58,4 @@ def send_outputs_under_a_new_identity(patch: pytest.MonkeyPatch) -> None:
 def test_a_mistake_is_noticed(mistake: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     mistake(monkeypatch)
     runs = (simulate(seed, "process", streams=True, nodes=1).problems for seed in range(30))
-    assert next(filter(None, runs))[0].removeprefix("AssertionError: ").startswith("24: ")
+    assert next(filter(None, runs))[0].removeprefix("AssertionError: ").startswith("exactly-once: ")

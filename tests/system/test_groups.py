@@ -119,9 +119,9 @@ def a_commit_whose_answer_is_lost() -> Groups:
     first = groups.join("m1", commits=1.0)  # the application commits, at each of its calls
     groups.share(first)
     groups.cluster.run(0.5)  # where its partitions begin is committed
-    node, before = groups.coordinator.name, checks["17 refusals"]
+    node, before = groups.coordinator.name, checks["group-safety refusals"]
     network.cut(node, first.name)
-    groups.cluster.run_until(lambda: checks["17 refusals"] > before, 5, "a commit is answered")
+    groups.cluster.run_until(lambda: checks["group-safety refusals"] > before, 5, "a commit is answered")
     network.cut(first.name, node)
     second = groups.join("m2")
     groups.share(second, seconds=5 * SESSION)
@@ -143,7 +143,7 @@ def test_a_refused_commit_that_stands_is_noticed(monkeypatch: pytest.MonkeyPatch
         raise fenced
 
     monkeypatch.setattr(offsets, "_refuse_unless_repeated", refuse)
-    with pytest.raises(InvariantViolated, match=r"17: commit \d+ of \w+ was refused by n\d"):
+    with pytest.raises(InvariantViolated, match=r"group-safety: commit \d+ of \w+ was refused by n\d"):
         a_commit_whose_answer_is_lost()
 
 
@@ -235,7 +235,7 @@ def test_a_coordinator_that_does_not_confirm_its_leadership_is_noticed(monkeypat
 
     monkeypatch.setattr(ReplicatedState, "_respond_committed", respond)
     groups, _, _ = cut_off_with_a_member()
-    with pytest.raises(InvariantViolated, match="17"):
+    with pytest.raises(InvariantViolated, match="group-safety: "):
         groups.cluster.run(SESSION * 5)
 
 
@@ -260,7 +260,7 @@ def test_answers_before_the_commit_are_noticed(monkeypatch: pytest.MonkeyPatch) 
     first.crash()
     groups.cluster.heal()
     groups.join("m2")  # it asks where the group is
-    with pytest.raises(InvariantViolated, match="17"):
+    with pytest.raises(InvariantViolated, match="group-safety: "):
         groups.cluster.run(SESSION * 5)
 
 
@@ -282,7 +282,7 @@ def test_giving_before_the_release_is_noticed(monkeypatch: pytest.MonkeyPatch, p
     groups.share(first)
     groups.coordinator.set_clock_rate(pace)
     groups.join("m2")
-    with pytest.raises(InvariantViolated, match="17"):
+    with pytest.raises(InvariantViolated, match="group-safety: "):
         groups.cluster.run(3.0)
 
 
@@ -315,7 +315,7 @@ def test_a_member_that_ignores_the_end_of_its_session_is_noticed(monkeypatch: py
             first.thaw()
             groups.share(first, second)
 
-    with pytest.raises(InvariantViolated, match="17"):
+    with pytest.raises(InvariantViolated, match="group-safety: "):
         freeze_again_and_again()
 
 
@@ -441,7 +441,7 @@ def test_committed_offsets_do_not_expire_early_after_a_change_of_coordinator() -
     groups.share(second)
     groups.drain()
     assert not second.errors, "it went on where the group was"
-    assert groups.invariants.groups.checks["17 positions"] > 0
+    assert groups.invariants.groups.checks["group-safety positions"] > 0
 
 
 def test_positions_go_with_their_topic_whoever_names_it_still() -> None:
@@ -483,7 +483,7 @@ def test_positions_that_go_while_their_topic_stands_are_noticed(monkeypatch: pyt
         group="readers", partitions=[TopicPartitions(topic="t", topic_id=groups.scenario.topic_id, partitions=[0])]
     )
     groups.scenario.admin.request(asked, lambda _reply: None, node=groups.coordinator.name)
-    with pytest.raises(InvariantViolated, match=r"17: n. says that group readers is at -1"):
+    with pytest.raises(InvariantViolated, match=r"group-safety: n. says that group readers is at -1"):
         groups.cluster.run(1.0)
 
 

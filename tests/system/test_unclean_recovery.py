@@ -74,7 +74,7 @@ def test_all_lose_their_power_and_the_longest_log_is_kept(seed: int, fsync: str)
     producer.sending = False
     scenario.cluster.run_until(lambda: producer.is_idle, 30, "every outcome is known")
     made_equal(scenario)
-    assert scenario.invariants.checks["21 recoveries"] == 3
+    assert scenario.invariants.checks["longest-log recoveries"] == 3
 
 
 def keep_names(at: SimulatedFolder) -> None:

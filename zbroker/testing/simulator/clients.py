@@ -430,7 +430,7 @@ class SimulatedConsumer(SimulatedClient):
 class LatestConsumer(SimulatedConsumer):
     """A consumer that starts at the latest record while others write.
 
-    Whenever it gets an answer, it is to miss nothing that was committed after its first call (invariant 22).
+    Whenever it gets an answer, it is to miss nothing that was committed after its first call.
 
     Attributes:
         checks: how many partitions it was told a beginning of.
@@ -464,7 +464,8 @@ class LatestConsumer(SimulatedConsumer):
         end, position = self._ends.get(folder, 0), reader.merger.position
         if position > end and not self._is_excused(folder, self._began):
             raise InvariantViolated(
-                f"22: {self.name} begins at {position} of {folder}, which ended at {end} at its first call"
+                f"latest-misses-nothing: {self.name} begins at {position} of {folder}, which ended at {end} at its "
+                "first call"
             )
 
 

@@ -76,10 +76,10 @@ class GroupDeliveries:
         self.checks += 1
         what = f"{member.name} hands out {span.first} to {span.next - 1} of {place.topic}/{place.partition}"
         if place not in member.owned_topic_ids or member.was_told_revoked(place):
-            raise InvariantViolated(f"17: {what}, which it has given up")
+            raise InvariantViolated(f"group-safety: {what}, which it has given up")
         for other in [] if member.may_be_fenced else self.members:
             if other is not member and other.may_deliver(place, topic_id) and not other.may_be_fenced:
-                raise InvariantViolated(f"17: {what}, which is {other.name}'s too")
+                raise InvariantViolated(f"group-safety: {what}, which is {other.name}'s too")
         _add_range(self.handed, (topic_id, place.partition), span)
 
     def on_processed(self, topic_id: str, partition: int, span: OffsetRange) -> None:
@@ -99,7 +99,7 @@ class GroupDeliveries:
         if not any(span.first <= offset <= span.next for span in spans):
             found = [(span.first, span.next) for span in spans]
             raise InvariantViolated(
-                f"17: {offset} of {topic_id}/{partition} is committed, and processed is only {found}"
+                f"group-safety: {offset} of {topic_id}/{partition} is committed, and processed is only {found}"
             )
 
     def not_delivered(self, topic_id: str, partition: int, first: int, end: int) -> str:
