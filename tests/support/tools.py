@@ -1,0 +1,21 @@
+"""What a test needs besides Python and the extra `test`."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from typing import NoReturn
+
+import pytest
+
+
+def missing(reason: str) -> NoReturn:
+    """Skips a test for want of a tool, or fails it where all must run: `tox -m full` sets `ZBROKER_TEST_ALL`."""
+    if os.environ.get("ZBROKER_TEST_ALL"):
+        pytest.fail(reason, pytrace=False)
+    pytest.skip(reason)
+
+
+def need(program: str) -> str:
+    """The path of a program that a test cannot do without."""
+    return shutil.which(program) or missing(f"{program} is not installed")
