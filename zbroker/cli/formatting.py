@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, TypeVar
 
 import click
 
+from zbroker._util.text import CONTROL
+from zbroker._util.text import escape_text as escape_text
+
 if TYPE_CHECKING:
     from rich.table import Table
 
 T = TypeVar("T")
 Row = Sequence[str]
-
-# Control characters (C0 and C1), line separators, and characters that change the direction of the text after them.
-_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ufeff\ud800-\udfff]")
-_SHORT_ESCAPES = {"\t": r"\t", "\n": r"\n", "\r": r"\r", "\0": r"\0"}
 
 
 # Numbers and times --------------------------------------------------------------------------------
@@ -107,28 +105,13 @@ def escape_bytes(data: bytes) -> bytes:
     return escape_text(data.decode("utf-8", "backslashreplace")).encode()
 
 
-def escape_text(text: str) -> str:
-    r"""Replaces control characters by escapes, so that the text stays on one line.
-
-    >>> print(escape_text("two\nlines"))
-    two\nlines
-    """
-    return _CONTROL.sub(_escape_character, text)
-
-
 def escape_json(line: bytes) -> bytes:
     r"""Replaces control characters in JSON by JSON's own escapes.
 
     >>> escape_json(b'"\x7f"')
     b'"\\u007f"'
     """
-    return _CONTROL.sub(lambda match: f"\\u{ord(match[0]):04x}", line.decode()).encode()
-
-
-def _escape_character(match: re.Match[str]) -> str:
-    character = match[0]
-    code = ord(character)
-    return _SHORT_ESCAPES.get(character) or (f"\\x{code:02x}" if code < 256 else f"\\u{code:04x}")
+    return CONTROL.sub(lambda match: f"\\u{ord(match[0]):04x}", line.decode()).encode()
 
 
 # Tables -------------------------------------------------------------------------------------------
