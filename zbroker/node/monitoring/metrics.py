@@ -6,7 +6,7 @@ never the broker.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import msgspec
@@ -81,6 +81,69 @@ class NodeMetrics(msgspec.Struct, frozen=True):
         return self.state == "serving" and not (self.disk_full or self.refuses or held_up)
 
 
+Samples = Iterable[tuple[Any, ...]]
+"""Each sample's label values, then its number."""
+
+NODE_METRICS: dict[str, tuple[str, Callable[[NodeMetrics], float | None]]] = {
+    "up": ("1 while the node serves", lambda node: node.state == "serving"),
+    "clients": ("connected clients", lambda node: node.clients),
+    "subscriptions": ("subscriptions of all clients", lambda node: node.subscriptions),
+    "disk_full": ("1 while the disk is full", lambda node: node.disk_full),
+    "disk_stalled_seconds": ("seconds since a write last finished, 0 while the disk works", lambda node: node.stalled),
+    "disk_free_bytes": ("free space on the node's disk", lambda node: node.disk_free),
+    "disk_full_in_seconds": (
+        "seconds until the disk is full at the present rate; absent if it is not filling up",
+        lambda node: None if node.disk_full_in is None else node.disk_full_in / 1000,
+    ),
+    "resident_memory_bytes": ("memory of the node's process", lambda _: resident_bytes()),
+    "controller": ("1 while the node is the controller", lambda node: node.controller),
+    "controller_epoch": ("epoch of the controller's election", lambda node: node.epoch),
+    "metadata_applied": ("offset up to which the metadata log is applied", lambda node: node.metadata_applied),
+    "leaderless_partitions": ("partitions of the cluster without a leader", lambda node: node.leaderless),
+    "nodes_down": ("fenced nodes of the cluster", lambda node: node.nodes_down),
+    "can_lose": ("how many more machines can fail now without harm", lambda node: node.can_lose),
+    "groups": ("consumer groups that this node coordinates", lambda node: node.groups),
+    "group_members": ("members of these groups", lambda node: node.group_members),
+    "group_rebalances_total": ("target assignments", lambda node: node.group_rebalances),
+    "group_commits_total": ("committed offsets", lambda node: node.group_commits),
+}
+"""Help text and value. A metric whose value is None is left out."""
+
+LABELLED_METRICS: dict[str, tuple[str, tuple[str, ...], Callable[[NodeMetrics], Samples]]] = {
+    "group_lag": (
+        "records between the committed offset and the high watermark",
+        ("group", "topic", "partition"),
+        lambda node: ((lag.group, lag.topic, lag.partition, lag.lag) for lag in node.lags),
+    ),
+    "finding": (
+        "1 for each problem",
+        ("code", "subject"),
+        lambda node: ((finding.code, finding.subject, 1) for finding in node.findings),
+    ),
+    "peer_linked": ("1 while the peer is linked", ("peer",), lambda node: node.peers.items()),
+    "dropped_total": ("dropped replies, requests and clients", ("reason",), lambda node: sorted(node.counters.items())),
+    "audit_events_total": (
+        "refused keys, forbidden requests, changes",
+        ("event",),
+        lambda node: sorted(node.audit_events.items()),
+    ),
+}
+"""Help text, labels and samples."""
+
+PARTITION_METRICS: dict[str, tuple[str, str]] = {
+    "log_start_offset": ("first offset in the log", "start"),
+    "high_watermark": ("first offset that is not committed", "high_watermark"),
+    "log_end_offset": ("offset of the next record", "end"),
+    "log_size_bytes": ("bytes on disk", "size"),
+    "leader": ("1 if this node leads", "leads"),
+    "in_sync_replicas": ("in-sync replicas if this node leads, else 0", "isr"),
+    "under_replicated": ("1 if this node leads and replicas are out of sync", "under_replicated"),
+    "records_in_total": ("records appended", "records_in"),
+    "bytes_in_total": ("bytes of batches appended", "bytes_in"),
+}
+"""Help text and the field of `PartitionMetrics`."""
+
+
 def collect(broker: Broker, sockets: ZmqListener, links: ZmqPeerTransport) -> NodeMetrics:
     """Takes a snapshot. Only the reactor's thread may call this."""
     partitions = [
@@ -137,104 +200,21 @@ def exposition(metrics: NodeMetrics) -> bytes:
 
 
 def families(metrics: NodeMetrics) -> Iterator[Any]:
-    """The metric families, for prometheus-client."""
+    """The metric families, for prometheus-client. A name that ends in `_total` is a counter."""
     from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
-    yield GaugeMetricFamily("zbroker_up", "1 while the node serves", value=float(metrics.state == "serving"))
-    yield GaugeMetricFamily("zbroker_clients", "connected clients", value=metrics.clients)
-    yield GaugeMetricFamily("zbroker_subscriptions", "subscriptions of all clients", value=metrics.subscriptions)
-    yield GaugeMetricFamily("zbroker_disk_full", "1 while the disk is full", value=float(metrics.disk_full))
-    yield GaugeMetricFamily(
-        "zbroker_disk_stalled_seconds",
-        "seconds since a write last finished, 0 while the disk works",
-        value=metrics.stalled,
-    )
-    if metrics.disk_free is not None:
-        yield GaugeMetricFamily("zbroker_disk_free_bytes", "free space on the node's disk", value=metrics.disk_free)
-    if metrics.disk_full_in is not None:
-        yield GaugeMetricFamily(
-            "zbroker_disk_full_in_seconds",
-            "seconds until the disk is full at the present rate; absent if it is not filling up",
-            value=metrics.disk_full_in / 1000,
-        )
-    yield GaugeMetricFamily("zbroker_resident_memory_bytes", "memory of the node's process", value=resident_bytes())
-    yield GaugeMetricFamily("zbroker_controller", "1 while the node is the controller", value=float(metrics.controller))
-    yield GaugeMetricFamily("zbroker_controller_epoch", "epoch of the controller's election", value=metrics.epoch)
-    yield GaugeMetricFamily(
-        "zbroker_metadata_applied", "offset up to which the metadata log is applied",
-        value=metrics.metadata_applied,
-    )  # fmt: skip
-    yield GaugeMetricFamily(
-        "zbroker_leaderless_partitions", "partitions of the cluster without a leader",
-        value=metrics.leaderless,
-    )  # fmt: skip
-    yield GaugeMetricFamily(
-        "zbroker_nodes_down",
-        "fenced nodes of the cluster",
-        value=metrics.nodes_down,
-    )
-    yield from group_families(metrics)
-    findings = GaugeMetricFamily("zbroker_finding", "1 for each problem", labels=("code", "subject"))
-    for finding in metrics.findings:
-        findings.add_metric((finding.code, finding.subject), 1)
-    yield findings
-    yield GaugeMetricFamily(
-        "zbroker_can_lose", "how many more machines can fail now without harm",
-        value=metrics.can_lose,
-    )  # fmt: skip
-    linked = GaugeMetricFamily("zbroker_peer_linked", "1 while the peer is linked", labels=("peer",))
-    for name, up in metrics.peers.items():
-        linked.add_metric((name,), float(up))
-    yield linked
-    labels = ("topic", "partition")
-    gauges = {
-        "log_start_offset": ("first offset in the log", "start"),
-        "high_watermark": ("first offset that is not committed", "high_watermark"),
-        "log_end_offset": ("offset of the next record", "end"),
-        "log_size_bytes": ("bytes on disk", "size"),
-        "leader": ("1 if this node leads", "leads"),
-        "in_sync_replicas": ("in-sync replicas if this node leads, else 0", "isr"),
-        "under_replicated": (
-            "1 if this node leads and replicas are out of sync",
-            "under_replicated",
-        ),
-    }
-    for name, (text, field) in gauges.items():
-        gauge = GaugeMetricFamily(f"zbroker_partition_{name}", text, labels=labels)
-        for sample in metrics.partitions:
-            gauge.add_metric((sample.topic, str(sample.number)), float(getattr(sample, field)))
-        yield gauge
-    for name, text, field in (
-        ("records_in", "records appended", "records_in"),
-        ("bytes_in", "bytes of batches appended", "bytes_in"),
-    ):
-        counter = CounterMetricFamily(f"zbroker_partition_{name}", text, labels=labels)
-        for sample in metrics.partitions:
-            counter.add_metric((sample.topic, str(sample.number)), getattr(sample, field))
-        yield counter
-    dropped = CounterMetricFamily("zbroker_dropped", "dropped replies, requests and clients", labels=("reason",))
-    for reason, count in sorted(metrics.counters.items()):
-        dropped.add_metric((reason,), count)
-    yield dropped
-    audit = CounterMetricFamily("zbroker_audit_events", "refused keys, forbidden requests, changes", labels=("event",))
-    for event, count in sorted(metrics.audit_events.items()):
-        audit.add_metric((event,), count)
-    yield audit
+    def family(name: str, text: str, labels: tuple[str, ...], samples: Samples) -> Any:
+        kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+        made = kind(f"zbroker_{name}", text, labels=labels)
+        for *values, number in samples:
+            made.add_metric([str(value) for value in values], float(number))
+        return made
 
-
-def group_families(metrics: NodeMetrics) -> Iterator[Any]:
-    """The metric families of consumer groups."""
-    from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
-
-    yield GaugeMetricFamily("zbroker_groups", "consumer groups that this node coordinates", value=metrics.groups)
-    yield GaugeMetricFamily("zbroker_group_members", "members of these groups", value=metrics.group_members)
-    yield CounterMetricFamily("zbroker_group_rebalances", "target assignments", value=metrics.group_rebalances)
-    yield CounterMetricFamily("zbroker_group_commits", "committed offsets", value=metrics.group_commits)
-    lags = GaugeMetricFamily(
-        "zbroker_group_lag",
-        "records between the committed offset and the high watermark",
-        labels=("group", "topic", "partition"),
-    )
-    for lag in metrics.lags:
-        lags.add_metric((lag.group, lag.topic, str(lag.partition)), lag.lag)
-    yield lags
+    for name, (text, read) in NODE_METRICS.items():
+        if (value := read(metrics)) is not None:
+            yield family(name, text, (), [(value,)])
+    for name, (text, labels, read_samples) in LABELLED_METRICS.items():
+        yield family(name, text, labels, read_samples(metrics))
+    for name, (text, field) in PARTITION_METRICS.items():
+        samples = ((partition.topic, partition.number, getattr(partition, field)) for partition in metrics.partitions)
+        yield family(f"partition_{name}", text, ("topic", "partition"), samples)
