@@ -1,10 +1,9 @@
-"""Whether a folder is free to become a node's data folder, or a backup.
+"""Checks that a folder is free to become a node's data folder or a backup.
 
-Owns one rule. Nobody's own things are mixed with zbroker's, so a folder has to be empty; but hardly any new one is.
-Volumes come with `lost+found`, network drives with `@eaDir` and `.snapshot`, desktops leave `.DS_Store` and
-`System Volume Information`, editors `notes~`. A list of these would never be complete. What they have in common is that
-nobody would name a file of their own so: things that people and programs put into a folder begin with a letter or
-digit, and have only those, dots, hyphens and underscores in their names. One such name, and the folder is in use.
+The folder must hold none of the user's files, but a new folder is rarely empty. Volumes come with `lost+found`, network
+drives with `@eaDir` and `.snapshot`, desktops leave `.DS_Store` and `System Volume Information`, editors `notes~`. No
+list of such names would be complete, so the rule is about the user's files instead: their names begin with a letter or
+digit and contain only letters, digits, dots, hyphens and underscores. One such name means that the folder is in use.
 """
 
 from __future__ import annotations
@@ -16,14 +15,14 @@ from pathlib import Path
 
 _PLAIN = re.compile(r"[^\W_][\w.-]*")
 SHOWN = 3
-"""How many names an error gives."""
+"""How many names an error lists."""
 
 
 def describe_contents(folder: Path, ours: Collection[str] = ()) -> str:
-    """What somebody keeps in a folder, in words that end a sentence; empty where it is free.
+    """Why the folder is in use, as the end of a sentence; empty if it is free.
 
     Args:
-        ours: names that are no obstacle.
+        ours: zbroker's own names, which are ignored.
 
     Raises:
         OSError: it cannot be read.
@@ -37,12 +36,12 @@ def describe_contents(folder: Path, ours: Collection[str] = ()) -> str:
 
 
 def _is_home(folder: Path) -> bool:
-    """Whether it is this user's home, or its owner's: a new one has nothing but hidden files."""
+    """Whether it is the home folder of this user or of its owner. A new home has only hidden files."""
     homes = [os.path.expanduser("~")]
     try:
         import pwd
 
         homes.append(pwd.getpwuid(folder.stat().st_uid).pw_dir)
-    except (ImportError, KeyError):  # Windows; an owner who has no name
+    except (ImportError, KeyError):  # Windows; an owner without an account
         pass
     return any(os.path.realpath(home) == os.path.realpath(folder) for home in homes)

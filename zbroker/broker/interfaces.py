@@ -24,7 +24,7 @@ Screen = Callable[[Response], Response]
 
 
 class RequestContext(msgspec.Struct, frozen=True):
-    """One request of a client: who asks, and the way back for the reply.
+    """One request of a client: its user, and the route for the reply.
 
     Attributes:
         client: the client's route. `delimited`: whether it sends a delimiter before each message.
@@ -47,10 +47,10 @@ class ClientTransport(Protocol):
         """Sends a reply, and a chunk of batches behind it; the body must not change afterwards."""
 
     def publish(self, subject: bytes, head: Push | ClusterChange, batch: Buffer | None = None) -> None:
-        """Pushes to those who subscribed; the batch must not change afterwards."""
+        """Pushes to subscribers; the batch must not change afterwards."""
 
     def has_subscribers(self, subject: bytes) -> bool:
-        """Whether anybody subscribed to the subject."""
+        """Whether the subject has subscribers."""
 
     def unread_bytes(self, client: bytes | None) -> int:
         """Bytes of chunks sent and not yet taken, by one client or (None) by all together."""
@@ -60,13 +60,13 @@ class ClientTransport(Protocol):
 
 
 class PeerTransport(Protocol):
-    """How a broker reaches the other nodes. No call blocks; a message may be lost, or come late, without a word."""
+    """How a broker reaches the other nodes. No call blocks; a message may be lost or delayed without notice."""
 
     def send(self, node: str, lane: Literal["control", "data"], frames: Sequence[Buffer]) -> None:
         """Sends frames, which must not change afterwards."""
 
     def connect(self, node: str, host: str, port: int) -> None:
-        """A node that the configuration does not name greeted: it is reached at this base port from now on."""
+        """A node that the configuration does not name sent a handshake: it is reached at this base port from now on."""
 
     def try_address(self, node: str, host: str, port: int, now: int) -> None:
         """A node of the configuration that does not hear this one says where it is, again and again: it may have moved.
@@ -113,9 +113,9 @@ class BrokerSettings(msgspec.Struct, frozen=True, kw_only=True):
     cluster_name: str
     disk_id: str
     incarnation: int = 1
-    """Which start of a node this is: larger for each start on one disk, never the same on two disks."""
+    """Identifies this run of the node. It grows with each restart on one disk, and differs between disks."""
     clean_shutdown_token: int = 0
-    """The token that the disk had when it was last stopped in order, with all that was written on disk; 0 for none.
+    """The token that the disk had at its last clean shutdown, with all that was written on disk; 0 for none.
 
     It tells of the last stop only if the disk has it still; see `zbroker.metadata.rollback_protection`.
     """
@@ -127,7 +127,7 @@ class BrokerSettings(msgspec.Struct, frozen=True, kw_only=True):
     stall_timeout: int = 10_000
     """How long writes may wait without any that ends before the disk is taken for stalled.
 
-    A card or a network disk that is busy takes seconds. Who is taken for stalled by mistake leads less for a moment.
+    A card or a network disk that is busy takes seconds. A false alarm only moves leaderships for a moment.
     """
 
     host: str

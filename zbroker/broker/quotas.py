@@ -45,7 +45,7 @@ class FetchQuota:
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing is being read and nobody waits."""
+        """Whether nothing is being read and no fetch waits."""
         return not (self._reading or self._reading_total or self._waiting)
 
     def acquire(self, client: bytes, size: int, start: Callable[[], None]) -> None:
@@ -54,7 +54,7 @@ class FetchQuota:
             self._start(client, size, start)
         else:
             self._waiting.setdefault(client, deque()).append((size, start))
-            self._start_waiting(client)  # who asks again has taken a chunk, as a rule
+            self._start_waiting(client)  # a client that asks again has usually read a chunk
 
     def release(self, client: bytes, size: int) -> None:
         """A chunk that was asked for has been read and handed to the transport."""
@@ -67,7 +67,7 @@ class FetchQuota:
         self._start_waiting(client)
 
     def on_tick(self) -> None:
-        """Clients take their chunks without a word: looks who has room now."""
+        """Checks which clients have room now, since they do not acknowledge the chunks that they read."""
         for client in list(self._waiting):
             self._start_waiting(client)
 

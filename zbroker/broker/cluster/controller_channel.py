@@ -1,8 +1,8 @@
 """Requests of this node to the controller, wherever that is: its own, and those that it passes on for clients.
 
-Owns who waits for the controller's answer. A request is repeated to whoever is the controller until it is answered, for
+Owns the requests that await a reply. A request is repeated to the current controller until it is answered, for
 messages may be lost and controllers change; every request is made so that the same again does no harm. An answer takes
-effect once this node has applied the metadata that it goes by: so whoever hears it here sees what it says.
+effect once this node has applied the metadata that it goes by: so the caller sees its effect here.
 
 ======== ======================================== ======== ========================================================
 state    on                                       next     effect
@@ -15,12 +15,12 @@ answered the metadata are applied so far          done     told the result, or t
 answered they are not after `APPLY_TIMEOUT_MS`    asked    asked again: no controller can have meant that answer
 ======== ======================================== ======== ========================================================
 
-Any node answers questions about topics from the metadata that it has applied. Where these are behind, whoever knows
+Any node answers questions about topics from the metadata that it has applied. If these are stale, a node that knows
 better refuses what they name, and the client asks again; but "there is no such topic" ends the matter. So before a node
 says that, it asks the controller how far the metadata are committed, and applies them up to there (`when_caught_up`).
 
-On the other side, a request that another node's start repeats is decided once: it is answered again as it was, or once
-its decision is committed. An answer never goes to another start than the one that asked, for each counts from one.
+On the other side, a request that a peer's incarnation repeats is decided once: it is answered again as it was, or once
+its decision is committed. Only the incarnation that asked gets the answer, since each counts from one.
 """
 
 from __future__ import annotations
@@ -77,9 +77,9 @@ class ControllerChannel:
         """What the present start of each other node was answered, by its incarnation; None while that is decided."""
         self._last_number = 0
         self._catching_up: list[OnConfirmed] = []
-        """Who waits for the metadata to be as new as a request, and came before the controller was asked for that."""
+        """Callbacks that wait for current metadata, and were added before the controller was asked."""
         self._catching_up_next: list[OnConfirmed] = []
-        """The same of those who came later: the next question is for them."""
+        """Callbacks that were added later, and wait for the next question."""
         self._now = self._wall = 0
 
     def ask(self, request: ControllerRequest, on_result: OnResult, now: int, *, timeout: int | None = None) -> None:
@@ -136,7 +136,7 @@ class ControllerChannel:
         self._controller_service.handle(sender, message.request, on_result, wall)
 
     def _replies_to(self, sender: str, incarnation: int) -> dict[int, ForwardedReply | None]:
-        """What one start of a node was answered; what earlier ones were is forgotten."""
+        """The replies to one incarnation of a node. Those to earlier incarnations are forgotten."""
         known, replies = self._replies.get(sender, (0, {}))
         if known != incarnation:
             replies = {}

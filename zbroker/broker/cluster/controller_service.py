@@ -1,9 +1,9 @@
 """The controller: takes requests that only the controller decides, and does what it owes the cluster by itself.
 
-Owns who is taken for dead, and when, and who belongs to the cluster by the nodes' files. Works only while this node
+Owns when a node is fenced, and which nodes belong to the cluster by their files. Works only while this node
 leads the metadata and is ready. Every decision is made on the draft, by the pure functions of `zbroker.metadata`, and
 answered once it is committed: a refusal too, for it may go by what is not committed yet. Never acts on a decision:
-whoever is concerned does, once it has applied it.
+each node does, once it has applied it.
 
 Evidence of death, either is enough:
 
@@ -60,13 +60,13 @@ from zbroker.replication.high_watermark import is_majority
 from zbroker.units import format_size
 
 CONNECTIONS_REFUSED_MS = 500
-"""How long the word of a node that another is gone counts; it is repeated while it is true."""
+"""How long a report that a node is gone counts; it is repeated while it is true."""
 PREFERRED_ELECTION_MS = 5000
 """How often it is looked whether leaderships can go back to the preferred replicas."""
 PREFERRED_ELECTION_STEP_MS, PREFERRED_ELECTION_STEPS = 100, 20
 """They go back in steps: of so many one at a time, so that clients follow a few and not all at once.
 
-Each once until all are back: who gives one up at once has the time to mend that its replica needs, and holds up nobody.
+Each moves once a round, so a node that resigns at once has time to mend its replica and does not delay the others.
 """
 MEMBERSHIP_CHECK_MS = 500
 """How often it is looked whether the nodes' files name other voters or nodes than the metadata have."""
@@ -120,9 +120,9 @@ class ControllerService:
         self._checked_changes = -1
         """Up to which change of the draft there is nothing left to do."""
         self._previous_controller: str | None = None
-        """Who was the controller before this node."""
+        """The controller before this node."""
         self._refused_connections: dict[str, dict[str, tuple[int, int]]] = {}
-        """Who says that a node is gone: by node and by who says so, its start and when that was said."""
+        """Reports that a node is gone, by node and reporter: the node's incarnation and the time of the report."""
         self._refused_since: dict[str, int] = {}
         """Since when nodes' ports refuse this node's own connects."""
         self._down_since: dict[str, int] = {}
@@ -175,7 +175,7 @@ class ControllerService:
                 self._quorum.propose(records, lambda _: None, self._wall)
 
     def _report_recoveries(self, draft: ClusterState, records: Sequence[MetadataRecord]) -> None:
-        """What an operator should know of the partitions that nobody is known to have whole."""
+        """What an operator should know of the partitions with no replica that is known to be complete."""
         for record in records:
             if not isinstance(record, UncleanRecoveryStarted | UncleanLeaderElected):
                 continue
@@ -198,7 +198,7 @@ class ControllerService:
             self._refused_since.pop(node, None)
 
     def on_connections_refused(self, reporter: str, nodes: Mapping[str, int], now: int) -> None:
-        """A node says whose ports refuse its connects, each with the start in which it knew that node."""
+        """A node reports which peers refuse its connections, each with the incarnation that it knew."""
         self._now = now
         known = self._quorum.cluster_state.nodes
         for node, incarnation in nodes.items():
@@ -334,7 +334,7 @@ class ControllerService:
     # Decisions ---
 
     def register_node(self, draft: ClusterState, node: str, request: RegisterNode) -> Sequence[MetadataRecord]:
-        """A node's start is registered, unless another one counts."""
+        """Registers a node's incarnation, unless another one has the better claim."""
         peer = self._peers.by_name.get(node)
         linked = None if peer is None or peer.handshake is None else peer.handshake.disk_id
         if peer is not None and (peer.incarnation, linked) != (request.incarnation, request.disk_id):
@@ -362,12 +362,12 @@ class ControllerService:
         if known is None or known.disk_id == request.disk_id:
             return False
         if draft.replacing_voter == node or node in draft.voters:
-            return False  # a person has said which disk it is
+            return False  # an operator has chosen the disk
         is_elsewhere = (known.host, known.port) != (request.host, request.port)
         return is_elsewhere and self._now - self._down_since.get(node, self._now) < REPLACED_MS
 
     def _has_handshake_with(self, node: str, tokens: Sequence[int]) -> bool:
-        """Whether a node's greeting has the same tokens: one that its disk lacks would keep it out for ever."""
+        """Whether a node's handshake has the same tokens: one that its disk lacks would keep it out for ever."""
         peer = self._peers.by_name.get(node)
         return peer is None or (peer.handshake is not None and peer.handshake.disk_tokens == list(tokens))
 
@@ -391,7 +391,7 @@ class ControllerService:
         if registered is None:
             return ()
         disk, later = self._quorum.voter_set.disk_ids.get(node), request.incarnation > registered.incarnation
-        # Who could keep nothing from its start on was never registered, and the start that was is over.
+        # An incarnation whose disk stalled from the outset never registered, and the registered one has ended.
         replaced = request.stalled and disk == registered.disk_id and later
         if registered.incarnation != request.incarnation and not replaced:
             return ()
@@ -423,7 +423,7 @@ class ControllerService:
         return self._check_limits(draft, topic_alteration.alter_topic(draft, request))
 
     def change_voters(self, draft: ClusterState, _node: str, request: ChangeVoters) -> Sequence[MetadataRecord]:
-        """Who votes is changed. What a link remembers of the disk of a node that is gone does not count."""
+        """Changes the voters. What a link remembers of the disk of a node that is gone does not count."""
         quorum, since = self._quorum, self._now - self._settings.session_timeout
         disks = {
             node: disk

@@ -1,8 +1,8 @@
-"""Nodes that are taken for somebody else: two of one name, those of another cluster, and wrong addresses.
+"""Tracks nodes with a duplicate name, nodes of other clusters, and wrong addresses.
 
-Owns what is known of them, and tells a node that another has its name. Two of one name are both there where the one
-that counts is heard long after the other began to greet: a machine that was replaced, or a message that came late, does
-not look like that. Never decides which of the two counts: `peer_connections` does.
+Tells a node when another has its name. Two nodes with one name are both alive if the rightful one is still heard long
+after the other's first handshake; a replaced machine or a late message does not look like that. `peer_connections`
+decides which of the two is the rightful one.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ from zbroker.protocol.peer_messages import Handshake, NameInUse
 from zbroker.units import Address
 
 DUPLICATE_AFTER_MS = 4000
-"""How long a node greets under another's name before it counts as a second one: longer than messages are late."""
+"""How long a node uses another's name before it counts as a duplicate: longer than a message can be delayed."""
 HEARD_MS = 2000
-"""How lately the one that counts was heard then."""
+"""How recently the rightful node must have been heard by then."""
 NOTIFY_MS = 500
-"""How often the second one is told."""
+"""How often the duplicate is told."""
 FORGET_AFTER_MS = 60_000
-"""How long it is remembered after its last word."""
+"""How long it is remembered after its last message."""
 
 
 class DuplicateNode(msgspec.Struct):
-    """A node that greets under another's name.
+    """A node whose handshakes carry another node's name.
 
     Attributes:
-        incarnation: its start. `address`: where it says to be.
+        address: the address in its handshake.
         rightful_address: where the node is whose name it is.
         copied: both run on the same data folder, of which one is a copy.
-        since, heard_at, notified_at: when it first and last greeted, and when it was last told; ms, monotonic.
+        since, heard_at, notified_at: its first and last handshake, and when it was last told; ms, monotonic.
         are_both_alive: both are there.
     """
 
@@ -61,13 +61,13 @@ class IdentityConflicts:
     Attributes:
         duplicates: by the name that they share with another node.
         foreign_nodes: nodes of other clusters, by name.
-        misdirected: whom others look for at this node's address, with who does and when they last did.
+        misdirected: by node that peers expect at this node's address: those peers, and when each last tried.
     """
 
     def __init__(self, peer_transport: PeerTransport, encode_envelope: Callable[[int], bytes]) -> None:
         """
         Args:
-            encode_envelope: what precedes each message to one start of a node.
+            encode_envelope: what precedes each message to one incarnation of a node.
         """
         self.duplicates: dict[str, DuplicateNode] = {}
         self.foreign_nodes: dict[str, ForeignNode] = {}

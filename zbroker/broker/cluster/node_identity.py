@@ -1,9 +1,9 @@
-"""Whether this node's disk and name are its own: by what peers say, and by this node's own metadata log.
+"""Checks that this node's disk is not rolled back and that no other node has its name.
 
-A disk that went back, as a data folder that was put back from a copy does, is found out by whoever has a newer token of
-it: every peer by its own metadata log, before it takes anything from this node or counts its vote, and the controller
-by all that is committed. Owns what peers said against this node. That counts once it is said twice: the first time may
-have been on its way for long, or may have come out of a flipped bit.
+A rolled-back disk, such as a data folder restored from a copy, is detected by any node that knows a newer token of it.
+Each peer checks against its own metadata log before it accepts this node's messages or counts its vote, and the
+controller checks against all that is committed. A peer's objection counts only when it is repeated: a single message
+may be stale or corrupt.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from zbroker.units import Address
 
 
 class NodeIdentity:
-    """One node's own.
+    """The identity of this node.
 
     Attributes:
-        disk_tokens: what its disk keeps of its history.
+        disk_tokens: the tokens that record the disk's history.
         error: why the node cannot take part.
-        name_conflict: what a peer said last of another node that has this one's name.
-        missing_token: a token that the disk had before it went back, while the node votes alone; 0 for none.
+        name_conflict: the latest report that another node has this node's name.
+        missing_token: a token that the disk lost in a rollback, if this node is the only voter; 0 for none.
     """
 
     def __init__(self, settings: BrokerSettings, quorum: MetadataQuorum, storage: Storage, new_id: NewId) -> None:
@@ -39,51 +39,51 @@ class NodeIdentity:
 
     @property
     def is_current(self) -> bool:
-        """Whether the metadata have this start, and as one that is up."""
+        """Whether the metadata show this incarnation as registered and up."""
         settings, metadata = self._settings, self._quorum.cluster_state
-        mine = metadata.nodes.get(settings.node)
+        registered = metadata.nodes.get(settings.node)
         return (
-            mine is not None
-            and (mine.incarnation, mine.disk_id) == (settings.incarnation, settings.disk_id)
+            registered is not None
+            and (registered.incarnation, registered.disk_id) == (settings.incarnation, settings.disk_id)
             and metadata.is_up(settings.node)
         )
 
     @property
     def tokens(self) -> tuple[int, ...]:
-        """What this node greets others with."""
+        """The disk tokens that this node sends in its handshakes."""
         return self.disk_tokens.tokens
 
     def known_token(self, disk_id: str) -> int | None:
-        """The newest token of any disk, as far as this node's metadata log says."""
+        """The newest token of a disk in this node's metadata log."""
         return self._quorum.disk_token(disk_id)
 
     def is_disk_of(self, node: str, disk_id: str) -> bool:
-        """Whether a node is on that disk, as far as this node's metadata say."""
+        """Whether a node is on that disk, according to this node's metadata."""
         metadata = self._quorum.cluster_state
         registered = metadata.nodes.get(node)
         known = None if registered is None else registered.disk_id
         return metadata.voters.get(node, known) == disk_id
 
     def is_registered(self, node: str, incarnation: int) -> bool:
-        """Whether that start of a node is up, as far as this node's metadata say."""
+        """Whether that incarnation of a node is up, according to this node's metadata."""
         metadata = self._quorum.cluster_state
         return metadata.is_up(node) and metadata.nodes[node].incarnation == incarnation
 
     def on_name_conflict(self, message: NameInUse) -> None:
-        """A peer says that another node has this one's name; where that one is registered, this one ends."""
+        """A peer reports that another node has this node's name. If the other is registered, this node fails."""
         before, self.name_conflict = self.name_conflict, message
         if message.is_registered and before == message and not self.is_current:
             self.error = name_taken_error(self._settings, message)
 
     def is_only_voter(self, node: str) -> bool:
-        """Whether a node is the only voter, as far as this node's metadata log says."""
+        """Whether a node is the only voter, according to this node's metadata log."""
         return list(self._quorum.voter_set.voters) == [node]
 
     def on_known_token(self, node: str, known: int, *, alone: bool) -> bool:
-        """A peer says which token it knows of this node's disk, 0 for none; whether it is to be asked again.
+        """Checks the token that a peer knows of this node's disk (0 for none). Returns whether to ask it again.
 
         Args:
-            alone: this node is the only voter, as the peer knows. An old copy may say so of a cluster that has more.
+            alone: the peer knows this node as the only voter. An old copy's own log may be wrong about that.
         """
         if not known or not is_rolled_back(self.tokens, known):
             self._reported_tokens.pop(node, None)
@@ -99,7 +99,7 @@ class NodeIdentity:
 
 
 def name_taken_error(settings: BrokerSettings, message: NameInUse) -> NameTaken:
-    """What a person is told who has started two nodes of one name."""
+    """The error for an operator who has started two nodes with the same name."""
     node, here, there = (settings.node, Address(settings.host, settings.port), Address(message.host, message.port))
     if message.disk_was_copied:
         return NameTaken(

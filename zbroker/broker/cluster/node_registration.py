@@ -1,13 +1,12 @@
-"""This node's place in the metadata: its start is registered there, and its disk's token renewed.
+"""Registers this node's incarnation in the metadata, and renews its disk's token.
 
-Owns when the controller is asked, and with which token of the disk. Whether the disk and the name are this node's own,
-`node_identity` knows.
+Owns when the controller is asked, and with which token. `node_identity` checks the disk and the name.
 
 ========== ============================================ ========== ===================================================
 state      on                                           next       effect
 ========== ============================================ ========== ===================================================
-absent     the metadata have a cluster, and not this    registering a new token is saved, then proposed with the start
-           start as one that is up
+absent     the metadata have a cluster, and not this    registering a new token is saved, then proposed in the request
+           incarnation as up
 registering it is committed                              registered
 registering the disk does not continue what is committed failed     the node stops
 registered it is fenced: it was silent for too long     absent
@@ -39,7 +38,7 @@ class NodeRegistration:
     """One node's own. See the module for its states.
 
     Attributes:
-        had_clean_shutdown: the stop before this start was in order: all that was written then is on disk.
+        had_clean_shutdown: the previous shutdown was clean: all that was written then is on disk.
     """
 
     def __init__(
@@ -54,7 +53,7 @@ class NodeRegistration:
     ) -> None:
         """
         Args:
-            handshake_all: greets all peers anew.
+            handshake_all: sends all peers a new handshake.
         """
         self.had_clean_shutdown = False
         self._settings = settings
@@ -68,7 +67,7 @@ class NodeRegistration:
         self._is_recovering_quorum = False
         self._next_renewal = self._now = 0
         self._deregistration: tuple[int, OnResult] | None = None
-        """Until when this node's leave waits for its token to be saved, and who is told then."""
+        """The deadline and the callback of a deregistration that waits for its token to be saved."""
 
     # Time and metadata ---
 
@@ -77,7 +76,7 @@ class NodeRegistration:
         self._now = now
         self._identity.disk_tokens.on_event(completion)
         if self._identity.disk_tokens.has_listeners:
-            self._handshake_all()  # the controller takes a token from who has greeted it with that
+            self._handshake_all()  # the controller accepts only a token that it has seen in a handshake
             self._identity.disk_tokens.notify()
         if isinstance(completion.request, LoadDiskTokens):
             self.had_clean_shutdown = self._identity.tokens[-1:] == (self._settings.clean_shutdown_token,)
@@ -92,7 +91,7 @@ class NodeRegistration:
             self._on_deregistered(ControllerResult(0))
 
     def register_or_renew(self, now: int) -> None:
-        """Registers this start where that is wanted, and renews the disk's token."""
+        """Registers this incarnation if needed, and renews the disk's token."""
         self._now = now
         settings, metadata = self._settings, self._quorum.cluster_state
         replaced = metadata.voters.get(settings.node, settings.disk_id) != settings.disk_id
@@ -106,7 +105,7 @@ class NodeRegistration:
             self._renew()
 
     def _recover_from_copy(self) -> None:
-        """Nobody else can say what was decided since the copy was made: that is given up, and no records are."""
+        """No other node knows what was decided since the copy was made. Those decisions are lost; records are not."""
         known = self._quorum.cluster_state.disk_tokens.get(self._settings.disk_id, 0)
         if not self._is_recovering_quorum:
             self._is_recovering_quorum = True

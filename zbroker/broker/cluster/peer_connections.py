@@ -1,30 +1,30 @@
-"""The other nodes as this one knows them: who is in which start, on which disk, and whether they know this start.
+"""The links to the other nodes: each peer's incarnation and disk, and whether it knows this node's incarnation.
 
-Owns the envelope of every message between nodes. A peer's messages are taken only from the start that it greeted with,
-for this very start and this very cluster; whatever else comes is a leftover of an earlier process or of another
-cluster: it is dropped and counted. Never looks into a message but a greeting.
+Owns the envelope of every message between nodes. A message is accepted only from the incarnation in the peer's
+handshake, and only if it is addressed to this incarnation and this cluster. Anything else is left over from an earlier
+process or another cluster, and is dropped and counted. Only handshakes are read here.
 
-A disk that went back, as a data folder does that was put back from a copy, has forgotten votes and records: nothing
-that its node says is believed. This node's metadata log tells; see `zbroker.metadata.rollback_protection`. So nobody is
-spoken to before that log is read.
+A rolled-back disk, such as a data folder restored from a copy, has forgotten votes and records, so its node's messages
+are ignored. This node's metadata log shows the rollback (see `zbroker.metadata.rollback_protection`), so no link opens
+before that log is read.
 
-========= ================================== ========= =============================================================
-a peer is on                                 next      effect
-========= ================================== ========= =============================================================
-unknown   its greeting                       greeted   answered with a greeting at once, unless it knows this start
-greeted   a greeting that names this start   linked    messages go out
-linked    a greeting of another start        greeted   who talked to the earlier start is told
-any       a greeting of an earlier start on  same      dropped
+========= ======================================== ========= =======================================================
+a peer is on                                       next      effect
+========= ======================================== ========= =======================================================
+unknown   its handshake                            greeted   a handshake goes back, unless it knows this incarnation
+greeted   a handshake that names this incarnation  linked    messages go out
+linked    a handshake of another incarnation       greeted   `on_linked` is called
+any       a handshake of an earlier incarnation on same      dropped
           the same disk
-any       a greeting of another start, on a    same      dropped; it is told the token that its disk lacks
-          disk that went back
-linked    a greeting of another start, while   same      dropped: there are two of one name, and the other is told
-          this one is there                              so; unless the other is on the node's own disk by the
-                                                         metadata, or belongs to a cluster, and this one does not
-========= ================================== ========= =============================================================
+any       a handshake of another incarnation, on a same      dropped; it is told the token that its disk lacks
+          rolled-back disk
+linked    a handshake of another incarnation,      same      dropped, and the sender is told that its name is taken;
+          while the linked one is alive                      unless the metadata show the sender on the node's disk,
+                                                             or only the sender belongs to a cluster
+========= ======================================== ========= =======================================================
 
-Greetings go out every `HANDSHAKE_MS` until the peer is linked and heard, then every `LINKED_HANDSHAKE_MS`, so that a
-peer that lost this start's greeting learns of it.
+Handshakes go out every `HANDSHAKE_MS` until the peer is linked and heard, then every `LINKED_HANDSHAKE_MS`, in case the
+peer has lost one.
 """
 
 from __future__ import annotations
@@ -59,11 +59,11 @@ from zbroker.protocol.peer_messages import (
 HANDSHAKE_MS = 100
 LINKED_HANDSHAKE_MS = 2000
 ALIVE_MS = 500
-"""How long after its last word a start is taken for alive, unless its port refuses."""
+"""How long after its last message a peer counts as alive, unless its port refuses."""
 SILENT_MS = 2500
-"""How long after its last word, greetings included, a peer counts as silent: longer than between two greetings."""
+"""How long after its last message or handshake a peer counts as silent: longer than between two handshakes."""
 TICK_MAX_MS = 500
-"""How much silence counts between two ticks: in a longer pause this node itself did not run, and heard nobody."""
+"""How much silence counts between two ticks: in a longer pause this node itself did not run."""
 
 Received = tuple[str, int, Peer, Sequence[Frame]]
 
@@ -72,20 +72,20 @@ class PeerConnection(msgspec.Struct):
     """One peer.
 
     Attributes:
-        incarnation: the start that it greeted with, 0 before.
-        handshake: its last greeting.
+        incarnation: from its handshake, 0 before the first.
+        handshake: its last handshake.
         cluster: its cluster's id, empty where it has none.
-        knows_this_start: it knows this node's start.
+        knows_this_incarnation: it knows this node's incarnation.
         refuses_connections: its port refused this node's last connect.
-        heard_at: when it last said anything but a greeting; ms, monotonic.
-        silence: since it last said anything, greetings included; ms in which this node ran.
-        handshake_at: when it was last sent a greeting; ms, monotonic.
+        heard_at: when it last sent anything but a handshake; ms, monotonic.
+        silence: since its last message or handshake; ms in which this node ran.
+        handshake_at: when it was last sent a handshake; ms, monotonic.
     """
 
     incarnation: int = 0
     handshake: Handshake | None = None
     cluster: str = ""
-    knows_this_start: bool = False
+    knows_this_incarnation: bool = False
     refuses_connections: bool = False
     heard_at: int = -1_000_000
     silence: int = 0
@@ -93,8 +93,8 @@ class PeerConnection(msgspec.Struct):
 
     @property
     def linked(self) -> bool:
-        """Whether both know each other's start."""
-        return self.incarnation != 0 and self.knows_this_start
+        """Whether both know each other's incarnation."""
+        return self.incarnation != 0 and self.knows_this_incarnation
 
 
 class PeerConnections:
@@ -102,12 +102,12 @@ class PeerConnections:
 
     Attributes:
         cluster: this node's cluster id, empty before it has one.
-        lacks_first_voters: this disk does not know who voted first.
-        is_open: others are spoken to, and heard.
+        lacks_first_voters: this disk does not know the initial voters.
+        is_open: messages are sent and accepted.
         dropped: what was dropped, by reason.
         findings: what this node finds wrong with itself, for the others to know.
         topic_count: how many the cluster has, -1 before that is known; for nodes of other clusters to know.
-        identity_conflicts: who says to be somebody else.
+        identity_conflicts: nodes with a duplicate name, a wrong address or another cluster.
     """
 
     def __init__(
@@ -120,7 +120,7 @@ class PeerConnections:
     ) -> None:
         """
         Args:
-            on_linked: told a peer's name when it is linked, or in another start.
+            on_linked: told a peer's name when it is linked, or has a new incarnation.
             identity: what is known of this node's disk and name, and of other disks; asked once this is open.
         """
         self.is_open = False
@@ -166,7 +166,7 @@ class PeerConnections:
         return known[2]
 
     def _encode_envelope(self, to: int) -> bytes:
-        """What precedes each message to one start of a node."""
+        """What precedes each message to one incarnation of a node."""
         settings = self._settings
         return peer_messages.encode(
             Envelope(peer_messages.PEER_VERSION, self.cluster, settings.node, settings.incarnation, to)
@@ -266,13 +266,13 @@ class PeerConnections:
             return False
         was = (peer.linked, peer.incarnation)
         if is_another:
-            peer.knows_this_start = False
+            peer.knows_this_incarnation = False
         peer.incarnation = envelope.incarnation
         peer.handshake, peer.cluster = handshake, envelope.cluster
         peer.refuses_connections = False
         peer.silence = 0
-        peer.knows_this_start = peer.knows_this_start or handshake.peer_incarnation == settings.incarnation
-        if not peer.knows_this_start or was[1] != peer.incarnation:
+        peer.knows_this_incarnation = peer.knows_this_incarnation or handshake.peer_incarnation == settings.incarnation
+        if not peer.knows_this_incarnation or was[1] != peer.incarnation:
             self._send_handshake(name, peer)
         if (peer.linked, peer.incarnation) != was:
             self._on_linked(name)
@@ -288,7 +288,7 @@ class PeerConnections:
             self._peer_transport.try_address(name, *place, self._now)
 
     def _keeps_present(self, name: str, peer: PeerConnection, envelope: Envelope, other: Handshake) -> bool:
-        """Whether the start that is linked is there, and counts for as much as one that greets in its place."""
+        """Whether the linked incarnation is alive, and has as good a claim to the name as the newcomer."""
         present = peer.handshake
         if present is None or not peer.linked:
             return False
@@ -302,11 +302,11 @@ class PeerConnections:
         return peer.linked and not peer.refuses_connections and peer.silence < SILENT_MS
 
     def _refuse_rolled_back(self, name: str, peer: PeerConnection, incarnation: int, handshake: Handshake) -> None:
-        """A node's disk went back: it hears which token it lacks, and who was there before it stays."""
+        """A peer's disk is rolled back. It is told which token it lacks, and the link stays as it was."""
         self.dropped["went_back"] += 1
         refused = PeerConnection(incarnation=incarnation, handshake=handshake)
         if peer.incarnation in (0, incarnation):
-            peer.incarnation, peer.knows_this_start, peer.handshake = 0, False, handshake
+            peer.incarnation, peer.knows_this_incarnation, peer.handshake = 0, False, handshake
         self._send_handshake(name, refused)
 
     # Links and time ---
@@ -329,7 +329,7 @@ class PeerConnections:
             peer.refuses_connections = event == "gone"
             if peer.refuses_connections:
                 peer.heard_at = -1_000_000
-                peer.silence = SILENT_MS  # whoever is there next has to say something first
+                peer.silence = SILENT_MS  # silent until its next message
             if event == "up" and not peer.linked:
                 peer.handshake_at = -1_000_000
 

@@ -162,8 +162,8 @@ class GroupService:
             return shard
         if leader == self._settings.node:
             raise NotReady(f"this node is about to coordinate {what}; try again in a moment")
-        who = "no node coordinates" if leader is None else f"node {leader!r} coordinates"
-        raise NotCoordinator(f"{who} {what} now", leader=leader)
+        coordinates = "no node coordinates" if leader is None else f"node {leader!r} coordinates"
+        raise NotCoordinator(f"{coordinates} {what} now", leader=leader)
 
     # Answers ---
 

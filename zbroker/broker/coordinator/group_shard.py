@@ -23,7 +23,7 @@ EXPIRE_OFFSETS_MS = 60_000
 
 
 class Requester:
-    """A request of a group: whom to answer, and whether it is counted as in flight."""
+    """A request of a group: where the reply goes, and whether it is counted as in flight."""
 
     __slots__ = ("counted", "to")
 

@@ -90,7 +90,7 @@ COMMIT_TIMEOUT_MS = 10_000
 """How long an answer waits for what it rests on to be committed."""
 
 Requester = Any
-"""Whom to answer: the state machine's own."""
+"""Where a reply goes. Its type is the state machine's choice."""
 
 
 Decisions = tuple[Sequence[EncodedRecord], Sequence[tuple[Requester, Response]]]
@@ -260,7 +260,7 @@ class ReplicatedState:
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing is due by time, nobody waits, and nothing is to be read."""
+        """Whether nothing is due by time, no request waits, and nothing is to be read."""
         if self.is_loaded:
             return self.machine.is_idle and not self._delayed
         return self._leader is None and not self._is_reading and self._applied >= self._partition.high_watermark

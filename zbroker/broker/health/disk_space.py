@@ -2,7 +2,7 @@
 
 Owns the estimate. How far ahead a rate is believed goes by how long it has held: one of the last minute says something
 of the next twenty, and nothing of the next week. So a burst is no alarm on a large disk, and one on a small disk is.
-Never looks at a disk: whoever does tells.
+The node's disk monitor supplies the measurements.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class DiskSpace:
         self._coarse: deque[FreeSpace] = deque(maxlen=120)
 
     def record(self, free: int, now: int) -> None:
-        """Somebody has looked."""
+        """Takes a measurement."""
         self.free = free
         present = FreeSpace(now, free)
         self.full_in = min(

@@ -3,7 +3,7 @@
 A volume that stalls, or a network file system whose server is gone, fails nothing: requests begin and do not end. The
 node's heartbeats go on all the same, and others would wait for its acknowledgements for ever. So they would where its
 metadata log is refused room: it hears of no new topic and of no new leader, itself among them. Owns the evidence, and
-this node's word to the others. Never decides who leads instead.
+this node's report to the controller, which chooses the new leaders.
 
 ======= ============================================== ======= =========================================================
 a disk  on                                             next    effect
@@ -139,7 +139,7 @@ class DiskStallDetector:
                 self._report("disk_answers")
         if not stalled:
             return
-        # Again and again: whether this start is registered as up, this node may never hear.
+        # Repeated, because this node may never learn whether its incarnation is registered as up.
         if now >= self._next_report and self._quorum.leader != self._settings.node:
             self._next_report = now + REPORT_MS
             leave = ControlledShutdown(incarnation=self._settings.incarnation, stalled=True)

@@ -1,7 +1,6 @@
-"""What a node waits for, and what can be done about it: in words for people.
+"""Explains to an operator what a node waits for, and what to do about it.
 
-Owns the sentences of a node that does not serve yet, and of one that has no controller. Never decides anything: it
-reads what the others know.
+Owns the messages of a node that does not serve yet or has no controller. It only reads state and decides nothing.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.units import Address
 
 QUORUM_LOSS_ADVICE_MS = 10_000
-"""How long a node waits for a majority of the voters before it names the way to go on without one."""
+"""How long a node waits for a majority of the voters before it explains how to continue without one."""
 
 
 class Readiness:
@@ -41,11 +40,11 @@ class Readiness:
         """What a node that does not serve yet waits for.
 
         Args:
-            waited: for how long, ms.
+            waited: how long it has waited, ms.
         """
-        namesake = self._identity.name_conflict
-        if namesake is not None:
-            return f"its name: {name_taken_error(self._settings, namesake)}"
+        conflict = self._identity.name_conflict
+        if conflict is not None:
+            return f"its name: {name_taken_error(self._settings, conflict)}"
         node, disk = self._settings.node, self._settings.disk_id
         if self._formation.state == "loading":
             return "its disk"
@@ -69,7 +68,7 @@ class Readiness:
         return "its logs and the controller"
 
     def _waiting_for_cluster(self) -> str:
-        """To be one of a cluster's nodes."""
+        """What keeps the node from forming or joining a cluster."""
         formation = self._formation
         missing = [
             f"{problem} ({self._connection_problem(voter)})" if voter in formation.unheard_voters else problem
@@ -79,24 +78,24 @@ class Readiness:
             return "; ".join(missing)
         founder = formation.bootstrap_node
         handshake = self._peers.handshakes.get(founder)
-        said = [] if handshake is None else handshake.findings
-        reason = next((each.sentence for each in said if each.code == "waiting"), "")
+        findings = [] if handshake is None else handshake.findings
+        reason = next((finding.sentence for finding in findings if finding.code == "waiting"), "")
         waits = reason.removeprefix(not_serving_because(founder))
         return f"{founder}, which forms the cluster" + (f" and waits for {waits}" if waits else "")
 
     def _connection_problem(self, node: str) -> str:
-        """What came back from a node's address."""
-        said = [*self._peers.findings, *(each for one in self._peers.handshakes.values() for each in one.findings)]
-        for finding in said:
+        """Why a node cannot be reached."""
+        of_peers = (finding for handshake in self._peers.handshakes.values() for finding in handshake.findings)
+        for finding in (*self._peers.findings, *of_peers):
             if (finding.code, finding.subject) == (WRONG_ADDRESS, node):
                 return finding.sentence
         return self._peer_transport.connection_problem(node) or "nothing has come back yet"
 
     def live_controller(self) -> str | None:
-        """The controller, if it is there; the quorum may still name one whose process is gone."""
+        """The controller, if it is alive. The quorum may still name one whose process is gone."""
         leader = self._quorum.leader
-        there = leader == self._settings.node or leader in self._peers.alive()
-        return leader if there else None
+        is_alive = leader == self._settings.node or leader in self._peers.alive()
+        return leader if is_alive else None
 
     def _waiting_for_controller(self, waited: int) -> str:
         """Why there is no controller, as far as this node knows."""
@@ -109,7 +108,7 @@ class Readiness:
                 f"controller who votes; it hears {heard}"
             )
         wanted = f"a controller, which takes a majority of the voters ({', '.join(voters)}); it hears {heard}"
-        unnamed = [each for each in voters if each not in (*settings.peers, settings.node)]
+        unnamed = [voter for voter in voters if voter not in (*settings.peers, settings.node)]
         if unnamed:
             wanted += f". This node's file does not name {', '.join(unnamed)}: start it with a file that does"
         missing = self._quorum.voter_set.missing(answering)
@@ -122,12 +121,12 @@ class Readiness:
         return f"{wanted}; {sentence}" + (f": `{command}`" if command else "")
 
     def quorum_loss_advice(self) -> tuple[str, str]:
-        """What to do where a majority of the voters does not answer, and the command if there is one."""
+        """What to do if a majority of the voters does not answer, and the command if there is one."""
         settings = self._settings
         if any(self._peer_transport.connection_problem(node).endswith(KEY_ADVICE) for node in settings.peers):
             return "give all nodes the same key file, and restart those that had another", ""
         if settings.node not in self._quorum.voter_set.reachable(()):
-            # Only a voter can go on without them, and says so itself.
+            # Only a voter can continue without them, and it gives that advice itself.
             return "start the others with the data folders that they had", ""
         advice = (
             "start the others with the data folders that they had. If these are gone for good, or refused as older "

@@ -1,6 +1,6 @@
 """Asks the controller for changes of the partitions that are led here: of their ISR, or for another leader.
 
-Owns which of these requests are not answered yet. Never decides who is in sync: a `Leader` does.
+Owns which of these requests are not answered yet. Never decides which replicas are in sync: a `Leader` does.
 """
 
 from __future__ import annotations

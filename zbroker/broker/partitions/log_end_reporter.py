@@ -1,7 +1,7 @@
-"""What this node tells the controller of partitions that nobody leads: how far its logs go.
+"""Reports the log ends of leaderless partitions to the controller.
 
-Owns when that is said: once a log is open and the newest appointment, to nobody, is carried out here, so that nothing
-is appended any more; once a start, until the metadata have it. Never decides what follows: `unclean_recovery` does.
+A log is reported once it is open and its replica knows that there is no leader, so that nothing is appended any more.
+Each incarnation repeats the report until the metadata have it. `unclean_recovery` decides what follows.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""One partition that this node keeps: its life, its role, and what follows from both for the requests that wait.
+"""One partition that this node keeps: its state, its role, and what follows from both for the requests that wait.
 
 As its leader it stamps and appends batches, pushes what is committed, and answers the requests that waited for that.
 The copy itself and its role are a `Replica`'s. `produce_handler` and `fetch_handler` have the operations of clients.
@@ -111,7 +111,7 @@ def log_settings(settings: TopicSettings, *, restoring: bool = False) -> LogSett
 
 
 class PartitionListener(Protocol):
-    """What lives on a partition's records, and so has to hear what happens to them."""
+    """State that is built from a partition's records, and is told what happens to them."""
 
     @property
     def is_idle(self) -> bool:
@@ -131,7 +131,7 @@ class PartitionListener(Protocol):
 
 
 class Partition:
-    """One node's part in one partition. See the module for its life.
+    """One node's part in one partition. See the module for its states.
 
     Attributes:
         name: the partition as people call it.
@@ -145,7 +145,7 @@ class Partition:
         clock: monotonic µs, where the time that is passed along is too coarse.
         watermarks: where the committed records ended some time ago.
         version: of the partition's metadata, as they were last applied here.
-        listener: what lives on the records, such as a group coordinator.
+        listener: state built from the records, such as a group coordinator.
         pending_reads: reads that the log has yet to answer; the partition stays open for them.
         restoring: a backup is being restored into the topic: other clients can neither read nor write it.
         isr_unconfirmed: the metadata have a smaller ISR than a leader is known to have lived under.
@@ -239,7 +239,7 @@ class Partition:
         """Whether this node leads the partition and replicas are missing from its ISR."""
         return self.leader is not None and len(self.leader.isr) < self.settings.replicas
 
-    # Life ---
+    # Lifecycle ---
 
     def open(self, now: int) -> None:
         """Reads the log; the replica takes up its role once that is done."""
@@ -358,9 +358,9 @@ class Partition:
             return NotReady(
                 f"this node is about to lead {self.name}; try again in a moment", outcome_unknown=outcome_unknown
             )
-        who = "no node leads" if leader is None else f"node {leader!r} leads"
+        leads = "no node leads" if leader is None else f"node {leader!r} leads"
         return NotLeader(
-            f"{who} {self.name} now", outcome_unknown=outcome_unknown, leader=leader, epoch=self.replica.epoch
+            f"{leads} {self.name} now", outcome_unknown=outcome_unknown, leader=leader, epoch=self.replica.epoch
         )
 
     def not_enough_replicas_error(self, *, outcome_unknown: bool = False) -> ZBrokerError:

@@ -1,4 +1,4 @@
-"""Pushes what is committed of one partition to those who subscribed to it."""
+"""Pushes what is committed of one partition to its subscribers."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ class PushPublisher:
 
     @property
     def has_subscribers(self) -> bool:
-        """Whether anybody subscribed to the partition."""
+        """Whether the partition has subscribers."""
         return self._transport.has_subscribers(self._subject)
 
     def publish(self, replica: Replica, batches: Iterable[Buffer | None]) -> None:
-        """Pushes batches in order, if anybody has subscribed; None: only where the partition begins and ends."""
+        """Pushes batches in order, if there are subscribers; None: only where the partition begins and ends."""
         if not self._transport.has_subscribers(self._subject):
             return
         head = self._head

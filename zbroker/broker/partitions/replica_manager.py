@@ -1,8 +1,7 @@
-"""Every partition that this node keeps: opened, appointed, and ended as the committed metadata say.
+"""Opens, appoints and closes this node's partitions as the committed metadata say.
 
-Owns which partitions are open here, and their way to the disk and to the other nodes. Acts on metadata only while they
-have this very start of this node registered and up: what they said before is of an earlier start. Never decides who
-leads or keeps what.
+Owns which partitions are open here, and their way to the disk and to the other nodes. Acts on the metadata only once
+they show this incarnation as up; before that they describe an earlier one. The controller chooses leaders and replicas.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ class ReplicaManager:
         partitions: by topic id and number.
         retries: those to open now that could not be opened when they should, since files of an earlier one were being
             deleted.
-        leaderless: those that nobody leads, as far as the metadata are followed here.
+        leaderless: those without a leader in the metadata applied here.
     """
 
     def __init__(
@@ -94,7 +93,7 @@ class ReplicaManager:
         self._cleaner_scheduler = CleanerScheduler()
         self._isr_manager = IsrManager(settings.node, settings.incarnation, controller_channel)
         self._subscribed: dict[Partition, None] = {}
-        """Partitions to which somebody may have subscribed."""
+        """Partitions that may have subscribers."""
         self._deleting_folders: set[str] = set()
         """Folders that are being deleted: nothing is opened there before they are gone."""
         self._catch_up_throttles: dict[str, CatchUpThrottle] = {}
@@ -307,11 +306,11 @@ class ReplicaManager:
         return sum(partition.log.size for partition in self._by_folder.values())
 
     def on_subscribe(self, partition: Partition | None) -> None:
-        """Somebody subscribed to a partition; None: to what may be the beginning of several names."""
+        """A client subscribed to a partition; None: to what may be the beginning of several names."""
         self._subscribed.update(dict.fromkeys(self._by_folder.values() if partition is None else [partition]))
 
     def publish_beacons(self) -> None:
-        """Every partition led here to which somebody listens says where it ends."""
+        """Every partition led here that has subscribers sends a beacon."""
         for partition in list(self._subscribed):
             if not partition.beacon():
                 del self._subscribed[partition]
@@ -328,7 +327,7 @@ class ReplicaManager:
 
     def _on_life_changed(self, partition: Partition) -> None:
         """A partition changed: what follows from that for the node."""
-        self._subscribed[partition] = None  # somebody may have waited for it to be led here
+        self._subscribed[partition] = None  # a subscriber may have waited for it to be led here
         if partition.life == "failed":
             assert partition.error is not None
             self._on_failed(partition.error)

@@ -9,7 +9,7 @@ at rest  when it is due; and every second `IDLE_CHECKED_MAX`   nothing happens i
          of them in turn
 ======== ============================================== ============================================================
 
-Owns who is in which state, and the order of what is due. Never decides whether a partition is at rest.
+Owns each partition's state, and the order of what is due. Never decides whether a partition is at rest.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ IDLE_CHECKED_MAX = 256
 
 
 class TickScheduler:
-    """Who is told the time next."""
+    """Chooses the partitions that get the next tick."""
 
     def __init__(self, partitions: Mapping[str, Partition]) -> None:
         """
@@ -36,7 +36,7 @@ class TickScheduler:
         self._settling: dict[Partition, None] = {}
         self._idle_round: list[Partition] = []
         self._due: list[tuple[int, str]] = []
-        """A heap of times, each with the folder of who is due then, or was to be."""
+        """A heap of times, each with the folder of a partition that is or was due then."""
         self._next: dict[str, int] = {}
         """The earliest of those times by folder: each partition stands in the heap once, as a rule."""
 
@@ -66,7 +66,7 @@ class TickScheduler:
         self._settling.pop(partition, None)
 
     def due_for_tick(self, now: int) -> list[Partition]:
-        """Whom to tell the time now."""
+        """The partitions that get a tick now."""
         while self._due and self._due[0][0] <= now:
             at, folder = heappop(self._due)
             if self._next.get(folder) == at:
@@ -81,7 +81,7 @@ class TickScheduler:
         return list(self.awake)
 
     def due_for_second(self) -> list[Partition]:
-        """Whom to tell that a second has passed."""
+        """The partitions that get the tick of each second."""
         if not self._idle_round:
             self._idle_round = list(self._partitions.values())[::-1]
         some = [self._idle_round.pop() for _ in range(min(IDLE_CHECKED_MAX, len(self._idle_round)))]

@@ -310,5 +310,7 @@ class RequestHandler:
         state = topic.partitions[number]
         if state.leader == self._settings.node:
             raise NotReady("the partition is being opened; try again in a moment")
-        who = "no node leads" if state.leader is None else f"node {state.leader!r} leads"
-        raise NotLeader(f"{who} partition {number} of topic {topic.name!r} now", leader=state.leader, epoch=state.epoch)
+        leads = "no node leads" if state.leader is None else f"node {state.leader!r} leads"
+        raise NotLeader(
+            f"{leads} partition {number} of topic {topic.name!r} now", leader=state.leader, epoch=state.epoch
+        )
