@@ -55,9 +55,13 @@ class Visits:
 
     def begin(self, key: KeyFile | None, now: float) -> Visit:
         """A new visit."""
-        same = [one for one in self._visits.values() if not (key and one.key) or one.key.pair.public == key.pair.public]
+        same = [
+            visit
+            for visit in self._visits.values()
+            if not (key and visit.key) or visit.key.pair.public == key.pair.public
+        ]
         if len(same) >= VISITS_MAX:
-            self.end(min(same, key=lambda one: one.seen_at))
+            self.end(min(same, key=lambda visit: visit.seen_at))
         visit = Visit(key, now)
         self._visits[visit.cookie] = visit
         return visit
@@ -77,7 +81,7 @@ class Visits:
 
     def end_idle(self, now: float) -> None:
         """Ends the visits that were not seen for `IDLE_S`."""
-        for visit in [one for one in self._visits.values() if now - one.seen_at > IDLE_S]:
+        for visit in [visit for visit in self._visits.values() if now - visit.seen_at > IDLE_S]:
             self.end(visit)
 
 

@@ -100,11 +100,11 @@ class ResetGroup(Action):
         wanted = {
             (topic, parse_number(part, "partition")): parse_number(at, "offset") for topic, part, at in self.offsets
         }
-        for one in await client.reset_group(self.name, wanted, dry_run=True):
-            if one.after != (offset := wanted[one.topic, one.partition]):
+        for change in await client.reset_group(self.name, wanted, dry_run=True):
+            if change.after != (offset := wanted[change.topic, change.partition]):
                 raise InvalidRequest(
-                    f"nothing was changed: {one.topic}/{one.partition} has no offset {offset}; "
-                    f"the nearest is {one.after}"
+                    f"nothing was changed: {change.topic}/{change.partition} has no offset {offset}; "
+                    f"the nearest is {change.after}"
                 )
         return await client.reset_group(self.name, wanted)
 

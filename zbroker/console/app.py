@@ -115,7 +115,7 @@ class Console:
 
     def __init__(self, settings: ConsoleSettings, clients: Clients, visits: Visits) -> None:
         self._settings, self._clients, self._visits = settings, clients, visits
-        self._files = {one.name: one.read_bytes() for one in (files("zbroker.console") / "static").iterdir()}
+        self._files = {file.name: file.read_bytes() for file in (files("zbroker.console") / "static").iterdir()}
         self._zipped = {name: gzip.compress(content) for name, content in self._files.items()}
         routes = [
             *(Route(path, self._file) for path in (*PAGES, "/static/{name}")),
@@ -196,7 +196,7 @@ class Console:
             "signed_in": self._find_visit(request) is not None,
             "shared": self._settings.shared,
             "read_only": self._settings.read_only,
-            "topic_settings": {name: one.description for name, one in SETTINGS.items()},
+            "topic_settings": {name: setting.description for name, setting in SETTINGS.items()},
         }
         return _json(found)
 

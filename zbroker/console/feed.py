@@ -149,7 +149,7 @@ class Feed:
             await self._send_cluster()
             if with_groups:
                 apps = self._app_names()
-                listed = groups.describe([one for one in found.groups if one.name not in apps], self._wanted.name)
+                listed = groups.describe([group for group in found.groups if group.name not in apps], self._wanted.name)
                 await self._emit("groups", {"groups": listed, "missing": found.groups_missing})
             await self._works("figures")
             await asyncio.sleep(self._view.pause + len(found.groups) / 20)
@@ -157,7 +157,9 @@ class Feed:
     # Stream apps ---
 
     def _app_names(self) -> list[str]:
-        topics = [one.name for one in self._view.newest.topics if is_internal(one.name)] if self._view.newest else []
+        topics = (
+            [topic.name for topic in self._view.newest.topics if is_internal(topic.name)] if self._view.newest else []
+        )
         return [name for topic in topics if topic == internal_topic(name := topic.split(".")[1], REGISTRY)]
 
     async def _apps(self) -> None:
@@ -226,7 +228,7 @@ class Feed:
         async with self._changed:
             while await self._changed.wait():
                 assert self._view.newest is not None
-                now = next((one for one in self._view.newest.topics if one.name == topic.name), None)
+                now = next((current for current in self._view.newest.topics if current.name == topic.name), None)
                 if now is None or (now.id, [bool(part.leader) for part in now.partitions]) != before:
                     raise _PartitionsChanged
 

@@ -143,5 +143,7 @@ def _hex_dump(data: bytes) -> str:
     lines = []
     for at in range(0, len(data), 16):
         part = data[at : at + 16]
-        lines.append(f"{at:08x}  {part.hex(' '):47}  {''.join(chr(one) if 32 <= one < 127 else '.' for one in part)}")
+        lines.append(
+            f"{at:08x}  {part.hex(' '):47}  {''.join(chr(byte) if 32 <= byte < 127 else '.' for byte in part)}"
+        )
     return "\n".join(lines)

@@ -61,9 +61,9 @@ class Query(msgspec.Struct, frozen=True):
     def matching(self, records: list[Record]) -> list[Record]:
         """Those records that pass the filter."""
         if (key := self._key()) is not None:
-            records = [one for one in records if one.key == key]
+            records = [record for record in records if record.key == key]
         if part := self.contains.encode():
-            records = [one for one in records if _contains(one, part)]
+            records = [record for record in records if _contains(record, part)]
         return records
 
     def _key(self) -> bytes | None:

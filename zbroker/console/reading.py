@@ -33,7 +33,7 @@ async def together(coroutines: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """The results of coroutines that run side by side. The first error cancels the others, and is raised."""
     try:
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(one) for one in coroutines]
+            tasks = [group.create_task(coroutine) for coroutine in coroutines]
     except ExceptionGroup as errors:
         raise errors.exceptions[0] from None
     return [task.result() for task in tasks]
@@ -153,5 +153,7 @@ async def export(client: ConsoleClient, query: Query) -> AsyncIterator[bytes]:
             chunk = await _fetch_next(client, topic, scan.partition, offset, FETCH_BYTES_MAX)
             if chunk.problem:
                 raise DataDamaged(chunk.problem)
-            yield encode([record_to_json(one) for one in query.matching(chunk.records) if one.offset < scan.end])
+            yield encode(
+                [record_to_json(record) for record in query.matching(chunk.records) if record.offset < scan.end]
+            )
             offset = chunk.next_offset

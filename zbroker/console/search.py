@@ -59,7 +59,7 @@ class Scan:
     def on_chunk(self, chunk: Chunk, matches: list[Record]) -> None:
         """Takes the fetch from `offset` on."""
         limit = self.position if self._backward else self.end
-        matches = [one for one in matches if one.offset < limit]
+        matches = [record for record in matches if record.offset < limit]
         self.offset = min(chunk.next_offset, limit)
         self.fetch_bytes = min(FETCH_BYTES_MAX, self.fetch_bytes * 2)
         # One match more than a page has shows where the page ends.

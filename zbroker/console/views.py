@@ -31,9 +31,9 @@ def to_json(value: Any) -> bytes:
 
 def _integers_as_text(value: Any) -> Any:
     if isinstance(value, dict):
-        return {name: _integers_as_text(one) for name, one in value.items()}
+        return {name: _integers_as_text(item) for name, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_integers_as_text(one) for one in value]
+        return [_integers_as_text(item) for item in value]
     return str(value) if type(value) is int else value
 
 
@@ -111,9 +111,12 @@ class ClusterView:
     def _with_figures(self, topic: TopicDescription) -> TopicDescription:
         partitions = (
             replace(
-                self._logs.get((topic.id, one.partition), one), leader=one.leader, isr=one.isr, replicas=one.replicas
+                self._logs.get((topic.id, part.partition), part),
+                leader=part.leader,
+                isr=part.isr,
+                replicas=part.replicas,
             )
-            for one in topic.partitions
+            for part in topic.partitions
         )
         return replace(topic, partitions=tuple(partitions))
 
@@ -167,19 +170,22 @@ class GroupsView:
 
     def _describe(self, group: GroupDescription, details: bool) -> dict[str, Any]:
         oldest = next(sample[group.name] for sample in self._samples if group.name in sample)
-        paces = {place: one._asdict() for place, one in estimate_catch_up(oldest, group).items()}
-        left = [one["seconds_left"] for one in paces.values()]
+        paces = {place: pace._asdict() for place, pace in estimate_catch_up(oldest, group).items()}
+        left = [pace["seconds_left"] for pace in paces.values()]
         total = {
-            "rate": sum(one["rate"] for one in paces.values()),
+            "rate": sum(pace["rate"] for pace in paces.values()),
             "seconds_left": None if None in left else max(left, default=0.0),
         }
-        unknown = any(one.offset is not None and one.lag is None for one in group.offsets)
+        unknown = any(position.offset is not None and position.lag is None for position in group.offsets)
         found: dict[str, Any] = {
             "name": group.name, "state": group.state, "coordinator": group.coordinator,
-            "member_count": len(group.members), "topics": sorted({one.topic for one in group.offsets}),
+            "member_count": len(group.members), "topics": sorted({position.topic for position in group.offsets}),
             "lag": None if unknown else group.lag, "pace": total if paces else None,
         }  # fmt: skip
         if details:
             found["members"] = group.members
-            found["offsets"] = [asdict(one) | {"pace": paces.get((one.topic, one.partition))} for one in group.offsets]
+            found["offsets"] = [
+                asdict(position) | {"pace": paces.get((position.topic, position.partition))}
+                for position in group.offsets
+            ]
         return found

@@ -109,7 +109,7 @@ class HeldGroup:
         """The members, with as much about them as fits into a request."""
         members = [self._describe(member) for member in self.group.members.values()]
         if len(encode(members)) > LIST_BYTES_MAX:
-            return [GroupMember(member_id=each.member_id[:16], state=each.state) for each in members]
+            return [GroupMember(member_id=member.member_id[:16], state=member.state) for member in members]
         return members
 
     def _describe(self, member: Member) -> GroupMember:
@@ -118,7 +118,8 @@ class HeldGroup:
         assignment = [
             TopicPartitions(topic_id=topics[name].topic_id, topic=name, partitions=sorted(known))
             for name, numbers in sorted(owned.items())
-            if name in topics and (known := {each for each in numbers if 0 <= each < len(topics[name].partitions)})
+            if name in topics
+            and (known := {number for number in numbers if 0 <= number < len(topics[name].partitions)})
         ]
         return GroupMember(
             member_id=member.id, instance_id=member.join.instance_id, client_id=member.join.client_id,
@@ -152,7 +153,7 @@ class ClassicCoordinator:
 
     def reserve(self, held: HeldGroup, size: int) -> None:
         """Counts bytes that a member is about to store. Raises `KafkaError` if there is no room."""
-        if size + sum(each.size for each in self.groups.values()) > METADATA_BYTES_MAX:
+        if size + sum(other.size for other in self.groups.values()) > METADATA_BYTES_MAX:
             raise KafkaError(
                 Code.GROUP_MAX_SIZE_REACHED, "the metadata of all classic members fill the gateway's limit"
             )

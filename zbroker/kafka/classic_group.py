@@ -134,11 +134,11 @@ class ClassicGroup:
         member.waiting = respond
         if self.state == "CompletingRebalance" and member.id == self.leader:
             self.state = "Stable"
-            for each in self.members.values():
-                each.assignment = assignments.get(each.id, b"")
+            for assignee in self.members.values():
+                assignee.assignment = assignments.get(assignee.id, b"")
         if self.state == "Stable":
-            for each in self.members.values():
-                each.answer({**self._protocol_fields(), "assignment": each.assignment}, now)
+            for assignee in self.members.values():
+                assignee.answer({**self._protocol_fields(), "assignment": assignee.assignment}, now)
 
     def leave(self, member_id: str, instance_id: str | None, now: float) -> None:
         """LeaveGroup. An administrator names a static member by its instance alone."""
@@ -151,7 +151,9 @@ class ClassicGroup:
         self._invited = {name: until for name, until in self._invited.items() if now < until}
         is_overdue = self.state != "Stable" and now >= self._deadline
         idle = [member for member in self.members.values() if member.waiting is None]
-        self._remove([each for each in idle if is_overdue or now >= each.heard_at + each.join.session_timeout], now)
+        self._remove(
+            [member for member in idle if is_overdue or now >= member.heard_at + member.join.session_timeout], now
+        )
 
     def abandon(self, now: float) -> None:
         """This gateway no longer coordinates the group."""
@@ -162,15 +164,15 @@ class ClassicGroup:
 
     def _check_protocols(self, join: Join) -> None:
         itself = self.members.get(join.member_id) or self._by_instance(join.instance_id)
-        others = [each.join for each in self.members.values() if each is not itself]
-        common = set(join.protocols).intersection(*(each.protocols for each in others))
+        others = [member.join for member in self.members.values() if member is not itself]
+        common = set(join.protocols).intersection(*(other.protocols for other in others))
         if not join.protocol_type or not common or (others and join.protocol_type != self.protocol_type):
             raise KafkaError(Code.INCONSISTENT_GROUP_PROTOCOL, "the member has no assignor in common with the others")
 
     def _by_instance(self, instance_id: str | None) -> Member | None:
         if instance_id is None:
             return None
-        return next((each for each in self.members.values() if each.join.instance_id == instance_id), None)
+        return next((member for member in self.members.values() if member.join.instance_id == instance_id), None)
 
     def _find(self, member_id: str, instance_id: str | None) -> Member:
         member = self.members.get(member_id)
@@ -218,19 +220,23 @@ class ClassicGroup:
 
     def _begin(self, state: State, now: float) -> None:
         self.state = state
-        self._deadline = now + max((each.join.rebalance_timeout for each in self.members.values()), default=0.0)
+        self._deadline = now + max((member.join.rebalance_timeout for member in self.members.values()), default=0.0)
 
     def _complete_join(self, now: float) -> None:
         members = self.members.values()
         if not members:
             self.state = "Empty"
-        if self.state != "PreparingRebalance" or now < self._not_before or not all(each.waiting for each in members):
+        if (
+            self.state != "PreparingRebalance"
+            or now < self._not_before
+            or not all(member.waiting for member in members)
+        ):
             return
         self._begin("CompletingRebalance", now)
         self.generation += 1
         self.leader = self.leader if self.leader in self.members else next(iter(self.members))
-        common = set.intersection(*(set(each.join.protocols) for each in members))
-        votes = Counter(next(name for name in each.join.protocols if name in common) for each in members)
+        common = set.intersection(*(set(member.join.protocols) for member in members))
+        votes = Counter(next(name for name in member.join.protocols if name in common) for member in members)
         self.protocol = votes.most_common(1)[0][0]
         for member in members:
             member.answer(self._join_response(member), now)
@@ -246,10 +252,10 @@ class ClassicGroup:
             return response | {"leader": "former"}  # before KIP-814, nothing else keeps a leader from assigning
         members = [
             {
-                "member_id": each.id,
-                "group_instance_id": each.join.instance_id,
-                "metadata": each.join.protocols[self.protocol],
+                "member_id": joined.id,
+                "group_instance_id": joined.join.instance_id,
+                "metadata": joined.join.protocols[self.protocol],
             }
-            for each in self.members.values()
+            for joined in self.members.values()
         ]
         return response | {"leader": self.leader, "members": members, "skip_assignment": self.state == "Stable"}

@@ -135,7 +135,7 @@ class Connection(asyncio.Protocol):
             before, self.memory = self.memory, self._buffered + self._handling + self._pipeline_bytes + unsent
             self._gateway.memory += self.memory - before
             if self._gateway.memory > MEMORY_MAX:
-                max(self._connections, key=lambda each: each.memory).close("memory is short, and it holds the most")
+                max(self._connections, key=lambda other: other.memory).close("memory is short, and it holds the most")
 
     async def _until(self, condition: Callable[[], object]) -> None:
         while not condition():

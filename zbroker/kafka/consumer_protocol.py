@@ -23,7 +23,7 @@ def read_assignment(data: bytes) -> dict[str, list[int]]:
         found = wire.codec("ConsumerProtocolAssignment", 0).read(wire.Reader(data, len(_VERSION)))
     except wire.Malformed:
         return {}
-    return {each.topic: each.partitions for each in found.assigned_partitions}
+    return {assigned.topic: assigned.partitions for assigned in found.assigned_partitions}
 
 
 def encode_subscription(topics: list[str]) -> bytes:
@@ -33,5 +33,5 @@ def encode_subscription(topics: list[str]) -> bytes:
 
 def encode_assignment(assignment: list[TopicPartitions]) -> bytes:
     """The assignment that a classic member with these partitions would have."""
-    topics = [{"topic": each.topic, "partitions": each.partitions} for each in assignment]
+    topics = [{"topic": assigned.topic, "partitions": assigned.partitions} for assigned in assignment]
     return _VERSION + wire.encode("ConsumerProtocolAssignment", 0, {"assigned_partitions": topics})

@@ -23,5 +23,5 @@ def warn(event: str, sentence: str) -> None:
             sentence += f" (and {skipped} similar warnings before)"
     _counts[event] += 1
     if _counts[event] <= BURST:
-        line = "".join(each if each.isprintable() else "?" for each in sentence[:LINE_MAX])
+        line = "".join(character if character.isprintable() else "?" for character in sentence[:LINE_MAX])
         logger.warning("Kafka gateway: %s", line, extra={"event": f"kafka_{event}"})

@@ -51,7 +51,9 @@ class Monitor:
         misses = 0
         async with asyncio.TaskGroup() as tasks:
             while True:
-                peers = {name: each for name, each in self.brokers.configured.items() if name != self._settings.node}
+                peers = {
+                    name: broker for name, broker in self.brokers.configured.items() if name != self._settings.node
+                }
                 for name, peer in peers.items():
                     if name not in probes or probes[name].done():
                         probes[name] = tasks.create_task(self._probe(name, peer))

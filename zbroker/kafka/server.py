@@ -101,9 +101,9 @@ class _Server:
             sock.close()
             return
         if len(self._connections) >= self._connections_max:
-            ((busiest, count),) = Counter(each.session.host for each in self._connections).most_common(1)
-            of_host = (each for each in self._connections if each.session.host == busiest)
-            idlest = sorted(of_host, key=lambda each: (each.session.login is not None, each.active_at))
+            ((busiest, count),) = Counter(connection.session.host for connection in self._connections).most_common(1)
+            of_host = (connection for connection in self._connections if connection.session.host == busiest)
+            idlest = sorted(of_host, key=lambda other: (other.session.login is not None, other.active_at))
             for victim in idlest[: 1 + count // 16]:  # in a flood, a search for each new connection would take too long
                 victim.close(f"its host has {count} of the gateway's {self._connections_max} connections")
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -119,7 +119,7 @@ class _Server:
                 if gateway.monitor.is_cut_off:
                     connection.close()
                 connection.on_tick(now)
-            gateway.logins.close_unused({each.session.login for each in self._connections}, now)
+            gateway.logins.close_unused({connection.session.login for connection in self._connections}, now)
             for client in (gateway.client, *gateway.logins.clients.values()):
                 client.tails.on_tick(now)
             await asyncio.sleep(TICK)

@@ -101,7 +101,7 @@ class Subscriptions:
 
 
 def _flat(topics: list[TopicPartitions]) -> set[tuple[str, int]]:
-    return {(each.topic_id, number) for each in topics for number in each.partitions}
+    return {(topic.topic_id, number) for topic in topics for number in topic.partitions}
 
 
 def _compile(regex: str) -> Any:

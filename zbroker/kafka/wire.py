@@ -147,7 +147,7 @@ class _Compiler:
     def __init__(self, name: str, version: int) -> None:
         self._version = version
         self._flexible = is_flexible(name, version)
-        self._common = {each["name"]: each["fields"] for each in schema(name).get("commonStructs", ())}
+        self._common = {common["name"]: common["fields"] for common in schema(name).get("commonStructs", ())}
 
     def struct(self, fields: list[Fields]) -> Codec:
         present, absent, flexible = [], {}, self._flexible

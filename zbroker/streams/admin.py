@@ -82,7 +82,9 @@ class AppAdmin(StreamsClient):
     def describe_app(self, name: str) -> AppDescription:
         """An app's workers and tasks."""
         registry, group = self._registry(name), self._group(name)
-        owners = {tuple(task): one.client for one in (group.members if group else ()) for task in one.assignment}
+        owners = {
+            tuple(task): member.client for member in (group.members if group else ()) for task in member.assignment
+        }
         stages = _stages(name, registry)
 
         async def describe_task(scheduler: Scheduler, log: RemotePartition) -> TaskDescription:
@@ -132,8 +134,8 @@ class AppAdmin(StreamsClient):
         for topic in topics:
             if topic in registry[pipeline].topics if pipeline else topic != internal_topic(name, REGISTRY):
                 self.delete_topic(topic)
-        for one in [pipeline] if pipeline else registry:
-            write_record(ClusterHost(self), internal_topic(name, REGISTRY), 0, one.encode(), None)
+        for discarded in [pipeline] if pipeline else registry:
+            write_record(ClusterHost(self), internal_topic(name, REGISTRY), 0, discarded.encode(), None)
 
     def delete_app(self, name: str) -> None:
         """Deletes a stopped app's internal topics, its group, and its files in this machine's default folder."""
@@ -169,7 +171,7 @@ class AppAdmin(StreamsClient):
 
 def _stages(app: str, registry: dict[str, PipelineEntry]) -> dict[str, str]:
     """The names of an app's stages, by their commit logs."""
-    return {commit_log_topic(app, stage): stage for one in registry.values() for stage in one.stages}
+    return {commit_log_topic(app, stage): stage for entry in registry.values() for stage in entry.stages}
 
 
 def _unknown(name: str) -> InvalidApp:

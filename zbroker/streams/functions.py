@@ -101,7 +101,8 @@ class Function:
         self.call = call
         self.name: str = getattr(call, "__name__", type(call).__name__)
         self.is_async = any(
-            inspect.iscoroutinefunction(one) or inspect.isasyncgenfunction(one) for one in (call, type(call).__call__)
+            inspect.iscoroutinefunction(candidate) or inspect.isasyncgenfunction(candidate)
+            for candidate in (call, type(call).__call__)
         )
         self.takes_record = False
         self.state = self.timer = self.state_type = ""

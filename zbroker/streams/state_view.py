@@ -104,5 +104,5 @@ class StateReader:
                     return self._stores[partition.name]
 
         return await scheduler.gather(
-            partial(follow, one) for one in await partitions_of(scheduler, [stage.commit_log])
+            partial(follow, partition) for partition in await partitions_of(scheduler, [stage.commit_log])
         )

@@ -37,7 +37,9 @@ class Builder:
     def begin(self, stream: object) -> None:
         """Notes a new stream."""
         own = str(Path(__file__).parent)
-        frame, line = next(one for one in traceback.walk_stack(None) if not one[0].f_code.co_filename.startswith(own))
+        frame, line = next(
+            caller for caller in traceback.walk_stack(None) if not caller[0].f_code.co_filename.startswith(own)
+        )
         self.unfinished[stream] = f"{frame.f_code.co_filename}, line {line}"
 
     def use(self, stream: Stream, *, by_key: bool = False) -> Node:
@@ -273,6 +275,6 @@ class WindowedStream:
 
 
 def _describe(aggregates: dict[str, Aggregate]) -> str:
-    if not aggregates or not all(isinstance(one, Aggregate) for one in aggregates.values()):
+    if not aggregates or not all(isinstance(aggregate, Aggregate) for aggregate in aggregates.values()):
         raise InvalidApp("aggregate takes named aggregates, as in .aggregate(orders=count(), spent=total('amount'))")
-    return ", ".join(f"{name}={one.description}" for name, one in aggregates.items())
+    return ", ".join(f"{name}={aggregate.description}" for name, aggregate in aggregates.items())

@@ -109,7 +109,7 @@ class Pipeline(msgspec.Struct, eq=False):
     @property
     def sources(self) -> list[Source]:
         """The application's topics that the pipeline reads."""
-        return [one.source for stage in self.stages for one in stage.inputs if one.source is not None]
+        return [planned.source for stage in self.stages for planned in stage.inputs if planned.source is not None]
 
     @property
     def outputs(self) -> set[str]:
@@ -158,24 +158,26 @@ class Stage(msgspec.Struct, eq=False):
     @property
     def outputs(self) -> list[str]:
         """All topics that the stage writes, but for its commit log."""
-        late = [one.step.late or self.pipeline.late for one in self.steps if one.step.timed]
+        late = [planned.step.late or self.pipeline.late for planned in self.steps if planned.step.timed]
         return list(dict.fromkeys(filter(None, (self.output, self.pipeline.on_error, *late))))
 
     @property
     def has_state(self) -> bool:
         """Whether all records of a key must reach the same task."""
-        return any(one.step.state for one in self.steps)
+        return any(planned.step.state for planned in self.steps)
 
     @property
     def timed(self) -> bool:
         """Whether the stage keeps a watermark."""
-        return self.sends_watermarks or any(one.step.timed for one in self.steps)
+        return self.sends_watermarks or any(planned.step.timed for planned in self.steps)
 
     @property
     def fingerprint(self) -> str:
         """All that gives the stage's stored positions and state their meaning."""
-        inputs = ", ".join(one.description for one in self.inputs)
-        return " | ".join([f"from {inputs}", *(one.step.state for one in reversed(self.steps) if one.step.state)])
+        inputs = ", ".join(planned.description for planned in self.inputs)
+        return " | ".join(
+            [f"from {inputs}", *(planned.step.state for planned in reversed(self.steps) if planned.step.state)]
+        )
 
     def task_count(self, partitions: Mapping[str, int], wanted: int | None) -> int:
         """The number of tasks of a new stage.
@@ -183,10 +185,10 @@ class Stage(msgspec.Struct, eq=False):
         Task i reads the partitions p with p mod tasks = i. A key's partition is its hash modulo the number of
         partitions. So a key has the same task in all inputs if the number of tasks divides each input's partitions.
         """
-        counts = [partitions[one.topic] for one in self.inputs if one.source]
+        counts = [partitions[planned.topic] for planned in self.inputs if planned.source]
         if counts:
             return math.gcd(*counts) if self.has_state else max(counts)
-        senders = max(one.sender.task_count(partitions, wanted) for one in self.inputs if one.sender)
+        senders = max(planned.sender.task_count(partitions, wanted) for planned in self.inputs if planned.sender)
         return wanted or min(senders, REPARTITIONED_TASKS_MAX)
 
 
@@ -223,9 +225,9 @@ def plan(pipeline: Pipeline, root: Node) -> None:
     _add(last, root, SINK, 0, itertools.count(1), feeds_window=False)
     pipeline.stages.append(last)
     for stage in reversed(pipeline.stages):
-        for one in stage.inputs:
-            if one.sender is not None:
-                one.sender.sends_watermarks = stage.timed
+        for planned in stage.inputs:
+            if planned.sender is not None:
+                planned.sender.sends_watermarks = stage.timed
 
 
 def _add(stage: Stage, node: Node, target: int, side: int, numbers: Iterator[int], *, feeds_window: bool) -> None:
@@ -241,7 +243,7 @@ def _add(stage: Stage, node: Node, target: int, side: int, numbers: Iterator[int
         )
     else:
         # Only steps with state count, so that a new filter or map leaves the state where it is.
-        prefix = b"s%d/" % sum(bool(one.step.state) for one in stage.steps) if node.state else b"-"
+        prefix = b"s%d/" % sum(bool(planned.step.state) for planned in stage.steps) if node.state else b"-"
         index = len(stage.steps)
         stage.steps.append(PlannedStep(node, target, side, feeds_window, prefix))
         for number, child in enumerate(node.inputs):

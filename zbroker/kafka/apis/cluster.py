@@ -35,7 +35,7 @@ async def metadata(session: Session, request: Message) -> Fields:
     for name in names:
         try:
             topic = client.find(name, unknown)
-            partitions = [_describe_partition(each, brokers, down) for each in topic.partitions]
+            partitions = [_describe_partition(partition, brokers, down) for partition in topic.partitions]
             topics.append({"name": name, "topic_id": topic.topic_id, "partitions": partitions})
         except ZBrokerError as error:
             topics.append({"name": name, **failure(error, Code.LEADER_NOT_AVAILABLE)})
@@ -44,10 +44,10 @@ async def metadata(session: Session, request: Message) -> Fields:
 
 def _names_asked_for(session: Session, wanted: list[Message]) -> tuple[list[str], list[Fields]]:
     """The names, and the responses for ids that no topic has."""
-    ids = {each.topic_id: None for each in wanted if each.topic_id}
+    ids = {topic.topic_id: None for topic in wanted if topic.topic_id}
     by_id = {topic.topic_id: name for name, topic in session.client.topics.items() if topic.topic_id in ids}
-    names = [*(each.name or "" for each in wanted if not each.topic_id), *by_id.values()]
-    missing = [{"error_code": Code.UNKNOWN_TOPIC_ID, "topic_id": each} for each in ids if each not in by_id]
+    names = [*(topic.name or "" for topic in wanted if not topic.topic_id), *by_id.values()]
+    missing = [{"error_code": Code.UNKNOWN_TOPIC_ID, "topic_id": topic_id} for topic_id in ids if topic_id not in by_id]
     return list(dict.fromkeys(names)), missing
 
 
@@ -86,7 +86,7 @@ def _describe_partition(partition: messages.Partition, brokers: Brokers, down: s
 def _describe_brokers(session: Session) -> Fields:
     brokers, found = session.gateway.monitor.brokers, session.client.metadata
     return {
-        "brokers": [{**each._asdict(), "broker_id": each.node_id} for each in brokers.live.values()],
+        "brokers": [{**broker._asdict(), "broker_id": broker.node_id} for broker in brokers.live.values()],
         "cluster_id": found.cluster_id,
         "controller_id": brokers.for_node(found.controller or "").node_id,
     }

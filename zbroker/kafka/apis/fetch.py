@@ -81,8 +81,8 @@ class _Fetch:
         self._size = 0
         self._is_urgent = False
         """Whether there is an error, or more than the response takes."""
-        wanted = {(topic.topic, each.partition): each for topic in request.topics for each in topic.partitions}
-        self._parts = [_Part(name, each) for (name, _), each in wanted.items()]
+        wanted = {(topic.topic, asked.partition): asked for topic in request.topics for asked in topic.partitions}
+        self._parts = [_Part(name, asked) for (name, _), asked in wanted.items()]
         for part in self._parts:
             try:
                 part.topic_id = self._client.find(part.name, unknown, part.number).topic_id

@@ -37,8 +37,8 @@ async def list_groups(session: Session, request: Message) -> Fields:
     except REFUSALS as error:
         return group_failure(error)
     for field, allowed in (("group_state", request.states_filter), ("group_type", request.types_filter)):
-        if wanted := {each.lower() for each in allowed}:
-            groups = [each for each in groups if each[field].lower() in wanted]
+        if wanted := {text.lower() for text in allowed}:
+            groups = [group for group in groups if group[field].lower() in wanted]
     return {"groups": groups}
 
 
@@ -47,15 +47,15 @@ async def _own_groups(session: Session) -> list[Fields]:
     client, brokers = session.client, session.gateway.monitor.brokers
     (topic,) = (await client.ask(messages.Metadata(topics=[GROUPS_TOPIC]))).topics
     if topic.error not in (None, UnknownTopic.code, Forbidden.code) or not all(
-        each.leader for each in topic.partitions
+        partition.leader for partition in topic.partitions
     ):
         raise KafkaError(Code.COORDINATOR_NOT_AVAILABLE)
     groups = []
     for partition in topic.partitions:
         reply = await client.ask(messages.ListGroups(partition=partition.partition), partition.leader)
-        for each in reply.groups:
-            if brokers.for_node(each.gateway or partition.leader) == brokers.own:
-                groups.append(_listing(session, each))
+        for group in reply.groups:
+            if brokers.for_node(group.gateway or partition.leader) == brokers.own:
+                groups.append(_listing(session, group))
     return groups
 
 
@@ -82,13 +82,13 @@ async def _describe_as_classic(session: Session, name: str) -> Fields:
         return _describe_held(held.group)
     members = [
         {
-            "member_id": each.member_id,
-            "group_instance_id": each.instance_id,
-            "client_id": each.client_id,
-            "member_metadata": encode_subscription(_topics_of(each)),
-            "member_assignment": encode_assignment(each.assignment),
+            "member_id": member.member_id,
+            "group_instance_id": member.instance_id,
+            "client_id": member.client_id,
+            "member_metadata": encode_subscription(_topics_of(member)),
+            "member_assignment": encode_assignment(member.assignment),
         }
-        for each in group.members
+        for member in group.members
     ]
     return {
         "group_state": CLASSIC_STATES[group.state],
@@ -102,14 +102,14 @@ def _describe_held(group: ClassicGroup) -> Fields:
     protocol = group.protocol if group.state == "Stable" else ""
     members = [
         {
-            "member_id": each.id,
-            "group_instance_id": each.join.instance_id,
-            "client_id": each.join.client_id,
-            "client_host": f"/{each.join.host}",
-            "member_metadata": each.join.protocols.get(protocol, b""),
-            "member_assignment": each.assignment if protocol else b"",
+            "member_id": member.id,
+            "group_instance_id": member.join.instance_id,
+            "client_id": member.join.client_id,
+            "client_host": f"/{member.join.host}",
+            "member_metadata": member.join.protocols.get(protocol, b""),
+            "member_assignment": member.assignment if protocol else b"",
         }
-        for each in group.members.values()
+        for member in group.members.values()
     ]
     return {
         "group_state": group.state,
@@ -129,16 +129,16 @@ async def _describe_as_consumer(session: Session, name: str) -> Fields:
         raise KafkaError(Code.GROUP_ID_NOT_FOUND, f"there is no group {name!r} with the consumer protocol")
     members = [
         {
-            "member_id": each.member_id,
-            "instance_id": each.instance_id,
-            "member_epoch": each.member_epoch,
+            "member_id": member.member_id,
+            "instance_id": member.instance_id,
+            "member_epoch": member.member_epoch,
             "member_type": CONSUMER_MEMBER,
-            "client_id": each.client_id,
-            "subscribed_topic_names": _topics_of(each),
-            "assignment": _assignment(each.assignment),
-            "target_assignment": _assignment(each.target),
+            "client_id": member.client_id,
+            "subscribed_topic_names": _topics_of(member),
+            "assignment": _assignment(member.assignment),
+            "target_assignment": _assignment(member.target),
         }
-        for each in group.members
+        for member in group.members
     ]
     epochs = {"group_epoch": group.group_epoch, "assignment_epoch": group.group_epoch}
     return {
@@ -160,7 +160,7 @@ def _assignor(group: messages.DescribeGroupReply) -> str:
 def _assignment(topics: list[messages.TopicPartitions]) -> Fields:
     return {
         "topic_partitions": [
-            {"topic_id": each.topic_id, "topic_name": each.topic, "partitions": each.partitions} for each in topics
+            {"topic_id": topic.topic_id, "topic_name": topic.topic, "partitions": topic.partitions} for topic in topics
         ]
     }
 

@@ -20,7 +20,9 @@ async def list_offsets(session: Session, request: Message) -> Fields:
     unknown = await client.look_up(topic.name for topic in request.topics)
     wanted = list(
         {
-            (topic.name, each.partition_index): each.timestamp for topic in request.topics for each in topic.partitions
+            (topic.name, asked.partition_index): asked.timestamp
+            for topic in request.topics
+            for asked in topic.partitions
         }.items()
     )
     by_topic: dict[str, list[Fields]] = {}

@@ -129,7 +129,7 @@ def _read_join(session: Session, request: Message) -> Join:
     is_consumer = request.protocol_type == CONSUMER and request.protocols
     return Join(
         member_id=request.member_id, instance_id=request.group_instance_id, protocol_type=request.protocol_type,
-        protocols={each.name: each.metadata for each in request.protocols},
+        protocols={protocol.name: protocol.metadata for protocol in request.protocols},
         topics=read_subscription(request.protocols[0].metadata) if is_consumer else None,
         session_timeout=request.session_timeout_ms / 1000,
         rebalance_timeout=(request.rebalance_timeout_ms if session.version else request.session_timeout_ms) / 1000,
@@ -140,7 +140,7 @@ def _read_join(session: Session, request: Message) -> Join:
 async def sync_group(session: Session, request: Message) -> Fields:
     try:
         held = await held_group(session, request.group_id)
-        group, assignments = held.group, {each.member_id: each.assignment for each in request.assignments}
+        group, assignments = held.group, {given.member_id: given.assignment for given in request.assignments}
         member = group.heartbeat(request.member_id, request.group_instance_id, request.generation_id, monotonic())
         if request.protocol_type not in (None, group.protocol_type) or request.protocol_name not in (
             None,
@@ -170,14 +170,14 @@ async def leave_group(session: Session, request: Message) -> Fields:
     except REFUSALS as error:
         return group_failure(error)
     results = []
-    for each in (
+    for member in (
         request.members if session.version >= 3 else [Message(member_id=request.member_id, group_instance_id=None)]
     ):
         try:
-            held.group.leave(each.member_id, each.group_instance_id, monotonic())
-            results.append(vars(each))
+            held.group.leave(member.member_id, member.group_instance_id, monotonic())
+            results.append(vars(member))
         except KafkaError as error:
-            results.append(vars(each) | group_failure(error))
+            results.append(vars(member) | group_failure(error))
     await held.renew()  # the group can be reset or deleted as soon as its last member has closed
     return {"members": results} if session.version >= 3 else results[0]
 
@@ -197,7 +197,7 @@ async def consumer_group_heartbeat(session: Session, request: Message) -> Fields
         response = group_failure(error)
         return response | {"error_code": HEARTBEAT_CODES.get(response["error_code"], response["error_code"])}
     session.gateway.subscriptions.on_reply(key, beat.owned, reply.assignment)
-    topics = [{"topic_id": each.topic_id, "partitions": each.partitions} for each in reply.assignment or ()]
+    topics = [{"topic_id": topic.topic_id, "partitions": topic.partitions} for topic in reply.assignment or ()]
     return {
         "member_id": member_id,
         "member_epoch": request.member_epoch if request.member_epoch < 0 else reply.member_epoch,
@@ -221,7 +221,7 @@ async def _native_heartbeat(session: Session, key: tuple[str, str, str], request
     beat.rebalance_timeout = min(found.rebalance_timeout + 2 * HEARTBEAT_INTERVAL_MS, REBALANCE_TIMEOUT_MAX_MS)
     beat.client_id, beat.owned = session.client_id, found.owned
     if request.topic_partitions is not None:
-        beat.owned = [messages.TopicPartitions(**vars(each)) for each in request.topic_partitions]
+        beat.owned = [messages.TopicPartitions(**vars(topic)) for topic in request.topic_partitions]
     return beat
 
 

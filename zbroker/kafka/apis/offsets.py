@@ -24,11 +24,11 @@ Codes = dict[tuple[str, int], Code]
 async def offset_commit(session: Session, request: Message) -> Fields:
     offsets = [
         GroupOffset(
-            topic=topic.name, partition=each.partition_index, offset=max(-1, each.committed_offset),
-            metadata=each.committed_metadata or "",
+            topic=topic.name, partition=partition.partition_index, offset=max(-1, partition.committed_offset),
+            metadata=partition.committed_metadata or "",
         )
         for topic in request.topics
-        for each in topic.partitions
+        for partition in topic.partitions
     ]  # fmt: skip
     codes: Codes = {}
     member_id, epoch = request.member_id, request.generation_id_or_member_epoch
@@ -51,26 +51,26 @@ async def _commit(
     session: Session, group: str, member: HeldGroup | tuple[str, int], offsets: list[GroupOffset], codes: Codes
 ) -> None:
     """Commits as the gateway that holds a group, or as a member with its epoch. Adds the results to `codes`."""
-    for each in offsets:
-        if each.partition < 0 or len(each.topic) > NAME_MAX:
-            codes[each.topic, each.partition] = Code.UNKNOWN_TOPIC_OR_PARTITION
-        elif len(each.metadata) > METADATA_MAX:
-            codes[each.topic, each.partition] = Code.OFFSET_METADATA_TOO_LARGE
+    for offset in offsets:
+        if offset.partition < 0 or len(offset.topic) > NAME_MAX:
+            codes[offset.topic, offset.partition] = Code.UNKNOWN_TOPIC_OR_PARTITION
+        elif len(offset.metadata) > METADATA_MAX:
+            codes[offset.topic, offset.partition] = Code.OFFSET_METADATA_TOO_LARGE
     is_held = isinstance(member, HeldGroup)
     member_id, epoch, number = (
         (member.member_id, member.epoch, next(member.commit_numbers))
         if isinstance(member, HeldGroup)
         else (*member, -1)
     )
-    for part in _split([each for each in offsets if (each.topic, each.partition) not in codes]):
+    for part in _split([offset for offset in offsets if (offset.topic, offset.partition) not in codes]):
         commit = CommitOffsets(
             group=group_name(group), member_id=member_id, member_epoch=epoch, offsets=part, commit_number=number
         )
         reply = await session.client.ask(commit)
-        codes |= {(each.topic, each.partition): Code.NONE for each in part}
-        for each in reply.refused:
-            code = CODES.get(each.error, Code.UNKNOWN_SERVER_ERROR)
-            codes[each.topic, each.partition] = (
+        codes |= {(offset.topic, offset.partition): Code.NONE for offset in part}
+        for offset in reply.refused:
+            code = CODES.get(offset.error, Code.UNKNOWN_SERVER_ERROR)
+            codes[offset.topic, offset.partition] = (
                 Code.UNKNOWN_MEMBER_ID if is_held and code == Code.STALE_MEMBER_EPOCH else code
             )
 
@@ -86,17 +86,19 @@ def _split(offsets: list[GroupOffset]) -> Iterator[list[GroupOffset]]:
 
 def _respond(request: Message, codes: Codes, otherwise: Code = Code.NONE) -> Fields:
     def partitions(topic: Message) -> list[Fields]:
-        numbers = (each.partition_index for each in topic.partitions)
-        return [{"partition_index": each, "error_code": codes.get((topic.name, each), otherwise)} for each in numbers]
+        numbers = (partition.partition_index for partition in topic.partitions)
+        return [
+            {"partition_index": number, "error_code": codes.get((topic.name, number), otherwise)} for number in numbers
+        ]
 
     return {"topics": [{"name": topic.name, "partitions": partitions(topic)} for topic in request.topics]}
 
 
 async def offset_delete(session: Session, request: Message) -> Fields:
     offsets = [
-        GroupOffset(topic=topic.name, partition=each.partition_index)
+        GroupOffset(topic=topic.name, partition=partition.partition_index)
         for topic in request.topics
-        for each in topic.partitions
+        for partition in topic.partitions
     ]
     try:
         group = await describe(session, request.group_id)
@@ -109,7 +111,9 @@ async def offset_delete(session: Session, request: Message) -> Fields:
                 raise KafkaError(Code.NON_EMPTY_GROUP)
             in_use |= member.join.topics
         codes = {
-            (each.topic, each.partition): Code.GROUP_SUBSCRIBED_TO_TOPIC for each in offsets if each.topic in in_use
+            (offset.topic, offset.partition): Code.GROUP_SUBSCRIBED_TO_TOPIC
+            for offset in offsets
+            if offset.topic in in_use
         }
         await _commit(session, request.group_id, held or ("", -1), offsets, codes)
     except REFUSALS as error:
@@ -121,7 +125,9 @@ async def offset_fetch(session: Session, request: Message) -> Fields:
     if session.version < 8:
         return await _committed(session, request)
     return {
-        "groups": [await _committed(session, each) for each in {one.group_id: one for one in request.groups}.values()]
+        "groups": [
+            await _committed(session, group) for group in {asked.group_id: asked for asked in request.groups}.values()
+        ]
     }
 
 
@@ -129,7 +135,7 @@ async def _committed(session: Session, wanted: Message) -> Fields:
     offsets, code = {}, Code.NONE
     try:
         reply = await session.client.ask(FetchOffsets(group=group_name(wanted.group_id)))
-        offsets = {(each.topic, each.partition): each for each in reply.offsets}
+        offsets = {(offset.topic, offset.partition): offset for offset in reply.offsets}
     except REFUSALS as error:
         code = group_failure(error)["error_code"]
     named = ((topic.name, number) for topic in wanted.topics or () for number in topic.partition_indexes)

@@ -60,7 +60,7 @@ async def _respond(acks: int, appends: list[_Append]) -> Fields | None:
             raise CloseConnection(f"records with acks=0 for {append.name!r} are lost: {result.get('error_message')}")
         by_topic.setdefault(append.name, []).append(result)
     return (
-        {"responses": [{"name": name, "partition_responses": each} for name, each in by_topic.items()]}
+        {"responses": [{"name": name, "partition_responses": results} for name, results in by_topic.items()]}
         if acks
         else None
     )

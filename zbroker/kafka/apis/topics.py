@@ -66,18 +66,18 @@ def _settings_for(session: Session, topic: str, configs: dict[str, str | None]) 
 
 def _check_placement(session: Session, assignments: list[Message]) -> None:
     every = sorted(session.gateway.monitor.brokers.ids.values())
-    if any(sorted(each.broker_ids) != every for each in assignments):
+    if any(sorted(assignment.broker_ids) != every for assignment in assignments):
         raise KafkaError(Code.INVALID_REPLICA_ASSIGNMENT, "zbroker places replicas itself; see `zbroker topic move`")
 
 
 async def create_topics(session: Session, request: Message) -> Fields:
-    steps = (_result(_create(session, each, request.validate_only), name=each.name) for each in request.topics)
+    steps = (_result(_create(session, topic, request.validate_only), name=topic.name) for topic in request.topics)
     return {"topics": await _in_waves(steps)}
 
 
 async def _create(session: Session, wanted: Message, validate_only: bool) -> Fields:
     client, name = session.client, check_name(wanted.name)
-    settings = _settings_for(session, name, {each.name: each.value for each in wanted.configs})
+    settings = _settings_for(session, name, {config.name: config.value for config in wanted.configs})
     counts = {"partitions": wanted.num_partitions, "replicas": wanted.replication_factor}
     if wanted.assignments:
         _check_placement(session, wanted.assignments)
@@ -99,8 +99,8 @@ async def _create(session: Session, wanted: Message, validate_only: bool) -> Fie
 
 
 async def delete_topics(session: Session, request: Message) -> Fields:
-    wanted = [(name, "") for name in request.topic_names] + [(each.name, each.topic_id) for each in request.topics]
-    steps = (_result(_delete(session.client, *each), name=each[0], topic_id=each[1]) for each in wanted)
+    wanted = [(name, "") for name in request.topic_names] + [(topic.name, topic.topic_id) for topic in request.topics]
+    steps = (_result(_delete(session.client, *topic), name=topic[0], topic_id=topic[1]) for topic in wanted)
     return {"responses": await _in_waves(steps)}
 
 
@@ -117,7 +117,7 @@ async def _delete(client: ClusterClient, name: str | None, topic_id: str) -> Fie
 async def create_partitions(session: Session, request: Message) -> Fields:
     return {
         "results": [
-            await _result(_extend(session, each, request.validate_only), name=each.name) for each in request.topics
+            await _result(_extend(session, topic, request.validate_only), name=topic.name) for topic in request.topics
         ]
     }
 
@@ -147,7 +147,7 @@ async def delete_records(session: Session, request: Message) -> Fields:
 
     return {
         "topics": [
-            {"name": topic.name, "partitions": [await one(topic.name, each) for each in topic.partitions]}
+            {"name": topic.name, "partitions": [await one(topic.name, partition) for partition in topic.partitions]}
             for topic in request.topics
         ]
     }
@@ -176,8 +176,12 @@ def _names_of(resource: Message) -> Fields:
 async def describe_configs(session: Session, request: Message) -> Fields:
     with contextlib.suppress(ZBrokerError):  # they may just have been changed through another gateway
         await session.client.refresh()
-    resources = {(each.resource_type, each.resource_name): each for each in request.resources}
-    return {"results": [await _result(_describe(session, each), **_names_of(each)) for each in resources.values()]}
+    resources = {(resource.resource_type, resource.resource_name): resource for resource in request.resources}
+    return {
+        "results": [
+            await _result(_describe(session, resource), **_names_of(resource)) for resource in resources.values()
+        ]
+    }
 
 
 async def _describe(session: Session, resource: Message) -> Fields:
@@ -192,7 +196,7 @@ async def _describe(session: Session, resource: Message) -> Fields:
     else:
         raise KafkaError(Code.INVALID_REQUEST, "only topics and this cluster's brokers have configs")
     keys = resource.configuration_keys
-    return {"configs": [each for each in configs if not keys or each["name"] in keys]}
+    return {"configs": [config for config in configs if not keys or config["name"] in keys]}
 
 
 def _values_and_defaults(client: ClusterClient, topic: messages.Topic) -> tuple[dict[str, str], dict[str, str]]:
@@ -238,8 +242,8 @@ def _broker_configs(session: Session, broker: str) -> list[Fields]:
 async def incremental_alter_configs(session: Session, request: Message) -> Fields:
     return {
         "responses": [
-            await _result(_alter_configs(session, each, request.validate_only), **_names_of(each))
-            for each in request.resources
+            await _result(_alter_configs(session, resource, request.validate_only), **_names_of(resource))
+            for resource in request.resources
         ]
     }
 
@@ -249,7 +253,7 @@ async def alter_configs(session: Session, request: Message) -> Fields:
     resets = [Message(name=name, config_operation=DELETE) for name in CONFIGS]
     for resource in request.resources:
         resource.configs = resets + [
-            Message(**vars(each), config_operation=SET) for each in resource.configs if each.value is not None
+            Message(**vars(config), config_operation=SET) for config in resource.configs if config.value is not None
         ]
     return await incremental_alter_configs(session, request)
 
@@ -259,7 +263,7 @@ async def _alter_configs(session: Session, resource: Message, validate_only: boo
         raise KafkaError(Code.INVALID_REQUEST, "only topics' configs can be changed; a node's are in its file")
     topic = await session.client.topic(resource.resource_name)
     values, defaults = _values_and_defaults(session.client, topic)
-    configs = {each.name: _new_value(each, values, defaults) for each in resource.configs}
+    configs = {config.name: _new_value(config, values, defaults) for config in resource.configs}
     await _alter(session.client, topic, _settings_for(session, topic.name, configs), validate_only)
 
 

@@ -135,7 +135,7 @@ class RequestLoop(LoopHandler):
                 self._in_flight[sent] = call
         if not self._routed:
             return None
-        due = [each.route.step(now) for each in self._routed if isinstance(each.route, CoordinatorLocator)]
+        due = [request.route.step(now) for request in self._routed if isinstance(request.route, CoordinatorLocator)]
         due += [request.step(now) for request in list(self._routed)]
         return min((at for at in due if at is not None), default=None)
 

@@ -35,7 +35,7 @@ class Aggregation(KeyedOperator):
     def __init__(self, aggregates: dict[str, Aggregate]) -> None:
         self._names = list(aggregates)
         self._aggregates = list(aggregates.values())
-        self._getters = [one.get and Function(one.get) for one in self._aggregates]
+        self._getters = [aggregate.get and Function(aggregate.get) for aggregate in self._aggregates]
 
     def _initial(self) -> Accumulators:
         return [aggregate.initial() for aggregate in self._aggregates]
@@ -69,7 +69,10 @@ class Aggregation(KeyedOperator):
                         raise EventsFailed({origin: error}) from error
 
     def _result(self, kept: Accumulators) -> dict[str, Any]:
-        return {name: one.result(item) for name, one, item in zip(self._names, self._aggregates, kept, strict=True)}
+        return {
+            name: aggregate.result(item)
+            for name, aggregate, item in zip(self._names, self._aggregates, kept, strict=True)
+        }
 
     def _append_result(self, results: Events, key: bytes, kept: Accumulators, time: int, **window: int) -> None:
         origin = Origin("aggregate", -1, -1, time, key)
@@ -204,7 +207,7 @@ class SessionAggregation(WindowAggregation):
         for index, (stored, time, watermark, *items) in enumerate(rows):
             sessions = values[stored] or []
             open_after, end = max(time, watermark - self._grace), time + self._gap
-            absorbed = sorted(one for one in sessions if one[1] > open_after and one[0] < end)
+            absorbed = sorted(session for session in sessions if session[1] > open_after and session[0] < end)
             is_inside = bool(absorbed) and absorbed[0][0] <= time
             if (
                 time < open_after
@@ -214,19 +217,22 @@ class SessionAggregation(WindowAggregation):
                 late.append(index)
                 continue
             try:
-                kept = self._combine([one[2] for one in absorbed], items)
+                kept = self._combine([session[2] for session in absorbed], items)
             except Exception as error:
                 raise EventsFailed({events.origins[index]: error}) from error
-            ends = [one[1] for one in absorbed]
-            session: list[Any] = [min([time, *(one[0] for one in absorbed)]), max([end, *ends]), kept]
-            values[stored] = [*(one for one in sessions if one[1] not in ends), session]
+            ends = [session[1] for session in absorbed]
+            session: list[Any] = [min([time, *(session[0] for session in absorbed)]), max([end, *ends]), kept]
+            values[stored] = [*(session for session in sessions if session[1] not in ends), session]
             self._reschedule(events.keys[index], ends, session[1])
         self.context.report_late(events.take(late), self._late)
 
     def _closed_until(self, key: bytes, sessions: list[Any], open_after: int) -> int:
         """The end of a key's last closed session. An earlier record would make a session that overlaps it."""
         return max(
-            [self.store.get(self.prefix + b"e" + key) or 0, *(one[1] for one in sessions if one[1] <= open_after)]
+            [
+                self.store.get(self.prefix + b"e" + key) or 0,
+                *(session[1] for session in sessions if session[1] <= open_after),
+            ]
         )
 
     def _combine(self, sessions: list[Accumulators], items: list[Any]) -> Accumulators:
@@ -251,7 +257,7 @@ class SessionAggregation(WindowAggregation):
     def _window(self, stored: bytes) -> tuple[bytes, int, int, Accumulators]:
         closes, key = self.index.split(stored)
         start, end, kept = next(
-            one for one in self.store.get(self.prefix + b"k" + key) if one[1] + self._grace == closes
+            session for session in self.store.get(self.prefix + b"k" + key) if session[1] + self._grace == closes
         )
         return key, start, end, kept
 
@@ -259,7 +265,9 @@ class SessionAggregation(WindowAggregation):
         super()._close(due)
         for closes, key in map(self.index.split, due):
             stored = self.prefix + b"k" + key
-            self.store.put(stored, [one for one in self.store.get(stored) if one[1] + self._grace != closes] or None)
+            self.store.put(
+                stored, [session for session in self.store.get(stored) if session[1] + self._grace != closes] or None
+            )
             if closes + self._gap > self.watermark:
                 self.store.put(self.prefix + b"e" + key, closes - self._grace)
                 self.store.put(self.expiry.key(closes + self._gap, key), True)

@@ -41,7 +41,7 @@ class OperatorTree:
 
     def advance(self, watermark: int, limit: int, *, flush: bool) -> int:
         """Closes up to `limit` windows and timers that are due, or with `flush` any. Returns their number."""
-        reached = {one.target: watermark for one in self._stage.inputs if not one.is_table}
+        reached = {planned.target: watermark for planned in self._stage.inputs if not planned.is_table}
         done, self.is_behind = 0, False
         for index, operator in reversed(list(enumerate(self._operators))):
             operator.watermark = max(operator.watermark, reached[index])
@@ -58,7 +58,7 @@ class OperatorTree:
     @property
     def holds_results(self) -> bool:
         """Whether results may come without further input."""
-        return any(one.index is not None and one.index.earliest < END_OF_TIME for one in self._operators)
+        return any(operator.index is not None and operator.index.earliest < END_OF_TIME for operator in self._operators)
 
     def watermarks(self) -> dict[bytes, int]:
         """The watermarks to store."""

@@ -89,13 +89,14 @@ class Outbox:
     async def open(self, topics: Mapping[str, messages.Topic], skip: Skip | None) -> None:
         """Finds the outputs that earlier owners have left, and compares the sequences with those of the partitions."""
         self._follow_topics(topics)
-        queued = [one for output in self._outputs.values() for one in output.queue]
+        queued = [undelivered for output in self._outputs.values() for undelivered in output.queue]
         found = await self._log.read_outputs(
-            {one.key for one in queued}, min((one.offset for one in queued), default=1 << 62)
+            {undelivered.key for undelivered in queued},
+            min((undelivered.offset for undelivered in queued), default=1 << 62),
         )
-        for one in queued:
-            self._batches[one.key] = list(found[one.key][0])
-            self.size += sum(map(len, self._batches[one.key][one.delivered :]))
+        for undelivered in queued:
+            self._batches[undelivered.key] = list(found[undelivered.key][0])
+            self.size += sum(map(len, self._batches[undelivered.key][undelivered.delivered :]))
         ages = {key: age for key, (_, age) in found.items()}
         await self._scheduler.gather(partial(self._open_partition, name, ages, skip) for name in self._partitions)
 
@@ -103,7 +104,9 @@ class Outbox:
         """Adds new partitions. The outputs for a deleted topic go to the topic that has its name now."""
         outputs = self._outputs
         stale = [
-            name for name, one in outputs.items() if one.topic in topics and one.topic_id != topics[one.topic].topic_id
+            name
+            for name, written in outputs.items()
+            if written.topic in topics and written.topic_id != topics[written.topic].topic_id
         ]
         replaced = [outputs.pop(name) for name in stale]
         for topic in topics.values():
@@ -118,7 +121,9 @@ class Outbox:
         output = self._outputs[name]
         epoch, expected = await self._probe(name)
         queued = sum(
-            read_header(batch).span for one in output.queue for batch in self._batches[one.key][one.delivered :]
+            read_header(batch).span
+            for undelivered in output.queue
+            for batch in self._batches[undelivered.key][undelivered.delivered :]
         )
         if (epoch, expected) > (output.epoch, output.sequence + queued):
             if skip != Skip("sequences"):

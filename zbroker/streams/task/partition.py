@@ -32,7 +32,7 @@ class Batch(NamedTuple):
         records: list[Any] = decode_payload_records(*self)[first - self.header.base_offset :]
         if all(records):
             return list(range(first, first + len(records))), records
-        return [offset for offset, one in enumerate(records, first) if one], list(filter(None, records))
+        return [offset for offset, record in enumerate(records, first) if record], list(filter(None, records))
 
 
 class RemotePartition:
@@ -106,7 +106,7 @@ async def describe(scheduler: Scheduler, names: list[str], right: Right = "read"
 async def partitions_of(scheduler: Scheduler, names: list[str]) -> list[RemotePartition]:
     """All partitions of those topics that exist."""
     topics = (await describe(scheduler, names)).values()
-    return [RemotePartition(scheduler, topic, one.partition) for topic in topics for one in topic.partitions]
+    return [RemotePartition(scheduler, topic, part.partition) for topic in topics for part in topic.partitions]
 
 
 def max_batch(topic: messages.Topic) -> int:

@@ -87,10 +87,10 @@ class Processor:
         self._stage, self._task, self._host, self._settings = stage, task, host, settings
         self._progress, self._inputs, self._sink, self._commit_bytes = progress, inputs, sink, commit_bytes
         self._timed = stage.timed
-        self._tables = [one for one in inputs if one.planned.is_table]
-        self._streams = [one for one in inputs if not one.planned.is_table]
+        self._tables = [source for source in inputs if source.planned.is_table]
+        self._streams = [source for source in inputs if not source.planned.is_table]
         self.tree = OperatorTree(stage, self, sink.write, progress.operator_watermarks)
-        self._is_async = any(one.step.is_async for one in stage.steps)
+        self._is_async = any(planned.step.is_async for planned in stage.steps)
         least = settings.concurrency if self._is_async else 1
         self._slice = BatchSizer(TRANSACTION_SECONDS / 2, least, SLICE_MAX)
         self._due = BatchSizer(TRANSACTION_SECONDS * 2, max(least, 16), RECORDS_MAX)
@@ -111,7 +111,7 @@ class Processor:
             self.clock_moved
             or self.tree.is_behind
             or bool(self._readable())
-            or any(one.has_moved for one in self._inputs)
+            or any(source.has_moved for source in self._inputs)
         )
 
     def compute(self) -> Transaction:
@@ -150,8 +150,8 @@ class Processor:
         self._sink.clear()
         self._set_aside.clear()
         self._idle_marker_at.clear()
-        for one in self._inputs:
-            one.rewind()
+        for source in self._inputs:
+            source.rewind()
         self.tree = OperatorTree(self._stage, self, self._sink.write, self._progress.operator_watermarks)
 
     def _attempt(self, *, reads: bool) -> Transaction | None:
@@ -196,8 +196,8 @@ class Processor:
             progress.error = _describe(*self._set_aside.popitem())
         self._errors, self._set_aside, self._attempts = {}, {}, 0
         self.clock_moved = False
-        for one in self._inputs:
-            one.accept()
+        for source in self._inputs:
+            source.accept()
 
     # Records ---
 
@@ -206,9 +206,9 @@ class Processor:
         for table in self._tables:
             if table.is_ready or table.is_starved:
                 return [table] if table.is_ready else []
-        if any(one.is_starved and one.planned.source for one in self._streams):
+        if any(stream.is_starved and stream.planned.source for stream in self._streams):
             return []  # its next record may be the oldest
-        return [one for one in self._streams if one.is_ready]
+        return [stream for stream in self._streams if stream.is_ready]
 
     def _read(self) -> int:
         clock, taken = self._host.clock, 0
@@ -227,8 +227,8 @@ class Processor:
     def _oldest(self, readable: list[Input], most: int) -> tuple[Input, Events]:
         """The input with the oldest next record, and its records up to the next one of another input."""
         heads = []
-        for number, one in enumerate(readable):
-            events, first = one.peek(max(most, min(self._limit, 100)), self._errors)
+        for number, stream in enumerate(readable):
+            events, first = stream.peek(max(most, min(self._limit, 100)), self._errors)
             heads.append((events.times[first] if first < len(events) else NO_TIME, number, events, first))
         (_, number, events, first), *others = sorted(heads)
         end = min(len(events), first + most)
@@ -277,10 +277,10 @@ class Processor:
     def _advance(self, limit: int) -> tuple[int, bool]:
         """Moves the watermark. Returns how many windows and timers were due, and whether the task has finished."""
         progress, now = self._progress, self._host.clock()
-        for one in self._streams:
-            for marker in one.markers():
-                name = f"{one.name}:{marker.task}"
-                self.watermarks.on_marker(one.name, marker, one.known_time)
+        for stream in self._streams:
+            for marker in stream.markers():
+                name = f"{stream.name}:{marker.task}"
+                self.watermarks.on_marker(stream.name, marker, stream.known_time)
                 if marker.idle:  # the sender has looked at its input after its previous marker
                     self.idle_at[name], self._idle_marker_at[name] = self._idle_marker_at.get(name, -inf), now
                 else:
@@ -300,7 +300,7 @@ class Processor:
         if not self._settings.until_end:
             return set()
         senders = {name for name, clock in self._progress.clocks.items() if clock.ended.covers(self._progress.goal)}
-        return senders | {one.name for one in self._streams if one.offset >= one.limit}
+        return senders | {stream.name for stream in self._streams if stream.offset >= stream.limit}
 
     def _write_marker(self, finished: bool, now: float) -> None:
         to_all = self.marker_due() <= now or finished > self._progress.finished
@@ -324,7 +324,7 @@ class Processor:
         """Whether the task has had nothing to send at some time after its last idle marker was delivered."""
         return (
             all(self.idle_at.get(name, -inf) >= self.announced_at for name in self._progress.clocks)
-            and all(one.offset >= one.end for one in self._streams)
+            and all(stream.offset >= stream.end for stream in self._streams)
             and not self.tree.holds_results
         )
 

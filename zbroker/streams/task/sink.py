@@ -164,7 +164,10 @@ class Sink:
                 topic, rows[middle:], times[middle:]
             )
         origin = next(
-            one for added, origins in self._origins for row, one in zip(added, origins, strict=True) if row is rows[0]
+            origin
+            for added, origins in self._origins
+            for row, origin in zip(added, origins, strict=True)
+            if row is rows[0]
         )
         if len(batch) <= limit:
             raise EventsFailed({origin: InvalidRecord(f"the result has the time {base}, which no record can have")})

@@ -146,9 +146,9 @@ class Task:
 
     async def _run(self) -> None:
         stage, version = self.stage, self._host.metadata_version()
-        senders = [one.sender.commit_log for one in stage.inputs if one.sender]
+        senders = [planned.sender.commit_log for planned in stage.inputs if planned.sender]
         topics = await self._find_topics(
-            [stage.commit_log, *senders, *(one.topic for one in stage.inputs), *stage.outputs]
+            [stage.commit_log, *senders, *(planned.topic for planned in stage.inputs), *stage.outputs]
         )
         self._local = self._host.open_store(f"{stage.name}-{self.number}")
         self._log = CommitLog(
@@ -196,7 +196,11 @@ class Task:
     async def _open(self, topics: dict[str, messages.Topic]) -> None:
         progress, skip = self.progress, self._log.get(SKIP, Skip)
         await self._open_inputs(topics, skip)
-        former = [one.topic for one in progress.outputs.values() if one.queue and one.topic not in self.stage.outputs]
+        former = [
+            output.topic
+            for output in progress.outputs.values()
+            if output.queue and output.topic not in self.stage.outputs
+        ]
         outputs = {name: topics[name] for name in self.stage.outputs} | (
             await self._find_topics(former) if former else {}
         )
@@ -239,7 +243,7 @@ class Task:
                     ]
                 elif not planned.is_table:
                     clocks.append(name)
-        self.progress.positions = {one.name: one.position for one in self.inputs}
+        self.progress.positions = {source.name: source.position for source in self.inputs}
         self.progress.clocks = {name: self.progress.clocks.get(name) or InputClock() for name in clocks}
 
     async def _find_position(
@@ -292,15 +296,17 @@ class Task:
         return self.outbox.has_room(self.memory // 4)
 
     def _blocking_error(self) -> AppFailed | None:
-        unreadable = (one.error for one in self.inputs if one.error and one.position.offset >= one.fetched)
+        unreadable = (
+            source.error for source in self.inputs if source.error and source.position.offset >= source.fetched
+        )
         return self.processor.error or self.outbox.error or next(unreadable, None)
 
     def _share_memory(self) -> None:
         """Gives half to the cache, and a quarter each to the inputs and the outbox."""
         self.processor.store.cache_limit = self.memory // 2
         self.processor.store.evict()
-        for one in self.inputs:
-            one.buffer_limit = max(1, min(BUFFER_MAX, self.memory // 4 // len(self.inputs)))
+        for source in self.inputs:
+            source.buffer_limit = max(1, min(BUFFER_MAX, self.memory // 4 // len(self.inputs)))
 
     async def _start_reading(self) -> None:
         scheduler, progress = self.scheduler, self.progress
@@ -311,19 +317,21 @@ class Task:
                 return
             if progress.goal != goal_of(self.ends):
                 progress.goal, progress.finished = goal_of(self.ends), False
-            for one in self.inputs:
-                if one.planned.source is not None:
-                    one.limit = one.required = self.ends.get(one.position.topic_id, {}).get(one.position.partition, 0)
-        elif tables := [one for one in self.inputs if one.planned.is_table]:
+            for source in self.inputs:
+                if source.planned.source is not None:
+                    source.limit = source.required = self.ends.get(source.position.topic_id, {}).get(
+                        source.position.partition, 0
+                    )
+        elif tables := [source for source in self.inputs if source.planned.is_table]:
             scheduler.spawn(self._read_tables_first(tables))
-        for one in self.inputs:
-            skips_deleted = self._settings.skips_deleted and one.planned.source is not None
-            scheduler.spawn(one.run(scheduler, skips_deleted=skips_deleted))
-            if one.planned.sender is not None:
-                scheduler.spawn(self._purge(one))
-            needs_end = one.name in progress.clocks or (one.planned.sender is not None and len(self.inputs) > 1)
+        for source in self.inputs:
+            skips_deleted = self._settings.skips_deleted and source.planned.source is not None
+            scheduler.spawn(source.run(scheduler, skips_deleted=skips_deleted))
+            if source.planned.sender is not None:
+                scheduler.spawn(self._purge(source))
+            needs_end = source.name in progress.clocks or (source.planned.sender is not None and len(self.inputs) > 1)
             if self.stage.timed and needs_end and not self._settings.until_end:
-                scheduler.spawn(self._confirm_end(one))
+                scheduler.spawn(self._confirm_end(source))
         scheduler.spawn(self._warn_of_dropped(progress.counts.late, progress.counts.failed))
 
     async def _transact(self) -> None:
@@ -338,7 +346,7 @@ class Task:
         self.processor.store.commit(changes)
 
     def _is_filling(self) -> bool:
-        return any(one.is_filling for one in self.inputs)
+        return any(source.is_filling for source in self.inputs)
 
     def _summary(self) -> bytes:
         """The progress without the clocks, which move all the time in silence."""
@@ -375,7 +383,7 @@ class Task:
         records[PROGRESS] = msgspec.msgpack.encode(self.progress)
         self._committed, self._committed_at = self._summary(), self._host.clock()
         await self._log.commit(records)
-        self._committed_offsets = {one.name: one.position.offset for one in self.inputs}
+        self._committed_offsets = {source.name: source.position.offset for source in self.inputs}
         self.outbox.release()
 
     async def _commit_error(self, error: ZBrokerError) -> None:
@@ -409,13 +417,13 @@ class Task:
 
     async def _read_tables_first(self, tables: list[Input]) -> None:
         """Holds fetched records back until the tables' ends are known. So a record sees all earlier updates."""
-        streams = [one for one in self.inputs if one not in tables]
-        fetched = [one.fetched for one in streams]
+        streams = [source for source in self.inputs if source not in tables]
+        fetched = [stream.fetched for stream in streams]
         while True:
-            for one, offset in zip(streams, fetched, strict=True):
-                one.limit = offset
-            await self.scheduler.until(lambda: any(one.fetched > one.limit for one in streams))
-            fetched = [one.fetched for one in streams]
+            for stream, offset in zip(streams, fetched, strict=True):
+                stream.limit = offset
+            await self.scheduler.until(lambda: any(stream.fetched > stream.limit for stream in streams))
+            fetched = [stream.fetched for stream in streams]
             for table in tables:
                 table.required = (await table.partition.offsets()).offset
 

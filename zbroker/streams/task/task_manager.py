@@ -62,7 +62,9 @@ class TaskManager:
     def assign(self, assigned: Collection[TaskId]) -> None:
         """Sets the tasks that this worker runs."""
         self._assigned = assigned = () if self.stopping else assigned
-        self._open_at = {one: self._open_at.get(one, -inf) for one in sorted(assigned) if one not in self.tasks}
+        self._open_at = {
+            task_id: self._open_at.get(task_id, -inf) for task_id in sorted(assigned) if task_id not in self.tasks
+        }
         for task_id, task in list(self.tasks.items()):
             if task_id not in assigned:
                 task.stop()
@@ -83,7 +85,7 @@ class TaskManager:
     def step(self) -> float:
         """Gives each task a turn that has something to do. Returns when to call again if no reply arrives before."""
         now = self._host.clock()
-        for task_id in [one for one, at in self._open_at.items() if at <= now]:
+        for task_id in [task_id for task_id, at in self._open_at.items() if at <= now]:
             del self._open_at[task_id]
             stage = self._stages[task_id[0]]
             starts = self._starts.get(stage.pipeline.name, {})
@@ -94,7 +96,7 @@ class TaskManager:
             if task.scheduler.wake_at <= now:
                 self._step_task(task_id, task)
         schedulers = (self._scheduler, *(task.scheduler for task in self.tasks.values()))
-        return min([*self._open_at.values(), *(one.wake_at for one in schedulers)])
+        return min([*self._open_at.values(), *(scheduler.wake_at for scheduler in schedulers)])
 
     def _step_task(self, task_id: TaskId, task: Task) -> None:
         task.memory, task.ends = self._settings.memory // len(self.tasks), self._ends.get(task.stage.pipeline.name)
@@ -113,7 +115,7 @@ class TaskManager:
         while True:
             await self._scheduler.sleep(1.0)
             schedulers = (self._scheduler, *(task.scheduler for task in self.tasks.values()))
-            problems = {place: problem for one in schedulers for place, problem in one.problems.items()}
+            problems = {place: problem for scheduler in schedulers for place, problem in scheduler.problems.items()}
             if problems and (said_at is None or self._host.clock() >= said_at + WARN_INTERVAL):
                 said_at, others = self._host.clock(), f"{len(problems)} partitions, such as " * (len(problems) > 1)
                 self._host.warn(f"waiting for {others}{problems[max(problems)]}")
@@ -130,14 +132,14 @@ class TaskManager:
         """
         left = self._pipelines
         while left:
-            free = [one for one in left if not any(_feeds(other, one) for other in left)] or left
+            free = [task_id for task_id in left if not any(_feeds(other, task_id) for other in left)] or left
             await self._scheduler.gather(partial(self._run_to_end, pipeline) for pipeline in free)
-            left = [one for one in left if one not in free]
+            left = [task_id for task_id in left if task_id not in free]
         self.stop()
 
     async def _run_to_end(self, pipeline: Pipeline) -> None:
         ends: dict[str, dict[int, int]] = defaultdict(dict)
-        for partition in await partitions_of(self._scheduler, sorted({one.topic for one in pipeline.sources})):
+        for partition in await partitions_of(self._scheduler, sorted({source.topic for source in pipeline.sources})):
             ends[partition.topic.topic_id][partition.number] = (await partition.offsets()).offset
         self._ends[pipeline.name] = ends
         for task in self.tasks.values():
@@ -155,7 +157,7 @@ class TaskManager:
             return False
         if own is None and progress.goal != goal and not progress.finished:
             return True  # a worker that started later wants more, and waits for the tasks of this one
-        return progress.finished and not any(one.queue for one in progress.outputs.values())
+        return progress.finished and not any(output.queue for output in progress.outputs.values())
 
 
 def _feeds(writer: Pipeline, reader: Pipeline) -> bool:

@@ -84,7 +84,7 @@ class Watermarks:
         clock = self.clocks[f"{source}:{marker.task}"]
         clock.highest, clock.idle, clock.ended = max(clock.highest, marker.watermark), marker.idle, marker.ended
         if marker.idle:
-            senders = (one.highest for name, one in self.clocks.items() if name.startswith(f"{source}:"))
+            senders = (other.highest for name, other in self.clocks.items() if name.startswith(f"{source}:"))
             clock.floor, clock.offered = clock.offered, max(known, *senders)
 
     def _own_time(self, clock: InputClock) -> int:

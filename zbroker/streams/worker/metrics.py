@@ -24,7 +24,7 @@ METRICS: dict[str, tuple[str, Callable[[Task], float]]] = {
     "running": ("1 once the task's state is restored", lambda task: task.state == "running"),
     "lag": (
         "offsets that are not processed",
-        lambda task: sum(max(0, one.end - one.position.offset) for one in task.inputs),
+        lambda task: sum(max(0, source.end - source.position.offset) for source in task.inputs),
     ),
     "watermark_seconds": (
         "event time",

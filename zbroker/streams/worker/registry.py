@@ -61,7 +61,7 @@ def internal_topics(pipeline: Pipeline, partitions: Mapping[str, int], tasks: in
             "max_batch": MAX_BATCH,
         }
         found[stage.commit_log] = COMPACTED | size
-        found |= {one.topic: REPARTITION | size for one in stage.inputs if one.sender}
+        found |= {planned.topic: REPARTITION | size for planned in stage.inputs if planned.sender}
     return found
 
 
@@ -192,7 +192,9 @@ def _check(host: ClusterHost, pipeline: Pipeline, known: PipelineEntry, topics: 
 def _create(host: ClusterHost, pipeline: Pipeline, start: Any, tasks: int | None) -> PipelineEntry:
     client, topics = host.client, _topics(host)
     starts = {
-        topics[one.topic].topic_id: client.offsets(one.topic, start) for one in pipeline.sources if start != "earliest"
+        topics[source.topic].topic_id: client.offsets(source.topic, start)
+        for source in pipeline.sources
+        if start != "earliest"
     }
     wanted = internal_topics(pipeline, {name: len(topic.partitions) for name, topic in topics.items()}, tasks)
     for name, settings in wanted.items():
