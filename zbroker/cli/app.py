@@ -93,7 +93,7 @@ def run(target: str, workers: int, until_end: bool, servers: str | None, worker_
     elif not until_end:
         print_info(f"starting app {program.name} ({pipelines}) with {format_count(workers, 'worker')}; Ctrl-C stops it")
     if workers > 1:
-        options = ["--until-end"] * until_end + (["--servers", servers] if servers else [])
+        options = (["--until-end"] if until_end else []) + (["--servers", servers] if servers else [])
         _supervise([sys.executable, "-m", "zbroker", "app", "run", target, *options], workers)
         return
     try:

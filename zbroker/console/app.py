@@ -180,7 +180,8 @@ class Console:
     def _cookie(self, request: Request) -> str:
         """The cookie's name. It has the port that the browser sees, which behind a tunnel is not the console's."""
         port = request.headers.get("host", "").rpartition(":")[2]
-        return f"{'__Host-' * self._settings.shared}zbroker-console-{port if port.isdecimal() else 'default'}"
+        prefix = "__Host-" if self._settings.shared else ""
+        return f"{prefix}zbroker-console-{port if port.isdecimal() else 'default'}"
 
     def _find_visit(self, request: Request) -> Visit | None:
         proof = request.headers.get(PROOF_HEADER, request.query_params.get("proof", ""))  # a link has no headers

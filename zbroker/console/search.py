@@ -79,7 +79,8 @@ class Scan:
         """Only so many rows are on the page. With `is_last`, one of them ends it."""
         self._is_full |= is_last or len(self.rows) > count
         if len(self.rows) > count:
-            self.position = self.rows[count].offset + self._backward
+            first_left_out = self.rows[count].offset
+            self.position = first_left_out + 1 if self._backward else first_left_out
             del self.rows[count:]
 
     def _begin_window(self) -> None:

@@ -215,7 +215,7 @@ class ClassicGroup:
         if self.state != "PreparingRebalance":
             for member in self.members.values():
                 member.answer({"error_code": Code.REBALANCE_IN_PROGRESS}, now)
-            self._not_before = now + INITIAL_DELAY * (self.state == "Empty")
+            self._not_before = now + INITIAL_DELAY if self.state == "Empty" else now
             self._begin("PreparingRebalance", now)
 
     def _begin(self, state: State, now: float) -> None:

@@ -124,7 +124,7 @@ def top(n: int, by: Field = None, *, ties: bool = False) -> Aggregate:
         return ranked[:n] + [item for item in ranked[n:] if ties and item[0] == ranked[n - 1][0]]
 
     return Aggregate(
-        _describe(f"top{n}{'+ties' * ties}", by),
+        _describe(f"top{n}+ties" if ties else f"top{n}", by),
         get=lambda value: None if (score := rank(value)) is None else [score, value],
         initial=list,
         add=lambda kept, item: kept if len(kept) >= n and item[0] < kept[-1][0] else merge(kept, [item]),

@@ -136,8 +136,11 @@ class AppSimulation:
         """
         count, key = len(self._logs(topic)), key_bytes(key)
         if partition is None:
-            self._unkeyed += key is None
-            partition = (self._unkeyed - 1) % count if key is None else partition_of(key, count)
+            if key is None:
+                partition = self._unkeyed % count
+                self._unkeyed += 1
+            else:
+                partition = partition_of(key, count)
         if not 0 <= partition < count:
             raise UnknownPartition(
                 f"topic {topic} has no partition {partition}; give it more with simulate(partitions=)"

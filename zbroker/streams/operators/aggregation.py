@@ -124,7 +124,8 @@ class WindowAggregation(Aggregation):
         for stored in self._changed if self._changes else due:
             key, start, end, kept = self._window(stored)
             # The last minute of an hour ends at the full hour, and still belongs to that hour.
-            self._append_result(results, key, kept, end - self.feeds_window, start=start, end=end)
+            time = end - 1 if self.feeds_window else end
+            self._append_result(results, key, kept, time, start=start, end=end)
         self._changed.clear()
         self._close(due)
         self.emit(results)

@@ -94,7 +94,7 @@ class CommitLog:
         removed_below = 0
         while True:
             offset = self.checkpoint.offset
-            wait_ms = CATCH_UP_WAIT_MS * (offset < ends.offset)
+            wait_ms = CATCH_UP_WAIT_MS if offset < ends.offset else 0
             try:
                 reply, batches = await self.partition.fetch(offset, self.checkpoint.epoch, wait_ms=wait_ms)
             except (Diverged, OffsetOutOfRange) as error:

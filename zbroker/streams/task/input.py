@@ -102,7 +102,7 @@ class Input:
                     self._fail(error)
 
     async def _fetch(self, scheduler: Scheduler) -> None:
-        wait_ms = FETCH_WAIT_MS * (self.end >= 0)
+        wait_ms = FETCH_WAIT_MS if self.end >= 0 else 0
         size = min(FETCH_BYTES, self.buffer_limit)
         reply, batches = await self.partition.fetch(self.fetched, self._fetched_epoch, size=size, wait_ms=wait_ms)
         if self.planned.is_table and self.end < 0 and 0 < self.fetched < reply.tombstones_removed_below:

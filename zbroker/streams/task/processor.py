@@ -22,6 +22,7 @@ from zbroker.errors import AppFailed, MessageTooLarge, SerializationError
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
 from zbroker.streams.operators.base import Job
 from zbroker.streams.state_store import Changes, StateStore
+from zbroker.streams.task.clock_names import sender_name
 from zbroker.streams.task.input import NO_VALUE, Input
 from zbroker.streams.task.operator_tree import OperatorTree
 from zbroker.streams.task.outbox import Outputs
@@ -279,7 +280,7 @@ class Processor:
         progress, now = self._progress, self._host.clock()
         for stream in self._streams:
             for marker in stream.markers():
-                name = f"{stream.name}:{marker.task}"
+                name = sender_name(stream.name, marker.task)
                 self.watermarks.on_marker(stream.name, marker, stream.known_time)
                 if marker.idle:  # the sender has looked at its input after its previous marker
                     self.idle_at[name], self._idle_marker_at[name] = self._idle_marker_at.get(name, -inf), now

@@ -104,7 +104,11 @@ class Scheduler:
 
     async def sleep(self, seconds: float) -> None:
         """Waits for so long."""
-        await self.until(bool, self.host.clock() + seconds)
+        await self.sleep_until(self.host.clock() + seconds)
+
+    async def sleep_until(self, deadline: float) -> None:
+        """Waits until a time."""
+        await self.until(lambda: False, deadline)
 
     async def gather(self, coroutines: Iterable[Callable[[], Coroutine[Any, Any, Any]]]) -> list[Any]:
         """Runs coroutines side by side to their end. Returns their results, or raises the first of their errors."""

@@ -21,6 +21,7 @@ import msgspec
 from zbroker.errors import AppFailed, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.streams.state_store import Changes, LocalStore, LocalStoreDamaged, StateStore
+from zbroker.streams.task.clock_names import input_name, parse_clock_name, sender_name
 from zbroker.streams.task.commit_log import PROGRESS, SKIP, CommitLog, TaskMigrated
 from zbroker.streams.task.input import Input
 from zbroker.streams.task.outbox import Outbox, Outputs
@@ -234,13 +235,12 @@ class Task:
                 )
             for number in range(self.number, len(topic.partitions), tasks):
                 partition = RemotePartition(self.scheduler, topic, number)
-                name = f"{partition.name}#{index}"
+                name = input_name(partition.name, index)
                 position = await self._find_position(name, partition, skip, {} if planned.is_table else self._starts)
                 self.inputs.append(Input(name, planned, partition, position, self.stage.pipeline.decoders()))
                 if planned.sender is not None:
-                    clocks += [
-                        f"{name}:{sender}" for sender in range(len(topics[planned.sender.commit_log].partitions))
-                    ]
+                    senders = range(len(topics[planned.sender.commit_log].partitions))
+                    clocks += [sender_name(name, sender) for sender in senders]
                 elif not planned.is_table:
                     clocks.append(name)
         self.progress.positions = {source.name: source.position for source in self.inputs}
@@ -370,11 +370,12 @@ class Task:
             return next(iter(self.scheduler.problems.values()))[:500]
         if stalled > STALLED_AFTER:
             return next(f"{name} to take results" for name, output in self.progress.outputs.items() if output.queue)
-        partition, _, rest = self.processor.watermarks.slowest().partition("#")
-        index, _, sender = rest.partition(":")
-        if sender and (stage := self.stage.inputs[int(index)].sender):
+        if not (slowest := self.processor.watermarks.slowest()):
+            return ""
+        partition, index, sender = parse_clock_name(slowest)
+        if sender is not None and (stage := self.stage.inputs[index].sender):
             return f"the watermark of task {stage.name}/{sender}"
-        return partition and f"newer times in {partition}"
+        return f"newer times in {partition}"
 
     async def _commit(self, changes: Changes, outputs: Outputs) -> None:
         if self.state == "running":
@@ -402,7 +403,7 @@ class Task:
         asked = clock()
         while True:
             before, newest = asked, processor.watermarks.newest()
-            await self.scheduler.until(bool, before + settings.tick)
+            await self.scheduler.sleep_until(before + settings.tick)
             asked = clock()
             end = (await one.partition.offsets()).offset
             await self.scheduler.until(partial(one.has_reached, end))

@@ -117,7 +117,8 @@ class TaskManager:
             schedulers = (self._scheduler, *(task.scheduler for task in self.tasks.values()))
             problems = {place: problem for scheduler in schedulers for place, problem in scheduler.problems.items()}
             if problems and (said_at is None or self._host.clock() >= said_at + WARN_INTERVAL):
-                said_at, others = self._host.clock(), f"{len(problems)} partitions, such as " * (len(problems) > 1)
+                said_at = self._host.clock()
+                others = f"{len(problems)} partitions, such as " if len(problems) > 1 else ""
                 self._host.warn(f"waiting for {others}{problems[max(problems)]}")
             elif said_at is not None and not problems and self.tasks:
                 said_at = None

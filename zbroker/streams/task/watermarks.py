@@ -25,6 +25,7 @@ from collections.abc import Collection
 import msgspec
 
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
+from zbroker.streams.task.clock_names import is_sender_to, sender_name
 from zbroker.streams.task.progress import NO_GOAL, Goal, InputClock, TaskSettings
 
 
@@ -81,10 +82,10 @@ class Watermarks:
         The marker may be old. Only the clocks of the same input are as old as it is. `known` is a time that other
         inputs had reached before the marker was written.
         """
-        clock = self.clocks[f"{source}:{marker.task}"]
+        clock = self.clocks[sender_name(source, marker.task)]
         clock.highest, clock.idle, clock.ended = max(clock.highest, marker.watermark), marker.idle, marker.ended
         if marker.idle:
-            senders = (other.highest for name, other in self.clocks.items() if name.startswith(f"{source}:"))
+            senders = (other.highest for name, other in self.clocks.items() if is_sender_to(source, name))
             clock.floor, clock.offered = clock.offered, max(known, *senders)
 
     def _own_time(self, clock: InputClock) -> int:

@@ -115,7 +115,7 @@ def register(host: ClusterHost, pipelines: list[Pipeline], *, start: Any, tasks:
     if missing := sorted(used - topics.keys()):
         raise UnknownTopic(
             f"app {app} uses topics that do not exist: {', '.join(missing)}; run `zbroker topic create {missing[0]}`"
-            + ", and the same for the others" * (len(missing) > 1),
+            + (", and the same for the others" if len(missing) > 1 else ""),
             topic=missing[0],
         )
     if internal_topic(app, REGISTRY) not in topics:
