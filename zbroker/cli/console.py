@@ -60,8 +60,8 @@ def console(
             f"other machines can reach {listen}, so it needs HTTPS: add --tls-cert or --behind-proxy"
         )
     if not all(map(importlib.util.find_spec, ("starlette", "uvicorn"))):
-        install = f"{shlex.quote(sys.executable)} -m pip install 'zbroker[web]'"
-        raise click.ClickException(f"the console needs the extra `web`; run `{install}`")
+        install = f"{shlex.quote(sys.executable)} -m pip install '.[web]'"
+        raise click.ClickException(f"the console needs the extra `web`; in zbroker's folder, run `{install}`")
 
     from zbroker._util.http_hosts import host_name
     from zbroker.console.app import ConsoleSettings

@@ -27,7 +27,8 @@ def load_library(frames: FrameFormat) -> Any:
     try:
         return importlib.import_module(_LIBRARIES[frames])
     except ImportError:
-        raise InvalidApp(f"@app.batches needs {_LIBRARIES[frames]}; run `pip install 'zbroker[{frames}]'`") from None
+        advice = f"in zbroker's folder, run `pip install '.[{frames}]'`"
+        raise InvalidApp(f"@app.batches needs {_LIBRARIES[frames]}; {advice}") from None
 
 
 class Batches(Operator):
