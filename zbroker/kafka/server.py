@@ -15,6 +15,7 @@ from collections import Counter
 from time import monotonic
 
 from zbroker.errors import ZBrokerError
+from zbroker.kafka.apis.table import load_schemas
 from zbroker.kafka.client.cluster_client import ClusterClient
 from zbroker.kafka.connection import Connection
 from zbroker.kafka.gateway import Gateway
@@ -37,9 +38,10 @@ def run_gateway(settings: GatewaySettings, listener: socket.socket, timeout: flo
     """Serves Kafka's clients on a listening socket until SIGTERM or Ctrl-C.
 
     Raises:
-        ZBrokerError: the key or the certificate is wrong, or no node answered within `timeout` seconds. A node's own
-            gateway waits for as long as it takes.
+        ZBrokerError: the key or the certificate is wrong, a schema is missing, or no node answered within `timeout`
+            seconds. A node's own gateway waits for as long as it takes.
     """
+    load_schemas()
     sys.setswitchinterval(SWITCH_INTERVAL)
     asyncio.sslproto.SSLProtocol.max_size = TLS_BUFFER
     gc.freeze()

@@ -20,6 +20,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+from zbroker.errors import ConfigError
 from zbroker.kafka.errors import CloseConnection
 from zbroker.protocol.batch import Buffer
 
@@ -93,12 +94,17 @@ class Codec(NamedTuple):
 
 @cache
 def schema(name: str) -> Fields:
-    """The schema of a message, such as `FetchRequest`."""
+    """The schema of a message, such as `FetchRequest`. Raises `ConfigError` if its file is missing."""
     file = Path(__file__).parent / "schemas" / f"{name}.json"
     if not file.exists():
         package = importlib.util.find_spec("kafka")  # importing it would double the gateway's start-up time
         assert package is not None
         file = Path(package.origin or "").parent / "protocol" / "schemas" / "resources" / file.name
+        if not file.exists():
+            raise ConfigError(
+                f"the Kafka gateway needs {file}, which this version of kafka-python lacks; in zbroker's folder, run "
+                "`pip install '.[kafka]'`"
+            )
     found: Fields = json.loads(re.sub(r"(?m)^\s*//.*", "", file.read_text(encoding="utf-8")))
     return found
 

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from zbroker.kafka.apis import cluster, fetch, groups, list_offsets, membership, offsets, produce, topics
 from zbroker.kafka.gateway import Session
-from zbroker.kafka.wire import Fields, Message
+from zbroker.kafka.wire import Fields, Message, schema
 
 PRODUCE, API_VERSIONS = 0, 18
 
@@ -25,6 +25,15 @@ class Api(NamedTuple):
 def offered() -> Fields:
     """The response to ApiVersions."""
     return {"api_keys": [{"api_key": key, **api._asdict()} for key, api in APIS.items()]}
+
+
+def load_schemas() -> None:
+    """Raises `ConfigError` if a schema is missing, so that the start fails, and not some client's request."""
+    for api in APIS.values():
+        schema(f"{api.name}Request")
+        schema(f"{api.name}Response")
+    schema("ConsumerProtocolSubscription")
+    schema("ConsumerProtocolAssignment")
 
 
 async def _api_versions(_session: Session, _request: Message) -> Fields:
