@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from zbroker._util import listening
 from zbroker.errors import AddressInUse, ConfigError
 from zbroker.units import Address
 
@@ -86,9 +87,8 @@ def tls_context(settings: GatewaySettings) -> ssl.SSLContext | None:
 
 def open_listener(listen: Address) -> socket.socket:
     """A socket that listens on an address. Raises `AddressInUse` or `ConfigError`."""
-    family = socket.AF_INET6 if ":" in listen.host else socket.AF_INET
     try:
-        return socket.create_server(tuple(listen), family=family, backlog=BACKLOG, dualstack_ipv6=listen.host == "::")
+        return listening.listen(listen.host, listen.port, BACKLOG)
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             raise AddressInUse(f"{listen} is in use, perhaps by Kafka; give the Kafka gateway another port") from None

@@ -11,6 +11,7 @@ from time import monotonic
 
 import uvicorn
 
+from zbroker._util import listening
 from zbroker.client.admin.admin import Admin
 from zbroker.console.access import Visits
 from zbroker.console.app import Console, ConsoleSettings
@@ -20,6 +21,7 @@ from zbroker.units import Address
 
 REQUEST_HEAD_BYTES_MAX = 256 << 10
 """An address has an offset for each of up to 4096 partitions."""
+BACKLOG = 128
 STOP_S = 3
 
 
@@ -99,7 +101,7 @@ def _connect(settings: ConsoleSettings) -> Clients:
 
 def _listen(address: Address) -> socket.socket:
     try:
-        listener = socket.create_server(address, family=socket.AF_INET6 if ":" in address.host else socket.AF_INET)
+        listener = listening.listen(address.host, address.port, BACKLOG, dual_stack=False)
     except OSError as error:
         why = os.strerror(error.errno) if error.errno and error.errno > 0 else "the name is not known"
         raise ConfigError(f"the console cannot listen on {address}: {why}; choose another with --listen") from None
