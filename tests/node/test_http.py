@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from zbroker._util import http_server
 from zbroker.node.monitoring import http
 from zbroker.node.monitoring.http import HttpServer
 from zbroker.node.monitoring.metrics import NodeMetrics, with_age
@@ -220,7 +221,7 @@ def test_a_node_that_cannot_write_is_not_healthy(served: Served, snapshot: NodeM
 def test_too_many_requests_at_once_are_refused(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(http, "REQUESTS_MAX", 3)
+    monkeypatch.setattr(http_server, "REQUESTS_MAX", 3)
     served = Served()
     with contextlib.ExitStack() as stack:
         stack.callback(served.server.close)

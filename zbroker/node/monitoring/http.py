@@ -10,17 +10,16 @@ the node are answered.
 from __future__ import annotations
 
 import json
-import sys
+import socket
 import threading
 import time
 from collections.abc import Callable, Collection
 from http import HTTPStatus
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any
 
 import msgspec
 
 from zbroker._util.http_hosts import host_name, is_this_machine
+from zbroker._util.http_server import BACKLOG, Handler, HttpPort
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.node.listeners import bind_address
 from zbroker.node.monitoring.metrics import NodeMetrics, exposition
@@ -28,19 +27,14 @@ from zbroker.node.monitoring.metrics import NodeMetrics, exposition
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 REPORT_EVERY_S = 60.0
 """How often the log tells of a refused name: any web page can cause as many refusals as it likes."""
-REQUESTS_MAX = 64
-"""Requests that are answered at a time; more are ended unheard."""
-PAUSE_S = 0.1
 NAME_SHOWN_MAX = 100
 """Characters of a refused name that are shown."""
 
 
-class _Server(ThreadingHTTPServer):
-    daemon_threads = True
-
+class _Server(HttpPort):
     def __init__(
         self,
-        address: tuple[str, int],
+        listener: socket.socket,
         latest_metrics: Callable[[], NodeMetrics],
         names: Collection[str],
         report: ReportEvent,
@@ -49,17 +43,9 @@ class _Server(ThreadingHTTPServer):
         self._names = frozenset(host_name(name) for name in names)
         self._report = report
         self._lock = threading.Lock()
-        self._slots = threading.Semaphore(REQUESTS_MAX)
         self._reported_at = -REPORT_EVERY_S
         self._cache: tuple[NodeMetrics, bytes] | None = None
-        super().__init__(address, _Handler)
-
-    def server_bind(self) -> None:
-        """Python's own would ask a name server what the address is called, and wait where none answers."""
-        self.socket.close()
-        host, port = self.server_address[:2]
-        assert isinstance(host, str)
-        self.socket = bind_address.open_server_socket(host, port, self.request_queue_size, setting="http")
+        super().__init__(listener, _Handler, "http")
 
     def rendered_metrics(self) -> bytes:
         """The last snapshot as Prometheus wants it, made once: with a thousand partitions that takes 100 ms."""
@@ -83,39 +69,9 @@ class _Server(ThreadingHTTPServer):
             self._reported_at = now
         self._report("http_host_refused", host=name)
 
-    def get_request(self) -> Any:
-        """The next connection. Where it finds no descriptor it waits, and so does this thread."""
-        try:
-            return super().get_request()
-        except OSError:
-            time.sleep(PAUSE_S)
-            raise
 
-    def process_request(self, request: Any, client_address: Any) -> None:
-        """Answers on a thread of its own, while there are not too many."""
-        if self._slots.acquire(blocking=False):
-            super().process_request(request, client_address)
-        else:
-            self.shutdown_request(request)
-
-    def process_request_thread(self, request: Any, client_address: Any) -> None:
-        """The thread."""
-        try:
-            super().process_request_thread(request, client_address)
-        finally:
-            self._slots.release()
-
-    def handle_error(self, request: Any, client_address: Any) -> None:
-        """Somebody who leaves before the answer is no error: the log would get a traceback each time."""
-        if not isinstance(sys.exception(), OSError):
-            super().handle_error(request, client_address)
-
-
-class _Handler(BaseHTTPRequestHandler):
+class _Handler(Handler):
     server: _Server
-    timeout = 10
-    server_version = "zbroker"
-    sys_version = ""
 
     def do_HEAD(self) -> None:
         self.do_GET()
@@ -166,9 +122,6 @@ class _Handler(BaseHTTPRequestHandler):
         if self.command != "HEAD":
             self.wfile.write(body)
 
-    def log_message(self, format: str, *args: Any) -> None:  # noqa: A002
-        """Requests are not logged: they come every few seconds."""
-
 
 class HttpServer:
     """Serves a node's metrics and health until closed."""
@@ -190,12 +143,9 @@ class HttpServer:
         Raises:
             AddressInUse: the port is taken.
         """
-        self._server = _Server((host, port), latest_metrics, names, report)
-        self._thread = threading.Thread(target=self._server.serve_forever, args=(0.2,), name="http", daemon=True)
-        self._thread.start()
+        listener = bind_address.open_server_socket(host, port, BACKLOG, setting="http")
+        self._server = _Server(listener, latest_metrics, names, report)
 
     def close(self) -> None:
         """Stops serving."""
-        self._server.shutdown()
-        self._thread.join()
-        self._server.server_close()
+        self._server.close()

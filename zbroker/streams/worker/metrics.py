@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-import socket
-import threading
 from collections.abc import Callable, Iterator
 from http import HTTPStatus
-from http.server import ThreadingHTTPServer
 from math import nan
 
 from prometheus_client import CollectorRegistry, MetricsHandler
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from zbroker._util import listening
 from zbroker._util.http_hosts import host_name, is_this_machine
+from zbroker._util.http_server import BACKLOG, Handler, HttpPort
 from zbroker.errors import AddressInUse
 from zbroker.streams.task.task import Task
 from zbroker.streams.task.task_manager import TaskManager
@@ -58,9 +57,8 @@ class _Tasks(Collector):
 def serve_metrics(address: Address, app: str, manager: TaskManager) -> Iterator[None]:
     """Serves the metrics of a worker's tasks on a thread. Raises `AddressInUse` if the port cannot be opened."""
 
-    class Handler(MetricsHandler):
+    class TasksHandler(Handler, MetricsHandler):
         registry = CollectorRegistry()
-        timeout = 10
 
         def do_GET(self) -> None:
             name = host_name(self.headers.get("Host", "localhost"))
@@ -69,19 +67,12 @@ def serve_metrics(address: Address, app: str, manager: TaskManager) -> Iterator[
             else:
                 self.send_error(HTTPStatus.MISDIRECTED_REQUEST, "ask by IP address, or by the name in http=")
 
-    class Server(ThreadingHTTPServer):
-        address_family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-
-    Handler.registry.register(_Tasks(app, manager))
+    TasksHandler.registry.register(_Tasks(app, manager))
     try:
-        server = Server((address.host, address.port), Handler)
+        listener = listening.listen(address.host, address.port, BACKLOG)
     except OSError as error:
         raise AddressInUse(
             f"http: cannot listen on {address} ({error.strerror}); give each worker its own port"
         ) from None
-    with server:
-        threading.Thread(target=server.serve_forever, args=(0.1,), name="zbroker-streams-http", daemon=True).start()
-        try:
-            yield
-        finally:
-            server.shutdown()
+    with contextlib.closing(HttpPort(listener, TasksHandler, "zbroker-streams-http")):
+        yield
