@@ -28,6 +28,7 @@ from zbroker.client.admin.batch_client import BatchClient, FetchedBatches
 from zbroker.errors import DataDamaged, Diverged, NotReady, OffsetOutOfRange
 from zbroker.protocol import messages
 from zbroker.protocol.batch import read_header
+from zbroker.protocol.chunks import offset_behind
 from zbroker.units import parse_duration
 
 CHUNK = 4 << 20
@@ -158,8 +159,7 @@ class PartitionCopier:
         try:
             return self._client.read(topic, copy.partition, offset, copy.epoch, size=CHUNK)
         except OffsetOutOfRange as error:
-            following = int(error.details.get("start", -1))
-            if following <= offset:
+            if (following := offset_behind(error, offset)) is None:
                 raise _HistoryReplaced(f"its log ends before offset {offset}") from None
             if copy.files:
                 self._report.notes.append(
@@ -170,8 +170,7 @@ class PartitionCopier:
         except Diverged:
             raise _HistoryReplaced(f"those before offset {offset} are of another history") from None
         except DataDamaged as error:
-            following = int(error.details.get("next", -1))
-            if following <= offset:
+            if (following := offset_behind(error, offset)) is None:
                 raise
             self._report.problems.append(f"offsets {offset} to {following - 1} of {name} were not saved: {error}")
         copy.end_offset, copy.epoch = following, -1

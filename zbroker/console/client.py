@@ -13,7 +13,8 @@ from zbroker.client.records import NodeDescription, Record, TopicPartition
 from zbroker.console.search import Chunk
 from zbroker.errors import DataDamaged, InvalidRecord, NotReady, OffsetOutOfRange
 from zbroker.protocol import messages
-from zbroker.protocol.batch import APPEND_TIME, BatchHeader, Buffer, decode_payload_records, iter_batches
+from zbroker.protocol.batch import APPEND_TIME
+from zbroker.protocol.chunks import Batch, ChunkReader, offset_behind
 from zbroker.security.keys import KeyFile
 from zbroker.units import Address
 
@@ -52,50 +53,51 @@ class ConsoleClient(AsyncAdmin):
             max_wait=int(self.timeout * 600) if wait else 0,
         )  # fmt: skip
         place = TopicPartition(topic.name, partition)
-        bodies: list[Body] = []
+        reader, batches = ChunkReader(offset), None
         try:
-            reply = await self._call(
-                ask(message, messages.FetchReply, place, timeout=self.timeout, on_body=bodies.append)
-            )
-            return _decode(place, bodies[0] or b"", offset, reply)
+            while batches is None:
+                bodies: list[Body] = []
+                reply = await self._call(
+                    ask(message, messages.FetchReply, place, timeout=self.timeout, on_body=bodies.append)
+                )
+                batches = reader.take(bodies[0], reply.next_offset)
+            return _decode(place, batches, offset, reply)
         except (OffsetOutOfRange, DataDamaged, InvalidRecord) as error:
-            deleted = isinstance(error, OffsetOutOfRange)
-            following = error.details.get("start" if deleted else "next", -1)
-            if following <= offset:
+            if (following := offset_behind(error, offset)) is None:
                 raise
-            why = "were deleted" if deleted else "are damaged, and cannot be read"
+            why = "were deleted" if isinstance(error, OffsetOutOfRange) else "are damaged, and cannot be read"
             return Chunk(
                 [], following, following, 0, f"partition {partition}: offsets {offset} to {following - 1} {why}"
             )
 
 
-def _decode(place: TopicPartition, body: Buffer, offset: int, reply: messages.FetchReply) -> Chunk:
+def _decode(place: TopicPartition, batches: list[Batch], offset: int, reply: messages.FetchReply) -> Chunk:
     records: list[Record] = []
     size, end = 0, reply.next_offset
-    for at, header in iter_batches(body):
-        if header.next_offset <= offset or header.is_control:
+    for batch in batches:
+        header = batch.header
+        if header.is_control:
             continue
         if size > DECODED_BYTES_MAX:
-            end = min(end, header.base_offset)
+            end = header.base_offset
             break
         try:
-            records += _records(place, body, at, header, range(offset, end))
+            records += _records(place, batch, offset)
         except InvalidRecord:
             if header.base_offset <= offset:
                 raise
-            end = min(end, header.base_offset)  # the next fetch begins with this batch, and reports it
+            end = header.base_offset  # the next fetch begins with this batch, and reports it
             break
         size += header.uncompressed_size
     return Chunk(records, end, reply.high_watermark, size)
 
 
-def _records(place: TopicPartition, body: Buffer, at: int, header: BatchHeader, wanted: range) -> list[Record]:
-    (topic, partition), base = place, header.base_timestamp
-    stamp = header.append_time if header.stamp_attributes & APPEND_TIME else None
+def _records(place: TopicPartition, batch: Batch, first: int) -> list[Record]:
+    (topic, partition), header = place, batch.header
+    base, stamp = header.base_timestamp, header.append_time if header.stamp_attributes & APPEND_TIME else None
     return [
         Record(topic, partition, offset, stamp or base + row.timestamp_delta, row.key, row.value, row.headers)
-        for offset, row in enumerate(decode_payload_records(body, at, header), header.base_offset)
-        if row is not None and offset in wanted
+        for offset, row in zip(*batch.records(first), strict=True)
     ]
 
 

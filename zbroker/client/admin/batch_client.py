@@ -16,12 +16,10 @@ from zbroker.client.admin.requests import AdminRequest, AdminRequests, GroupCoor
 from zbroker.client.admin.suspension import retry_if_suspended
 from zbroker.client.network.network_client import Body, ReplyOrError
 from zbroker.client.records import TopicPartition
-from zbroker.errors import CorruptBatch, error_from_code
+from zbroker.errors import error_from_code
 from zbroker.protocol import messages
-from zbroker.protocol.batch import iter_batches
+from zbroker.protocol.chunks import ChunkReader, joined
 
-READ_ATTEMPTS = 3
-"""How often batches that arrive damaged are read before the node's copy counts as damaged."""
 FRAME_MAX = 64 << 10
 """Bytes that every node takes in a frame."""
 COMMIT_BACKOFF = 0.05
@@ -169,7 +167,8 @@ def submit(
 
 
 def _read(topic: messages.Topic, partition: int, offset: int, epoch: int, size: int) -> Operation[FetchedBatches]:
-    for attempt in range(READ_ATTEMPTS):
+    reader, batches = ChunkReader(offset), None
+    while batches is None:
         message = messages.Fetch(
             topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=offset,
             last_fetched_epoch=epoch, max_bytes=size,
@@ -178,26 +177,8 @@ def _read(topic: messages.Topic, partition: int, offset: int, epoch: int, size: 
         tp = TopicPartition(topic.name, partition)
         (outcome,) = yield [AdminRequest(message, tp, on_body=received.append)]
         reply = expect_reply(outcome, messages.FetchReply)
-        try:
-            batches, records = _trim(memoryview(received[0] or b""), offset, reply.next_offset)
-        except CorruptBatch:
-            if attempt == READ_ATTEMPTS - 1:
-                raise
-        else:
-            break
+        batches = reader.take(received[0], reply.next_offset)
     return FetchedBatches(
-        batches, records, reply.next_offset, reply.last_fetched_epoch, reply.leader_epoch, reply.high_watermark,
-        reply.log_start_offset, reply.tombstones_removed_below,
+        joined(batches), sum(batch.header.span for batch in batches), reply.next_offset, reply.last_fetched_epoch,
+        reply.leader_epoch, reply.high_watermark, reply.log_start_offset, reply.tombstones_removed_below,
     )  # fmt: skip
-
-
-def _trim(chunk: memoryview, offset: int, next_offset: int) -> tuple[memoryview, int]:
-    """Those batches of a chunk that have records between two offsets, and the number of their records."""
-    begin = end = records = 0
-    for at, header in iter_batches(chunk):
-        if header.next_offset <= offset:
-            begin = end = at + header.size
-        elif header.next_offset <= next_offset:
-            end = at + header.size
-            records += header.span
-    return chunk[begin:end], records

@@ -27,8 +27,9 @@ import msgspec
 from zbroker.errors import Diverged, OffsetOutOfRange, OutOfOrderSequence, ProducerFenced, UnknownProducer
 from zbroker.protocol import messages
 from zbroker.protocol.batch import PayloadRecord, encode_batch, set_producer
+from zbroker.protocol.chunks import Batch
 from zbroker.streams.state_store import Changes, LocalStore
-from zbroker.streams.task.partition import CATCH_UP_WAIT_MS, Batch, RemotePartition
+from zbroker.streams.task.partition import CATCH_UP_WAIT_MS, RemotePartition
 from zbroker.streams.task.progress import Progress, failure
 from zbroker.streams.task.scheduler import Scheduler
 

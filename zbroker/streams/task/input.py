@@ -14,11 +14,12 @@ import msgspec
 
 from zbroker.errors import AppFailed, Diverged, InvalidRecord, OffsetOutOfRange, ZBrokerError
 from zbroker.protocol.batch import APPEND_TIME, PayloadRecord
+from zbroker.protocol.chunks import Batch
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
 from zbroker.streams.codec import unpack
 from zbroker.streams.events import NO_TIME, Events, Origin
 from zbroker.streams.functions import Function, event_time
-from zbroker.streams.task.partition import FETCH_BYTES, Batch, RemotePartition
+from zbroker.streams.task.partition import FETCH_BYTES, RemotePartition
 from zbroker.streams.task.progress import Position, Skip, failure
 from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
 from zbroker.streams.task.sink import SERIAL_HEADER

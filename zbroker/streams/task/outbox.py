@@ -29,9 +29,10 @@ import msgspec
 from zbroker.errors import AppFailed, Forbidden, OutOfOrderSequence, ProducerFenced, UnknownProducer, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.batch import NO_PRODUCER, Buffer, read_header, set_producer
+from zbroker.protocol.chunks import Batch
 from zbroker.streams.state_store import Changes
 from zbroker.streams.task.commit_log import OUTPUT, CommitLog, TaskMigrated, encode_records
-from zbroker.streams.task.partition import Batch, RemotePartition
+from zbroker.streams.task.partition import RemotePartition
 from zbroker.streams.task.progress import OutputProgress, Skip, Undelivered, failure
 from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
 from zbroker.streams.topology import is_internal

@@ -3,36 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
-from zbroker.errors import CorruptBatch, Forbidden
+from zbroker.errors import Forbidden
 from zbroker.protocol import messages
-from zbroker.protocol.batch import BatchHeader, Buffer, PayloadRecord, decode_payload_records, iter_batches
+from zbroker.protocol.batch import Buffer, PayloadRecord
+from zbroker.protocol.chunks import Batch, ChunkReader
 from zbroker.security.rights import Right, forbidden
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.units import parse_size
 
 FETCH_BYTES = 4 << 20
 PRODUCE_TIMEOUT_MS = 4000
-READ_ATTEMPTS = 3
 CATCH_UP_WAIT_MS = 200
 """A deposed leader may not have the records that its successor has confirmed. Fetches must not spin there."""
-
-
-class Batch(NamedTuple):
-    """A fetched batch, whose records are not decoded yet."""
-
-    chunk: Buffer
-    at: int
-    header: BatchHeader
-
-    def records(self, first: int) -> tuple[list[int], list[PayloadRecord]]:
-        """The offsets and the records from an offset on, without those that compaction has removed."""
-        first = max(first, self.header.base_offset)
-        records: list[Any] = decode_payload_records(*self)[first - self.header.base_offset :]
-        if all(records):
-            return list(range(first, first + len(records))), records
-        return [offset for offset, record in enumerate(records, first) if record], list(filter(None, records))
 
 
 class RemotePartition:
@@ -56,18 +40,11 @@ class RemotePartition:
         message = messages.Fetch(
             **self._place, offset=offset, last_fetched_epoch=epoch, max_bytes=size, max_wait=wait_ms
         )
-        attempts = READ_ATTEMPTS
-        while True:
+        reader, batches = ChunkReader(offset), None
+        while batches is None:
             reply, chunk = await self._scheduler.exchange(message)
-            try:
-                return reply, [
-                    Batch(chunk, at, header)
-                    for at, header in iter_batches(chunk)
-                    if offset < header.next_offset <= reply.next_offset and not header.is_control
-                ]
-            except CorruptBatch:
-                if not (attempts := attempts - 1):
-                    raise
+            batches = reader.take(chunk, reply.next_offset)
+        return reply, [batch for batch in batches if not batch.header.is_control]
 
     async def read(self, first: int, end: int, on_batch: Callable[[Batch], object]) -> None:
         """Calls a function with each batch between two committed offsets."""
