@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import configparser
+import os
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-
-pytestmark = pytest.mark.slow  # the same imports on every Python
 
 ROOT = Path(__file__).parents[2]
 PURE = ("broker", "groups", "log", "metadata", "protocol", "replication")
@@ -32,6 +32,7 @@ def lint(folder: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-c", command, str(ROOT / "setup.cfg")],
         cwd=folder,
+        env=os.environ | {"COLUMNS": "200"},  # it would wrap its lines
         capture_output=True,
         text=True,
         check=False,
@@ -48,12 +49,11 @@ def skeleton(tmp_path: Path) -> Path:
         for name in row.replace(":", "|").split("|")
         if name.strip("() ")
     ]
-    names += contracts()["pure-console"]["source_modules"].split()
-    for name in dict.fromkeys(names):
-        package = tmp_path.joinpath(*name.split("."))
-        package.mkdir(parents=True)
+    names += [name for contract in contracts().values() for name in contract.get("source_modules", "").split()]
+    for name in names:
+        tmp_path.joinpath(*name.split(".")).mkdir(parents=True, exist_ok=True)
+    for package in list(tmp_path.rglob("*")):
         (package / "__init__.py").touch()
-    (tmp_path / "zbroker/__init__.py").touch()
     return tmp_path
 
 
@@ -72,45 +72,49 @@ def test_every_pure_package_is_kept_pure() -> None:
     assert set(there) <= set(listed)
 
 
-def test_a_skeleton_without_imports_keeps_the_contracts(skeleton: Path) -> None:
-    done = lint(skeleton)
-    assert f"Contracts: {len(contracts())} kept, 0 broken." in done.stdout, done.stdout + done.stderr
-
-
-@pytest.mark.parametrize(
-    ("module", "imports", "broken"),
-    [
-        ("units", "zbroker.errors", "The broker's side is layered"),
-        ("protocol", "zbroker.log", "The broker's side is layered"),
-        ("log", "zbroker.replication", "The broker's side is layered"),
-        ("groups", "zbroker.metadata", "The broker's side is layered"),
-        ("broker", "zbroker.node", "The broker's side is layered"),
-        ("node", "zbroker.cli", "The broker's side is layered"),
-        ("cli", "zbroker.testing", "The broker's side is layered"),
-        ("client", "zbroker.streams", "The client's side is layered"),
-        ("client", "zbroker.cli", "The client's side is layered"),
-        ("node", "zbroker.client", "The broker never imports the client"),
-        ("log", "zbroker.client", "The broker never imports the client"),
-        ("client", "zbroker.log", "The client never imports the broker"),
-        ("streams", "zbroker.config", "The client never imports the broker"),
-        ("streams/task", "zbroker.streams.worker", "Stream processing is layered"),
-        ("streams/task", "sqlite3", "A stream task does no I/O"),
-        ("protocol", "time", "What decides touches no clock"),
-        ("topics", "zmq", "What decides touches no clock"),
-        ("protocol", "os.path", "What decides touches no clock"),
-    ],
-)
-def test_a_contract_breaks(skeleton: Path, module: str, imports: str, broken: str) -> None:
-    (skeleton / "zbroker" / module / "__init__.py").write_text(f"import {imports}\n")
-    done = lint(skeleton)
-    assert done.returncode == 1
-    assert any(line.startswith(broken) and line.endswith("BROKEN") for line in done.stdout.splitlines()), (
-        done.stdout + done.stderr
-    )
-
-
-def test_a_type_checking_import_does_not_count(skeleton: Path) -> None:
+def test_a_skeleton_with_a_type_checking_import_keeps_the_contracts(skeleton: Path) -> None:
     (skeleton / "zbroker/protocol/__init__.py").write_text(
         "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    import datetime\n"
     )
-    assert lint(skeleton).returncode == 0
+    done = lint(skeleton)
+    assert f"Contracts: {len(contracts())} kept, 0 broken." in done.stdout, done.stdout + done.stderr
+    assert done.returncode == 0
+
+
+FORBIDDEN = [
+    ("units", "zbroker.errors", "The broker's side is layered"),
+    ("protocol", "zbroker.log", "The broker's side is layered"),
+    ("log", "zbroker.replication", "The broker's side is layered"),
+    ("groups", "zbroker.metadata", "The broker's side is layered"),
+    ("broker", "zbroker.node", "The broker's side is layered"),
+    ("node", "zbroker.cli", "The broker's side is layered"),
+    ("cli", "zbroker.testing", "The broker's side is layered"),
+    ("client", "zbroker.streams", "The client's side is layered"),
+    ("client", "zbroker.cli", "The client's side is layered"),
+    ("node", "zbroker.client", "The broker never imports the client"),
+    ("log", "zbroker.client", "The broker never imports the client"),
+    ("client", "zbroker.log", "The client never imports the broker"),
+    ("streams", "zbroker.config", "The client never imports the broker"),
+    ("streams/task", "zbroker.streams.worker", "Stream processing is layered"),
+    ("streams/task", "sqlite3", "A stream task does no I/O"),
+    ("protocol", "time", "What decides touches no clock"),
+    ("topics", "zmq", "What decides touches no clock"),
+    ("protocol", "os.path", "What decides touches no clock"),
+]
+
+
+def test_each_forbidden_import_breaks_its_contract(skeleton: Path) -> None:
+    """Each stands in a module of its own that nothing imports, so that none is reported as a step on another's way."""
+    for number, (package, imported, _) in enumerate(FORBIDDEN):
+        (skeleton / "zbroker" / package / f"offender{number}.py").write_text(f"import {imported}\n")
+    done = lint(skeleton)
+    assert done.returncode == 1, done.stdout + done.stderr
+    # The report has a section for each broken contract, under its underlined name.
+    _, *parts = re.split(r"(?m)^(.+)\n-+$", done.stdout.partition("Broken contracts\n")[2])
+    reports = dict(zip(parts[::2], parts[1::2], strict=True))
+    unnoticed = [
+        (package, imported)
+        for number, (package, imported, contract) in enumerate(FORBIDDEN)
+        if not any(name.startswith(contract) and f".offender{number} ->" in text for name, text in reports.items())
+    ]
+    assert unnoticed == [], done.stdout
