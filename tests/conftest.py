@@ -1,4 +1,4 @@
-"""What all tests share: how hypothesis searches, whether there are keys, and a node to test on."""
+"""What all tests share: how hypothesis searches, what they need, whether there are keys, and a node to test on."""
 
 from __future__ import annotations
 
@@ -11,12 +11,15 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+from support import needs
 from support.transitions import check_transitions
 
 from zbroker.testing.nodes import NodeProcess, running_node, set_test_key
 
 # Tests run side by side on small machines: how long one example takes says nothing there.
-settings.register_profile("zbroker", deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True)
+settings.register_profile("explore", deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True)
+# The same examples in every run, so that a commit stays green. `--hypothesis-profile=explore` tries others.
+settings.register_profile("zbroker", settings.get_profile("explore"), derandomize=True, database=None)
 settings.register_profile("brief", settings.get_profile("zbroker"), max_examples=20)
 settings.load_profile("zbroker")
 
@@ -46,10 +49,17 @@ def pytest_configure(config: pytest.Config) -> None:
     set_test_key(Path(folder.name, "cluster.key") if config.getoption("keys") else None)
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if isinstance(item, pytest.Function):
+        needs.mark(item)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Takes the keys from a `keyless` test. Such a test must not share a node with others."""
+    """Holds a test to its markers. A `keyless` one must not share a node with others."""
     with pytest.MonkeyPatch.context() as patch:
+        if not (item.get_closest_marker("processes") or item.get_closest_marker("soak")):
+            needs.refuse_nodes(patch)
         if item.get_closest_marker("keyless"):
             patch.delenv("ZBROKER_TEST_KEY", raising=False)
             patch.delenv("ZBROKER_KEY", raising=False)

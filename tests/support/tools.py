@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import socket
 from typing import NoReturn
 
 import pytest
@@ -19,3 +20,11 @@ def missing(reason: str) -> NoReturn:
 def need(program: str) -> str:
     """The path of a program that a test cannot do without."""
     return shutil.which(program) or missing(f"{program} is not installed")
+
+
+def skip_without_ipv6() -> None:
+    """Many containers have no `::1`, and nothing can be installed that gives them one."""
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("no IPv6 on this machine")
