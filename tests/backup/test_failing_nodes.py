@@ -33,7 +33,7 @@ def test_leaders_die_while_records_are_saved_and_restored(tmp_path: Path, monkey
     monkeypatch.setattr(partition_copier, "CHUNK", 2000)
     monkeypatch.setattr(restore_job, "PIECE", 2000)
     saved = tmp_path / "saved"
-    with ClusterProcesses(tmp_path / "source") as source:
+    with ClusterProcesses(tmp_path / "source", session_timeout="5s") as source:
         source.admin.create_topic("sales", partitions=3)
         with Producer(source.servers) as producer:
             for at in range(3000):
@@ -53,7 +53,7 @@ def test_leaders_die_while_records_are_saved_and_restored(tmp_path: Path, monkey
         nonlocal pieces
         pieces += 1
 
-    with ClusterProcesses(tmp_path / "target") as target:
+    with ClusterProcesses(tmp_path / "target", session_timeout="5s") as target:
         restore(target.servers, saved, dry_run=True, progress=count)
         restore(target.servers, saved, progress=killer(target, pieces + 10))
         assert content(target.servers) == before
@@ -70,7 +70,7 @@ def test_one_copy_in_a_cluster_is_said_and_there_may_be_more(tmp_path: Path) -> 
     with running_node(tmp_path / "alone") as node, Admin(node.servers) as admin:
         admin.create_topic("sales")
         backup(node.servers, saved)
-    with ClusterProcesses(tmp_path / "cluster", 2) as cluster:
+    with ClusterProcesses(tmp_path / "cluster", 2, session_timeout="5s") as cluster:
         (told,) = restore(cluster.servers, saved, dry_run=True).notes
         assert "only one of the 2 nodes keeps each partition of sales (replicas=1)" in told
         assert "restore with --replicas 2" in told

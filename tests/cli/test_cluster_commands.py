@@ -511,6 +511,7 @@ def test_names_of_nodes_are_completed(cluster: ScriptedCluster) -> None:
     assert complete("zbroker topic move ", **server) == ["sales"]
 
 
+@pytest.mark.timed
 def test_a_dead_node_does_not_hold_the_status_up(cluster: ScriptedCluster) -> None:
     """A node that is taken for dead has little time to say how it is."""
     cluster.down |= {"node2", "node3"}

@@ -37,7 +37,7 @@ def well(cluster: ClusterProcesses, *arguments: str) -> str:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterProcesses]:
-    with ClusterProcesses(tmp_path_factory.mktemp("cluster")) as running:
+    with ClusterProcesses(tmp_path_factory.mktemp("cluster"), session_timeout="5s") as running:
         yield running
 
 
@@ -126,7 +126,7 @@ def test_who_is_missing_is_named(cluster: ClusterProcesses) -> None:
 
 
 def test_a_voter_is_replaced_and_voters_change(tmp_path: Path) -> None:
-    with ClusterProcesses(tmp_path, 4) as cluster:
+    with ClusterProcesses(tmp_path, 4, session_timeout="5s") as cluster:
         cluster.admin.create_topic("sales", partitions=4)
         cluster.wait_until_healed()
         with Producer(cluster.servers) as producer:

@@ -41,6 +41,7 @@ def results(deliveries: list[Any]) -> list[int]:
 
 
 @pytest.mark.parametrize("end", ["killed", "frozen"])
+@pytest.mark.timed
 def test_what_is_under_way_to_a_leader_that_is_gone_goes_to_the_next(end: str) -> None:
     hold = Hold()
     with (
@@ -65,6 +66,7 @@ def test_what_is_under_way_to_a_leader_that_is_gone_goes_to_the_next(end: str) -
 
 
 @pytest.mark.parametrize("end", ["killed", "frozen"])
+@pytest.mark.timed
 def test_a_consumer_follows(end: str) -> None:
     with (
         FakeCluster({"t": 1}, 3) as cluster,
@@ -85,6 +87,7 @@ def test_a_consumer_follows(end: str) -> None:
         assert time.monotonic() - begun < SOON
 
 
+@pytest.mark.timed
 def test_servers_that_are_dead_or_frozen_cost_little_at_the_start() -> None:
     with FakeCluster({"t": 1}, 3) as cluster:
         cluster.brokers["n1"].frozen = True
@@ -101,6 +104,7 @@ def test_servers_that_are_dead_or_frozen_cost_little_at_the_start() -> None:
         assert time.monotonic() - begun < 3 * SOON
 
 
+@pytest.mark.timed
 def test_a_name_that_is_slow_to_look_up_holds_nobody_up(monkeypatch: pytest.MonkeyPatch) -> None:
     import socket
 

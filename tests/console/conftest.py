@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import importlib.util
 import secrets
-import shutil
 import subprocess
 from collections.abc import Iterator
 from typing import Any
@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from console.visitors import PATIENCE, Person, Visitor
 from security.lab import Lab
+from support.tools import missing, need
 
 from zbroker import Admin, Producer
 from zbroker.testing.console import ConsoleProcess, chromium, find_chromium
@@ -39,8 +40,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
 @pytest.fixture(scope="module")
 def shared(lab: Lab) -> Iterator[ConsoleProcess]:
     """A console with TLS. It is given the administrator's key, which no visitor must get."""
-    if not shutil.which("openssl"):
-        pytest.skip("a certificate is made with openssl, which is not installed")
+    need("openssl")
     command = "openssl req -x509 -newkey rsa:2048 -nodes -keyout key.pem -out cert.pem -subj /CN=test -addext"
     subprocess.run([*command.split(), "subjectAltName=IP:127.0.0.1"], cwd=lab.folder, check=True, capture_output=True)
     options = ["--tls-cert", lab.folder / "cert.pem", "--tls-key", lab.folder / "key.pem", "--key", lab.key]
@@ -73,9 +73,10 @@ def visitor(console: ConsoleProcess) -> Visitor:
 
 @pytest.fixture(scope="module")  # Playwright runs an event loop in this thread, which other modules' tests would meet
 def browser() -> Iterator[Any]:
-    pytest.importorskip("playwright", reason="tests in a browser need the extra `browser`")
+    if importlib.util.find_spec("playwright") is None:
+        missing("tests in a browser need the extra `browser`")
     if not find_chromium():
-        pytest.skip("tests in a browser need chromium on the PATH")
+        missing("tests in a browser need chromium on the PATH")
     with chromium() as running:
         yield running
 

@@ -2,27 +2,27 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from support.tools import missing
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
 @pytest.fixture(scope="session")
 def javascript() -> Path:
-    """The folder of the JavaScript examples, its packages in place; skips where there is no Node.js."""
+    """The folder of the JavaScript examples, its packages in place."""
     folder = EXAMPLES / "node"
     if shutil.which("node") is None or shutil.which("npm") is None:
-        pytest.skip("the JavaScript examples need node and npm, which are not on the PATH")
+        missing("the JavaScript examples need node and npm, which are not on the PATH")
     version = subprocess.run(["node", "--version"], capture_output=True, text=True, check=True)
     numbers = tuple(map(int, version.stdout.strip().lstrip("v").split(".")[:2]))
     if numbers < (20, 15):
-        pytest.skip(f"the JavaScript examples need Node.js 20.15; this is {version.stdout.strip()}")
+        missing(f"the JavaScript examples need Node.js 20.15; this is {version.stdout.strip()}")
     import fcntl  # where there is no fcntl, no test comes here at the same time as another
 
     with (folder / "package-lock.json").open() as lock:
@@ -32,8 +32,7 @@ def javascript() -> Path:
         if not stamp.exists() or stamp.stat().st_mtime < wanted.stat().st_mtime:
             done = subprocess.run(["npm", "ci"], cwd=folder, capture_output=True, text=True)
             if done.returncode:
-                stop = pytest.fail if os.environ.get("CI") else pytest.skip
-                stop(f"npm could not install the packages of examples/node: {done.stderr[-500:]}")
+                missing(f"npm could not install the packages of examples/node: {done.stderr[-500:]}")
             stamp.touch()
     return folder
 

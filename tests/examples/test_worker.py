@@ -35,7 +35,7 @@ def start(cluster: ClusterProcesses, results: Path) -> subprocess.Popen[str]:
 def test_every_record_is_counted_once_whatever_dies(tmp_path: Path) -> None:
     results = tmp_path / "totals.sqlite"
     workers: list[subprocess.Popen[str]] = []
-    with ClusterProcesses(tmp_path / "nodes") as cluster:
+    with ClusterProcesses(tmp_path / "nodes", session_timeout="5s") as cluster:
         cluster.wait_until_healed()
         cluster.admin.create_topic("prices", partitions=PARTITIONS)
 
@@ -52,20 +52,21 @@ def test_every_record_is_counted_once_whatever_dies(tmp_path: Path) -> None:
             for number in range(count):
                 producer.send("prices", b"1.5", key=b"key-%d" % (number % KEYS))
                 if number % 50 == 0:
-                    time.sleep(0.02)
+                    time.sleep(0.02)  # sets the pace, so that faults meet records under way
             return count
 
-        def members() -> int:
+        def members() -> set[str]:
             try:
-                return len(cluster.admin.describe_group("totals").members)
+                return {member.id for member in cluster.admin.describe_group("totals").members}
             except UnknownGroup:
-                return 0
+                return set()
 
         try:
             with Producer(cluster.servers) as producer:
                 workers += [start(cluster, results) for _ in range(3)]
                 sent = send(producer, 2000)
-                wait_for(lambda: members() == 3, 30, "three workers")
+                wait_for(lambda: len(members()) == 3, 30, "three workers")
+                first_three = members()
                 workers[0].kill()
                 sent += send(producer, 2000)
                 workers.append(start(cluster, results))
@@ -74,12 +75,12 @@ def test_every_record_is_counted_once_whatever_dies(tmp_path: Path) -> None:
                 coordinator = cluster.admin.describe_group("totals").coordinator
                 cluster.kill(coordinator)
                 sent += send(producer, 2000)
-                time.sleep(SESSION_S + 1)
+                wait_for(lambda: len(first_three & members()) <= 1, 30, "the frozen worker to be out")
                 workers[1].send_signal(signal.SIGCONT)
                 cluster.restart(coordinator)
                 sent += send(producer, 2000)
             wait_for(lambda: counted() >= sent, 60, "everything to be counted")
-            wait_for(lambda: members() == 3, 30, "three workers again")
+            wait_for(lambda: len(members()) == 3, 30, "three workers again")
             for worker in workers[1:]:
                 worker.send_signal(signal.SIGTERM)
             ended = [worker.communicate(timeout=30) for worker in workers[1:]]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -12,6 +11,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from support.tools import need
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "kafka"
 FOREIGN = [
@@ -20,10 +20,6 @@ FOREIGN = [
     pytest.mark.timeout(900),
     pytest.mark.keyless("these programs do not log in"),
 ]
-
-
-def need(program: str) -> str:
-    return shutil.which(program) or pytest.skip(f"{program} is not installed")
 
 
 def output(*command: object, cwd: Path | None = None) -> str:

@@ -13,8 +13,9 @@ from pathlib import Path
 import confluent_kafka
 import pytest
 from gateway.kafka_clients import WAIT, RawClient, gateway_pid, member, pythonic, rdkafka, stored
-from gateway.programs import java, need, output, running
+from gateway.programs import java, output, running
 from gateway.suites.run import FRANZ_GO
+from support.tools import need
 
 from zbroker import ZBrokerError
 from zbroker.testing.lan import Lan, LanCluster, why_not

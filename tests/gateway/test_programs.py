@@ -12,7 +12,8 @@ import pytest
 import trustme
 from console.visitors import Visitor
 from gateway.kafka_clients import WAIT, credentials, member, stored, take
-from gateway.programs import EXAMPLES, FOREIGN, java, need, output, running
+from gateway.programs import EXAMPLES, FOREIGN, java, output, running
+from support.tools import need
 
 from zbroker import Consumer, Producer
 from zbroker.security.keys import cluster_key

@@ -323,6 +323,7 @@ def test_a_frozen_node_resumes(node: NodeProcess) -> None:
         assert (reply.id, reply.base_offset) == (correlation, 0)
 
 
+@pytest.mark.timed
 def test_a_stop_answers_what_is_in_hand_and_removes_the_lock(node: NodeProcess) -> None:
     with RawClient(node.servers, sndhwm=0) as client:
         client.create_topic("t")

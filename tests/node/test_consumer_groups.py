@@ -236,6 +236,7 @@ def test_the_bare_example_joins_reads_commits_and_leaves(shared: NodeProcess, to
 
 
 @pytest.mark.slow
+@pytest.mark.timed
 def test_another_node_coordinates_when_the_coordinator_is_killed(tmp_path: Path) -> None:
     with ClusterProcesses(tmp_path) as cluster, contextlib.ExitStack() as stack:
         cluster.wait_until_healed()

@@ -20,6 +20,7 @@ import pytest
 import zmq
 from support import zmtp
 from support.linkends import FRAME_MAX, LANES, End, now_ms, run, start_peer
+from support.tools import skip_without_ipv6
 
 from zbroker.errors import AddressInUse
 from zbroker.node.peers import peer_sender, peer_transport
@@ -204,6 +205,7 @@ def test_a_message_to_nobody_is_dropped(pair: tuple[End, End]) -> None:
 # What peers do ---
 
 
+@pytest.mark.timed
 def test_a_killed_process_is_gone_at_once_and_up_again_when_it_is_back(
     ports: tuple[int, int],
 ) -> None:
@@ -363,6 +365,7 @@ def names(monkeypatch: pytest.MonkeyPatch) -> Iterator[Hosts]:
     wait_for(lambda: not any(t.name.startswith("zbroker-name") for t in threading.enumerate()))
 
 
+@pytest.mark.timed
 def test_a_name_that_is_never_answered_stalls_nobody(ports: tuple[int, int], names: Hosts) -> None:
     names["b.test"] = ["127.0.0.1"]
     peers = {"dead": "dead.test:5550", "unknown": "unknown.test:5550", "b": f"b.test:{ports[1]}"}
@@ -468,10 +471,7 @@ def test_there_are_only_so_many_peers(ports: tuple[int, int], monkeypatch: pytes
 
 
 def test_links_over_ipv6(ports: tuple[int, int]) -> None:
-    try:
-        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
-    except OSError:
-        pytest.skip("no IPv6 on this machine")
+    skip_without_ipv6()
     with (
         End(ports[0], {"b": f"[::1]:{ports[1]}"}, listen="::1") as a,
         End(ports[1], {"a": f"[::1]:{ports[0]}"}, listen="::") as b,

@@ -63,7 +63,7 @@ def load(topic: str, key: Path) -> Iterator[None]:
 
 
 def test_the_keys_of_a_user_and_of_the_cluster_are_rotated_under_load(tmp_path: Path) -> None:
-    with Lab(tmp_path, 3) as lab:
+    with Lab(tmp_path, 3, session_timeout="5s") as lab:
         topic, old = lab.topic(), tmp_path / "old.key"
         key, refreshed = lab.user(read=topic, write=topic), lab.user()
         old.write_bytes(lab.key.read_bytes())
@@ -97,7 +97,7 @@ def test_keys_are_turned_on_for_a_cluster_with_records(tmp_path: Path) -> None:
         node.spawn()
 
     cluster_key(key := tmp_path / "cluster.key").write()
-    with ClusterProcesses(tmp_path, 2, key="") as cluster:
+    with ClusterProcesses(tmp_path, 2, key="", session_timeout="5s") as cluster:
         cluster.admin.create_topic("t")
         with Producer(cluster.servers, key="") as producer:
             producer.send("t", b"old")

@@ -5,6 +5,7 @@ Several are a cluster: they share their partitions, each of which one of them le
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections.abc import Callable
@@ -23,31 +24,22 @@ from zbroker.errors import (
 from zbroker.protocol import frames, messages
 from zbroker.protocol.batch import iter_batches, read_header, stamp
 from zbroker.security.keys import find_key
+from zbroker.testing.nodes import free_ports
 
 Interceptor = Callable[["FakeBroker", Any, Any], Any]
 
 
 def bind_base(context: Any) -> tuple[Any, Any, int]:
-    """A ROUTER and an XPUB on neighbouring free ports below the ephemeral range."""
-    import os
-    import random
-
-    picks = random.Random(os.getpid() * 1_000_003 + time.monotonic_ns())
-    while True:
-        port = picks.randrange(20000, 32000) & ~3
-        router, pub = context.socket(zmq.ROUTER), context.socket(zmq.XPUB)
-        router.linger = pub.linger = 0
-        if key := find_key(os.environ.get("ZBROKER_TEST_KEY", "")):
-            key.pair.serve(router)
-            key.pair.serve(pub)
-        try:
-            router.bind(f"tcp://127.0.0.1:{port}")
-            pub.bind(f"tcp://127.0.0.1:{port + 1}")
-        except zmq.ZMQError:
-            router.close()
-            pub.close()
-            continue
-        return router, pub, port
+    """A ROUTER and an XPUB on a node's first two ports."""
+    port = free_ports()
+    router, pub = context.socket(zmq.ROUTER), context.socket(zmq.XPUB)
+    router.linger = pub.linger = 0
+    if key := find_key(os.environ.get("ZBROKER_TEST_KEY", "")):
+        key.pair.serve(router)
+        key.pair.serve(pub)
+    router.bind(f"tcp://127.0.0.1:{port}")
+    pub.bind(f"tcp://127.0.0.1:{port + 1}")
+    return router, pub, port
 
 
 class FakePartition:

@@ -10,6 +10,7 @@ from pathlib import Path
 from time import monotonic
 
 import pytest
+from support.tools import missing
 from system.recorded_workload import Workload
 
 from zbroker.testing.lan import Lan, LanCluster, why_not
@@ -31,9 +32,8 @@ STILL_COMING = 0.5
 
 @pytest.fixture(scope="module", autouse=True)
 def _permitted() -> None:
-    reason = why_not()
-    if reason:
-        pytest.skip(reason)
+    if reason := why_not():
+        (missing if "iproute2" in reason else pytest.skip)(reason)  # a right cannot be installed
 
 
 @pytest.fixture
@@ -87,6 +87,7 @@ def judge(lan: Lan, cluster: LanCluster, work: Workload) -> None:
 
 
 @pytest.mark.parametrize("controls", [False, True], ids=["leader", "leader-and-controller"])
+@pytest.mark.timed
 def test_an_isolated_leader_is_replaced(lan: Lan, cluster: LanCluster, controls: bool) -> None:
     topic = topic_led_by_controller(cluster, controls)
     leader = cluster.leader_of(topic)
@@ -100,6 +101,7 @@ def test_an_isolated_leader_is_replaced(lan: Lan, cluster: LanCluster, controls:
         judge(lan, cluster, work)
 
 
+@pytest.mark.timed
 def test_an_isolated_controller_is_replaced(lan: Lan, cluster: LanCluster) -> None:
     topic = topic_led_by_controller(cluster, False)
     controller = cluster.controller()
@@ -128,6 +130,7 @@ def test_a_leader_in_the_minority_half_acknowledges_nothing(lan: Lan, cluster: L
         judge(lan, cluster, work)
 
 
+@pytest.mark.timed
 def test_a_follower_that_does_not_hear_the_controller_does_not_depose_it(lan: Lan, cluster: LanCluster) -> None:
     """The controller and one follower are cut off from each other: the follower does not depose it again and again."""
     topic = topic_led_by_controller(cluster, True)
@@ -159,6 +162,7 @@ def test_records_are_taken_while_messages_are_lost_in_one_direction(lan: Lan, cl
         judge(lan, cluster, work)
 
 
+@pytest.mark.timed
 def test_a_slow_and_lossy_network(lan: Lan, cluster: LanCluster) -> None:
     """50 ms of delay each way and 5 % of loss at every node: slower, and nothing else."""
     topic = topic_led_by_controller(cluster, False)

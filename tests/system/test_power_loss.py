@@ -34,7 +34,7 @@ TOGETHER = 12
 
 @contextmanager
 def running(folder: Path, nodes: int) -> Iterator[ClusterProcesses]:
-    with ClusterProcesses(folder, nodes) as cluster:
+    with ClusterProcesses(folder, nodes, session_timeout="5s") as cluster:
         cluster.wait_until_healed()
         yield cluster
 

@@ -34,9 +34,10 @@ ROLES = {
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
-    """Three nodes with everything at its default."""
-    with ClusterProcesses(tmp_path) as cluster:
+def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[ClusterProcesses]:
+    """Three nodes with default settings. Beside other tests, their sessions are too long for a busy machine to end."""
+    session = None if request.node.get_closest_marker("timed") else "5s"
+    with ClusterProcesses(tmp_path, session_timeout=session) as cluster:
         cluster.wait_until_healed()
         yield cluster
 
@@ -81,6 +82,7 @@ def judge(cluster: ClusterProcesses, work: Workload) -> None:
 
 
 @pytest.mark.parametrize("role", ROLES)
+@pytest.mark.timed
 def test_a_killed_node_is_replaced_and_comes_back(cluster: ClusterProcesses, role: str) -> None:
     leads, controls = ROLES[role]
     topic = topic_led_by_controller(cluster, leads and controls)
@@ -167,6 +169,7 @@ def test_a_leader_and_controller_frozen_for_less_than_a_session_stays(tmp_path: 
 
 
 @pytest.mark.parametrize("controls", [True, False], ids=["and-controller", "only"])
+@pytest.mark.timed
 def test_a_leader_frozen_for_longer_than_a_session_is_replaced(cluster: ClusterProcesses, controls: bool) -> None:
     """And once it goes on, it neither acknowledges nor serves what it may not."""
     topic = topic_led_by_controller(cluster, controls)
@@ -185,6 +188,7 @@ def test_a_leader_frozen_for_longer_than_a_session_is_replaced(cluster: ClusterP
         assert SESSION / 2 < gap.seconds < 4 * SESSION
 
 
+@pytest.mark.timed
 def test_a_rolling_restart_is_no_event_for_clients(cluster: ClusterProcesses) -> None:
     topic = create(cluster, "t", partitions=3)
     with working(cluster.servers, topic, partitions=3, interval=0.005) as work:

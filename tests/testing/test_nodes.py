@@ -27,7 +27,7 @@ def pids(cluster: ClusterProcesses) -> list[int]:
 
 
 def test_a_leader_is_killed_and_comes_back(tmp_path: Path) -> None:
-    with ClusterProcesses(tmp_path) as cluster:
+    with ClusterProcesses(tmp_path, session_timeout="5s") as cluster:
         assert list(cluster.nodes) == NAMES
         assert cluster.controller() in NAMES
         cluster.admin.create_topic("sales", partitions=3)
@@ -66,7 +66,9 @@ def test_a_frozen_leader_is_replaced_and_thaws(tmp_path: Path) -> None:
 
 
 def test_nodes_stop_in_order_one_after_another(tmp_path: Path) -> None:
-    with ClusterProcesses(tmp_path, topics={"partitions": 4}, racks={"node2": "shelf-b"}) as cluster:
+    with ClusterProcesses(
+        tmp_path, topics={"partitions": 4}, racks={"node2": "shelf-b"}, session_timeout="5s"
+    ) as cluster:
         cluster.admin.create_topic("sales")
         cluster.wait_until_healed()
         for name in NAMES:

@@ -41,7 +41,7 @@ def free_ports(count: int = PORTS_A_NODE, host: str = "127.0.0.1") -> int:
     ask for very many more.
     """
     for _ in range(1000):
-        base = random.randrange(LOWEST_PORT, HIGHEST_PORT - count)
+        base = random.SystemRandom().randrange(LOWEST_PORT, HIGHEST_PORT - count)  # whatever a test has seeded
         if not _reservations.take(base, count):
             continue
         with contextlib.ExitStack() as stack:

@@ -81,6 +81,14 @@ def take(consumer: Consumer, count: int) -> list[Record]:
     return found
 
 
+def automatic_commits(consumer: Consumer) -> None:
+    """Waits until automatic commits have had their turn several times, and what they sent is answered."""
+    coordinator = consumer._coordinator
+    for _ in range(3):
+        due = coordinator._next_commit_at
+        until(lambda due=due: coordinator._next_commit_at > due and not coordinator.committer.has_pending, "a turn")
+
+
 # At least once ---
 
 
@@ -91,7 +99,7 @@ def test_a_batch_in_hand_is_not_committed_before_the_next_call(
     with member(broker) as consumer:
         partitions = {("t", record.partition) for record in consumer.poll(5)}
         until(lambda: partitions <= groups.committed().keys(), "the commit of where they begin")
-        time.sleep(0.2)
+        automatic_commits(consumer)
         assert {groups.committed()[place] for place in partitions} == {0}
         consumer.poll(0)
         until(lambda: {groups.committed()[place] for place in partitions} == {5}, "the commit")
@@ -106,7 +114,7 @@ def test_in_an_iteration_the_record_in_hand_is_not_committed_and_those_before_it
             if record.offset == 6:
                 tp = ("t", record.partition)
                 until(lambda place=tp: groups.committed().get(place) == 6, "the commit")  # type: ignore[misc]
-                time.sleep(0.15)
+                automatic_commits(consumer)
                 assert groups.committed()[tp] == 6
                 break
 
@@ -453,6 +461,7 @@ def test_a_waiting_member_is_told_at_once(broker: FakeBroker, groups: FakeGroups
             consumer.poll(None)
 
 
+@pytest.mark.timed
 def test_a_member_whose_heartbeats_are_lost_hands_out_nothing_after_its_session(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
@@ -467,15 +476,19 @@ def test_a_member_whose_heartbeats_are_lost_hands_out_nothing_after_its_session(
             until(lambda: consumer.poll(1.0), "being told")
 
 
+@pytest.mark.timed
 def test_a_slow_handler_keeps_its_membership(broker: FakeBroker, groups: FakeGroups) -> None:
     with member(broker, session_timeout=0.6) as consumer:
         until(lambda: not consumer.poll(0.05) and consumer.assignment(), "joining")
-        time.sleep(1.5)
+        (joined,) = groups.members.values()
+        last_call = time.monotonic()
+        until(lambda: joined.heard > last_call + 2.5 * joined.session, "a heartbeat after more than two sessions")
         assert consumer.poll(0.05) == []
         assert len(groups.members) == 1
         assert not groups.fenced
 
 
+@pytest.mark.timed
 def test_a_stuck_handler_is_taken_out_told_and_rejoins(broker: FakeBroker, groups: FakeGroups, fill: Fill) -> None:
     fill(5)
     with member(broker, max_poll_interval=0.5) as consumer:
@@ -488,6 +501,7 @@ def test_a_stuck_handler_is_taken_out_told_and_rejoins(broker: FakeBroker, group
         assert len(take(consumer, 20)) == 20  # what was in hand was not done
 
 
+@pytest.mark.timed
 def test_an_iteration_with_short_steps_is_not_stuck(broker: FakeBroker, groups: FakeGroups, fill: Fill) -> None:
     fill(40)
     with member(broker, max_poll_interval=0.3) as consumer:
@@ -573,7 +587,7 @@ def test_automatic_commits_do_not_put_back_what_is_committed_in_a_loop(
             tp = ("t", record.partition)
             if record.offset == 4:
                 consumer.commit(record)
-                time.sleep(0.2)
+                automatic_commits(consumer)
                 assert groups.committed()[tp] == 5
             if record.offset == 7:  # it has gone on since
                 until(lambda place=tp: groups.committed()[place] == 7, "the commit")  # type: ignore[misc]
@@ -592,7 +606,7 @@ def test_automatic_commits_do_not_undo_what_the_application_says_is_done(
         until(lambda: tp in groups.committed(), "the commit of where it begins")
         for offset in (6, 3):  # some of it is in hand still; and some is to be done again
             consumer.commit({tp: offset})
-            time.sleep(0.2)
+            automatic_commits(consumer)
             assert groups.committed()[tp] == offset
         consumer.poll(0)
         until(lambda: groups.committed()[tp] == 10, "the commit of what was handed over")
@@ -669,6 +683,7 @@ def test_a_record_of_before_its_partition_went_and_came_back_is_not_committed(
 
 
 @pytest.mark.slow
+@pytest.mark.timed
 def test_the_rest_of_a_batch_is_not_handed_out_after_on_revoked(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:

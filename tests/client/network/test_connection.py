@@ -78,6 +78,7 @@ def test_nothing_is_posted_to_a_thread_that_never_began() -> None:
     assert isinstance(thread.failure, ClientClosed)
 
 
+@pytest.mark.timed
 def test_an_admin_whose_thread_has_failed_says_so_at_once() -> None:
     with FakeBroker({"t": 1}) as broker, Admin(broker.server) as admin:
         assert admin.topics()
@@ -206,6 +207,7 @@ def test_an_address_that_is_none_is_a_node_that_cannot_be_reached() -> None:
 # Sending without acknowledgements ---
 
 
+@pytest.mark.timed
 def test_batches_that_nobody_acknowledges_go_one_after_the_other_without_a_pause() -> None:
     with (
         FakeBroker({"t": 1}) as broker,

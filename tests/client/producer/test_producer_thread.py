@@ -28,6 +28,7 @@ from zbroker.client.logger import log
 from zbroker.client.network import connection
 from zbroker.client.producer import accumulator as accumulating
 from zbroker.log.settings import LogSettings
+from zbroker.testing.nodes import wait_for
 
 
 @pytest.fixture
@@ -274,12 +275,13 @@ class StoppedClock:
         self._ahead += seconds
 
 
+@pytest.mark.timed
 def test_time_in_which_the_process_was_stopped_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ctrl-Z for longer than the delivery timeout: what had been taken is sent after `fg`."""
     clock = StoppedClock(monkeypatch)
     with Producer("localhost:1", delivery_timeout=2.0) as producer:
         delivery = producer.send("t", b"")
-        time.sleep(0.2)
+        wait_for(producer._accumulator.stall_reason, what="the first attempt")
         clock.stop_for(60)
         with pytest.raises(WaitTimedOut):
             delivery.result(1)
@@ -293,6 +295,6 @@ def test_nothing_is_sent_again_after_a_pause_in_which_its_producer_was_forgotten
     clock = StoppedClock(monkeypatch)
     with Producer("localhost:1", delivery_timeout=3.0) as producer:
         delivery = producer.send("t", b"")
-        time.sleep(0.2)
+        wait_for(producer._accumulator.stall_reason, what="the first attempt")
         clock.stop_for(LogSettings().producer_expiry / 1000)
         assert isinstance(delivery.exception(5), DeliveryTimeout)

@@ -6,6 +6,7 @@ import socket
 from typing import Any
 
 import pytest
+from support.tools import skip_without_ipv6
 
 from zbroker.config import NodeConfig
 from zbroker.errors import AddressInUse
@@ -54,6 +55,8 @@ def test_a_system_without_ipv6(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
 def test_all_addresses_are_of_both_families(host: str) -> None:
+    if host == "::1":
+        skip_without_ipv6()
     port = free_ports(1)
     with (
         bind_address.open_server_socket(bind_address.any_address(), port, 1),

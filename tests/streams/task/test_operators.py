@@ -14,6 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from streams.apps import counts, send_at, times, values, window_counter
+from support.tools import missing
 
 from zbroker.streams import (
     App,
@@ -229,7 +230,7 @@ def test_async_functions_overlap_between_keys_and_keep_the_order() -> None:
 def test_batches_as_frames(frames: str, module: str) -> None:
     # These libraries start threads, which would disturb the tests of forks in this process.
     if importlib.util.find_spec(module.partition(".")[0]) is None:
-        pytest.skip(f"the extra {frames} is not installed")
+        missing(f"the extra {frames} is not installed")
     program = f"""
 import {module} as library
 from zbroker.streams import App
