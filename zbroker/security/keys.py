@@ -19,6 +19,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from zbroker._util.flush import flush
+from zbroker._util.text import command_line
 from zbroker.errors import ConfigError
 from zbroker.security.rights import ADMIN, KEY
 
@@ -103,7 +105,7 @@ class KeyFile(msgspec.Struct, frozen=True):
                 with draft.open("w", encoding="utf-8") as file:
                     file.writelines(["# A zbroker key. Whoever can read this file can act as its user.\n", *lines])
                     file.flush()
-                    os.fsync(file.fileno())
+                    flush(file.fileno())
                 if path.exists():
                     old = path.stat()
                     draft.chmod(old.st_mode)
@@ -169,7 +171,7 @@ def read_cluster_key(path: Path) -> KeyFile:
     if not os.path.lexists(path):
         raise ConfigError(
             f"the key file {path} does not exist; copy it from another node, or for a new cluster make it once with "
-            f"`zbroker key new {path}`"
+            f"`{command_line('key new', path)}`"
         )
     found = read_key(path)
     if not found.is_cluster_key:

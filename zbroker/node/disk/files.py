@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import os
 import shutil
-import sys
 import threading
 from collections import OrderedDict
 from collections.abc import Sequence
 
+from zbroker._util.flush import flush
 from zbroker.log import file_names
 from zbroker.metadata.bootstrap import FOLDER as METADATA_FOLDER
 from zbroker.node.disk.disk_reserve import DiskReserve
@@ -110,7 +110,7 @@ class RealFiles:
         """Flushes a file's content and size to disk."""
         file = self._acquire(path, writable=True, create=False)
         try:
-            sync_file(file.fd)
+            flush(file.fd, data_only=True)
         finally:
             self._release(file)
 
@@ -118,7 +118,7 @@ class RealFiles:
         """Flushes a folder's list of names to disk."""
         fd = _open(self._path(folder), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(fd)
+            flush(fd)
         finally:
             os.close(fd)
 
@@ -245,20 +245,3 @@ def _write_whole(fd: int, position: int, buffers: Sequence[Buffer]) -> int:
         while done < total:
             done += os.pwrite(fd, rest[done:], position + done)
     return total
-
-
-if sys.platform == "darwin":
-    import fcntl
-
-    def sync_file(fd: int) -> None:
-        """Flushes a file. On macOS only F_FULLFSYNC does so: fsync leaves data in the disk's cache."""
-        try:
-            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
-        except OSError:  # the file system does not support it
-            os.fsync(fd)
-
-else:
-
-    def sync_file(fd: int) -> None:
-        """Flushes a file's data and size, but not its times."""
-        os.fdatasync(fd)
