@@ -6,11 +6,12 @@ from pathlib import Path
 
 import click
 
-from zbroker.cli.errors import CommandGroup
+from zbroker._util.text import command_line
+from zbroker.cli.errors import CommandGroup, check_system
 from zbroker.cli.formatting import format_count
 from zbroker.cli.log import read_topic_names
 from zbroker.cli.parsing import epilog
-from zbroker.cli.terminal import print_error, print_info
+from zbroker.cli.terminal import print_error, print_info, print_line
 from zbroker.errors import ConfigError, DataFolderError
 
 TOPICS_MAX = 10
@@ -30,17 +31,18 @@ def check(file: Path) -> None:
     Nothing is started. An error names the file, the line and the column. If the data folder of a node that has records
     is called new, `data:` names the wrong folder.
     """
+    check_system()
     from zbroker.config import load
     from zbroker.node.listeners import bind_address, ephemeral_ports
 
     found = load(file)
     bind_address.key_for(found, bind_address.choose(found.this_node))
     cluster = found.cluster
-    click.echo(
+    print_line(
         f"{file}: ok: node {found.node} at {found.this_node.address}, one of "
         f"{format_count(len(cluster.nodes), 'node')} of cluster {cluster.name}, data in {found.data}"
     )
-    click.echo(_describe_data_folder(found.data, found.node))
+    print_line(_describe_data_folder(found.data, found.node))
     doubt = ephemeral_ports.warning(found.ports)
     if doubt:
         print_error(doubt, "warning")
@@ -94,4 +96,4 @@ def init(path: Path, force: bool) -> None:
             file.write(template())
     except FileExistsError:
         raise ConfigError(f"{path} exists; choose another name, or use --force to overwrite it") from None
-    print_info(f"wrote {path}; start the node with `zbroker run {path}`")
+    print_info(f"wrote {path}; start the node with `{command_line('run', path)}`")

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import difflib
 import re
+import sys
 from collections.abc import Iterable, Sequence
 
 import click
 
 from zbroker import errors
+from zbroker._util.text import quote_word
 from zbroker.errors import ZBrokerError
 
 ADVICE: dict[type[ZBrokerError], str] = {
@@ -84,6 +86,15 @@ def error_sentence(error: BaseException) -> str:
     return f"this should not happen: {name}: {error}; run it again with ZBROKER_DEBUG=1 and report what it shows"
 
 
+def check_system() -> None:
+    """Refuses a command that needs a node's code on Windows, which lacks the system calls that it uses."""
+    if sys.platform == "win32":
+        raise click.ClickException(
+            "a node needs Linux or macOS, and so do the commands on its files; on Windows, run it in WSL or Docker. "
+            "Clients, and commands that ask a node, work here"
+        )
+
+
 def with_advice(error: ZBrokerError) -> str:
     """An error's sentence and what to do, unless the sentence already says that."""
     message = str(error).strip().rstrip(".")
@@ -123,7 +134,7 @@ class CommandGroup(click.Group):
             # The words are in another order: `zbroker create topic sales`, `zbroker sales consume`.
             others = [word, *rest]
             others.remove(command)
-            return f", did you mean `{' '.join([path, command, *others])}`?"
+            return f", did you mean `{' '.join([path, command, *map(quote_word, others)])}`?"
         if groups:
             return f", did you mean {' or '.join(f'`{path} {name} {word}`' for name in groups)}?"
         known = [*names, *(option for param in self.params for option in param.opts)]

@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from zbroker.cli.errors import CommandGroup
+from zbroker._util.text import escape_text
+from zbroker.cli.errors import CommandGroup, check_system
 from zbroker.cli.formatting import escape_json, format_count, format_duration, format_size, format_timestamp
 from zbroker.cli.parsing import epilog, json_option
-from zbroker.cli.terminal import on_terminal, print_json
+from zbroker.cli.terminal import on_terminal, print_json, print_line
 from zbroker.errors import DataDamaged, DataFolderError, ZBrokerError
 
 if TYPE_CHECKING:
@@ -65,7 +66,7 @@ def show(path: Path, records: bool, as_json: bool) -> None:
         files = folder.files
         for segment in folder.segments():
             if not as_json:
-                click.echo(click.style(f"{folder.title}  {folder.root / segment}", bold=True))
+                print_line(f"{folder.title}  {folder.root / segment}", bold=True)
             for found in scan_segment(files, segment):
                 rows = _read_records(folder, files, segment, found) if records else None
                 if as_json:
@@ -73,7 +74,7 @@ def show(path: Path, records: bool, as_json: bool) -> None:
                     continue
                 click.echo(_batch_line(found))
                 if isinstance(rows, str):
-                    click.echo(f"    {rows}")
+                    print_line(f"    {rows}")
                 else:
                     for row in rows or ():
                         click.echo(_record_line(row))
@@ -249,16 +250,16 @@ def _report_lines(folder: LogFolder, report: VerificationReport, *, with_root: b
         if report.end_offset > report.start_offset
         else f"empty at offset {report.end_offset}"
     )
-    where = f"{folder.title} in {folder.root}" if with_root else folder.title
+    where = escape_text(f"{folder.title} in {folder.root}" if with_root else folder.title)
     closed = "" if report.clean or folder.segment else ", not closed in order"
     yield (
         f"{where}: {state}: {offsets} in {format_count(batches, 'batch')}, "
         f"{format_count(len(report.segments), 'segment')}, {format_size(size)}{closed}"
     )
     for problem in report.problems:
-        yield f"  {problem}"
+        yield escape_text(f"  {problem}")
     if report.others:
-        yield f"  other files, which were not checked: {', '.join(report.others)}"
+        yield escape_text(f"  other files, which were not checked: {', '.join(report.others)}")
 
 
 def _raise_problems(found: list[VerifiedLog], pairs: list[ReplicaPair]) -> None:
@@ -321,21 +322,22 @@ def compare_replicas(found: list[VerifiedLog]) -> list[ReplicaPair]:
 
 
 def _pair_lines(pair: ReplicaPair) -> Iterator[str]:
-    found, (left, right) = pair.result, pair.paths
+    found, title = pair.result, escape_text(pair.title)
+    left, right = (escape_text(str(path)) for path in pair.paths)
     between = f"{left} and {right}"
     if found.first >= found.next:
-        yield f"{pair.title}: no offsets in common: {between}"
+        yield f"{title}: no offsets in common: {between}"
         return
     offsets = f"offsets {found.first} to {found.next - 1}"
     batches = format_count(found.batches, "batch")
     difference = found.difference
     if difference is None:
-        yield f"{pair.title}: {click.style('equal', fg='green')}: {offsets} in {batches}: {between}"
+        yield f"{title}: {click.style('equal', fg='green')}: {offsets} in {batches}: {between}"
         return
     different = click.style("different", fg="red", bold=True)
     fields = f" in {', '.join(difference.fields)}" if difference.fields else ""
     yield (
-        f"{pair.title}: {different} at offset {difference.offset}{fields}, "
+        f"{title}: {different} at offset {difference.offset}{fields}, "
         f"of {offsets}, {batches} before it equal: {between}"
     )
     for path, batch in ((left, difference.left), (right, difference.right)):
@@ -381,6 +383,7 @@ class LogFolder(NamedTuple):
     @property
     def files(self) -> Files:
         """The files below `root`."""
+        check_system()
         from zbroker.node.disk.files import RealFiles
 
         return RealFiles(str(self.root), descriptors=8)

@@ -22,7 +22,6 @@ import json
 import logging
 import os
 import queue
-import shlex
 import signal
 import subprocess
 import sys
@@ -34,7 +33,8 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 
 import click
 
-from zbroker.cli.formatting import escape_text
+from zbroker._util.text import command_line, escape_text, quote_word
+from zbroker.cli.errors import check_system
 from zbroker.cli.parsing import WholeNumber, epilog
 from zbroker.cli.terminal import print_error, print_info
 from zbroker.errors import ConfigError
@@ -90,6 +90,7 @@ def run(config: Path, log_format: LogFormat, log_level: str, stop_with_stdin: bo
     """
     from zbroker.config import load
 
+    check_system()
     _write_stderr_by_thread()
     if stop_with_stdin:
         threading.Thread(target=_stop_when_stdin_closes, name="stdin", daemon=True).start()
@@ -138,6 +139,7 @@ def dev(
     highest = port + PORT_STEP * (nodes - 1) + 3
     if highest > 65535:
         raise click.UsageError(f"--port {port}: {nodes} nodes need ports up to {highest}")
+    check_system()
     _write_stderr_by_thread()
     what = f"a broker on localhost:{port}" if nodes == 1 else f"a cluster of {nodes} nodes"
     with contextlib.ExitStack() as stack:
@@ -170,7 +172,7 @@ def _make_dev_key(file: Path, port: int) -> None:
         file.parent.mkdir(parents=True, exist_ok=True)
         cluster_key(file, servers=f"localhost:{port}").write()
     print_info(
-        f"keys are on; to be the administrator in another shell, run `export ZBROKER_KEY={shlex.quote(str(file))}`"
+        f"keys are on; to be the administrator in another shell, run `export ZBROKER_KEY={quote_word(str(file))}`"
     )
 
 
@@ -209,7 +211,7 @@ def _run_cluster(
         for child in cluster.children.values():
             print_info(
                 f"{child.node} is process {child.process.pid}; kill it with `kill -9 {child.process.pid}`, "
-                f"start it again with `zbroker run {files[child.node]}`"
+                f"start it again with `{command_line('run', files[child.node])}`"
             )
         return cluster.run(f"all {nodes} nodes serve, on {servers}")
 
@@ -292,7 +294,7 @@ class ChildLogs:
         return str(event)
 
     def _write(self, node: str, facts: Mapping[str, Any], text: str) -> None:
-        shown = json.dumps({"node": node, **facts}, ensure_ascii=False) if self._json else None
+        shown = json.dumps({"node": node, **facts}) if self._json else None
         with self._lock:
             click.echo(shown or f"{self._labels[node]} {text}", err=True)
 
@@ -371,7 +373,7 @@ class DevCluster:
                     print_info(serving)
             elif isinstance(event, ChildEnded):
                 self.children[event.node].has_ended = True
-                again = f"start it again with `zbroker run {self._files[event.node]}`"
+                again = f"start it again with `{command_line('run', self._files[event.node])}`"
                 print_error(f"{event}; {again}", kind="warning")
                 if not all(child.is_serving for child in self.children.values()):
                     print_error("a node did not start, so the others are stopped")

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import click
 
+from zbroker._util.text import CONTROL
 from zbroker.errors import InvalidTopic, OffsetOutOfRange, UnknownPartition
 from zbroker.units import UnitError, parse_duration, parse_servers
 
@@ -301,7 +302,8 @@ def _complete(
     servers = ctx.params.get("servers") or os.environ.get("ZBROKER_SERVERS") or DEFAULT_SERVERS
     try:
         with open_admin(_servers_of_key(ctx, servers), COMPLETION_TIMEOUT) as admin:
-            return [CompletionItem(prefix + name) for name in names(admin) if name.startswith(incomplete)]
+            found = [name for name in names(admin) if name.startswith(incomplete) and not CONTROL.search(name)]
+            return [CompletionItem(prefix + name) for name in found]
     except Exception:
         return []
 

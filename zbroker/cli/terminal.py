@@ -26,8 +26,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from zbroker._util.text import escape_text
 from zbroker.cli.errors import error_sentence
-from zbroker.cli.formatting import Row, align_table, escape_text, rich_table
+from zbroker.cli.formatting import Row, align_table, escape_json, rich_table
 from zbroker.errors import ZBrokerError
 
 if TYPE_CHECKING:
@@ -59,10 +60,15 @@ def print_info(message: str) -> None:
     print_stderr(f"zbroker: {escape_text(message)}")
 
 
-def print_stderr(line: str) -> None:
-    """Writes a line to standard error, if that can be written."""
+def print_line(line: str, **style: Any) -> None:
+    """Writes one line to standard output; on a terminal in a `style` of `click.style`."""
+    click.echo(click.style(escape_text(line), **style) if style else escape_text(line))
+
+
+def print_stderr(text: str) -> None:
+    """Writes one or more lines to standard error, if that can be written."""
     with contextlib.suppress(OSError, ValueError):
-        sys.stderr.write(f"{line}\n")
+        sys.stderr.write("".join(f"{escape_text(line)}\n" for line in text.split("\n")))
         sys.stderr.flush()
 
 
@@ -93,7 +99,7 @@ def print_json(value: Any) -> None:
     """Writes a value as JSON to standard output: indented on a terminal, on one line in a pipe."""
     import msgspec
 
-    text = msgspec.json.encode(value)
+    text = escape_json(msgspec.json.encode(value))
     if on_terminal():
         text = msgspec.json.format(text, indent=2)
     click.echo(text.decode())
@@ -103,7 +109,7 @@ def print_json_line(value: Any) -> None:
     """Writes a value as JSON on one line of standard output, also on a terminal."""
     import msgspec
 
-    click.echo(msgspec.json.encode(value).decode())
+    click.echo(escape_json(msgspec.json.encode(value)).decode())
 
 
 def print_list(
@@ -124,7 +130,7 @@ def print_list(
         print_json(found)
     elif not on_terminal():
         for one in found:
-            click.echo(one.name)
+            print_line(one.name)
     elif not found:
         print_info(empty)
     else:
@@ -152,10 +158,10 @@ def progress_bar(*, hidden: bool = False) -> Iterator[ShowProgress]:
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
-    columns = (BarColumn(), TextColumn("{task.description}"), TimeRemainingColumn())
+    columns = (BarColumn(), TextColumn("{task.description}", markup=False), TimeRemainingColumn())
     with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
         task = bar.add_task("", total=None)
-        yield lambda text, done, total: bar.update(task, description=text, completed=done, total=total)
+        yield lambda text, done, total: bar.update(task, description=escape_text(text), completed=done, total=total)
 
 
 def watch(look: Callable[[], T], pause: float) -> Iterator[T | None]:

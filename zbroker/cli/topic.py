@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from zbroker._util.text import command_line
 from zbroker.cli.cluster import awaited_replicas
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import align_facts, format_count, format_known, format_rate, format_size
@@ -338,7 +339,8 @@ def _print_pending_replicas(changed: TopicDescription) -> None:
     """Says which copies are still to be made, and what changes once they are there."""
     copying = _missing_nodes(changed)
     if copying:
-        print_info(f"copying to {', '.join(copying)}; follow the progress with `zbroker topic describe {changed.name}`")
+        describe = command_line("topic describe", changed.name)
+        print_info(f"copying to {', '.join(copying)}; follow the progress with `{describe}`")
     if changed.insync_later:
         print_info(
             f"min_insync stays {changed.settings['min_insync']} until every partition has {changed.insync_later} "
@@ -499,7 +501,7 @@ def move(name: str, partition: int | None, to: tuple[str, ...], wait: bool, serv
         else:
             print_info(
                 f"topic {name}: {format_count(len(left), 'partition')} moving; "
-                f"follow the progress with `zbroker topic describe {name}`"
+                f"follow the progress with `{command_line('topic describe', name)}`"
             )
 
 
@@ -542,7 +544,7 @@ def _wait_for_move(look: Callable[[], list[PartitionDescription]], name: str, le
     except KeyboardInterrupt:
         raise Interrupted(
             f"{format_count(len(left), 'partition')} of {name} still moving, which continues; "
-            f"follow the progress with `zbroker topic describe {name}`"
+            f"follow the progress with `{command_line('topic describe', name)}`"
         ) from None
 
 

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from zbroker._util.text import command_line
 from zbroker.cli.errors import CommandGroup
-from zbroker.cli.formatting import escape_text
 from zbroker.cli.parsing import epilog, json_option, with_admin, yes_option
-from zbroker.cli.terminal import confirm, print_info, print_json, print_table
+from zbroker.cli.terminal import confirm, print_info, print_json, print_line, print_table
 from zbroker.errors import ZBrokerError
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ def _grants(user: User) -> list[str]:
 
 
 def _describe(user: User) -> str:
-    return escape_text(", ".join(_grants(user))) or "none"
+    return ", ".join(_grants(user)) or "none"
 
 
 @click.group(cls=CommandGroup, epilog=epilog("zbroker user add robot7 --write 'sensors.*'", "zbroker user list"))
@@ -146,7 +146,7 @@ def list_users(admin: Admin, as_json: bool) -> None:
 def rotate(admin: Admin, name: str, out: Path | None) -> None:
     """Give a user another key. The old ones work until `retire`."""
     has_others = len(admin.add_key(name, file := out or Path(f"{name}.key")).keys) > 1
-    advice = f"put it in place of the old file, then run `zbroker user retire {name}`"
+    advice = f"put it in place of the old file, then run `{command_line('user retire', name)}`"
     print_info(f"wrote {file}; {advice if has_others else f'give it to {name} and to nobody else'}")
 
 
@@ -175,7 +175,7 @@ def apply(admin: Admin, file: Path, dry_run: bool, yes: bool) -> None:
         {f"{one.name}: {line}" for one in users for line in ("(user)", *_grants(one))} for users in (known, wanted)
     )
     for line in sorted(old ^ new):
-        click.echo(f"{'+' if line in new else '-'} {escape_text(line)}")
+        print_line(f"{'+' if line in new else '-'} {line}")
     if old == new:
         print_info(f"the users are as in {file}")
     if dry_run:

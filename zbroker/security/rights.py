@@ -7,11 +7,11 @@ never covers an internal topic.
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Literal, get_args
 
+from zbroker._util.text import command_line
 from zbroker.errors import Forbidden, InvalidRequest
 from zbroker.protocol.frames import CLUSTER_SUBJECT
 from zbroker.protocol.messages import User
@@ -111,13 +111,15 @@ def _rests(pattern: str, prefix: str) -> list[str]:
 def forbidden(user: str, right: Right | Literal["admin"], name: str) -> Forbidden:
     """The error for a missing right, with the command that grants it. For `admin`, the name is the request's."""
     name = name[:260]
+    option: str | bool
     if right == "admin":
-        what, option = f"send {name}, which takes the right admin", "--admin"
+        what, option = f"send {name}, which takes the right admin", True
     elif name:
-        what, option = f"{_VERBS[right]} {name!r}", f"--{right} {shlex.quote(name)}"
+        what, option = f"{_VERBS[right]} {name!r}", name
     else:
-        what, option = _VERBS[right].replace(" ", " that "), f"--{right} NAME"
-    sentence = f"user {user} may not {what}; an administrator can run `zbroker user allow {user} {option}`"
+        what, option = _VERBS[right].replace(" ", " that "), "NAME"
+    command = command_line("user allow", user, **{right: option})
+    sentence = f"user {user} may not {what}; an administrator can run `{command}`"
     return Forbidden(sentence, user=user, right=right, name=name)
 
 
