@@ -126,6 +126,24 @@ def is_internal(name: str) -> bool:
     return name.startswith("__")
 
 
+def matches_pattern(name: str, pattern: str) -> bool:
+    """Whether a name fits a pattern in which `*` stands for any characters, none among them. Takes linear time.
+
+    >>> matches_pattern("sales.eu", "sales.*"), matches_pattern("sales", "sales.*"), matches_pattern("a.b.c", "*.b.*")
+    (True, False, True)
+    """
+    first, *middle, last = pattern.split("*")
+    if len(name) < len(first) + len(last) or not name.startswith(first) or not name.endswith(last):
+        return False
+    at, end = len(first), len(name) - len(last)
+    for part in middle:
+        at = name.find(part, at, end)
+        if at < 0:
+            return False
+        at += len(part)
+    return True
+
+
 def check_not_internal(name: str) -> None:
     """Refuses a change to an internal topic.
 

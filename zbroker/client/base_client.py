@@ -23,6 +23,8 @@ The log says how many records of each topic were given up.
 from __future__ import annotations
 
 import atexit
+import contextlib
+import logging
 import os
 import sys
 import warnings
@@ -31,6 +33,9 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from time import monotonic
 from typing import NoReturn, Protocol
+
+# Exit hooks run last to first. This module's hook frees what is being sent, so it is registered before the clients'.
+import zmq.utils.garbage  # noqa: F401
 
 from zbroker.client.latch import client_threads, on_client_thread
 from zbroker.client.logger import log
@@ -45,6 +50,8 @@ REPORT_TIMEOUT = 1.0
 """Seconds that writing the log may take after that."""
 ORPHANS_MAX = 20
 """Most clients that may be finishing after they were garbage collected. Each has a thread and about 20 descriptors."""
+
+SERVERS_VARIABLE = "ZBROKER_SERVERS"
 
 FORKED = "the process forked after this client was used; a child process opens its own clients"
 
@@ -145,11 +152,22 @@ def _after_fork() -> None:
             _open_clients.discard(client)
 
 
-def _at_exit() -> None:
+def _at_exit(*, flush_logging: bool = False) -> None:
+    deadline = monotonic() + EXIT_TIMEOUT
     try:
-        _end_all(EXIT_TIMEOUT)
+        if flush_logging and _open_clients:
+            log.call_later(_flush_log_handlers)  # on the log's thread, since a handler may wait for ever
+            log.flush(EXIT_TIMEOUT / 2)
+        _end_all(deadline - monotonic())
     except KeyboardInterrupt:  # nobody wants to wait any longer
         _end_all(0.0)
+
+
+def _flush_log_handlers() -> None:
+    """Has handlers pass on what they buffer, perhaps to a producer. `logging` does so only after the clients' end."""
+    for reference in reversed(list(getattr(logging, "_handlerList", ()))):
+        with contextlib.suppress(Exception):  # `logging` tries again, and reports it
+            reference().flush()
 
 
 def _end_all(timeout: float) -> None:
@@ -191,7 +209,7 @@ def register_exit_hook() -> None:
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_after_fork)
-atexit.register(_at_exit)
+atexit.register(_at_exit, flush_logging=True)
 
 
 def require(condition: bool, sentence: str) -> None:
@@ -201,10 +219,16 @@ def require(condition: bool, sentence: str) -> None:
 
 
 def parse_server_argument(servers: str | Iterable[str] | None, key: KeyFile | None = None) -> tuple[Address, ...]:
-    """Parses the `servers` of a constructor (`InvalidRequest` if they are wrong). None: those of the key file."""
+    """Parses the `servers` of a constructor (`InvalidRequest` if they are wrong).
+
+    None stands for those in `ZBROKER_SERVERS`, else those of the key file, else `localhost:5550`, as for commands.
+    """
+    source = "servers"
+    if servers is None and (servers := os.environ.get(SERVERS_VARIABLE, "").strip() or None):
+        source = SERVERS_VARIABLE
     if servers is None:
         servers = (key.servers if key else "") or "localhost:5550"
     try:
         return parse_servers(servers)
     except (UnitError, TypeError, AttributeError) as error:
-        raise InvalidRequest(f"servers: {error}") from None
+        raise InvalidRequest(f"{source}: {error}") from None

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
-from functools import lru_cache
+
+from zbroker.topics import is_internal, matches_pattern
 
 
 def is_pattern(topic: str) -> bool:
@@ -20,11 +20,6 @@ def matches(patterns: Iterable[str], topic: str) -> bool:
     >>> matches(["*"], "__groups")
     False
     """
-    if topic.startswith("__"):
-        return False
-    return any(_compiled(pattern).fullmatch(topic) for pattern in patterns)
-
-
-@lru_cache(maxsize=256)
-def _compiled(pattern: str) -> re.Pattern[str]:
-    return re.compile(".*".join(map(re.escape, pattern.split("*"))), re.DOTALL)
+    return not is_internal(topic) and any(
+        matches_pattern(topic, pattern) if is_pattern(pattern) else topic == pattern for pattern in patterns
+    )

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from zbroker.topics import is_internal
+from zbroker.topics import is_internal, matches_pattern
 
 
 class CatalogTopic(msgspec.Struct, frozen=True):
@@ -60,21 +60,3 @@ class TopicCatalog:
     def partition_counts(self, topic_ids: Iterable[str]) -> dict[str, int]:
         """How many partitions each of these topics has."""
         return {topic_id: len(self.by_id[topic_id].leaders) for topic_id in topic_ids}
-
-
-def matches_pattern(name: str, pattern: str) -> bool:
-    """Whether a name fits a pattern in which `*` stands for any characters, none among them. Takes linear time.
-
-    >>> matches_pattern("sales.eu", "sales.*"), matches_pattern("sales", "sales.*"), matches_pattern("a.b.c", "*.b.*")
-    (True, False, True)
-    """
-    first, *middle, last = pattern.split("*")
-    if len(name) < len(first) + len(last) or not name.startswith(first) or not name.endswith(last):
-        return False
-    at, end = len(first), len(name) - len(last)
-    for part in middle:
-        at = name.find(part, at, end)
-        if at < 0:
-            return False
-        at += len(part)
-    return True

@@ -19,6 +19,7 @@ from zbroker.client.records import (
     GroupSummary,
     MemberDescription,
     OffsetChange,
+    PartitionDescription,
     TopicPartition,
 )
 from zbroker.errors import (
@@ -61,21 +62,25 @@ def describe_group(name: str) -> Operation[GroupDescription]:
     reply = yield from _describe(name)  # first, because it finds out if the former coordinator is cut off
     coordinator = yield from ask(messages.FindCoordinator(group=name), messages.FindCoordinatorReply)
     topics = {one.topic for one in reply.offsets} | {one.topic for each in reply.members for one in each.assignment}
-    return group_description(name, coordinator.node, reply, (yield from _high_watermarks(topics)))
+    return group_description(name, coordinator.node, reply, (yield from _describe_partitions(topics)))
 
 
 def group_description(
-    name: str, coordinator: str, reply: messages.DescribeGroupReply, high_watermarks: Mapping[TopicPartition, int]
+    name: str,
+    coordinator: str,
+    reply: messages.DescribeGroupReply,
+    partitions: Mapping[TopicPartition, PartitionDescription],
 ) -> GroupDescription:
-    """A group's description, with the lag of each partition whose high watermark is known."""
+    """A group's description. A partition's lag is known if its high watermark is, and leaves out deleted records."""
     owners = {tp: member.member_id for member in reply.members for tp in _flatten(member.assignment)}
     committed = {TopicPartition(one.topic, one.partition): one for one in reply.offsets}
     offsets = []
     for place in sorted({*owners, *committed}):
         one = committed.get(place)
         offset = None if one is None or one.offset < 0 else one.offset
-        high_watermark = high_watermarks.get(place)
-        lag = None if high_watermark is None or offset is None else max(0, high_watermark - offset)
+        part = partitions.get(place)
+        start, high_watermark = (None, None) if part is None else (part.start_offset, part.high_watermark)
+        lag = None if high_watermark is None or offset is None else max(0, high_watermark - max(offset, start or 0))
         offsets.append(
             GroupOffset(
                 *place, offset, high_watermark, lag, member=owners.get(place),
@@ -126,17 +131,15 @@ def _describe(name: str) -> Operation[messages.DescribeGroupReply]:
     return ask(messages.DescribeGroup(group=name), messages.DescribeGroupReply, GroupCoordinator(name))
 
 
-def _high_watermarks(topics: Iterable[str]) -> Operation[dict[TopicPartition, int]]:
-    """The high watermarks of partitions whose leaders answer."""
-    found: dict[TopicPartition, int] = {}
+def _describe_partitions(topics: Iterable[str]) -> Operation[dict[TopicPartition, PartitionDescription]]:
+    """The partitions of those topics that exist."""
+    found: dict[TopicPartition, PartitionDescription] = {}
     for topic in sorted(topics):
         try:
             description = yield from describe_topic(topic)
         except UnknownTopic:
             continue
-        for part in description.partitions:
-            if part.high_watermark is not None:
-                found[TopicPartition(topic, part.partition)] = part.high_watermark
+        found |= {TopicPartition(topic, part.partition): part for part in description.partitions}
     return found
 
 

@@ -74,17 +74,14 @@ def _with_groups(found: ClusterOverview, reply: messages.MetadataReply) -> Opera
     ]
     coordinators = {group.group: node for one, node in lists for group in one.groups}
     names, missing = sorted(coordinators), len(lists) < len(shards)
-    ends = {
-        TopicPartition(topic.name, part.partition): part.high_watermark
-        for topic in found.topics
-        for part in topic.partitions
-        if part.high_watermark is not None
+    partitions = {
+        TopicPartition(topic.name, part.partition): part for topic in found.topics for part in topic.partitions
     }
     groups: list[GroupDescription] = []
     outcomes = yield [optional_request(messages.DescribeGroup(group=name), coordinators[name]) for name in names]
     for name, outcome in zip(names, outcomes, strict=True):
         if isinstance(outcome, messages.DescribeGroupReply):
-            groups.append(group_description(name, coordinators[name].name, outcome, ends))
+            groups.append(group_description(name, coordinators[name].name, outcome, partitions))
         elif not isinstance(outcome, UnknownGroup):
             missing = True
     return replace(found, groups=tuple(groups), groups_missing=missing)

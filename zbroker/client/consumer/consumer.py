@@ -457,7 +457,7 @@ class Consumer(BaseConsumer):
 
     Args:
         servers: `"host:port"` of any of the cluster's nodes; several with commas, or as a list. If left out, those
-            in the key file, or `localhost:5550`.
+            in `ZBROKER_SERVERS`, those in the key file, or `localhost:5550`.
         key: the path of a key file; that in `ZBROKER_KEY` if left out. `""` means no key.
         topics: names, or patterns in which `*` stands for any characters, such as `"sensors.*"`.
 

@@ -7,7 +7,7 @@ addresses, they are tried one after the other. Never decides what to send, and n
 A DEALER is closed when its connection is lost or refused, or when an answer is overdue. The next message opens another,
 so that a node which restarts gets nothing that was queued for it before. A socket that cannot be opened (no file
 descriptors left, or an invalid address) counts as a lost connection. A SUB reconnects by itself, and is reopened when
-its beacons do not arrive.
+its beacons do not arrive, or were not read for long. What it misses is fetched.
 
 The thread waits for the sockets' descriptors, not for the sockets, so that another thread may send meanwhile. A
 descriptor signals only new events, and any call on its socket may swallow the signal. So a socket is read until it is
@@ -48,6 +48,9 @@ MESSAGES_PER_TURN = 200
 """Most messages that are read from one socket in one turn of the loop."""
 BEACON_TIMEOUT = 3.0
 """Seconds without a message after which a SUB is reopened. Nodes send a beacon every 0.5 s."""
+STALL_MAX = 10.0
+"""Seconds without a read after which a SUB is reopened unread. A node that sends ZMTP's pings, as older ones do, resets
+a connection after 15 s without an answer. If the queue was full then, libzmq 4.3 aborts the process at a later read."""
 HELD_MIN = 2.5
 """A handshake that fails after so many seconds has timed out, as at a node that does not know its users yet."""
 SEND_HWM = 1000
@@ -202,6 +205,9 @@ class ClientSockets:
     def _read_sub(self, sock: zmq.Socket[bytes], server: ServerSockets, now: float) -> bool:
         handler, must_step = self._handler, False
         for _ in range(MESSAGES_PER_TURN):
+            if monotonic() - server.heard_at > STALL_MAX:  # not `now`: the process may stand still in this very loop
+                self._reopen_sub(server, monotonic())
+                return True
             parts = _receive(sock)
             if not parts:
                 return must_step
@@ -452,6 +458,7 @@ class ClientSockets:
         server.sub = sub = self._context.socket(zmq.SUB)
         sub.linger = 0
         sub.rcvhwm = self._sub_rcvhwm
+        sub.sndhwm = 0  # all subscriptions are queued at once for each connection, and those beyond a limit are dropped
         sub.reconnect_ivl = 100
         sub.reconnect_ivl_max = 1000
         sub.handshake_ivl = 5000
@@ -554,7 +561,10 @@ def _send(dealer: zmq.Socket[bytes], head: bytes, body: Body) -> bool:
         if body is not None and len(body) < ZERO_COPY_MIN:
             send(dealer, body, NOBLOCK)
         elif body is not None:
-            dealer.send(body, NOBLOCK, copy=False)
+            try:
+                dealer.send(body, NOBLOCK, copy=False)
+            except RuntimeError:  # pyzmq needs a thread for that, and has none while the interpreter exits
+                send(dealer, body, NOBLOCK)
     except zmq.Again:
         return False
     return True

@@ -57,6 +57,8 @@ CALLBACK_CHECK_INTERVAL = 5.0
 """Seconds between two checks whether a callback blocks the thread."""
 BUFFER_DIVISOR = 8
 """A new batch may reserve at most `buffer_bytes / (BUFFER_DIVISOR * open batches)`."""
+SETTINGS_WAIT = 2.0
+"""Seconds that a record above the default `max_batch` waits for its topic's own. After that, its delivery tells."""
 CLOCK_REFRESH = 0.005
 """Seconds between two hints to appenders that the clock has moved on (`ProducerBatch.coarse_clock`)."""
 
@@ -80,6 +82,10 @@ class TopicBatches:
         """The batches' appenders, for use without the lock."""
         self.sticky_batch = sealed_batch
         self.sticky_partition = 0
+        self.awaited = False
+        """Whether a `send` has waited for `replaced`. While no node answers, only the first one does."""
+        self.replaced = Latch()
+        """Set once the client's thread has learnt more of the topic."""
 
 
 class Accumulator:
@@ -169,10 +175,12 @@ class Accumulator:
             -1 if value is None else len(value),
         )  # fmt: skip
         deadline = None if block is None else monotonic() + block
+        if size > self._record_max and block != 0:
+            self._await_settings(topic, SETTINGS_WAIT if block is None else min(block, SETTINGS_WAIT))
         while True:
             with self.lock:
                 batches = self.batches_of(topic)
-                if size > batches.record_max:
+                if size > batches.record_max and batches.partitions_known:
                     raise record_too_large(size, batches.record_max, topic)
                 delivery = self._append(batches, key, partition, records)
                 if delivery is not None:
@@ -185,6 +193,16 @@ class Accumulator:
                         batch.callbacks.append((index, on_delivery))
                     return delivery
             self.wait_for_free_bytes(deadline)
+
+    def _await_settings(self, topic: str, timeout: float) -> None:
+        """Waits a moment for a new topic's `max_batch`, so that a record that is too large is refused at once."""
+        with self.lock:
+            batches = self.batches_of(topic)
+            is_new = not batches.partitions_known and not batches.awaited
+            batches.awaited = True
+        if is_new and self._deadlock_reason() is None and not on_client_thread():
+            self.wake(0.0)
+            batches.replaced.wait(timeout)
 
     def append_prepared(
         self, topic: str, batches: TopicBatches | None, partition: int | None, records: PreparedRecords
@@ -358,9 +376,7 @@ class Accumulator:
             The delivery of the first record; None if the buffer is full, or if another batch was opened meanwhile.
         """
         share = self.buffer_bytes // (BUFFER_DIVISOR * (len(self._open_batches) + 1))
-        limit = max(min(self.batch_bytes, max(share, BATCH_BYTES_MIN)), records.size + 1)
-        if batches.record_max + 1 < limit:
-            limit = batches.record_max + 1
+        limit = max(min(self.batch_bytes, max(share, BATCH_BYTES_MIN), batches.record_max + 1), records.size + 1)
         batch = self.new_batch(batches.topic, partition if batches.partitions_known else UNKNOWN_PARTITION, limit)
         batch.reserved_bytes = min(limit, self.buffer_bytes)
         open_appender(batch)
@@ -497,6 +513,7 @@ class Accumulator:
             batches.sticky_partition = self._next_partition % count
             if self.closed_reason is None:
                 self.unlocked_topics[topic] = batches
+            before.replaced.set()
 
     def forget_partitions(self, topic: str) -> None:
         """Treats the topic's partitions as unknown again, because the topic does not exist."""
@@ -506,6 +523,7 @@ class Accumulator:
                 self._seal_topic(before)
                 del self.topics[topic]
                 self.unlocked_topics.pop(topic, None)
+                before.replaced.set()
 
     def _seal_topic(self, batches: TopicBatches) -> None:
         """Seals every open batch of a topic. The lock is held."""

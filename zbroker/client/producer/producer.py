@@ -54,7 +54,7 @@ class Producer(BaseClient):
 
     Args:
         servers: `"host:port"` of any of the cluster's nodes; several with commas, or as a list. If left out, those
-            in the key file, or `localhost:5550`.
+            in `ZBROKER_SERVERS`, those in the key file, or `localhost:5550`.
         key: the path of a key file; that in `ZBROKER_KEY` if left out. `""` means no key.
         acks: when a record counts as delivered. `"all"`: once it is committed; retries neither duplicate nor reorder
             records. `"leader"`: once it is in the leader's log; a retry may duplicate it. `"none"`: once the socket has

@@ -14,7 +14,7 @@ from zbroker.client.network.backoff import earliest
 from zbroker.client.network.loop_handler import LoopHandler, SendFrames
 from zbroker.client.network.metadata import MetadataCache, TopicView
 from zbroker.client.network.network_client import NetworkClient
-from zbroker.client.producer.accumulator import Accumulator
+from zbroker.client.producer.accumulator import Accumulator, record_too_large
 from zbroker.client.producer.delivery import ProducerBatch
 from zbroker.client.producer.direct_sender import DirectSender
 from zbroker.client.producer.failure_reporter import FailureReporter
@@ -225,6 +225,9 @@ class ProducerLoop(LoopHandler):
 
     def _partition_records(self, batch: ProducerBatch, view: TopicView) -> None:
         """Divides a batch that was filled before the topic's partitions were known."""
+        if batch.count == 1 and batch.size > view.max_batch:  # a node would end the connection if it is far too large
+            self._context.fail(batch, record_too_large(batch.size, view.max_batch, batch.topic))
+            return
         count = len(view.leaders)
         targets = batch.chosen_partitions or {}
         self._next_partition += 1
