@@ -1,9 +1,9 @@
 """Measures zbroker and its peers side by side, doing the same work.
 
-    python -m bench [SCENARIO…] [--peers kafka,nats,rabbitmq,redis|none|all] [--runs 3] [--quick] [--json FILE]
+    python -m bench [SCENARIO…|all] [--peers kafka,nats,rabbitmq,redis|none|all] [--quick] [--json FILE]
 
-Every scenario, if none is named. Each run measures every system once, in turn; the table gives medians, spread, and how
-many times better zbroker's best client is than each, run by run. Whoever loses, doubles or reorders a record fails.
+Without a scenario, it measures what the docs publish. Each run measures every system once, in turn; the table gives
+medians, spread, and how many times better zbroker's best client is. Whoever loses, doubles or reorders a record fails.
 
 Stream processing has other peers and options: `python -m bench streams --help`.
 Kafka's clients at zbroker and at Kafka: `python -m bench gateway`, or `--peers kafka,gateway` for any scenario.
@@ -17,8 +17,12 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench import gateway, harness, interpreter, keys, peers, results, scenarios, table, targets
+from bench import peers, scenarios
+from bench.harness import interpreter, keys, results
+from bench.harness.session import Plan, Session
 from bench.peers.base import System
+from bench.probes import gateway
+from bench.report import table
 from bench.streams import command as streams
 from zbroker.units import parse_size
 
@@ -34,24 +38,30 @@ def main(argv: Sequence[str] | None = None) -> int:
         return gateway.main(argv[1:])
     args = arguments(argv)
     keys.choose(args.keys)
-    plan = harness.Plan(
+    plan = Plan(
         quick=args.quick,
-        aimed=args.quick and args.clients != "all",
+        all_clients=args.clients == "all",
+        read_all=args.read_all,
         runs=args.runs or (1 if args.quick else 3),
-        seconds=args.seconds or (0.6 if args.quick else 2.0),
+        seconds=args.seconds or (0.6 if args.quick else 10.0),
         size=args.size or (128 << 20 if args.quick else 10 << 30),
     )
     found = results.Results()
     systems = choose(args.peers, found)
+    if not args.scenarios:
+        systems = [system for system in systems if system.name != "limit"]
     versions = {system.name: system.version() for system in systems if system.name != "limit"}
     command = ["python -m bench", *argv]
-    found.head = results.head(command, versions, quick=plan.quick, runs=plan.runs)
-    cases = [case for scenario in args.scenarios or scenarios.names() for case in scenarios.cases(scenario, plan)]
+    found.head = results.head(command, versions, quick=plan.quick, runs=plan.runs, seconds=plan.seconds, keys=args.keys)
+    named = scenarios.names() if "all" in args.scenarios else args.scenarios
+    cases = [case for scenario in named for case in scenarios.cases(scenario, plan)]
+    if not named:
+        cases = scenarios.published(plan)
     todo = [case for case in cases if args.case in case.name]
     if args.case and not todo:
         names = "; ".join(dict.fromkeys(case.name for case in cases))
         raise SystemExit(f"no case has {args.case!r} in its name; there are: {names}")
-    session = harness.Session(
+    session = Session(
         plan, systems, todo, found, lambda line: print(line, flush=True),
         keep=lambda: found.write(args.json) if args.json else None,
     )  # fmt: skip
@@ -60,7 +70,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         found.fail("", "", "", "interrupted")
     print()
-    print("\n".join((*table.lines(found), "", *targets.lines(found))))
+    print("\n".join(table.lines(found)))
     if args.json:
         found.write(args.json)
     return 1 if found.failed else 0
@@ -74,15 +84,18 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=", ".join(scenarios.names()))
     parser.add_argument("--peers", default="all", help="kafka,nats,rabbitmq,redis, all or none")
     parser.add_argument("--runs", type=int, help="3; 1 with --quick")
-    parser.add_argument("--quick", action="store_true", help="few cases, each short: five minutes")
-    parser.add_argument("--clients", choices=["all"], help="of peers; in a quick run only those that a target names")
+    parser.add_argument(
+        "--quick", action="store_true", help="for development: few cases, short and cold; never published"
+    )
+    parser.add_argument("--clients", choices=["all"], help="of peers; otherwise only the winner of a short trial")
+    parser.add_argument("--read-all", action="store_true", help="check every record, not only the last million")
     parser.add_argument("--keys", action="store_true", help=keys.HELP)
     parser.add_argument("--json", type=Path, help="where every value goes")
     parser.add_argument("--case", default="", help="only cases whose name has this in it")
-    parser.add_argument("--seconds", type=float, help="how long a throughput is measured: 2; 0.6 with --quick")
+    parser.add_argument("--seconds", type=float, help="how long a rate or a latency is measured: 10; 0.6 with --quick")
     parser.add_argument("--size", type=parse_size, help="of the log that is restarted: 10GiB; 128MiB")
     args = parser.parse_args(argv)
-    unknown = set(args.scenarios) - set(scenarios.names())
+    unknown = set(args.scenarios) - {"all", *scenarios.names()}
     if unknown:
         parser.error(f"there is no {', '.join(sorted(unknown))}; there are {', '.join(scenarios.names())}")
     return args

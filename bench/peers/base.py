@@ -18,7 +18,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Protocol
 
-from bench.worker import BenchError, Worker, die_with_parent
+from bench.harness.worker import BenchError, Worker, die_with_parent
 
 FSYNC = ("never", "interval", "always")
 
@@ -45,6 +45,8 @@ class Client:
     python: bool = False
     args: Mapping[str, Any] = field(default_factory=dict)
     env: Mapping[str, str] = field(default_factory=dict)
+    jvm: bool = False
+    """Whether it compiles itself while it runs, and so is warmed for longer."""
     pair: str = ""
     """The client that produces for its live readers: itself, unless another is quicker."""
 
@@ -106,8 +108,6 @@ class System(Protocol):
     name: str
     title: str
     clients: tuple[Client, ...]
-    warm_with: tuple[str, ...]
-    """Clients that produce for a while before anything is measured."""
     by_topic: frozenset[str]
     """The ways to flush between which a topic chooses: for these, servers need not be started anew."""
 

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from bench import interpreter
+from bench.harness import interpreter
 
 LOAD = Path(__file__).with_name("load")
 HOME = Path(os.environ.get("ZBROKER_BENCH_PEERS", Path(__file__).with_name(".installed")))

@@ -39,14 +39,14 @@ class Kafka:
 
     name = "kafka"
     title = "Kafka"
-    warm_with: tuple[str, ...] = ("java", "confluent-kafka")
     by_topic: frozenset[str] = frozenset(FSYNC)
     clients = (
         Client(
             "java",
             java("KafkaLoad", jvm=("-Xmx1g",)),
             JAVA | {"produce_topics"},
-            args={"warm_ms": 1000},
+            args={"warm_ms": 5000},
+            jvm=True,
         ),
         Client(
             "confluent-kafka",
@@ -126,6 +126,7 @@ class KafkaServers(Servers):
                     "message.max.bytes=4194304", "replica.fetch.max.bytes=4194304",
                     f"transaction.state.log.replication.factor={nodes}",
                     f"transaction.state.log.min.isr={min(2, nodes)}", "group.initial.rebalance.delay.ms=0",
+                    "log.segment.delete.delay.ms=100",  # not a minute later, during the turn of another system
                 ]
             ),
             encoding="utf-8",

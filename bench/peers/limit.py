@@ -5,9 +5,9 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+from bench.harness.worker import ROOT
 from bench.peers.base import FSYNC, Client, Deployment, Servers, load_command, wait_port
 from bench.peers.load.relay import APPENDS
-from bench.worker import ROOT
 from zbroker.testing.nodes import free_ports
 
 RELAY = load_command("relay", sys.executable)
@@ -18,7 +18,6 @@ class Limit:
 
     name = "limit"
     title = "the yardstick"
-    warm_with: tuple[str, ...] = ()
     by_topic: frozenset[str] = frozenset(FSYNC)
     clients = (
         Client("pipeline", load_command("limit", sys.executable), frozenset({"produce"}), python=True),

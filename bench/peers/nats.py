@@ -32,7 +32,6 @@ class Nats:
 
     name = "nats"
     title = "NATS JetStream"
-    warm_with: tuple[str, ...] = ()
     by_topic: frozenset[str] = frozenset()
     clients = (
         Client(

@@ -29,7 +29,7 @@ JAVA = (
 )  # fmt: skip
 READS = frozenset({"consume", "live", "latency_produce", "latency_consume"})
 PRODUCES = frozenset({"produce", "produce_producers"})
-WARM = {"warm_ms": 1000}
+WARM = {"warm_ms": 5000}
 
 
 class RabbitMQ:
@@ -37,11 +37,10 @@ class RabbitMQ:
 
     name = "rabbitmq"
     title = "RabbitMQ Streams"
-    warm_with: tuple[str, ...] = ("java",)
     by_topic: frozenset[str] = frozenset(("never", "interval"))
     clients = (
-        Client("java", JAVA, PRODUCES | READS, args=WARM),
-        Client("java, sub-entries of 100", JAVA, PRODUCES, args={**WARM, "sub": 100}),
+        Client("java", JAVA, PRODUCES | READS, args=WARM, jvm=True),
+        Client("java, sub-entries of 100", JAVA, PRODUCES, args={**WARM, "sub": 100}, jvm=True),
         Client(
             "rstream", load_command("rstream_py", python_of("rabbitmq")),
             frozenset(

@@ -26,7 +26,6 @@ class Redis:
 
     name = "redis"
     title = "Redis Streams"
-    warm_with: tuple[str, ...] = ()
     by_topic: frozenset[str] = frozenset()
     clients = (
         Client(

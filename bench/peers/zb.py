@@ -10,10 +10,9 @@ import time
 from pathlib import Path
 
 import zbroker
-from bench import keys
+from bench.harness import keys
+from bench.harness.worker import ROOT
 from bench.peers.base import FSYNC, Client, Deployment, Servers, load_command
-from bench.worker import ROOT
-from zbroker import Admin, ZBrokerError
 from zbroker.testing.nodes import ClusterProcesses
 
 LOAD = load_command("zb", sys.executable)
@@ -32,7 +31,6 @@ class ZBroker:
 
     name = "zbroker"
     title = "zbroker"
-    warm_with: tuple[str, ...] = ()
     by_topic: frozenset[str] = frozenset(FSYNC)
     clients = (
         Client("send", LOAD, ACTIONS | PRODUCE, python=True, args={"client": "send"}),
@@ -130,11 +128,7 @@ class ZBrokerServers(Servers):
     def delete(self, topic: str, *, topics: int = 1) -> None:
         """Gone."""
         for name in [f"{topic}-{n}" for n in range(topics)] if topics > 1 else [topic]:
-            with Admin(self._cluster.servers) as admin:
-                try:
-                    admin.delete_topic(name)
-                except ZBrokerError as error:
-                    raise RuntimeError(f"{name} stays: {error}") from error
+            self._cluster.admin.delete_topic(name)
 
     def leader(self, topic: str) -> int:
         """Who leads it."""

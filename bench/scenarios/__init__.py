@@ -5,7 +5,21 @@ from __future__ import annotations
 import importlib
 import pkgutil
 
-from bench.harness import Case, Plan
+from bench.harness.session import Case, Plan
+
+PUBLISHED = (
+    ("produce", "100 B, fsync never"),
+    ("latency", "1,000/s, one node, fsync never"),
+    ("create_topics", "200 topics"),
+    ("startup", "one node"),
+    ("leader_goes", "kill -9"),
+)
+"""The cases whose figures the docs give."""
+
+
+def published(plan: Plan) -> list[Case]:
+    """What `python -m bench` measures where no scenario is named."""
+    return [case for scenario, name in PUBLISHED for case in cases(scenario, plan) if case.name == name]
 
 
 def names() -> list[str]:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from bench.harness import Case, Environment, Figures, Plan
+from bench.harness.session import Case, Environment, Figures, Plan
+from bench.harness.steps import RATE, produce, read_back, verify
 from bench.peers.base import Client, Deployment
 from bench.scenarios.replay import filled
-from bench.steps import RATE, produce, read_back, verify
 
 
 def produced(environment: Environment, client: Client) -> Figures:

@@ -5,9 +5,9 @@ They are consumers of a topic to which nobody writes, and the producer writes to
 
 from __future__ import annotations
 
-from bench.harness import Case, Environment, Figures, Plan
+from bench.harness.session import Case, Environment, Figures, Plan
+from bench.harness.steps import RATE, produce, run_workers
 from bench.peers.base import Client, Deployment, resident
-from bench.steps import RATE, produce, run_workers
 
 CLIENTS, PROCESSES, SIZE = 1000, 4, 100
 

@@ -6,9 +6,9 @@ processes, those of others are threads of one. Each has to have every record onc
 
 from __future__ import annotations
 
-from bench.harness import Case, Environment, Figures, Plan
+from bench.harness.session import Case, Environment, Figures, Plan
+from bench.harness.steps import live_consumers, produced, producers, run_workers, try_producer
 from bench.peers.base import Client, Deployment
-from bench.steps import live_consumers, produced, producers, run_workers
 
 SIZE = 100
 CONSUMERS = (1, 4, 8, 64)
@@ -20,6 +20,7 @@ def case(consumers: int) -> Case:
     def measure(environment: Environment, client: Client) -> Figures:
         seconds = max(0.05, environment.plan.seconds * 2 / (1 + consumers))
         source = environment.client(client.pair) if client.pair else client
+        try_producer(environment, source, size=SIZE)  # warms the servers
         processes = 8 if client.python else 1
         with (
             environment.topic() as topic,

@@ -9,7 +9,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from bench.harness import Case, Environment, Figures, Plan
+from bench.harness.session import Case, Environment, Figures, Plan
 from bench.peers.base import Client, Deployment, cpu_seconds, resident
 
 

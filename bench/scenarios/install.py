@@ -6,7 +6,7 @@ zbroker: `pip install` into a fresh environment, everything that it brings. Othe
 
 from __future__ import annotations
 
-from bench.harness import Case, Environment, Figures, Plan
+from bench.harness.session import Case, Environment, Figures, Plan
 from bench.peers.base import Client
 
 

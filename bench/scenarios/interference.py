@@ -5,10 +5,10 @@ Records of 100 B, one node, no fsync. `live` counts until the live consumer has 
 
 from __future__ import annotations
 
-from bench.harness import Case, Environment, Figures, Plan
+from bench.harness.session import Case, Environment, Figures, Plan
+from bench.harness.steps import live_consumers, produce, produced, producers, run_workers
 from bench.peers.base import Client, Deployment
 from bench.scenarios.replay import filled
-from bench.steps import live_consumers, produce, produced, producers, run_workers
 
 SIZE = 100
 

@@ -1,34 +1,36 @@
 """Latency: from when a record was due to be sent until a live consumer in another process has it.
 
 The producer sends at a fixed rate, and each record says when it was due, so that one which is held up makes all that
-wait behind it late (no coordinated omission). The first two seconds do not count, in a quick run one of three. Producer
+wait behind it late (no coordinated omission). The first two seconds do not count, and a JVM warms up before. Producer
 and consumer are two processes of the same client.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Iterator
 from typing import Any
 
-from bench.harness import Case, Environment, Figures, Plan
+from bench.harness.session import Case, Environment, Figures, Plan
+from bench.harness.steps import run_workers
+from bench.harness.worker import Worker
 from bench.peers.base import Client, Deployment
-from bench.steps import run_workers
-from bench.worker import Worker
 
 SIZE = 100
 FIGURES = ("p50", "p90", "p99", "p99.9", "worst")
 ARENAS = {
-    "one node, fsync interval": Deployment(1, "interval"),
+    "one node, fsync never": Deployment(1, "never"),
     "three nodes, fsync never": Deployment(3, "never"),
 }
 
 
 def told_of(topic: str, rate: int, plan: Plan) -> dict[str, Any]:
     """What producer and consumer are told."""
+    skip = 1 if plan.quick else 2
     return {
-        "topic": topic, "size": SIZE, "rate": rate, "seconds": 3 if plan.quick else 15,
-        "skip": 1 if plan.quick else 2, "linger": 0 if rate <= 1000 else 1,
+        "topic": topic, "size": SIZE, "rate": rate, "seconds": skip + math.ceil(plan.seconds),
+        "skip": skip, "linger": 0 if rate <= 1000 else 1,
     }  # fmt: skip
 
 
@@ -46,16 +48,19 @@ def running(environment: Environment, client: Client, args: dict[str, Any]) -> I
 def case(where: str, rate: int, plan: Plan) -> Case:
     """One rate on one kind of cluster."""
 
-    def measure(environment: Environment, client: Client) -> Figures:
+    def measure(environment: Environment, client: Client, **otherwise: int) -> Figures:
         with environment.topic() as topic:
-            args = told_of(topic, rate, plan)
+            args = told_of(topic, rate, plan) | otherwise
             with running(environment, client, args) as (reader, writer):
                 writer.result()
                 found = reader.result(30)
         return {f"{name} ms": found[name] for name in FIGURES}
 
+    def trial(environment: Environment, client: Client) -> Figures:
+        return {"p50 ms": measure(environment, client, seconds=2 if plan.quick else 3, skip=1)["p50 ms"]}
+
     name, skipped = f"{rate:,}/s, {where}", {"limit": "the relay makes no batches"} if rate > 1000 else {}
-    return Case("latency", name, ARENAS[where], "latency_consume", measure, rate == 1000, skipped=skipped)
+    return Case("latency", name, ARENAS[where], "latency_consume", measure, rate == 1000, skipped=skipped, trial=trial)
 
 
 def cases(plan: Plan) -> list[Case]:

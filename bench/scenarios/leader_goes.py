@@ -10,11 +10,11 @@ from __future__ import annotations
 import signal
 import time
 
-from bench.harness import Case, Environment, Figures, Plan
+from bench.harness.session import Case, Environment, Figures, Plan
+from bench.harness.worker import BenchError
 from bench.peers.base import Client, Deployment
-from bench.worker import BenchError
 
-BEFORE_S, BEFORE_QUICK_S = 3.0, 1.5
+BEFORE_S = 2.0
 """Seconds for which records are acknowledged before the fault."""
 WAYS = {"kill -9": signal.SIGKILL, "SIGSTOP": signal.SIGSTOP}
 
@@ -32,7 +32,7 @@ def case(way: str) -> Case:
         servers = ",".join([*others, running.addresses[leader]])
         with environment.worker(client, "failover", topic=topic, servers=servers, linger=0) as worker:
             worker.ready()
-            time.sleep(BEFORE_QUICK_S if environment.plan.quick else BEFORE_S)
+            time.sleep(BEFORE_S)
             fault = time.monotonic_ns()
             running.signal(leader, WAYS[way])
             worker.go(fault)
@@ -48,7 +48,8 @@ def case(way: str) -> Case:
         return {"gap ms": found["gap_ms"], "doubled": there["doubled"]}
 
     quick = way == "kill -9"
-    return Case("leader_goes", way, Deployment(3, "never"), "failover", measure, quick, ends_servers=True)
+    skipped = {"redis": "a fail-over takes Sentinel or Redis Cluster, which the benchmark does not set up"}
+    return Case("leader_goes", way, Deployment(3, "never"), "failover", measure, quick, True, skipped)
 
 
 def _said(found: dict[str, object]) -> str:

@@ -1,32 +1,19 @@
 """Produce: records a second from the first `send` until the last acknowledgement, `acks=all`.
 
 Values are readable text; a producer sends records of one size as quickly as it is taken. `fsync never`: an answer
-means that the record is in the operating system's cache; `always`: that it went through fsync. Everything that was
-sent is read back and compared.
+means that the record is in the operating system's cache; `always`: that it went through fsync. What was sent is
+read back and compared.
 """
 
 from __future__ import annotations
 
-from bench.harness import Case, Environment, Figures, Plan
+from functools import partial
+
+from bench.harness.session import Case, Environment, Figures, Plan
+from bench.harness.steps import RATE, produce, try_producer, verify
 from bench.peers.base import Client, Deployment
-from bench.steps import RATE, produce, verify
 
 SIZES = {10: "10 B", 100: "100 B", 1024: "1 KiB", 65536: "64 KiB"}
-
-
-def measuring(size: int, producers: int = 1, partitions: int = 1, compression: str = "none") -> object:
-    """One measurement."""
-
-    def measure(environment: Environment, client: Client) -> Figures:
-        with environment.topic(partitions=partitions) as topic:
-            sent = produce(
-                environment, client, topic, size=size, count=producers, lanes=partitions,
-                compression=compression, fsync=int(environment.servers.deployment.fsync == "always"),
-            )  # fmt: skip
-            verify(environment, topic, sent, size=size, lanes=partitions)
-        return {RATE: sent.rate}
-
-    return measure
 
 
 def case(
@@ -46,10 +33,17 @@ def case(
         name, action = f"{name}, {partitions} partitions", "produce_partitions"
     if compression != "none":
         name, action = f"{name}, {compression}", "produce_compressed"
-    if scenario == "produce":
-        name = f"{name}, fsync {deployment.fsync}"
-    measure = measuring(size, producers, partitions, compression)
-    return Case(scenario, name, deployment, action, measure, quick)  # type: ignore[arg-type]
+    name = f"{name}, fsync {deployment.fsync}"
+    told = {"size": size, "count": producers, "compression": compression, "fsync": int(deployment.fsync == "always")}
+
+    def measure(environment: Environment, client: Client) -> Figures:
+        with environment.topic(partitions=partitions) as topic:
+            sent = produce(environment, client, topic, lanes=partitions, **told)
+            verify(environment, topic, sent, size=size, lanes=partitions)
+        return {RATE: sent.rate, "warm-up laps": len(sent.laps), "best lap records/s": max(sent.laps)}
+
+    trial = partial(try_producer, partitions=partitions, **told)
+    return Case(scenario, name, deployment, action, measure, quick, trial=trial)
 
 
 def cases(plan: Plan) -> list[Case]:

@@ -10,10 +10,10 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from bench.harness import Case, Environment, Figures, Plan
+from bench.harness.session import Case, Environment, Figures, Plan
+from bench.harness.steps import RATE, ProducedRecords, produce, read_back, verify
 from bench.peers.base import Client, Deployment
 from bench.scenarios.produce import SIZES
-from bench.steps import RATE, ProducedRecords, produce, read_back, verify
 
 
 def filled(environment: Environment, size: int) -> tuple[str, ProducedRecords]:

@@ -8,12 +8,16 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from bench.harness import Case, Plan
+from bench.harness.session import Case, Plan
 from bench.peers.base import Deployment
 from bench.scenarios.produce import case
 
 
 def cases(plan: Plan) -> list[Case]:
-    """100 B and 1 KiB, without fsync."""
-    deployment, skipped = Deployment(3, "never"), {"limit": "the pipeline has one node"}
-    return [replace(case(deployment, size, quick=True, scenario="replicated"), skipped=skipped) for size in (100, 1024)]
+    """100 B and 1 KiB, without fsync and with it."""
+    skipped = {"limit": "the pipeline has one node"}
+    return [
+        replace(case(Deployment(3, fsync), size, quick=fsync == "never", scenario="replicated"), skipped=skipped)
+        for fsync in ("never", "always")
+        for size in (100, 1024)
+    ]

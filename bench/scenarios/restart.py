@@ -9,9 +9,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from bench.harness import Case, Environment, Figures, Plan
+from bench.harness.session import Case, Environment, Figures, Plan
+from bench.harness.steps import producers, run_workers
 from bench.peers.base import Client, Deployment, Unsupported
-from bench.steps import producers, run_workers
 
 SIZE = 1024
 IN_MEMORY_MAX = 1 << 30

@@ -1,6 +1,7 @@
 """Start-up: seconds from when an empty node's process is started until a topic's first record is acknowledged.
 
-The client is up before, and tries until it has its answer; what it takes to make the topic counts.
+The client is up before, and tries until it has its answer; what it takes to make the topic counts. Two seconds
+later, the idle node's resident memory is read.
 """
 
 from __future__ import annotations
@@ -9,8 +10,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from bench.harness import Case, Environment, Figures, Plan
-from bench.peers.base import Client, Deployment
+from bench.harness.session import Case, Environment, Figures, Plan
+from bench.peers.base import Client, Deployment, resident
 
 
 def measure(environment: Environment, client: Client) -> Figures:
@@ -23,7 +24,8 @@ def measure(environment: Environment, client: Client) -> Figures:
             with running:
                 worker.go()
                 end = worker.result(120)["end"]
-    return {"s": (end - start) / 1e9}
+                time.sleep(2)
+                return {"s": (end - start) / 1e9, "MiB": sum(map(resident, running.pids))}
 
 
 def cases(plan: Plan) -> list[Case]:

@@ -1,24 +1,20 @@
-"""A thousand topics: how long making them takes, and records a second of a producer that goes round them."""
+"""A thousand topics: records a second of a producer that goes round them."""
 
 from __future__ import annotations
 
-import time
-
-from bench.harness import Case, Environment, Figures, Plan
+from bench.harness.session import Case, Environment, Figures, Plan
+from bench.harness.steps import RATE, produce, verify
 from bench.peers.base import Client, Deployment
-from bench.steps import RATE, produce, verify
 
 TOPICS, SIZE = 1000, 100
 
 
 def measure(environment: Environment, client: Client) -> Figures:
     """Makes them, sends, reads everything back."""
-    start = time.monotonic()
     with environment.topic(topics=TOPICS) as topic:
-        made = time.monotonic() - start
         sent = produce(environment, client, topic, size=SIZE, lanes=TOPICS, topics=TOPICS)
         verify(environment, topic, sent, size=SIZE, lanes=TOPICS, topics=TOPICS)
-    return {"create s": made, RATE: sent.rate}
+    return {RATE: sent.rate}
 
 
 def cases(plan: Plan) -> list[Case]:

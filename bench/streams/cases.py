@@ -8,10 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import NamedTuple
 
+from bench.harness.worker import BenchError
 from bench.peers.base import cpu_seconds, resident
 from bench.streams.trial import ENGINES, Trial
 from bench.streams.workload import KEYS
-from bench.worker import BenchError
 
 RATE, CPU = "records/s", "µs a record"
 

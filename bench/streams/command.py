@@ -17,15 +17,17 @@ from collections.abc import Iterator, Sequence
 from functools import cache
 from pathlib import Path
 
-from bench import peers, results, table
+from bench import peers
+from bench.harness import results
+from bench.harness.worker import BenchError
 from bench.peers.base import Client, Deployment, RunningServers
 from bench.peers.facts import missing
-from bench.profile import spy
+from bench.probes.profile import spy
+from bench.report import table
 from bench.streams.cases import CASES, Case
 from bench.streams.targets import reached
 from bench.streams.trial import ENGINES, Engine, Trial
 from bench.streams.workload import Workload
-from bench.worker import BenchError
 
 PEERS = [name for name in ENGINES if name != "zbroker"]
 FSYNC = {"zbroker": "always", "kafka": "never"}

@@ -6,7 +6,7 @@ import statistics
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from bench.results import Results
+from bench.harness.results import Results
 from bench.streams.cases import RATE
 
 

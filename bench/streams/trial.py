@@ -15,13 +15,13 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from bench.harness.worker import ROOT, BenchError
 from bench.peers.base import AdminProcess, RunningServers, Servers
 from bench.peers.facts import package
 from bench.peers.installer import HOME, python_of
 from bench.peers.zb import ZBroker
-from bench.profile import spy
+from bench.probes.profile import spy
 from bench.streams.workload import WINDOW, Workload
-from bench.worker import ROOT, BenchError
 from zbroker.streams.admin import AppAdmin
 
 EPOCH = (int(time.time()) - 6 * 3600) * 1000 // WINDOW * WINDOW

@@ -14,7 +14,7 @@ from array import array
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from bench.worker import BenchError
+from bench.harness.worker import BenchError
 
 KEYS = 10_000
 WINDOW = 100_000

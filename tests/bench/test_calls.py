@@ -7,13 +7,14 @@ import sys
 
 import pytest
 
-from bench import calls
-from bench.worker import ROOT
+from bench.harness.worker import ROOT
+from bench.probes import calls
 
 
 @pytest.mark.slow
+@pytest.mark.processes
 def test_no_process_makes_more_calls_than_documented() -> None:
-    command = [sys.executable, "-m", "bench.calls", "--check", "bench/results/calls.json"]
+    command = [sys.executable, "-m", "bench.probes.calls", "--check", "bench/results/calls.json"]
     for _ in range(3):  # a stalled machine adds ticks and turns to a run, while new calls are in every run
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
         if done.returncode == 0:

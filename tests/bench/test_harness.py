@@ -8,14 +8,16 @@ from typing import Any
 
 import pytest
 
-from bench import costs, model, scenarios, targets
+from bench import scenarios
 from bench.__main__ import choose, main
-from bench.harness import Case, Environment, Plan, Session
+from bench.harness.results import Results, ratio
+from bench.harness.session import Case, Environment, Plan, Session
+from bench.harness.worker import BenchError
 from bench.peers import facts, known
 from bench.peers.base import Client, Deployment, Unsupported
-from bench.results import Results, ratio
-from bench.table import lines
-from bench.worker import BenchError
+from bench.probes import costs, model
+from bench.report import figures
+from bench.report.table import lines
 
 ONE, THREE = Deployment(1, "never"), Deployment(3, "never")
 
@@ -23,8 +25,8 @@ ONE, THREE = Deployment(1, "never"), Deployment(3, "never")
 class Servers:
     servers = "nowhere:1"
 
-    def __init__(self, log: list[str], name: str) -> None:
-        self._log, self._name = log, name
+    def __init__(self, log: list[str], name: str, deployment: Deployment) -> None:
+        self._log, self._name, self.deployment = log, name, deployment
 
     def __enter__(self) -> Servers:
         self._log.append(f"{self._name} starts")
@@ -37,7 +39,7 @@ class Servers:
 class System:
     """One with a single client, whose server notes when it starts and ends."""
 
-    warm_with = ()
+    by_topic = frozenset()
 
     def __init__(self, name: str, log: list[str]) -> None:
         self.name = self.title = name
@@ -47,7 +49,7 @@ class System:
     def start(self, folder: Path, deployment: Deployment, *, wait: bool = True) -> Any:
         if deployment.nodes > 1 and self.name == "other":
             raise Unsupported("it has one node")
-        return Servers(self._log, f"{self.name} {deployment.nodes}")
+        return Servers(self._log, f"{self.name} {deployment.nodes}", deployment)
 
 
 def session(measures: dict[str, Any], runs: int = 2, deployment: Deployment = ONE) -> tuple[Results, list[str]]:
@@ -83,23 +85,39 @@ def test_systems_take_turns_and_ratios_are_of_the_same_run() -> None:
         },
         runs=3,
     )
-    turn = [
-        "zbroker 1 starts",
-        "zbroker",
-        "zbroker 1 ends",
-        "other 1 starts",
-        "other",
-        "other 1 ends",
-    ]
-    assert log == turn * 3
+    first = ["zbroker 1 starts", "zbroker", "other 1 starts", "other"]
+    assert log == first + ["zbroker", "other"] * 2 + ["other 1 ends", "zbroker 1 ends"], "single nodes stay warm"
     a, b = (results.of("work", "some", "records/s", name)[0] for name in ("zbroker", "other"))
     assert (a.median, a.spread, b.median) == (100, (10, 900), 50)
     assert ratio(a, b) == 2, "of 2, 3 and 1, not of the medians of all"
 
 
-def test_less_may_be_better() -> None:
-    results, _ = session({"zbroker": lambda: {"p99 ms": 2.0}, "other": lambda: {"p99 ms": 6.0}})
-    (other,) = results.of("work", "some", "p99 ms", "other")
+def test_a_cluster_ends_with_its_turn() -> None:
+    _, log = session({"zbroker": lambda: {"records/s": 1.0}}, deployment=THREE)
+    assert log == ["zbroker 3 starts", "zbroker", "zbroker 3 ends"] * 2
+
+
+@pytest.mark.parametrize(("metric", "winner"), [("records/s", "high"), ("p50 ms", "low")])
+def test_a_peer_is_measured_with_the_client_that_wins_the_trial(metric: str, winner: str) -> None:
+    systems: Any = [System("zbroker", []), System("other", [])]
+    for system in systems:
+        system.clients = tuple(Client(name, (), frozenset({"work"})) for name in ("middle", "high", "low"))
+
+    def measure(_environment: Environment, client: Client) -> dict[str, float]:
+        return {metric: {"low": 1, "middle": 2, "high": 3}[client.name]}
+
+    results = Results()
+    case = Case("work", "some", ONE, "work", measure, trial=measure)
+    Session(Plan(), systems, [case], results, lambda _line: None).run()
+    assert [(row.client, len(row.values)) for row in results.of("work", "some", metric, "other")] == [(winner, 3)]
+    assert len(results.of("work", "some", metric, "zbroker")) == 3
+    assert [(row.system, len(row.values)) for row in results.trials] == [("other", 1)] * 3
+
+
+@pytest.mark.parametrize("metric", ["p99 ms", "create s", "MiB", "produce: µs a record, servers"])
+def test_less_may_be_better(metric: str) -> None:
+    results, _ = session({"zbroker": lambda: {metric: 2.0}, "other": lambda: {metric: 6.0}})
+    (other,) = results.of("work", "some", metric, "other")
     assert results.ratio_to_zbroker(other) == 3
 
 
@@ -125,10 +143,11 @@ def test_who_cannot_do_it_says_why() -> None:
 def test_results_survive_the_file(tmp_path: Path) -> None:
     results, _ = session({"zbroker": lambda: {"s": 1.5}, "other": lambda: {"s": 3.0}})
     results.head = {"date": "today"}
+    results.add_trial("work", "some", "other", Client("c", (), frozenset()), "s", 2.0)
     results.skip("other", "x", "y", "a reason")
     results.write(tmp_path / "found.json")
     again = Results.read(tmp_path / "found.json")
-    assert (again.rows, again.head, again.skipped) == (results.rows, results.head, results.skipped)
+    assert again == results
 
 
 def test_a_peer_that_is_not_installed_is_skipped_with_a_sentence(
@@ -156,34 +175,12 @@ def test_every_scenario_has_cases_of_its_own_name_and_says_what_it_means() -> No
     assert scenarios.cases("produce", Plan(quick=True))
 
 
-def test_every_target_names_a_case_of_the_quick_run_and_says_why_it_may_be_missed() -> None:
-    quick = {
-        (case.scenario, case.name) for name in scenarios.names() for case in scenarios.cases(name, Plan(quick=True))
-    }
-    whole = {(case.scenario, case.name) for name in scenarios.names() for case in scenarios.cases(name, Plan())}
-    mine = {client.name for client in known()["zbroker"].clients}
-    for target in targets.TARGETS:
-        assert target.case in (whole if "SIGSTOP" in target.what else quick), target
-        assert target.other_case is None or target.other_case in quick
-        assert target.client in mine | {targets.FASTEST}
-        assert target.others in ("python", *(c.name for c in known()[target.other].clients), "")
-        assert targets.why_behind(target.what), target.what
-    for bound in targets.BOUNDS:
-        assert bound.case in quick
-        assert targets.why_behind(bound.what)
-
-
-def test_targets_are_met_or_missed() -> None:
-    results = Results()
-    client, java = Client("send", (), frozenset()), Client("java", (), frozenset())
-    results.add(*targets.SMALL, "zbroker", client, "records/s", 500)
-    results.add(*targets.SMALL, "kafka", java, "records/s", 100)
-    results.add("startup", "one node", "zbroker", client, "s", 0.7)
-    found = {one.what: (one.found, one.met) for one in targets.reached(results)}
-    assert found == {
-        "100 B, send, beside Kafka's Java client": (5.0, True),
-        "start to the first acknowledged record, s": (0.7, False),
-    }
+def test_the_command_without_scenarios_measures_what_is_published_long_enough() -> None:
+    plan = Plan()
+    assert [(case.scenario, case.name) for case in scenarios.published(plan)] == list(scenarios.PUBLISHED)
+    assert len(scenarios.published(Plan(quick=True))) == len(scenarios.PUBLISHED)
+    assert {figure.case for figure in figures.FIGURES} == set(scenarios.PUBLISHED)
+    assert (plan.seconds, plan.runs) == (figures.SECONDS_MIN, figures.RUNS_MIN)
 
 
 def test_the_model_grows_with_its_nodes_and_names_what_bounds_it() -> None:

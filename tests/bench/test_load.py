@@ -9,9 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from bench import load
-from bench.load import LoadArgs
-from bench.worker import BenchError, Worker, ring_file
+from bench.harness import load
+from bench.harness.load import LoadArgs
+from bench.harness.worker import BenchError, Worker, ring_file
 
 SIZE, LENGTH = 20, 16
 
@@ -164,7 +164,7 @@ def test_numbers_tell_what_became_of_what_was_acknowledged() -> None:
 GENERATOR = """
 import sys
 sys.path.insert(0, {root!r})
-from bench import load
+from bench.harness import load
 
 def consume(told):
     values = load.ring(told)[:told.reads]

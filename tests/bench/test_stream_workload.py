@@ -7,9 +7,9 @@ from collections import defaultdict
 
 import pytest
 
+from bench.harness.worker import BenchError
 from bench.streams import workload
 from bench.streams.workload import Workload
-from bench.worker import BenchError
 
 WINDOW = 20
 MISTAKES = {

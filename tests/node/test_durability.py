@@ -123,7 +123,7 @@ def test_producer_ids_are_never_given_twice(node: NodeProcess) -> None:
 def test_a_restart_after_a_kill_checks_only_what_is_behind_the_last_checkpoint(
     tmp_path: Path,
 ) -> None:
-    """That is what keeps the restart with a large log short: `bench.restart` measures it."""
+    """That is what keeps the restart with a large log short: `python -m bench restart` measures it."""
     settings = {"fsync": "never"}
     with running_node(tmp_path, topics=settings, log_format="json") as node:
         with RawClient(node.servers) as client:

@@ -1,4 +1,4 @@
-// Kafka's Java client under load; see bench/load.py for the words.
+// Kafka's Java client under load; see bench/harness/load.py for the words.
 // Its producer is tuned as its users tune it for throughput: batches of 256 KiB, 5 ms linger, idempotent, acks=all.
 
 import java.time.Duration;
@@ -71,16 +71,16 @@ public class KafkaLoad {
                 for (String topic : topics) producer.send(new ProducerRecord<>(topic, warm), DONE);
             } while (System.nanoTime() < until);
             producer.flush();
-            Words.gate();
-            long start = System.nanoTime(), end = start + Words.number("seconds_ms", 1000) * 1_000_000L, records = 0;
-            do {
-                for (byte[] value : ring)
-                    producer.send(new ProducerRecord<>(topics.get((int) (records++ % topics.size())), value), DONE);
-            } while (System.nanoTime() < end);
-            producer.flush();
-            end = System.nanoTime();
-            check();
-            Words.end(Words.rate(start, end, records));
+            Words.laps(end -> {
+                long records = 0;
+                do {
+                    for (byte[] value : ring)
+                        producer.send(new ProducerRecord<>(topics.get((int) (records++ % topics.size())), value), DONE);
+                } while (System.nanoTime() < end);
+                producer.flush();
+                check();
+                return records;
+            });
         }
     }
 
@@ -93,7 +93,7 @@ public class KafkaLoad {
         try (KafkaConsumer<byte[], byte[]> consumer = consumer()) {
             List<TopicPartition> places = places(consumer);
             consumer.assign(places);
-            consumer.seekToBeginning(places);
+            for (TopicPartition place : places) consumer.seek(place, Words.number("offset", 0));
             while (records < wanted) {
                 boolean some = false;
                 for (ConsumerRecord<byte[], byte[]> record : consumer.poll(Duration.ofSeconds(1))) {
@@ -157,7 +157,8 @@ public class KafkaLoad {
         int rate = Words.number("rate", 1000), count = rate * Words.number("seconds", 1);
         String topic = Words.word("topic", "");
         try (KafkaProducer<byte[], byte[]> producer = producer()) {
-            producer.send(new ProducerRecord<>(topic, Words.warm())).get();
+            Words.warmLoneRecords(() -> producer.send(new ProducerRecord<>(topic, Words.warm()), DONE));
+            producer.flush();
             Words.gate();
             long start = System.nanoTime() + 1_000_000;
             for (int n = 0; n < count; n++) {

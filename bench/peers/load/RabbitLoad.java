@@ -1,4 +1,4 @@
-// RabbitMQ's stream client for Java under load; see bench/load.py for the words.
+// RabbitMQ's stream client for Java under load; see bench/harness/load.py for the words.
 // Bodies are the bytes themselves, as rstream sends them. Its producer is at its defaults (100 records a batch, 10,000 unconfirmed); sub=100 packs so many into one entry.
 
 import com.rabbitmq.stream.ConfirmationHandler;
@@ -54,14 +54,15 @@ public class RabbitLoad {
             sent++;
         } while (System.nanoTime() < until);
         await(confirmed, sent);
-        Words.gate();
-        long start = System.nanoTime(), end = start + Words.number("seconds_ms", 1000) * 1_000_000L, records = 0;
-        do {
-            for (byte[] value : ring) send(producer, value);
-            records += ring.length;
-        } while (System.nanoTime() < end);
-        await(confirmed, sent + records);
-        Words.end(Words.rate(start, System.nanoTime(), records));
+        Words.laps(end -> {
+            long before = confirmed.get(), records = 0;
+            do {
+                for (byte[] value : ring) send(producer, value);
+                records += ring.length;
+            } while (System.nanoTime() < end);
+            await(confirmed, before + records);
+            return records;
+        });
     }
 
     static void consume() throws Exception {
@@ -87,7 +88,7 @@ public class RabbitLoad {
             if (records.incrementAndGet() == wanted) last.set(System.nanoTime());
         };
         Words.gate();
-        environment().consumerBuilder().stream(Words.word("topic", "")).offset(OffsetSpecification.first()).messageHandler(handler).build();
+        environment().consumerBuilder().stream(Words.word("topic", "")).offset(OffsetSpecification.offset(Words.number("offset", 0))).messageHandler(handler).build();
         await(records, wanted);
         while (last.get() == 0) LockSupport.parkNanos(10_000);
         if (all) seen.finish();
@@ -122,8 +123,8 @@ public class RabbitLoad {
         int rate = Words.number("rate", 1000), count = rate * Words.number("seconds", 1);
         Producer producer = environment().producerBuilder().stream(Words.word("topic", ""))
             .batchPublishingDelay(java.time.Duration.ZERO).build();
-        send(producer, Words.warm());
-        await(confirmed, 1);
+        long warm = Words.warmLoneRecords(() -> send(producer, Words.warm()));
+        await(confirmed, warm);
         Words.gate();
         long start = System.nanoTime() + 1_000_000;
         for (int n = 0; n < count; n++) {
@@ -131,7 +132,7 @@ public class RabbitLoad {
             Words.waitUntil(due);
             send(producer, Words.stamped(n, due));
         }
-        await(confirmed, 1 + count);
+        await(confirmed, warm + count);
         Words.end("{\"records\":" + count + "}");
     }
 

@@ -1,4 +1,4 @@
-// What the load generators in Java share: the words of bench/load.py. One file, no packages.
+// What the load generators in Java share: the words of bench/harness/load.py. One file, no packages.
 
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
@@ -47,6 +47,34 @@ final class Words {
         Runtime.getRuntime().halt(0);
     }
 
+    /** Sends until a time of System.nanoTime, waits for every acknowledgement, and says how many records it sent. */
+    interface Lap {
+        long sendUntil(long end);
+    }
+
+    /** As Laps in bench/harness/load.py. */
+    static void laps(Lap lap) throws Exception {
+        while (true) {
+            String line = gate();
+            boolean last = line.equals("go");
+            long start = System.nanoTime();
+            long records = lap.sendUntil(start + (last ? number("seconds_ms", 1000) : Long.parseLong(line)) * 1_000_000L);
+            String result = rate(start, System.nanoTime(), records);
+            if (last) end(result);
+            System.out.println(result);
+        }
+    }
+
+    /** Lone records, 10,000 a second for warm_ms: at a latency's own rate the JVM would compile for a minute. */
+    static long warmLoneRecords(Runnable send) {
+        long start = System.nanoTime(), count = 1 + number("warm_ms", 0) * 10L;
+        for (long n = 0; n < count; n++) {
+            waitUntil(start + n * 100_000);
+            send.run();
+        }
+        return count;
+    }
+
     static byte[][] ring() throws Exception {
         int size = number("size", 100), producer = number("producer", 0);
         byte[] whole = Files.readAllBytes(Path.of(word("ring", "")));
@@ -79,7 +107,7 @@ final class Words {
         return value;
     }
 
-    /** What was read against what was sent; as Checker in bench/load.py. */
+    /** What was read against what was sent; as Checker in bench/harness/load.py. */
     static final class Checker {
         final byte[][] ring;
         final boolean strict = number("lanes", 1) == 1;

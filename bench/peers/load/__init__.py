@@ -1,1 +1,1 @@
-"""Load generators: one a client library, in its own language, all with the words of `bench.load`."""
+"""Load generators: one a client library, in its own language, all with the words of `bench.harness.load`."""

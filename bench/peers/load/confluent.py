@@ -1,4 +1,4 @@
-"""confluent-kafka under load; see `bench.load` for the words.
+"""confluent-kafka under load; see `bench.harness.load` for the words.
 
 Its producer has the batches and the linger of the Java client's. Its consumer is tuned where the default would wait a
 second between fetches, which is how its users get throughput out of it.
@@ -13,8 +13,8 @@ from typing import Any
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from bench import load
-from bench.load import LoadArgs
+from bench.harness import load
+from bench.harness.load import LoadArgs
 
 TUNED = {"fetch.queue.backoff.ms": 5, "queued.min.messages": 1_000_000, "fetch.wait.max.ms": 100}
 QUIET = {"log_level": 0}
@@ -75,11 +75,12 @@ def produce(args: LoadArgs) -> dict[str, Any]:
             if not number & 1023:
                 poll(0)
 
-    load.wait_for_start()
-    start = time.monotonic_ns()
-    rounds = load.repeated(args.seconds_ms / 1000, once)
-    sender.flush()
-    return {"start": start, "end": time.monotonic_ns(), "records": rounds * len(values)}
+    laps = load.Laps(args)
+    for seconds in laps:
+        rounds = load.repeated(seconds, once)
+        sender.flush()
+        laps.done(rounds * len(values))
+    return laps.result
 
 
 def consumer(args: LoadArgs, **options: Any) -> Consumer:

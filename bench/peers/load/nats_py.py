@@ -1,7 +1,7 @@
-"""nats-py under load; see `bench.load` for the words. A topic is a stream of that name with the subject `NAME.x`.
+"""nats-py under load; see `bench.harness.load` for the words.
 
-It publishes with one reply inbox and counts the acknowledgements, up to 4000 in flight: ten times quicker than the
-library's own `publish_async`.
+A topic is a stream of that name with the subject `NAME.x`. It publishes with one reply inbox and counts the
+acknowledgements, up to 4000 in flight: ten times quicker than the library's own `publish_async`.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from typing import Any
 import nats
 from nats.js.api import DeliverPolicy
 
-from bench import load
-from bench.load import LoadArgs
+from bench.harness import load
+from bench.harness.load import LoadArgs
 
 IN_FLIGHT = 4000
 
@@ -72,19 +72,20 @@ class Publisher:
 
 async def produce(args: LoadArgs) -> dict[str, Any]:
     """Sends for so many seconds, and waits for every acknowledgement."""
-    values, out, rounds = load.ring(args), await Publisher().open(args), 0
+    values, out, laps = load.ring(args), await Publisher().open(args), load.Laps(args)
     await out.publish(load.warm_value(args))
     await out.wait(0)
-    load.wait_for_start()
-    start = time.monotonic_ns()
-    while not rounds or time.monotonic_ns() - start < args.seconds_ms * 1_000_000:
-        for value in values:
-            await out.publish(value)
-            if out.sent - out.acked >= IN_FLIGHT:
-                await out.wait(IN_FLIGHT - 1)
-        rounds += 1
-    await out.wait(0)
-    return {"start": start, "end": time.monotonic_ns(), "records": rounds * len(values)}
+    for seconds in laps:
+        end, rounds = time.monotonic() + seconds, 0
+        while not rounds or time.monotonic() < end:
+            for value in values:
+                await out.publish(value)
+                if out.sent - out.acked >= IN_FLIGHT:
+                    await out.wait(IN_FLIGHT - 1)
+            rounds += 1
+        await out.wait(0)
+        laps.done(rounds * len(values))
+    return laps.result
 
 
 async def consume(args: LoadArgs) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""redis-py, and Redis's own benchmark, under load; see `bench.load` for the words.
+"""redis-py, and Redis's own benchmark, under load; see `bench.harness.load` for the words.
 
 A topic is a stream of that name. redis-py sends pipelines of 500 XADDs; `redis-benchmark` keeps 50 connections busy
 with 64 each, all its records are equal, and the server's count of them is what is checked. `wait` is the number of
@@ -15,15 +15,13 @@ from typing import Any
 
 import redis
 
-from bench import load
-from bench.load import LoadArgs
+from bench.harness import load
+from bench.harness.load import LoadArgs
 
 PIPE = 500
 READ = 10_000
 FIELD = b"f"
 CONNECTIONS, PIPELINED = 50, 64
-NOMINAL = {10: 600_000, 100: 500_000, 1024: 200_000, 65536: 6_000}
-"""Records a second, about: `redis-benchmark` is told a number of records, not a time."""
 
 
 def client(args: LoadArgs) -> redis.Redis:
@@ -67,36 +65,32 @@ def produce(args: LoadArgs) -> dict[str, Any]:
                 wait,
             )
 
-    load.wait_for_start()
-    start = time.monotonic_ns()
-    rounds = load.repeated(args.seconds_ms / 1000, once)
-    return {"start": start, "end": time.monotonic_ns(), "records": rounds * len(values)}
+    laps = load.Laps(args)
+    for seconds in laps:
+        laps.done(load.repeated(seconds, once) * len(values))
+    return laps.result
 
 
 def benchmark(args: LoadArgs) -> dict[str, Any]:
     """Redis's own benchmark; its count is the server's."""
     host, _, port = str(args.servers).split(",")[0].partition(":")
-    records = max(20_000, NOMINAL[args.size] * args.seconds_ms // 1000)
-    if args.get("fsync", 0):
-        records = records // 2
-    records -= records % (CONNECTIONS * PIPELINED)
     link = client(args)
-    load.wait_for_start()
-    before = link.xlen(args.topic)
-    start = time.monotonic_ns()
-    said = subprocess.run(
-        [
-            "redis-benchmark", "-h", host, "-p", port, "-c", str(CONNECTIONS), "-P", str(PIPELINED),
-            "-n", str(records), "-q", "XADD", args.topic, "*", "f", "x" * args.size,
-        ],
-        capture_output=True, text=True, check=True,
-    ).stdout  # fmt: skip
-    rate = float(re.findall(r"([\d.]+) requests per second", said)[-1])
-    there = link.xlen(args.topic) - before
-    if there != records:
-        raise RuntimeError(f"{there} records are there, sent {records}")
-    end = start + int(records / rate * 1e9)
-    return {"start": start, "end": end, "records": records, "checked": "count"}
+
+    def send(records: int) -> float:
+        before = link.xlen(args.topic)
+        said = subprocess.run(
+            [
+                "redis-benchmark", "-h", host, "-p", port, "-c", str(CONNECTIONS), "-P", str(PIPELINED),
+                "-n", str(records), "-q", "XADD", args.topic, "*", "f", "x" * args.size,
+            ],
+            capture_output=True, text=True, check=True,
+        ).stdout  # fmt: skip
+        there = link.xlen(args.topic) - before
+        if there != records:
+            raise RuntimeError(f"{there} records are there, sent {records}")
+        return records / float(re.findall(r"([\d.]+) requests per second", said)[-1])
+
+    return load.counted_laps(args, send, CONNECTIONS * PIPELINED)
 
 
 def consume(args: LoadArgs) -> dict[str, Any]:
@@ -105,10 +99,12 @@ def consume(args: LoadArgs) -> dict[str, Any]:
 
     def pieces() -> Iterator[tuple[Any, Sequence[bytes]]]:
         for stream in names(args):
-            last = b"0-0"
+            last, skip = b"0-0", args.get("offset", 0)  # a stream has no offsets to seek to
             while rows := link.xrange(stream, b"(" + last, count=READ):
                 last = rows[-1][0]
-                yield stream, [fields[FIELD] for _, fields in rows]
+                if skip < len(rows):
+                    yield stream, [fields[FIELD] for _, fields in rows[skip:]]
+                skip = max(0, skip - len(rows))
 
     return load.stored(args, pieces)
 

@@ -14,8 +14,8 @@ from typing import Any
 
 import zmq
 
-from bench import load
-from bench.load import LoadArgs
+from bench.harness import load
+from bench.harness.load import LoadArgs
 from zbroker._util.zmq_calls import MORE, NOBLOCK, POLLIN, poll, send
 
 HEAD = bytes(80)

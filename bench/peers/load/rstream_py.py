@@ -1,4 +1,4 @@
-"""rstream under load; see `bench.load` for the words. A topic is a stream.
+"""rstream under load; see `bench.harness.load` for the words. A topic is a stream.
 
 It sends lists of a thousand (its own `send` waits half a second), up to ten thousand unconfirmed.
 """
@@ -16,8 +16,8 @@ from typing import Any
 from rstream import Consumer, ConsumerOffsetSpecification, OffsetType, Producer
 from rstream.recovery import BackOffRecoveryStrategy
 
-from bench import load
-from bench.load import LoadArgs
+from bench.harness import load
+from bench.harness.load import LoadArgs
 
 BATCH, IN_FLIGHT = 1000, 10_000
 USER = {"username": "guest", "password": "guest"}
@@ -35,7 +35,7 @@ def producer(port: int) -> Producer:
 
 async def produce(args: LoadArgs) -> dict[str, Any]:
     """Sends for so many seconds, and waits for every confirmation."""
-    values, done, bad, sent, rounds = load.ring(args), 0, 0, 0, 0
+    values, done, bad, sent, laps = load.ring(args), 0, 0, 0, load.Laps(args)
 
     def confirmed(status: Any) -> None:
         nonlocal done, bad
@@ -60,14 +60,15 @@ async def produce(args: LoadArgs) -> dict[str, Any]:
         batch = max(1, min(BATCH, (512 << 10) // args.size))
         await send([load.warm_value(args)])
         await settle()
-        load.wait_for_start()
-        start = time.monotonic_ns()
-        while not rounds or time.monotonic_ns() - start < args.seconds_ms * 1_000_000:
-            for at in range(0, len(values), batch):
-                await send(values[at : at + batch])
-            rounds += 1
-        await settle()
-        return {"start": start, "end": time.monotonic_ns(), "records": rounds * len(values)}
+        for seconds in laps:
+            end, rounds = time.monotonic() + seconds, 0
+            while not rounds or time.monotonic() < end:
+                for at in range(0, len(values), batch):
+                    await send(values[at : at + batch])
+                rounds += 1
+            await settle()
+            laps.done(rounds * len(values))
+        return laps.result
 
 
 @contextlib.asynccontextmanager
@@ -175,7 +176,7 @@ async def failover_read(args: LoadArgs) -> dict[str, Any]:
         last = time.monotonic()
 
     async with reading(args, OffsetType.FIRST, take):
-        while time.monotonic() - last < 3:
+        while time.monotonic() - last < (3 if found.missing() else 0.5):
             await asyncio.sleep(0.1)
     return found.result()
 

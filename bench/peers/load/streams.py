@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from bench import load
+from bench.harness import load
 from bench.streams.workload import Workload
 
 

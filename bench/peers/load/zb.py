@@ -1,4 +1,4 @@
-"""zbroker's own clients under load; see `bench.load` for the words. The public face alone."""
+"""zbroker's own clients under load; see `bench.harness.load` for the words. The public face alone."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
-from bench import load
-from bench.load import LoadArgs
+from bench.harness import load
+from bench.harness.load import LoadArgs
 from zbroker import Admin, AsyncConsumer, AsyncProducer, Consumer, Producer, ZBrokerError
 
 POLL = 5000
@@ -39,12 +39,12 @@ def produce(args: LoadArgs) -> dict[str, Any]:
         client.flush(60)
         warm.result(0)
         once = _sender(client, args, topics, values)
-        load.wait_for_start()
-        start = time.monotonic_ns()
-        rounds = load.repeated(args.seconds_ms / 1000, once)
-        client.flush()
-        end = time.monotonic_ns()
-    return {"start": start, "end": end, "records": rounds * len(values)}
+        laps = load.Laps(args)
+        for seconds in laps:
+            rounds = load.repeated(seconds, once)
+            client.flush()
+            laps.done(rounds * len(values))
+    return laps.result
 
 
 def _sender(client: Producer, args: LoadArgs, topics: list[str], values: list[bytes]) -> Callable[[], Any]:
@@ -69,21 +69,21 @@ def _sender(client: Producer, args: LoadArgs, topics: list[str], values: list[by
 
 async def produce_async(args: LoadArgs) -> dict[str, Any]:
     """The same through the asyncio face."""
-    values, topic, rounds = load.ring(args), args.topic, 0
+    values, topic, laps = load.ring(args), args.topic, load.Laps(args)
     async with AsyncProducer(args.servers) as client:
         await client.send_and_wait(topic, load.warm_value(args))
-        load.wait_for_start()
-        start = time.monotonic_ns()
-        while time.monotonic_ns() - start < args.seconds_ms * 1_000_000 or not rounds:
-            if args.client == "AsyncProducer.send_many":
-                await client.send_many(topic, values)
-            else:
-                for value in values:
-                    await client.send(topic, value)
-            rounds += 1
-        await client.flush()
-        end = time.monotonic_ns()
-    return {"start": start, "end": end, "records": rounds * len(values)}
+        for seconds in laps:
+            end, rounds = time.monotonic() + seconds, 0
+            while not rounds or time.monotonic() < end:
+                if args.client == "AsyncProducer.send_many":
+                    await client.send_many(topic, values)
+                else:
+                    for value in values:
+                        await client.send(topic, value)
+                rounds += 1
+            await client.flush()
+            laps.done(rounds * len(values))
+    return laps.result
 
 
 def pieces_of(records: Sequence[Any]) -> Iterator[tuple[Any, list[bytes]]]:
@@ -123,7 +123,7 @@ def consume(args: LoadArgs) -> dict[str, Any]:
     split = pieces_of if args.get("check", "ends") == "all" else light_pieces
 
     def pieces() -> Iterator[tuple[Any, Sequence[bytes]]]:
-        with Consumer(args.servers, *names(args), start="earliest") as client:
+        with Consumer(args.servers, *names(args), start=args.get("offset", "earliest")) as client:
             while records := client.poll(20, POLL):
                 yield from split(records)
 

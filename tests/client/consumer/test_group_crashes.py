@@ -1,6 +1,6 @@
 """Members as processes on a real cluster: what is killed, stopped or frozen costs no record, and doubles few.
 
-`python -m bench.group_failures` is the same for a minute, at speed, and with what it takes.
+`test_group_soak.py` is the same for a minute, at speed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-// NATS's Go client under load; see bench/load.py for the words.
+// NATS's Go client under load; see bench/harness/load.py for the words.
 // "fast" publishes with the client's fast batches (500 a batch, 10 unacknowledged), which is the quickest way that it
 // has; "async" with PublishMsgAsync and 4000 in flight.
 package main
@@ -92,6 +92,23 @@ func rate(start, stop, records int64) {
 	end(map[string]any{"start": start, "end": stop, "records": records})
 }
 
+// laps is Laps of bench/harness/load.py; lap sends until a time, waits for every acknowledgement, and returns its records.
+func laps(lap func(until int64) int64) {
+	for {
+		line := gate()
+		if line == "go" {
+			start := now()
+			records := lap(start + int64(number("seconds_ms", 1000))*1e6)
+			rate(start, now(), records)
+		}
+		milliseconds, err := strconv.ParseInt(line, 10, 64)
+		check(err)
+		start := now()
+		records := lap(start + milliseconds*1e6)
+		fmt.Printf("{\"start\":%d,\"end\":%d,\"records\":%d}\n", start, now(), records)
+	}
+}
+
 func ring() [][]byte {
 	whole, err := os.ReadFile(word("ring", ""))
 	check(err)
@@ -142,28 +159,26 @@ func produceAsync() {
 		_, err := js.Publish(context.Background(), name, warmValue())
 		check(err)
 	}
-	gate()
-	start, records := now(), int64(0)
-	until := start + int64(number("seconds_ms", 1000))*1e6
-	var pending []jetstream.PubAckFuture
-	for records == 0 || now() < until {
-		for _, value := range values {
-			future, err := js.PublishMsgAsync(&nats.Msg{Subject: names[int(records)%len(names)], Data: value}, jetstream.WithStallWait(30*time.Second))
-			check(err)
-			pending = append(pending, future)
-			records++
+	laps(func(until int64) (records int64) {
+		var pending []jetstream.PubAckFuture
+		for records == 0 || now() < until {
+			for _, value := range values {
+				future, err := js.PublishMsgAsync(&nats.Msg{Subject: names[int(records)%len(names)], Data: value}, jetstream.WithStallWait(30*time.Second))
+				check(err)
+				pending = append(pending, future)
+				records++
+			}
 		}
-	}
-	<-js.PublishAsyncComplete()
-	stop := now()
-	for _, future := range pending {
-		select {
-		case err := <-future.Err():
-			check(err)
-		default:
+		<-js.PublishAsyncComplete()
+		for _, future := range pending {
+			select {
+			case err := <-future.Err():
+				check(err)
+			default:
+			}
 		}
-	}
-	rate(start, stop, records)
+		return records
+	})
 }
 
 func produceFast() {
@@ -171,21 +186,20 @@ func produceFast() {
 	_, js := connect()
 	_, err := js.Publish(context.Background(), name, warmValue())
 	check(err)
-	gate()
-	start, records := now(), int64(0)
-	until := start + int64(number("seconds_ms", 1000))*1e6
-	publisher, err := jetstreamext.NewFastPublisher(js, jetstreamext.FastPublishFlowControl{Flow: 500, MaxOutstandingAcks: 10, AckTimeout: 30 * time.Second})
-	check(err)
-	for records == 0 || now() < until {
-		for _, value := range values {
-			_, err := publisher.Add(name, value)
-			check(err)
-			records++
+	laps(func(until int64) (records int64) {
+		publisher, err := jetstreamext.NewFastPublisher(js, jetstreamext.FastPublishFlowControl{Flow: 500, MaxOutstandingAcks: 10, AckTimeout: 30 * time.Second})
+		check(err)
+		for records == 0 || now() < until {
+			for _, value := range values {
+				_, err := publisher.Add(name, value)
+				check(err)
+				records++
+			}
 		}
-	}
-	_, err = publisher.Close(context.Background())
-	check(err)
-	rate(start, now(), records)
+		_, err = publisher.Close(context.Background())
+		check(err)
+		return records
+	})
 }
 
 func topics() []string {
@@ -197,7 +211,11 @@ func topics() []string {
 }
 
 func consumer(js jetstream.JetStream, topic string, policy jetstream.DeliverPolicy) jetstream.Consumer {
-	found, err := js.OrderedConsumer(context.Background(), topic, jetstream.OrderedConsumerConfig{DeliverPolicy: policy})
+	config := jetstream.OrderedConsumerConfig{DeliverPolicy: policy}
+	if offset := number("offset", 0); offset > 0 {
+		config = jetstream.OrderedConsumerConfig{DeliverPolicy: jetstream.DeliverByStartSequencePolicy, OptStartSeq: uint64(offset) + 1}
+	}
+	found, err := js.OrderedConsumer(context.Background(), topic, config)
 	check(err)
 	return found
 }

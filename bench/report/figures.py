@@ -1,0 +1,87 @@
+"""The figures that are published, which results may be, and how a figure is written."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from bench.harness.results import Results, Row, best, better
+from bench.scenarios import PUBLISHED
+
+TITLES = {
+    "zbroker": "zbroker",
+    "kafka": "Kafka",
+    "nats": "NATS JetStream",
+    "rabbitmq": "RabbitMQ Streams",
+    "redis": "Redis Streams",
+}
+SECONDS_MIN, RUNS_MIN = 10, 3
+
+
+class Figure(NamedTuple):
+    """One comparison of all systems.
+
+    Attributes:
+        note: what a reader of the chart has to know about it.
+    """
+
+    title: str
+    scenario: str
+    metric: str
+    note: str
+
+    @property
+    def case(self) -> tuple[str, str]:
+        """Its scenario, and the case of it that is published."""
+        return self.scenario, dict(PUBLISHED)[self.scenario]
+
+
+THROUGHPUT = Figure("Throughput", "produce", "records/s", "records of 100 B a second, one node, no fsync")
+FAILOVER = Figure("Fail-over", "leader_goes", "gap ms", "longest wait after kill -9 of the leader, three nodes")
+MEDIAN = Figure("Lone record, median", "latency", "p50 ms", "producer to consumer, one node, no fsync")
+TAIL = Figure("Lone record, 99th percentile", "latency", "p99 ms", MEDIAN.note)
+START = Figure("Start", "startup", "s", "until an empty node acknowledges a record")
+MEMORY = Figure("Idle memory", "startup", "MiB", "one node with one topic")
+TOPICS = Figure("Creating 200 topics", "create_topics", "create s", "until all have a leader, one node")
+FIGURES = (THROUGHPUT, FAILOVER, MEDIAN, TAIL, START, MEMORY, TOPICS)
+
+
+def mine(results: Results, figure: Figure) -> list[Row]:
+    """A row for each of zbroker's clients."""
+    return results.of(*figure.case, figure.metric, "zbroker")
+
+
+def peers(results: Results, figure: Figure) -> list[Row]:
+    """A row for each peer that took part, of its best client; the best peer first."""
+    rows = (results.of(*figure.case, figure.metric, name) for name in TITLES if name != "zbroker")
+    return ranked([best(clients) for clients in rows if clients])
+
+
+def ranked(rows: list[Row]) -> list[Row]:
+    """The best first."""
+    return sorted(rows, key=lambda row: -row.median * better(row.metric))
+
+
+def number(value: float) -> str:
+    """Three digits that mean something."""
+    return f"{float(f'{value:.3g}'):,.10g}"
+
+
+def said(row: Row) -> str:
+    """A row's median, with its unit unless it is a rate."""
+    return number(row.median) if better(row.metric) > 0 else f"{number(row.median)} {row.metric.split()[-1]}"
+
+
+def objections(results: Results) -> list[str]:
+    """Why these results cannot be published; none if they can."""
+    head = results.head
+    faults = {
+        "it is a --quick run": head["quick"],
+        f"rates were measured for less than {SECONDS_MIN} s": head["seconds"] < SECONDS_MIN,
+        "it was measured with --keys": head["keys"],
+        "the files differed from their commit": not head["commit"],
+        "a measurement failed": results.failed,
+        "a peer is missing": TITLES.keys() - head["versions"].keys(),
+        "a figure is missing": not all(mine(results, each) and peers(results, each) for each in FIGURES),
+        f"a figure has fewer than {RUNS_MIN} runs": any(len(row.values) < RUNS_MIN for row in results.rows),
+    }
+    return [reason for reason, applies in faults.items() if applies]

@@ -1,0 +1,183 @@
+"""The parts of README and docs that are written from results.
+
+A part stands between `<!-- measured: NAME -->` and `<!-- end -->`, and `WRITERS[NAME]` writes it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+
+from bench.harness.results import Results, Row, better
+from bench.harness.worker import ROOT
+from bench.report import chart, figures
+from bench.report.figures import FIGURES, TITLES, Figure, mine, number, peers, said
+
+RESULTS = ROOT / "bench" / "results"
+PUBLISHED, REPEAT = RESULTS / "published.json", RESULTS / "repeat.json"
+"""The figures; and the same command once more, which only says how well they can be repeated."""
+PAGES = (ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "docs" / "benchmarks.md")
+PICTURES = {theme: ROOT / "docs" / f"comparison-{theme}.svg" for theme in chart.THEMES}
+PART = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+PEERS = [name for name in TITLES if name != "zbroker"]
+
+
+def publishable(path: Path) -> Results:
+    """A file's results; ends the program where they were not measured by the method."""
+    results = Results.read(path)
+    if reasons := figures.objections(results):
+        raise SystemExit(f"{path} cannot be published: {'; '.join(reasons)}. Measure with `python -m bench --json`.")
+    return results
+
+
+def table(header: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
+    """A Markdown table."""
+    lines = [[*header], *([*row] for row in rows)]
+    lines.insert(1, ["---"] * len(lines[0]))
+    return "\n".join("| " + " | ".join(line) + " |" for line in lines) + "\n"
+
+
+def times_better(own: Row, other: Row) -> float:
+    """Of the medians, so that readers can check it."""
+    return float((own.median / other.median) ** better(own.metric))
+
+
+def comparisons(results: Results) -> Iterator[tuple[str, Figure, Row]]:
+    """A title and zbroker's row, for each figure and each of zbroker's clients."""
+    for figure in FIGURES:
+        rows = mine(results, figure)
+        for row in rows:
+            yield figure.title + f", `{row.client}`" * (len(rows) > 1), figure, row
+
+
+def by_peer(results: Results, figure: Figure, cell: Callable[[Row], str]) -> list[str]:
+    """A cell for each peer."""
+    cells = {row.system: cell(row) for row in peers(results, figure)}
+    return [cells.get(name, "") for name in PEERS]
+
+
+def headline(results: Results) -> str:
+    """The README's four figures, each beside the best peer's."""
+
+    def beside(figure: Figure) -> str:
+        other = peers(results, figure)[0]
+        return f"{TITLES[other.system]}: {said(other)}"
+
+    send, send_many = mine(results, figures.THROUGHPUT)
+    (gap,), (lone,) = mine(results, figures.FAILOVER), mine(results, figures.MEDIAN)
+    return (
+        f"On {results.head['machine']['cores']} shared cores, beside the best of four other brokers:\n\n"
+        f"- Without fsync, a node takes **{said(send)}** records of 100 B a second with `send`, and "
+        f"**{said(send_many)}** with `send_many` ({beside(figures.THROUGHPUT)}).\n"
+        f"- When a leader is killed, a producer waits **{said(gap)}** ({beside(figures.FAILOVER)}).\n"
+        f"- A lone record reaches its consumer in **{said(lone)}** ({beside(figures.MEDIAN)}).\n\n"
+        "[Performance](docs/performance.md) has the method and every loss, and "
+        "[Benchmarks](docs/benchmarks.md) all figures.\n"
+    )
+
+
+def slower(results: Results) -> str:
+    """Every figure in which a peer is ahead."""
+    rows = []
+    for title, figure, own in comparisons(results):
+        ahead = [(TITLES[row.system], times_better(row, own)) for row in peers(results, figure)]
+        if cells := [f"{name} ({factor:.1f})" for name, factor in ahead if factor > 1]:
+            rows.append([title, ", ".join(cells)])
+    return table(("case", "ahead of zbroker (by a factor of)"), rows)
+
+
+def conditions(results: Results) -> str:
+    """What was run, where, and what ran."""
+    head, machine = results.head, results.head["machine"]
+    return (
+        f"`python -m bench` measured commit `{head['commit']}` on {head['date'].split()[0]}: {machine['cores']} cores "
+        f"({machine['cpu']}), {machine['memory_gib']} GiB, {machine['system'].partition('-')[0]}, "
+        f"Python {machine['python']}. Each rate and latency was measured for {head['seconds']:g} s after its warm-up, "
+        f"in {head['runs']} runs.\n\n"
+    ) + table(("system", "server; libraries"), ([TITLES[name], text] for name, text in head["versions"].items()))
+
+
+def medians(results: Results) -> str:
+    """A row for each case, a column for each system."""
+
+    def cell(row: Row) -> str:
+        return f"**{number(row.median)}** ({' to '.join(map(number, row.spread))})"
+
+    rows = [
+        [f"{title}, {figure.metric.split()[-1]}", cell(own), *by_peer(results, figure, cell)]
+        for title, figure, own in comparisons(results)
+    ]
+    reasons = dict.fromkeys(f"{TITLES[entry['system']]}: {entry['why']}." for entry in results.skipped)
+    return table(("case", *TITLES.values()), rows) + "\nEmpty cells:\n\n" + "".join(f"- {why}\n" for why in reasons)
+
+
+def ratios(results: Results) -> str:
+    """How many times better zbroker is."""
+    rows = [
+        [title, *by_peer(results, figure, lambda row, own=own: f"{float(f'{times_better(own, row):.2g}'):g}")]
+        for title, figure, own in comparisons(results)
+    ]
+    return table(("case", *(TITLES[name] for name in PEERS)), rows)
+
+
+def clients(results: Results) -> str:
+    """The clients that were tried, the winner first."""
+    rows = []
+    for name in PEERS:
+        cells = []
+        for figure in (figures.THROUGHPUT, figures.MEDIAN):
+            tried = results.trials_of(*figure.case, name) or results.of(*figure.case, figure.metric, name)
+            winner, *others = (row.client for row in figures.ranked(tried))
+            cells.append("; ".join([f"**{winner}**", *others]))
+        rows.append([TITLES[name], *cells])
+    return table(("system", "throughput", "lone record"), rows)
+
+
+def agreement(results: Results, repeat: Results) -> str:
+    """Whether the medians of a second measurement lie within the spread of the first."""
+    if (results.head["commit"], results.head["machine"]["cpu"]) != (
+        repeat.head["commit"],
+        repeat.head["machine"]["cpu"],
+    ):
+        raise SystemExit(f"{REPEAT} is of another commit or machine than {PUBLISHED}. Measure both anew.")
+    pairs, turned = [], []
+    for title, figure, own in comparisons(results):
+        (own_again,) = (row for row in mine(repeat, figure) if row.client == own.client)
+        again = {row.system: row for row in peers(repeat, figure)}
+        pairs.append((title, own, own_again))
+        for row in peers(results, figure):
+            if own is mine(results, figure)[0]:
+                pairs.append((figure.title, row, again[row.system]))
+            if (times_better(own, row) > 1) != (times_better(own_again, again[row.system]) > 1):
+                turned.append(f"{title}, beside {TITLES[row.system]}")
+    outside = [
+        f"- {title}, {TITLES[row.system]}: {(second.median / row.median - 1) * 100:+.0f} %\n"
+        for title, row, second in pairs
+        if not row.spread[0] <= second.median <= row.spread[1]
+    ]
+    text = f"The same command on the same commit gave {len(pairs) - len(outside)} of {len(pairs)} medians within the "
+    text += "spread above. "
+    text += f"Who is ahead changed in: {'; '.join(turned)}." if turned else "No win became a loss, and no loss a win."
+    return text + (f" These lay outside, so far from the median above:\n\n{''.join(outside)}" if outside else "\n")
+
+
+WRITERS: dict[str, Callable[[Results], str]] = {
+    **{writer.__name__: writer for writer in (headline, slower, conditions, medians, ratios, clients)},
+    "agreement": lambda results: agreement(results, publishable(REPEAT)),
+}
+
+
+def rendered(text: str, results: Results) -> str:
+    """A page with its parts written anew."""
+    return PART.sub(lambda match: match[1] + WRITERS[match[2]](results) + match[3], text)
+
+
+def changes() -> Iterator[tuple[Path, str]]:
+    """Files that are not as the results say, and how they should be."""
+    results = publishable(PUBLISHED)
+    wanted = {page: rendered(page.read_text(encoding="utf-8"), results) for page in PAGES}
+    wanted |= {path: chart.svg(results, theme) for theme, path in PICTURES.items()}
+    for path, text in wanted.items():
+        if not path.exists() or path.read_text(encoding="utf-8") != text:
+            yield path, text
