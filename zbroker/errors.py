@@ -514,3 +514,7 @@ def error_from_code(
     if hint is not None:
         error.hint = hint
     return error
+
+
+from_wire, BY_CODE = error_from_code, ERRORS_BY_CODE
+"""Their names in the first release."""

@@ -49,6 +49,7 @@ from zbroker.protocol.messages import (
     FetchOffsetsReply,
     GroupHeartbeat,
     GroupHeartbeatReply,
+    GroupListing,
     ListGroups,
     ListGroupsReply,
 )
@@ -323,12 +324,15 @@ class GroupCoordinator:
 
     def list_groups(self, requester: Requester) -> None:
         """Answers with all groups, for people."""
+        self.result.answer(requester, ListGroupsReply(groups=self.listings()))
+
+    def listings(self) -> list[GroupListing]:
+        """All groups, by name."""
         targets = self.targets
-        found = [
+        return [
             list_entry(group, targets.target(name), self.sessions, pending=targets.is_due(name))
             for name, group in sorted(self.state.groups.items())
         ]
-        self.result.answer(requester, ListGroupsReply(groups=found))
 
     def delete(self, requester: Requester, request: DeleteGroup) -> None:
         """Forgets a group without members."""
