@@ -1,0 +1,42 @@
+"""The released commits, taken from git's history, and how to run their code."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from support.tools import missing, need
+
+FIRST, SECOND = "8316e9e", "450fbdc"
+COMMITS = (FIRST, SECOND)
+HERE = Path(__file__).parent
+
+
+class Release:
+    """One commit's package and examples in a folder. It is pure Python, and today's dependencies include its own."""
+
+    def __init__(self, commit: str, folder: Path) -> None:
+        self.commit, self.folder = commit, folder
+        self.variables = {"PYTHONPATH": str(folder), "PYTHONSAFEPATH": "1"}
+        """What makes a Python import this zbroker, in whatever folder it runs."""
+        paths = ["zbroker", "examples", ":(exclude,glob)**/target/**"]
+        archive = subprocess.run([need("git"), "archive", commit, *paths], cwd=HERE.parents[1], capture_output=True)
+        if archive.returncode:
+            missing(f"commit {commit} is not here; a shallow clone needs `git fetch --unshallow`")
+        subprocess.run([need("tar"), "-x"], cwd=folder, input=archive.stdout, check=True)
+        assert self.python("-c", "import zbroker; print(zbroker.__file__)").stdout.startswith(str(folder))
+
+    def python(self, *arguments: object, given: str = "") -> subprocess.CompletedProcess[str]:
+        """Runs Python with this release until it ends, which it must do without an error."""
+        done = subprocess.run(
+            [sys.executable, *map(str, arguments)],
+            env=os.environ | self.variables,
+            input=given,
+            capture_output=True,
+            text=True,
+            timeout=100,
+        )
+        assert done.returncode == 0, done.stderr
+        return done
