@@ -26,7 +26,7 @@ from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS
 from zbroker.protocol import batch, compression, frames, messages
 from zbroker.protocol.messages import ClusterChange, Push, Reply, Request
 
-DOCUMENTS = [Path(__file__).with_name(name) for name in ("protocol.md", "operations.md")]
+DOCUMENTS = [Path(__file__).with_name(name) for name in ("protocol.md", "topics.md", "monitoring.md", "errors.md")]
 PACKAGE = Path(__file__).parents[1] / "zbroker" / "__init__.py"
 CODE_PART = re.compile(r"( *# generated: ([\w ]+)\n).*?( *# end\n)", re.DOTALL)
 PART = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -39,7 +39,6 @@ SHARED = (
     messages.Topic, messages.Partition, messages.Node, messages.Finding, messages.ClusterEvent, messages.PartitionStats,
     messages.TopicPartitions, messages.GroupOffset, messages.GroupMember, messages.GroupListing, messages.User,
 )  # fmt: skip
-
 
 # Tables ---
 

@@ -1,12 +1,11 @@
-"""Every command block of the documentation runs as written, on an installation made by the README's first command.
+"""Every command block of the documentation runs as written, but for its node's port, which is a free one.
 
 A block marked ```console is a session: lines that begin with `$ ` are typed, the others are what they print. A block
 marked ```python is run as a script. `<!-- not run: reason -->` before a block exempts it, for a reason that is read
 by people.
 
-What else this machine is doing must not matter: the node's data lies in memory where there is room, ports that another
-run uses are waited for, and no command has less than minutes. A failure says what was printed in its first line, which
-is the one that pytest's summary repeats.
+What else this machine is doing must not matter: the node's data lies in memory where there is room, and no command has
+less than minutes. A failure says what was printed in its first line, which is the one that pytest's summary repeats.
 """
 
 from __future__ import annotations
@@ -17,7 +16,6 @@ import os
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -27,14 +25,14 @@ from typing import NamedTuple
 
 import pytest
 
+from support import tree
 from zbroker.testing.nodes import free_ports, wait_for
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")), ROOT / "examples" / "README.md"]
 BLOCK = re.compile(r"(<!--[^>]*-->\n+)?```(console|python)\n(.*?)```", re.DOTALL)
-BASE_PORT = 5550
-PORTS = range(BASE_PORT, BASE_PORT + 5)
-PORTS_PATIENCE_S = 120.0
+DOCUMENTED = "5550"
+"""The port that the pages name."""
 INSTALL_PATIENCE_S = 600.0
 COMMAND_PATIENCE_S = 300.0
 MEMORY = Path("/dev/shm")
@@ -43,7 +41,7 @@ PRINTED_MAX = 250
 """Characters of output in a failure's first line, of which the last are kept."""
 
 # pytest's own limit counts the installation too.
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.processes, pytest.mark.keyless("a reader has no key"), pytest.mark.timeout(1200)]
 
 
 class Block(NamedTuple):
@@ -73,31 +71,28 @@ def install_command() -> str:
     return first.text.removeprefix("$ ").strip()
 
 
-def ports_are_free() -> bool:
-    with contextlib.ExitStack() as stack:
-        for port in PORTS:
-            probe = stack.enter_context(socket.socket())
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                return False
-    return True
-
-
 def one_line(text: str) -> str:
     """The end of what was printed, its lines side by side."""
     line = " | ".join(text.strip().splitlines()) or "nothing"
     return line if len(line) <= PRINTED_MAX else f"…{line[-PRINTED_MAX:]}"
 
 
-def copy_tracked(folder: Path) -> None:
-    """The tracked files, as a clone would have them."""
-    tracked = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, check=True).stdout
-    for name in filter(None, tracked.decode().split("\0")):
-        if (ROOT / name).is_file():
-            (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy2(ROOT / name, folder / name)
+class Clone(NamedTuple):
+    """A reader's copy of the project."""
+
+    folder: Path
+    port: int
+    programs: Path
+    """Where its `python` and `zbroker` are."""
+
+
+def copy_tracked(folder: Path, port: int) -> None:
+    """The files as a clone would have them, with the port in the README's configuration replaced."""
+    for name in tree.files():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy2(ROOT / name, folder / name)
+    config = folder / "configs/node1.yaml"
+    config.write_text(config.read_text(encoding="utf-8").replace(DOCUMENTED, str(port)), encoding="utf-8")
 
 
 @contextlib.contextmanager
@@ -118,27 +113,31 @@ def data_in_memory(clone: Path) -> Iterator[None]:
         yield
 
 
-@pytest.fixture(scope="module")
-def clone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """A clean copy of the tracked files, with a node running as the README says."""
-    try:
-        wait_for(ports_are_free, PORTS_PATIENCE_S)
-    except TimeoutError:
-        pytest.skip(f"ports {PORTS.start} to {PORTS.stop - 1}, which the README names, are in use here")
-    folder = tmp_path_factory.mktemp("clone") / "zbroker"
-    copy_tracked(folder)
-    with data_in_memory(folder), serving_node(folder, folder.parent / "node.log"):
-        yield folder
+@pytest.fixture(params=["installed", pytest.param("fresh", marks=pytest.mark.tools)])
+def clone(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Clone]:
+    """A clean copy of the tracked files, with a node running as the README says.
+
+    `fresh` runs the README's whole first command, which downloads packages. `installed` runs its last part, with the
+    zbroker that is under test.
+    """
+    folder, command = tmp_path / "zbroker", install_command()
+    programs = folder / ".venv/bin"
+    if request.param == "installed":
+        programs, command = Path(sys.executable).parent, command.rpartition("&& .venv/bin/")[2]
+    clone = Clone(folder, free_ports(), programs)
+    copy_tracked(folder, clone.port)
+    with data_in_memory(folder), serving_node(clone, command, tmp_path / "node.log"):
+        yield clone
 
 
 @contextlib.contextmanager
-def serving_node(folder: Path, log: Path) -> Iterator[None]:
+def serving_node(clone: Clone, command: str, log: Path) -> Iterator[None]:
     """The README's first command, as long as the pages are run."""
     with log.open("wb") as out:
         process = subprocess.Popen(
-            ["bash", "-c", install_command()],
-            cwd=folder, stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True,
-            env=reader_environment(Path(sys.executable).parent),
+            ["bash", "-c", command],
+            cwd=clone.folder, stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True,
+            env=reader_environment(clone),
         )  # fmt: skip
 
     def logged(text: str) -> bool:
@@ -163,24 +162,25 @@ def serving_node(folder: Path, log: Path) -> Iterator[None]:
         process.wait()
 
 
-def reader_environment(first: Path) -> dict[str, str]:
-    """A reader's environment: no settings of zbroker or Python, and the folder given first on the path."""
+def reader_environment(clone: Clone) -> dict[str, str]:
+    """A reader's environment: no settings of zbroker or Python but the node's address, and the clone's programs."""
     kept = {
         name: value
         for name, value in os.environ.items()
         if not name.startswith(("ZBROKER_", "PYTHON", "VIRTUAL_ENV", "COV_"))
     }
     patient = {"PIP_RETRIES": "10", "PIP_DEFAULT_TIMEOUT": "60"}  # for the package index
-    return {**patient, **kept, "PATH": f"{first}:{os.environ['PATH']}", "LC_ALL": "C.UTF-8"}
+    path = os.pathsep.join((str(clone.programs), str(Path(sys.executable).parent), os.environ["PATH"]))
+    return {**patient, **kept, "PATH": path, "LC_ALL": "C.UTF-8", "ZBROKER_SERVERS": f"localhost:{clone.port}"}
 
 
-def run(place: str, command: str, clone: Path) -> str:
+def run(place: str, command: str, clone: Clone) -> str:
     """What a command prints, to standard output and to standard error, as its reader sees it; it must end well."""
     try:
         done = subprocess.run(
             ["bash", "-o", "pipefail", "-c", command],
-            cwd=clone, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False,
-            stdin=subprocess.DEVNULL, timeout=COMMAND_PATIENCE_S, env=reader_environment(clone / ".venv" / "bin"),
+            cwd=clone.folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False,
+            stdin=subprocess.DEVNULL, timeout=COMMAND_PATIENCE_S, env=reader_environment(clone),
         )  # fmt: skip
     except subprocess.TimeoutExpired as late:
         printed = (late.stdout or b"").decode(errors="replace")
@@ -198,31 +198,32 @@ def sessions(text: str) -> list[tuple[str, str]]:
 
 
 # In one test, in the order of the pages: a session may build on the one before it, as for a reader.
-def test_every_block_of_the_documentation_runs_as_written(clone: Path) -> None:
+def test_every_block_of_the_documentation_runs_as_written(clone: Clone) -> None:
     ran = 0
     for block in blocks():
         if block.exempt or block.text.removeprefix("$ ").strip() == install_command():
             continue
         place = f"{block.page.name}:{block.line}"
+        text = block.text.replace(f":{DOCUMENTED}", f":{clone.port}")
         if block.kind == "python":
-            script = clone.parent / "block.py"
-            script.write_text(block.text, encoding="utf-8")
+            script = clone.folder.parent / "block.py"
+            script.write_text(text, encoding="utf-8")
             run(place, f"python {script}", clone)
         else:
-            for command, expected in sessions(block.text):
+            for command, expected in sessions(text):
                 printed = run(place, command, clone)
                 if printed != expected:
                     pytest.fail(f"{place}: $ {command}: expected: {one_line(expected)}, printed: {one_line(printed)}")
         ran += 1
-    assert ran >= 2
+    assert ran >= 10
     check_console(clone)
 
 
-def check_console(clone: Path) -> None:
+def check_console(clone: Clone) -> None:
     """The first command has installed all that the console needs."""
-    port, programs = free_ports(1), clone / ".venv/bin"
-    command = [programs / "zbroker", "console", "--no-browser", "--listen", f"127.0.0.1:{port}"]
-    with subprocess.Popen(command, env=reader_environment(programs), stdout=subprocess.PIPE, text=True) as console:
+    port = free_ports(1)
+    command = [clone.programs / "zbroker", "console", "--no-browser", "--listen", f"127.0.0.1:{port}"]
+    with subprocess.Popen(command, env=reader_environment(clone), stdout=subprocess.PIPE, text=True) as console:
         try:
             assert console.stdout.readline().startswith(f"http://127.0.0.1:{port}/#token=")
             with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port)) as connection:

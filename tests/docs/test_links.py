@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.md")])
+PAGES = sorted(
+    [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.md"), ROOT / "bench/README.md"]
+)
 PAGES = [page for page in PAGES if "node_modules" not in page.parts]
 LINK = re.compile(r"\]\((?!\w+:)([^)#\s]+)[^)]*\)")
 
@@ -17,6 +19,35 @@ LINK = re.compile(r"\]\((?!\w+:)([^)#\s]+)[^)]*\)")
 def test_links(page: Path) -> None:
     missing = [link for link in LINK.findall(page.read_text(encoding="utf-8")) if not (page.parent / link).exists()]
     assert missing == []
+
+
+ANCHOR = re.compile(r"\]\((?!\w+:)([^)#\s]*)#([^)]+)\)")
+
+
+def anchors(page: Path) -> set[str]:
+    """Its headings, as GitHub spells them in addresses."""
+    headings = re.findall(r"^#+ (.+)$", page.read_text(encoding="utf-8"), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_anchors(page: Path) -> None:
+    links = ANCHOR.findall(page.read_text(encoding="utf-8"))
+    assert [f"{file}#{name}" for file, name in links if name not in anchors(page.parent / (file or page))] == []
+
+
+def test_the_readme_leads_to_every_page() -> None:
+    linked = set(LINK.findall((ROOT / "README.md").read_text(encoding="utf-8")))
+    assert sorted({f"docs/{page.name}" for page in ROOT.glob("docs/*.md")} - linked) == []
+
+
+def test_pages_that_the_source_names_are_there() -> None:
+    named = {
+        (str(path.relative_to(ROOT)), page)
+        for path in sources()
+        for page in re.findall(r"\bdocs/\w+\.md", path.read_text(encoding="utf-8"))
+    }
+    assert sorted((source, page) for source, page in named if not (ROOT / page).exists()) == []
 
 
 MODULE = re.compile(r"`([\w./-]+\.(?:py|yaml|js))`")

@@ -38,18 +38,26 @@ def test_paths_that_are_named_are_there(page: Path) -> None:
 
 
 def test_promises_name_their_tests() -> None:
-    for name, least in (("guarantees.md", 40), ("replication.md", 10)):
+    for name, least in (("testing.md", 40), ("replication.md", 10)):
         assert len(set(NAMED.findall((ROOT / "docs" / name).read_text()))) >= least
 
 
-def test_each_bug_of_others_has_a_test_or_says_that_it_has_none() -> None:
-    text = (ROOT / "docs/guarantees.md").read_text(encoding="utf-8")
-    text = text.partition("## What others ran into")[2]
-    rows = re.findall(r"^\| (\d*) ?\| (.+?) \| (.+?) \|$", text, re.MULTILINE)
-    assert [int(number) for number, _, _ in rows if number] == list(range(1, 19))
-    assert rows[0][1] == "what went wrong elsewhere"
-    for _, bug, shown in rows[1:]:
-        assert NAMED.search(shown) or shown.startswith("*No test yet*"), bug
+def test_each_fault_of_others_has_a_test() -> None:
+    text = (ROOT / "docs/testing.md").read_text(encoding="utf-8")
+    rows = re.findall(r"^\| (.+?) \| (.+?) \|$", text.partition("## Faults of other systems")[2], re.MULTILINE)
+    assert rows[0][0] == "what went wrong elsewhere"
+    assert len(rows[1:]) >= 36
+    assert [fault for fault, shown in rows[1:] if not NAMED.search(shown)] == []
+
+
+def test_the_rules_of_the_simulator_are_explained() -> None:
+    text = (ROOT / "docs/testing.md").read_text(encoding="utf-8").partition("## The rules")[2]
+    explained = set(re.findall(r"^\| `([a-z-]+)` \|", text, re.MULTILINE))
+    checks = [*ROOT.glob("tests/simulation/*.py"), *ROOT.glob("zbroker/testing/simulator/*.py")]
+    sources = "\n".join(path.read_text(encoding="utf-8") for path in checks)
+    assert explained
+    assert sorted(name for name in explained if f'"{name}: ' not in sources) == []
+    assert sorted(set(re.findall(r'f"([a-z]+(?:-[a-z]+)+): ', sources)) - explained) == []
 
 
 def exposition() -> bytes:
@@ -67,14 +75,14 @@ def exposition() -> bytes:
 def test_every_metric_is_explained() -> None:
     exposed = set(re.findall(r"^(zbroker_\w+)", exposition().decode(), re.MULTILINE))
     assert {"zbroker_up", "zbroker_peer_linked", "zbroker_dropped_total"} <= exposed
-    text = (ROOT / "docs/operations.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/monitoring.md").read_text(encoding="utf-8")
     explained = set(re.findall(r"`(zbroker_\w+)", text))
     assert exposed == explained
 
 
 def test_every_event_of_the_log_is_explained() -> None:
-    text = (ROOT / "docs/operations.md").read_text(encoding="utf-8")
-    table = text.partition("### What the log says")[2].partition("\n## ")[0]
+    text = (ROOT / "docs/monitoring.md").read_text(encoding="utf-8")
+    table = text.partition("## What the log says")[2].partition("\n## ")[0]
     first = re.findall(r"^\| (`.+?) \|", table, re.MULTILINE)
     explained = {name for cell in first for name in re.findall(r"`(\w+)`", cell)}
     assert explained == set(event_log.EVENTS)

@@ -44,7 +44,6 @@ def undump(block: str) -> bytes:
         data += piece
     return data
 
-
 EXAMPLES = [
     (found[1], int(found[2].replace(",", "")), found[3], undump(found[4]))
     for found in re.finditer(
@@ -63,11 +62,11 @@ def test_the_generated_parts_are_what_the_code_says(generator: ModuleType) -> No
     assert names == {
         "layout", "vectors", "commands", "structures", "pushed", "errors", "limits", "examples", "batches",
     }  # fmt: skip
-    operations = (DOCS / "operations.md").read_text(encoding="utf-8")
-    assert generator.render(operations) == operations, "run python docs/generate.py"
+    manual = "".join((DOCS / name).read_text(encoding="utf-8") for name in ("topics.md", "monitoring.md", "errors.md"))
+    assert generator.render(manual) == manual, "run python docs/generate.py"
     package = generator.PACKAGE.read_text(encoding="utf-8")
     assert generator.render(package) == package, "run python docs/generate.py"
-    assert re.findall(r"<!-- generated: (\w+) -->", operations) == [
+    assert re.findall(r"<!-- generated: (\w+) -->", manual) == [
         "settings",
         "findings",
         "exceptions",

@@ -1,0 +1,205 @@
+"""Every error code, field, setting, event, class, command and flag that the prose has in backquotes exists.
+
+A page is compared with what its readers can use. A private name of the source does not count on a page for users, and
+only names on the wire count in the protocol, so a renaming that hits the prose is noticed.
+"""
+
+from __future__ import annotations
+
+import ast
+import builtins
+import importlib
+import inspect
+import re
+import tomllib
+from collections.abc import Iterator
+from functools import cache
+from keyword import kwlist
+from pathlib import Path
+
+import click
+import msgspec
+import pytest
+
+from zbroker import errors, topics
+from zbroker.cli.root import cli
+from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS
+from zbroker.protocol import batch, messages
+
+ROOT = Path(__file__).parents[2]
+PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", ROOT / "examples/README.md"]
+PAGES += sorted(ROOT.glob("docs/*.md"))
+ON_THE_SOURCE = {
+    "CONTRIBUTING.md",
+    "architecture.md",
+    "benchmarks.md",
+    "glossary.md",
+    "performance.md",
+    "replication.md",
+    "testing.md",
+}
+
+NOT_OURS = {}
+"""By page: the names of other programs, and the variables of a page's own examples."""
+
+NOT_PROSE = re.compile(r"^ *```.*?^ *```|<!-- (?:generated|measured):.*?<!-- end -->", re.DOTALL | re.MULTILINE)
+SPAN = re.compile(r"`([^`]+)`")
+NAME = re.compile(r"[@.]?((?:\w+\.)*[A-Za-z_]\w*)(?:$|\(|\[|=|:(?: |$)|\{)")
+INNER = re.compile(r"\b(\w+)=|\[\"(\w+)\"\]")
+FILE = re.compile(r".*\.(?:py|md|ya?ml|json|js|key|pem|toml|cfg|ini|held|sh|txt)$")
+
+
+def spans(text: str) -> list[str]:
+    return [" ".join(span.split()) for span in SPAN.findall(NOT_PROSE.sub("", text))]
+
+
+def names_in(span: str) -> set[str]:
+    """`fsync: always`, `App(name, late=…)`, `details["reason"]` and `Admin.events()` all begin with a name."""
+    found = NAME.match(span)
+    if not found or FILE.match(span):
+        return set()
+    names = {*found[1].split("."), *(keyword or key for keyword, key in INNER.findall(span))}
+    return names | set(re.findall(r"^\w+: ([a-z_]+)$", span))
+
+
+@cache
+def nodes_of(path: Path) -> tuple[ast.AST, ...]:
+    return tuple(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
+
+
+def trees(*patterns: str) -> Iterator[ast.AST]:
+    for pattern in patterns:
+        for path in ROOT.glob(pattern):
+            yield from nodes_of(path)
+
+
+def literals(*patterns: str) -> set[str]:
+    """Strings that are one name: keys of files, events, metrics, kinds, reasons."""
+    constants = (node.value for node in trees(*patterns) if isinstance(node, ast.Constant))
+    return {value for value in constants if isinstance(value, str) and value.isidentifier()}
+
+
+def details() -> set[str]:
+    """The keys of errors' `details`, which are the keywords with which errors are made."""
+    calls = (node for node in trees("zbroker/**/*.py") if isinstance(node, ast.Call))
+    made = (call for call in calls if isinstance(call.func, ast.Name) and call.func.id in vars(errors))
+    return {keyword.arg for call in made for keyword in call.keywords}
+
+
+@cache
+def on_the_wire() -> frozenset[str]:
+    names = {*errors.ERRORS_BY_CODE, *topics.SETTINGS, *(check.code for check in (*CLUSTER_CHECKS, *NODE_CHECKS))}
+    names |= {"op", *details(), *re.findall(r"(?m)^\d+ +\w+ +(\w+)", batch.__doc__)}
+    names |= literals("zbroker/protocol/messages.py", "zbroker/errors.py", "zbroker/topics.py")
+    for kind in vars(messages).values():
+        if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
+            names |= {kind.__name__, *kind.__struct_encode_fields__}
+    return frozenset(names)
+
+
+def public_names() -> dict[str, list[str]]:
+    """The table of docs/api.md: the names that it offers, by module."""
+    found = {}
+    for module, cell in re.findall(r"(?m)^\| `([\w.]+)` \| (.*) \|$", (ROOT / "docs/api.md").read_text("utf-8")):
+        named = re.findall(r"`(\w+)`", cell)
+        found[module] = importlib.import_module(module).__all__ if "__all__" in named else named
+    return found
+
+
+def with_members(thing: object) -> Iterator[str]:
+    """Its public attributes, and its own and its methods' arguments."""
+    members = [name for name in dir(thing) if not name.startswith("_")] if isinstance(thing, type) else []
+    yield from members
+    for base in getattr(thing, "__mro__", ()):
+        yield from inspect.get_annotations(base)
+    for function in (thing, getattr(thing, "__init__", None), *(getattr(thing, name) for name in members)):
+        if inspect.isfunction(function):
+            yield from inspect.signature(function).parameters
+
+
+@cache
+def for_users() -> frozenset[str]:
+    names = {*on_the_wire(), *dir(builtins), *kwlist, "__all__", *literals("zbroker/**/*.py")}
+    names |= {f"zbroker_{name}" for name in literals("zbroker/node/monitoring/metrics.py")}
+    names |= set(tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["optional-dependencies"])
+    for module, offered in public_names().items():
+        names |= {*module.split("."), *offered}
+        for name in offered:
+            names |= set(with_members(getattr(importlib.import_module(module), name)))
+    for words, _ in commands():
+        names |= set(words)
+    return frozenset(names)
+
+
+@cache
+def in_the_source() -> frozenset[str]:
+    folders = ("zbroker/**/*.py", "bench/**/*.py", "tests/support/*.py", "tests/simulation/*.py", "tests/conftest.py")
+    names = {*for_users(), *literals(*folders)}
+    for folder in folders:
+        names |= {name for path in ROOT.glob(folder) for name in (path.stem, path.parent.name)}
+    for node in trees(*folders):
+        names |= {getattr(node, field, None) for field in ("name", "id", "attr", "arg")}
+    return frozenset(names)
+
+
+def commands(command: click.Command = cli, words: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], set[str]]]:
+    """Each command's words and flags."""
+    yield words, {"--help", *(flag for option in command.params for flag in (*option.opts, *option.secondary_opts))}
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            yield from commands(command.get_command(context, name), (*words, name))
+
+
+def is_command(span: str) -> bool:
+    """Whether `zbroker topic move sales --wait` names a command, and only flags that it has."""
+    known = dict(commands())
+    typed = span.split()[1:]
+    words = max((words for words in known if tuple(typed[: len(words)]) == words), key=len)
+    rest = typed[len(words) :]
+    is_group = any(other[:-1] == words for other in known if other)
+    if is_group and rest and re.fullmatch(r"[a-z][a-z-]*", rest[0]):
+        return False
+    return set(re.findall(r"(?<![\w-])--[a-z-]+", " ".join(rest))) <= known[words]
+
+
+def unknown_in(page: str, text: str) -> list[str]:
+    known = on_the_wire() if page == "protocol.md" else in_the_source() if page in ON_THE_SOURCE else for_users()
+    flags = set().union(*(flags for _, flags in commands()))
+    unknown = set()
+    for span in spans(text):
+        if span.startswith("zbroker "):
+            unknown |= set() if is_command(span) else {span}
+        elif span.startswith("--") and page not in ON_THE_SOURCE:
+            unknown |= set(re.findall(r"--[a-z-]+", span)) - flags
+        elif not span.startswith(("test_", "zbroker_app_")):  # other tests look for these
+            unknown |= names_in(span) - known
+    return sorted(unknown - set(NOT_OURS.get(page, "").split()))
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_what_the_prose_names_exists(page: Path) -> None:
+    assert unknown_in(page.name, page.read_text(encoding="utf-8")) == []
+
+
+@pytest.mark.parametrize(
+    ("page", "right", "wrong", "found"),
+    [
+        ("protocol.md", "too_large", "record_too_large", "record_too_large"),
+        ("protocol.md", "max_frame_bytes", "frame_max", "frame_max"),
+        ("protocol.md", "max_in_flight", "in_flight_max", "in_flight_max"),
+        ("protocol.md", "max_wait", "linger_ms", "linger_ms"),
+        ("monitoring.md", "node_fenced", "no_majority", "no_majority"),
+        ("topics.md", "fsync: always", "fsync: sometimes", "sometimes"),
+        ("clients.md", "Producer(linger_ms=0)", "Producer(linger_time=0)", "linger_time"),
+        ("clients.md", 'details["accepted"]', 'details["taken_in"]', "taken_in"),
+        ("clients.md", "BufferFull", "DirectSender", "DirectSender"),
+        ("cluster.md", "zbroker topic move t --wait", "zbroker topic move t --watch", "zbroker topic move t --watch"),
+        ("cluster.md", "zbroker cluster drain n", "zbroker cluster empty n", "zbroker cluster empty n"),
+        ("cluster.md", "--undo", "--redo", "--redo"),
+        ("architecture.md", "Leader.send_ahead", "Leader.send_before", "send_before"),
+    ],
+)
+def test_a_wrong_name_is_found(page: str, right: str, wrong: str, found: str) -> None:
+    assert unknown_in(page, f"See `{right}`.") == []
+    assert unknown_in(page, f"See `{wrong}`.") == [found]
