@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import builtins
+import dis
 import importlib
 import inspect
 import re
@@ -23,6 +24,7 @@ import pytest
 
 from zbroker import errors, topics
 from zbroker.cli.root import cli
+from zbroker.kafka.errors import Code
 from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS
 from zbroker.protocol import batch, messages
 
@@ -39,7 +41,30 @@ ON_THE_SOURCE = {
     "testing.md",
 }
 
-NOT_OURS = {}
+NOT_OURS = {
+    "CONTRIBUTING.md": "imports librdkafka spark",
+    "clients.md": "asyncio.timeout datetime monkey.patch_all os._exit thread timedelta",
+    "console.md": "auto HttpOnly SameSite",
+    "docker.md": "logging network_mode ports stop_grace_period volumes",
+    "groups.md": "SuccessExitStatus",
+    "kafka.md": """
+        __consumer_offsets _UNSUPPORTED_FEATURE Balancer batch.size bootstrap.servers Conn CRC32Balancer
+        deleteTopicRecords DeliveryGuarantee.AT_LEAST_ONCE DNS EXACTLY_ONCE exactly_once_v2 fromBeginning
+        heartbeat.interval.ms partitioner read_committed resetOffsets SASL_PLAINTEXT security.protocol setOffsets
+        socket.timeout.ms topic.heartbeat.prefix transactional.id TransactionalIdAuthorizationException
+        UnsupportedVersionException
+    """,
+    "monitoring.md": "LimitNOFILE local",
+    "performance.md": "sync_interval",
+    "protocol.md": """
+        array bin bool float generated int map nil str t1 t10 true
+        ZMQ_IDENTITY ZMQ_LINGER ZMQ_ROUTING_ID ZMQ_ZAP_DOMAIN ZMQ_ZAP_ENFORCE_DOMAIN
+    """,
+    "replication.md": "nil",
+    "running.md": "copytruncate Environment nohup Restart setsid",
+    "security.md": "export lab2.x Lab2.X ZMQ_CURVE_PUBLICKEY ZMQ_CURVE_SECRETKEY ZMQ_CURVE_SERVERKEY",
+    "streams.md": "ann datetime Struct",
+}
 """By page: the names of other programs, and the variables of a page's own examples."""
 
 NOT_PROSE = re.compile(r"^ *```.*?^ *```|<!-- (?:generated|measured):.*?<!-- end -->", re.DOTALL | re.MULTILINE)
@@ -53,12 +78,16 @@ def spans(text: str) -> list[str]:
     return [" ".join(span.split()) for span in SPAN.findall(NOT_PROSE.sub("", text))]
 
 
-def names_in(span: str) -> set[str]:
-    """`fsync: always`, `App(name, late=…)`, `details["reason"]` and `Admin.events()` all begin with a name."""
+def names_in(span: str, whole: frozenset[str]) -> set[str]:
+    """`fsync: always`, `App(name, late=…)`, `details["reason"]` and `Admin.events()` all begin with a name.
+
+    A dotted name that is not among the `whole` ones is checked part by part.
+    """
     found = NAME.match(span)
     if not found or FILE.match(span):
         return set()
-    names = {*found[1].split("."), *(keyword or key for keyword, key in INNER.findall(span))}
+    names = {found[1]} if found[1] in whole else set(found[1].split("."))
+    names |= {keyword or key for keyword, key in INNER.findall(span)}
     return names | set(re.findall(r"^\w+: ([a-z_]+)$", span))
 
 
@@ -76,7 +105,7 @@ def trees(*patterns: str) -> Iterator[ast.AST]:
 def literals(*patterns: str) -> set[str]:
     """Strings that are one name: keys of files, events, metrics, kinds, reasons."""
     constants = (node.value for node in trees(*patterns) if isinstance(node, ast.Constant))
-    return {value for value in constants if isinstance(value, str) and value.isidentifier()}
+    return {value for value in constants if isinstance(value, str) and value.replace(".", "_").isidentifier()}
 
 
 def details() -> set[str]:
@@ -114,6 +143,8 @@ def with_members(thing: object) -> Iterator[str]:
         yield from inspect.get_annotations(base)
     for function in (thing, getattr(thing, "__init__", None), *(getattr(thing, name) for name in members)):
         if inspect.isfunction(function):
+            stored = (step.argval for step in dis.get_instructions(function) if step.opname == "STORE_ATTR")
+            yield from (name for name in stored if not name.startswith("_"))
             yield from inspect.signature(function).parameters
 
 
@@ -122,6 +153,7 @@ def for_users() -> frozenset[str]:
     names = {*on_the_wire(), *dir(builtins), *kwlist, "__all__", *literals("zbroker/**/*.py")}
     names |= {f"zbroker_{name}" for name in literals("zbroker/node/monitoring/metrics.py")}
     names |= set(tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["optional-dependencies"])
+    names |= set(Code.__members__)
     for module, offered in public_names().items():
         names |= {*module.split("."), *offered}
         for name in offered:
@@ -165,6 +197,7 @@ def is_command(span: str) -> bool:
 
 def unknown_in(page: str, text: str) -> list[str]:
     known = on_the_wire() if page == "protocol.md" else in_the_source() if page in ON_THE_SOURCE else for_users()
+    known |= set(NOT_OURS.get(page, "").split())
     flags = set().union(*(flags for _, flags in commands()))
     unknown = set()
     for span in spans(text):
@@ -172,9 +205,9 @@ def unknown_in(page: str, text: str) -> list[str]:
             unknown |= set() if is_command(span) else {span}
         elif span.startswith("--") and page not in ON_THE_SOURCE:
             unknown |= set(re.findall(r"--[a-z-]+", span)) - flags
-        elif not span.startswith(("test_", "zbroker_app_")):  # other tests look for these
-            unknown |= names_in(span) - known
-    return sorted(unknown - set(NOT_OURS.get(page, "").split()))
+        elif not span.startswith(("test_", "zbroker_app_", "zbroker_partition_")):  # other tests look for these
+            unknown |= names_in(span, known) - known
+    return sorted(unknown)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
