@@ -24,8 +24,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-
 from support import tree
+
 from zbroker.testing.nodes import free_ports, wait_for
 
 ROOT = Path(__file__).parents[2]

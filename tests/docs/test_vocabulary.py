@@ -70,7 +70,7 @@ NOT_OURS = {
 NOT_PROSE = re.compile(r"^ *```.*?^ *```|<!-- (?:generated|measured):.*?<!-- end -->", re.DOTALL | re.MULTILINE)
 SPAN = re.compile(r"`([^`]+)`")
 NAME = re.compile(r"[@.]?((?:\w+\.)*[A-Za-z_]\w*)(?:$|\(|\[|=|:(?: |$)|\{)")
-INNER = re.compile(r"\b(\w+)=|\[\"(\w+)\"\]")
+INNER = re.compile(r"(?<![\w.])(\w+)=|\[\"(\w+)\"\]")
 FILE = re.compile(r".*\.(?:py|md|ya?ml|json|js|key|pem|toml|cfg|ini|held|sh|txt)$")
 
 

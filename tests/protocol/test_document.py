@@ -44,6 +44,7 @@ def undump(block: str) -> bytes:
         data += piece
     return data
 
+
 EXAMPLES = [
     (found[1], int(found[2].replace(",", "")), found[3], undump(found[4]))
     for found in re.finditer(
