@@ -8,6 +8,7 @@ recognises them when they are repeated.
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import islice
 
 import msgspec
 
@@ -46,6 +47,7 @@ class AdminRequest(msgspec.Struct, frozen=True):
         body: the frame behind the request's head, such as whole batches.
         on_body: called with the frame behind the reply's head, before the request ends.
         after_version: holds the request back while the metadata have this version, for half of its time at most.
+        updates_metadata: whether metadata in the reply become the client's.
     """
 
     message: messages.Request
@@ -55,6 +57,7 @@ class AdminRequest(msgspec.Struct, frozen=True):
     body: Body = None
     on_body: Callable[[Body], None] | None = None
     after_version: int | None = None
+    updates_metadata: bool = True
 
 
 class _HeldRequest(msgspec.Struct, frozen=True):
@@ -65,10 +68,13 @@ class _HeldRequest(msgspec.Struct, frozen=True):
 
 
 class AdminRequests(LoopHandler):
-    """The core of one admin client."""
+    """The core of one admin client. It remembers the coordinators of up to `groups_kept` groups between requests."""
 
-    def __init__(self, network: NetworkClient, metadata: MetadataCache, random: Callable[[], float]) -> None:
+    def __init__(
+        self, network: NetworkClient, metadata: MetadataCache, random: Callable[[], float], groups_kept: int = 0
+    ) -> None:
         super().__init__(network, metadata)
+        self._groups_kept = groups_kept
         self._requests: dict[RoutedRequest, None] = {}
         self._coordinators: dict[str, CoordinatorLocator] = {}
         self._held: list[_HeldRequest] = []
@@ -89,7 +95,7 @@ class AdminRequests(LoopHandler):
             del self._requests[routed]
             if request.on_body is not None:
                 request.on_body(routed.reply_body)
-            if isinstance(outcome, messages.MetadataReply):
+            if isinstance(outcome, messages.MetadataReply) and request.updates_metadata:
                 self.metadata.update(outcome, at)
             on_complete(outcome)
 
@@ -108,11 +114,10 @@ class AdminRequests(LoopHandler):
             return OneNode(self.metadata, target, include_unidentified=isinstance(message, messages.Status))
         if isinstance(target, TopicPartition):
             return PartitionLeader(self.metadata, target.topic, target.partition, now)
-        coordinator = self._coordinators.get(target.group)
-        if coordinator is None:
-            coordinator = self._coordinators[target.group] = CoordinatorLocator(
-                target.group, self.network, self.metadata, self._random
-            )
+        coordinator = self._coordinators.pop(target.group, None)
+        if coordinator is None or coordinator.fatal_error is not None:
+            coordinator = CoordinatorLocator(target.group, self.network, self.metadata, self._random)
+        self._coordinators[target.group] = coordinator  # the one that was used last comes last
         return coordinator
 
     def _check_of(self, message: messages.Request, target: Target) -> Callable[[messages.Reply], ZBrokerError | None]:
@@ -138,12 +143,12 @@ class AdminRequests(LoopHandler):
                 self._held.remove(held)
                 released = msgspec.structs.replace(held.request, after_version=None)
                 self.submit(released, held.on_complete, held.deadline - now, now)
-        routes = {request.route for request in self._requests}
-        for group, coordinator in list(self._coordinators.items()):
-            if coordinator not in routes:
-                coordinator.stop()
-                del self._coordinators[group]
-        wake_at = [coordinator.step(now) for coordinator in self._coordinators.values()]
+        in_use = dict.fromkeys(sent.route for sent in self._requests if isinstance(sent.route, CoordinatorLocator))
+        if (surplus := len(self._coordinators) - self._groups_kept) > 0:
+            idle = (group for group, coordinator in self._coordinators.items() if coordinator not in in_use)
+            for group in list(islice(idle, surplus)):
+                self._coordinators.pop(group).stop()
+        wake_at = [coordinator.step(now) for coordinator in in_use]
         wake_at += [request.step(now) for request in list(self._requests)]
         wake_at += [held.send_at for held in self._held]
         return min((due for due in wake_at if due is not None), default=None)

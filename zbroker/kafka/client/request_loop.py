@@ -1,7 +1,7 @@
 """The core of the gateway's client, on that client's thread: takes calls to nodes, and hands back what arrives.
 
 Batches and fetches go to their partition's leader once, in order, as far as the node takes more requests. Kafka's
-clients repeat them, and only they know how. Every other call is a `RoutedRequest`.
+clients repeat them, and only they know how. Every other call is an `AdminRequest`.
 """
 
 from __future__ import annotations
@@ -11,9 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from zbroker.client.admin.requests import CHANGE_HEDGE_DELAY
-from zbroker.client.network.backoff import RetryBackoff
-from zbroker.client.network.coordinator_locator import CoordinatorLocator
+from zbroker.client.admin.requests import AdminRequest, AdminRequests, GroupCoordinator, Target
 from zbroker.client.network.loop_handler import LoopHandler
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import (
@@ -23,8 +21,6 @@ from zbroker.client.network.network_client import (
     ReplyOrError,
     SubjectSubscription,
 )
-from zbroker.client.network.routed_request import HEDGE_DELAY, Route, RoutedRequest
-from zbroker.client.network.routes import AnyNode, OneNode
 from zbroker.errors import InvalidRequest, NotLeader, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.frames import HEAD_MAX, encode, subject
@@ -95,8 +91,7 @@ class RequestLoop(LoopHandler):
         self._events: list[Event] = []
         self._queued: dict[Address, deque[Call]] = {}
         self._in_flight: dict[InFlightRequest, Call] = {}
-        self._routed: dict[RoutedRequest, None] = {}
-        self._locators: dict[str, CoordinatorLocator] = {}
+        self._routed = AdminRequests(network, self.metadata, random.random, groups_kept=LOCATORS_MAX)
         self._subscribed: dict[Partition, Address | None] = {}
         self._seen_updates = 0
 
@@ -133,11 +128,7 @@ class RequestLoop(LoopHandler):
                     address, call.message, self._on_reply, now=now, timeout=SILENCE_MAX, body=call.body
                 )
                 self._in_flight[sent] = call
-        if not self._routed:
-            return None
-        due = [request.route.step(now) for request in self._routed if isinstance(request.route, CoordinatorLocator)]
-        due += [request.step(now) for request in list(self._routed)]
-        return min((at for at in due if at is not None), default=None)
+        return self._routed.step(now)
 
     def after_step(self) -> None:
         if self._events:
@@ -175,35 +166,17 @@ class RequestLoop(LoopHandler):
 
     def _route(self, call: Call, now: float) -> None:
         message = call.message
-
         if len(encode(message)) > HEAD_MAX - ID_BYTES:  # the node's refusal would not say which request it means
             self._events.append(Completed(call.token, InvalidRequest("the request is too large for a node"), None))
             return
+        has_all_topics = isinstance(message, messages.Metadata) and message.topics is None
+        request = AdminRequest(message, self._target_of(call), timeout=SILENCE_MAX, updates_metadata=has_all_topics)
+        self._routed.submit(
+            request, lambda outcome: self._events.append(Completed(call.token, outcome, None)), call.timeout, now
+        )
 
-        def completed(outcome: ReplyOrError, at: float) -> None:
-            del self._routed[request]
-            if isinstance(outcome, messages.MetadataReply) and getattr(message, "topics", ()) is None:
-                self.metadata.update(outcome, at)
-            self._events.append(Completed(call.token, outcome, None))
-
-        request = RoutedRequest(
-            message, self._route_of(call), self.network, RetryBackoff(random.random), completed, now=now,
-            deadline=now + call.timeout, attempt_timeout=SILENCE_MAX,
-            hedge_delay=CHANGE_HEDGE_DELAY if hasattr(message, "request_id") else HEDGE_DELAY,
-            check=self.metadata.check_reply if isinstance(message, messages.Metadata) else lambda _reply: None,
-        )  # fmt: skip
-        self._routed[request] = None
-
-    def _route_of(self, call: Call) -> Route:
+    def _target_of(self, call: Call) -> Target:
         if isinstance(call.target, str) and call.target in self.metadata.nodes:
-            return OneNode(self.metadata, self.metadata.nodes[call.target])
+            return self.metadata.nodes[call.target]
         group = getattr(call.message, "group", None)
-        if group is None or isinstance(call.message, messages.FindCoordinator):
-            return AnyNode(self.metadata, controller_first=True)
-        locator = self._locators.pop(group, None)
-        if locator is None or locator.fatal_error is not None:
-            locator = CoordinatorLocator(group, self.network, self.metadata, random.random)
-        self._locators[group] = locator
-        if len(self._locators) > LOCATORS_MAX:
-            del self._locators[next(iter(self._locators))]
-        return locator
+        return None if group is None or isinstance(call.message, messages.FindCoordinator) else GroupCoordinator(group)
