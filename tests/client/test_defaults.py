@@ -74,3 +74,11 @@ def test_deleted_records_are_no_lag(node):
         admin.delete_records("t", 0, 70)
         assert admin.describe_group("g").lag == 30
         assert [group.lag for group in admin.overview(groups=True).groups] == [30]
+
+
+def test_internal_topics_are_listed_if_asked_for(node):
+    with Admin(node.servers) as admin:
+        admin.create_topic("t")
+        admin.reset_group("g", 0, topics=["t"])
+        assert [topic.name for topic in admin.topics()] == ["t"]
+        assert [topic.name for topic in admin.topics(internal=True)] == ["__groups", "t"]

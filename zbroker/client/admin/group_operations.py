@@ -33,6 +33,7 @@ from zbroker.errors import (
     error_from_code,
 )
 from zbroker.protocol import messages
+from zbroker.security.rights import forbidden
 from zbroker.topics import GROUPS_TOPIC
 
 ResetTarget = (
@@ -172,6 +173,9 @@ def _select_partitions(
     if not names:
         raise InvalidRequest("the group has committed nothing: name the topics to set offsets in")
     reply = yield from metadata(list(names))
+    for refused in reply.topics:
+        if refused.error == Forbidden.code:
+            raise forbidden(reply.user, "read", refused.name)
     counts = {topic.name: topic for topic in reply.topics if topic.error is None}
     found: dict[TopicPartition, str] = {}
     for one in wanted:

@@ -132,7 +132,7 @@ def delete_topic(name: str) -> Operation[None]:
 
 def topics(internal: bool) -> Operation[list[TopicDescription]]:
     """See `Admin.topics`."""
-    reply = yield from metadata(None)
+    reply = yield from ask(messages.Metadata(include_internal=internal), messages.MetadataReply)
     return [
         describe(topic, {})
         for topic in sorted(reply.topics, key=lambda topic: topic.name)
