@@ -48,9 +48,10 @@ def seen(servers: str) -> list[tuple[bytes | None, bytes | None]]:
         return [(record.key, record.value) for record in consumer]
 
 
+@pytest.mark.processes
 def test_the_benchmark_with_few_records() -> None:
     command = [
-        sys.executable, "-m", "bench.compaction", "--records", "60000", "--keys", "500",
+        sys.executable, "-m", "bench.probes.compaction", "--records", "60000", "--keys", "500",
         "--segment", "262144", "--before", "0.5",
     ]  # fmt: skip
     told = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=100)

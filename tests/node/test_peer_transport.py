@@ -491,7 +491,7 @@ def test_a_sender_that_dies_with_unread_messages_does_not_crash_the_receiver(
     ports: tuple[int, int],
 ) -> None:
     receiver = (
-        f"import linkends, sys\nend = linkends.End({ports[1]}, {{}})\n"
+        f"import sys\nfrom support import linkends\nend = linkends.End({ports[1]}, {{}})\n"
         "print('listening', flush=True)\n"
         "while not end.zap.answer_requests(1): end.zap.socket.poll()\n"
         "sys.stdin.readline()\n"

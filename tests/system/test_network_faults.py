@@ -23,7 +23,7 @@ CLIENTS = ("client1", "client2")
 REPLACED_WITHIN = 6.0
 """Seconds, at default settings, from a pulled cable to the first record that another leader acknowledged.
 
-A busy machine's: it tells a missed heartbeat from the system's own time limits. `bench/failover.py` measures.
+A busy machine's: it tells a missed heartbeat from the system's own time limits. `bench/probes/failover.py` measures.
 """
 
 STILL_COMING = 0.5
