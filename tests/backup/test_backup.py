@@ -74,6 +74,7 @@ def run(node: NodeProcess, *arguments: str, **settings: Any) -> subprocess.Compl
 # What comes back ---
 
 
+@pytest.mark.smoke
 def test_everything_comes_back_as_it_was(source: NodeProcess, target: NodeProcess, saved: Path) -> None:
     create(source, "sales", partitions=3, retention="forever", fsync="interval")
     create(source, "appended", timestamp="append")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+import pytest
 from broker.simulated_node import SimulatedNode
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -47,6 +48,7 @@ KINDS = [
 
 @settings(max_examples=80, deadline=None)
 @given(asked=st.lists(st.one_of(*map(any_of, KINDS)), max_size=8))
+@pytest.mark.slow
 def test_every_request_is_answered_once_and_nobody_stops(asked: list[dict[str, Any]]) -> None:
     simulated = SimulatedNode()
     simulated.start()

@@ -13,8 +13,6 @@ from support.seeds import seeds
 
 from zbroker.protocol.messages import ErrorReply, Fetch, InitProducerId, Produce
 
-pytestmark = pytest.mark.slow  # the same decisions on every Python
-
 SEEDS = 120
 STEPS = 250
 

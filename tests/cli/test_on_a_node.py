@@ -131,6 +131,7 @@ def test_bytes_are_untouched(server: NodeProcess, topic: str) -> None:
     assert out == b"".join(value + b"\n" for value in values)
 
 
+@pytest.mark.smoke
 def test_a_round_trip_through_json_is_exact(server: NodeProcess, topic: str) -> None:
     records = [
         {"key": None, "value": None, "headers": [], "timestamp": 5, "partition": 0},

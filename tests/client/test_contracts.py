@@ -72,6 +72,7 @@ def test_a_producer_that_sends_once_and_closes(topic: NodeProcess) -> None:
         producer.send("sales", b"3")
 
 
+@pytest.mark.smoke
 def test_a_program_that_ends_without_closing(topic: NodeProcess) -> None:
     script = f"""
         from zbroker import Producer

@@ -39,6 +39,7 @@ def test_64_bit_numbers_are_not_rounded(visitor: Visitor, producer: Producer, to
     assert (record["row"]["key"]["text"], record["row"]["offset"]) == ("[9223372036854775807]", "0")
 
 
+@pytest.mark.smoke
 def test_each_seek_and_each_page(visitor: Visitor, admin: Admin, producer: Producer, topic: str) -> None:
     admin.alter_topic(topic, partitions=3)
     fill(producer, topic, range(500))
@@ -69,6 +70,7 @@ def test_a_search_reads_the_keys_partition_and_says_so(
     assert values(visitor.page(topic, contains="unit=EUR")) == [-1]
 
 
+@pytest.mark.smoke
 def test_a_filter_is_data(visitor: Visitor, producer: Producer, topic: str) -> None:
     """Kafka UI ran its filters as scripts (CVE-2023-52251)."""
     texts = ["(a+)+$", ".*", "__import__('os')._exit(1)"]

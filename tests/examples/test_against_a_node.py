@@ -284,6 +284,7 @@ def test_both_languages_share_a_topic(
 
 
 @pytest.mark.keyless("the shortest example takes no key")
+@pytest.mark.smoke
 def test_the_bare_client(node: NodeProcess) -> None:
     with RawClient(node.servers) as client:
         client.create_topic("bare")

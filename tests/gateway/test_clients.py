@@ -25,6 +25,7 @@ RECORDS = [
 
 
 @pytest.mark.parametrize("codec", ["none", "gzip", "snappy", "lz4", "zstd"])
+@pytest.mark.smoke
 def test_what_librdkafka_writes_is_read_natively(node, topic, codec):
     producer = confluent_kafka.Producer(rdkafka(node.kafka, node.key, compression_type=codec, enable_idempotence=True))
     for key, value, headers, time in RECORDS:
@@ -91,6 +92,7 @@ def both_views(node, admin, group):
     return ours, {each.member_id: [one.partition for one in each.assignment.topic_partitions] for each in members}
 
 
+@pytest.mark.smoke
 def test_a_native_consumer_and_one_of_librdkafka_share_a_group(node, admin, raw, topic):
     with (
         member(node.kafka, node.key, topic, topic, group_protocol="consumer") as theirs,

@@ -11,20 +11,18 @@ import pytest
 from log.histories import History
 from support.seeds import seeds
 
-pytestmark = pytest.mark.slow  # the same decisions on every Python
-
 CHOSEN = os.environ.get("ZBROKER_SEED")
 ROUNDS = int(os.environ.get("ZBROKER_ROUNDS", "1"))
 CHUNKS, SEEDS, STEPS = 20, 75, 60
 
 
-@pytest.mark.parametrize("chunk", seeds(1 if CHOSEN else CHUNKS))
-def test_no_history_loses_what_was_flushed(chunk: int) -> None:
+@pytest.mark.parametrize("seed", seeds(1 if CHOSEN else CHUNKS))
+def test_no_history_loses_what_was_flushed(seed: int) -> None:
     size = SEEDS * ROUNDS
-    for seed in [int(CHOSEN)] if CHOSEN else range(chunk * size, (chunk + 1) * size):
+    for history in [int(CHOSEN)] if CHOSEN else range(seed * size, (seed + 1) * size):
         try:
-            History(seed).run(STEPS)
+            History(history).run(STEPS)
         except BaseException as error:
-            replay = f"ZBROKER_SEED={seed} python -m pytest -x tests/log/test_crashes.py"
+            replay = f"ZBROKER_SEED={history} python -m pytest -x tests/log/test_crashes.py"
             error.add_note(f"replay: {replay}")
             raise

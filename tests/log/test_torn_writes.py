@@ -293,6 +293,7 @@ def test_what_is_read_while_the_log_is_cut_is_not_taken_for_damage(simulated: Wo
     assert world.log.damaged == []
 
 
+@pytest.mark.slow
 def test_wherever_the_power_goes_in_a_truncation_nothing_is_damaged(simulated: World) -> None:
     """The system may have cleared the rest of a page where the file is to end, and not have cut the file yet."""
     for seed in range(40):

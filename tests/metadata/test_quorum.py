@@ -87,7 +87,6 @@ def history(seed: int, steps: int = 500) -> QuorumSimulation:
     return world
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(SEEDS))
 def test_what_raft_promises(seed: int) -> None:
     world = history(seed)

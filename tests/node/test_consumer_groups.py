@@ -140,6 +140,7 @@ def test_a_held_heartbeat_is_answered_when_there_is_news(shared: NodeProcess, to
     second.close()
 
 
+@pytest.mark.smoke
 def test_positions_survive_kill_9_and_the_member_goes_on(tmp_path: Path) -> None:
     with running_node(tmp_path) as node:
         with RawClient(node.servers) as client:

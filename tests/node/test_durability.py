@@ -87,6 +87,7 @@ def test_acknowledged_records_survive_kills_and_retries_make_no_duplicates(
     assert all(records[offset] == values[number] for number, offset in acknowledged.items())
 
 
+@pytest.mark.smoke
 def test_topics_and_settings_survive_a_kill(node: NodeProcess) -> None:
     with RawClient(node.servers) as client:
         first = client.create_topic("kept", partitions=3, retention="1h")

@@ -30,6 +30,7 @@ def decode(kind: type, data: bytes) -> Any:
 
 @pytest.mark.parametrize("kind", EVERY, ids=lambda kind: kind.__name__)
 @given(data=st.data())
+@pytest.mark.slow
 def test_every_message_makes_the_round_trip(kind: type, data: st.DataObject) -> None:
     sent = data.draw(message(kind))
     wire = frames.encode(sent)

@@ -225,7 +225,6 @@ def be_away(world: CompactionSimulation) -> None:
             world.step()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("flushed", [True, False])
 @pytest.mark.parametrize("seed", [int(CHOSEN)] if CHOSEN else seeds(100))
 def test_no_key_is_lost_and_no_deleted_one_comes_back(seed: int, flushed: bool) -> None:

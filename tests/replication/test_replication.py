@@ -5,8 +5,6 @@ from __future__ import annotations
 import pytest
 from replication.replication_simulation import ReplicationSimulation
 
-pytestmark = pytest.mark.slow  # the same decisions on every Python
-
 SEEDS = 150
 
 

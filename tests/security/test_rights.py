@@ -46,6 +46,7 @@ def test_every_request_type_is_tried_here() -> None:
 
 
 @pytest.mark.parametrize("right", [*RIGHTS, "admin"])
+@pytest.mark.smoke
 def test_without_its_right_a_request_tells_nothing_and_changes_nothing(lab: Lab, right: str) -> None:
     secret, own = lab.topic("secret"), lab.topic("own")
     lab.raw(lab.key).produce(secret, b"1")
@@ -115,6 +116,7 @@ def test_the_readable_part_of_a_pattern_is_exact() -> None:
             )
 
 
+@pytest.mark.smoke
 def test_subscriptions_get_only_what_the_user_may_read(lab: Lab) -> None:
     own, wide = lab.topic("own"), lab.topic("wide.")
     secret = lab.topic(own)

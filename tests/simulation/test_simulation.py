@@ -17,8 +17,6 @@ from support.seeds import seeds
 
 from zbroker.testing.simulator.cluster import SimulatedCluster
 
-pytestmark = pytest.mark.slow  # the same decisions on every Python
-
 SEEDS = 2
 """Of each profile: whoever changes what is decided here runs hundreds, by the command above."""
 
@@ -39,6 +37,7 @@ def test_a_cluster_with_keys_serves_a_user_with_few_rights() -> None:
         assert not machine.broker.authorizer.user_of(simulation.producers[0].key).admin
 
 
+@pytest.mark.slow
 def test_every_check_is_made_and_every_outcome_is_met() -> None:
     """A check that never runs finds nothing."""
     checks: dict[str, int] = {}
@@ -87,6 +86,7 @@ for seed, profile in ((1, "storm"), (3, "churn")):
 """
 
 
+@pytest.mark.slow
 def test_a_seed_is_the_same_run_under_any_hash_seed() -> None:
     found = set()
     for hash_seed in ("0", "4242"):

@@ -14,8 +14,6 @@ from zbroker.streams.task.commit_log import CommitLog
 from zbroker.streams.task.outbox import Outbox
 from zbroker.streams.task.task import Task
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize(("profile", "seed"), [("mixed", 0), ("storm", 1), ("moves", 2)])
 def test_each_result_is_written_once_whatever_happens(profile: str, seed: int) -> None:
@@ -55,6 +53,7 @@ def send_outputs_under_a_new_identity(patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     "mistake", [send_outputs_before_the_commit, leave_the_fence_out, send_outputs_under_a_new_identity]
 )
+@pytest.mark.slow
 def test_a_mistake_is_noticed(mistake: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     mistake(monkeypatch)
     runs = (simulate(seed, "process", streams=True, nodes=1).problems for seed in range(30))

@@ -111,6 +111,7 @@ def test_scaling_up_and_down_under_load_repeats_nothing(deployment: Deployment) 
     assert deployment.values() == numbered(sending.result(), 10)
 
 
+@pytest.mark.smoke
 def test_two_apps_on_the_same_topics_do_not_fence_each_other(deployment: Deployment) -> None:
     """robinhood/faust #367"""
     deployment.create("in", "out")

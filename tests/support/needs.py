@@ -22,12 +22,18 @@ TESTS = Path(__file__).parents[1]
 STARTERS = frozenset({"NodeProcess", "ClusterProcesses", "LanCluster", "running_node"})
 """What `zbroker.testing` starts real nodes with."""
 
+_first_seeds: dict[object, object] = {}
+
 
 def mark(item: pytest.Function) -> None:
-    """Adds `processes` and `tools` where they are due, and has the tests of the docs run by plain `tox`."""
+    """Adds `processes` and `tools` where they are due. Plain `tox` gets the docs, and one seed of each history."""
     fixtures = [definitions[-1].func for definitions in item._fixtureinfo.name2fixturedefs.values()]
     for marker in frozenset().union(*map(needs, (item.function, *fixtures))):
         item.add_marker(marker)
+    if hasattr(item, "callspec") and "seed" in item.callspec.params:
+        seed = item.callspec.params["seed"]
+        if _first_seeds.setdefault(item.function, seed) != seed:
+            item.add_marker("slow")
     if item.path.is_relative_to(TESTS / "docs") and not item.get_closest_marker("tools"):
         item.add_marker("smoke")
         item.add_marker("processes")  # a page's commands are in no code

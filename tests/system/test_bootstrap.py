@@ -9,6 +9,7 @@ from zbroker.testing.simulator.cluster import SimulatedCluster
 
 
 @pytest.mark.parametrize("first", range(0, 120, 40))
+@pytest.mark.slow
 def test_every_voter_knows_the_voters(first: int) -> None:
     """Also the voter that heard of the new cluster from another voter, before the founder told it."""
     for seed in range(first, first + 40):
@@ -54,6 +55,7 @@ def test_nodes_that_do_not_vote_follow_the_metadata_and_serve() -> None:
 
 @pytest.mark.parametrize("slowness", [1.0, 1000.0])
 @pytest.mark.parametrize("which", ["n1", "n2"])
+@pytest.mark.slow
 def test_an_empty_disk_founds_no_second_cluster(which: str, slowness: float) -> None:
     """Also where the others are heard before it is known that the disk is empty."""
     for seed in range(10):

@@ -29,6 +29,7 @@ def control(scenario: Scenario, machine: Machine, *, wanted: bool) -> None:
 
 
 @pytest.mark.parametrize("controls", [True, False])
+@pytest.mark.slow
 def test_others_lead_for_a_node_whose_disk_stalls(controls: bool) -> None:
     scenario = Scenario()
     leader = scenario.leader

@@ -115,6 +115,7 @@ def test_kills_that_chase_the_leader(cluster: ClusterProcesses) -> None:
         assert work.not_acknowledged() == []
 
 
+@pytest.mark.smoke
 def test_the_leader_and_then_its_successor_are_killed(cluster: ClusterProcesses) -> None:
     """One node of three is left: it takes nothing, and loses nothing; with the others back all goes on."""
     topic = create(cluster, "t")
@@ -133,6 +134,7 @@ def test_the_leader_and_then_its_successor_are_killed(cluster: ClusterProcesses)
         assert work.not_acknowledged() == []
 
 
+@pytest.mark.smoke
 def test_all_nodes_are_killed_at_the_same_instant(cluster: ClusterProcesses) -> None:
     topic = create(cluster, "t", partitions=2)
     with working(cluster.servers, topic, partitions=2) as work:

@@ -51,6 +51,7 @@ def test_a_leader_is_killed_and_comes_back(tmp_path: Path) -> None:
     assert gone(ended)
 
 
+@pytest.mark.smoke
 def test_a_frozen_leader_is_replaced_and_thaws(tmp_path: Path) -> None:
     with ClusterProcesses(tmp_path, session_timeout="600ms") as cluster:
         cluster.admin.create_topic("sales")

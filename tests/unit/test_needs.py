@@ -55,3 +55,9 @@ def test_a_missing_tool_fails_only_the_full_run(monkeypatch, everything, outcome
     monkeypatch.setenv("ZBROKER_TEST_ALL", everything)
     with pytest.raises(outcome, match="no-such-program is not installed"):
         need("no-such-program")
+
+
+@pytest.mark.parametrize("profile", ["calm", "storm"])
+@pytest.mark.parametrize("seed", [7, 8])
+def test_all_seeds_but_the_first_are_slow(seed, profile, request):
+    assert bool(request.node.get_closest_marker("slow")) is (seed == 8)

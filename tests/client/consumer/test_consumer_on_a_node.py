@@ -105,6 +105,7 @@ def test_in_the_middle_of_a_full_speed_run_with_a_socket_that_drops(node: NodePr
     assert sum(first.values()) + len(found) == records
 
 
+@pytest.mark.smoke
 def test_a_consumer_outlives_its_node(node: NodeProcess) -> None:
     create(node)
     with (

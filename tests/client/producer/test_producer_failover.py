@@ -23,8 +23,6 @@ from zbroker.errors import (
 from zbroker.protocol import messages
 from zbroker.protocol.batch import read_header
 
-pytestmark = pytest.mark.slow  # the same decisions on every Python
-
 
 def started(seed: int = 0, **options: Any) -> tuple[SimCluster, SimProducer]:
     """A cluster and a producer that has sent its first record; n1 leads partition 0."""
@@ -107,6 +105,7 @@ def test_a_leader_that_learns_of_it_last_is_tried_as_soon_as_it_says_that_it_has
     producer.check()
 
 
+@pytest.mark.slow
 def test_without_a_push_the_next_leader_is_found_soon() -> None:
     """Every push is lost: the metadata are asked for, often enough that the median loses 20 ms, and not more often."""
     waits, asked = [], []

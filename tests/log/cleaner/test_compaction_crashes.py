@@ -15,8 +15,6 @@ from zbroker.log import CompactionDone, DuplicateBatch, LogStartMoved
 from zbroker.log.verifier import verify_folder
 from zbroker.testing.simulator.disk import PowerLost
 
-pytestmark = pytest.mark.slow  # the same decisions on every Python
-
 
 def written(seed: int) -> Keyed:
     """A log that was compacted once, and has much that was not, with tombstones whose grace is over."""
@@ -64,6 +62,7 @@ def check(keyed: Keyed, end: int) -> None:
 
 @pytest.mark.parametrize("power", [True, False])
 @pytest.mark.parametrize("crash_after", range(1, operations() + 1))
+@pytest.mark.slow
 def test_a_crash_at_any_step_leaves_a_whole_log(crash_after: int, power: bool) -> None:
     for seed in range(6 if power else 1):
         keyed = written(seed)
@@ -108,6 +107,7 @@ def test_a_crash_of_the_opening_after_the_crash(crash_after: int) -> None:
 
 @pytest.mark.parametrize("name", ["compaction", "checkpoint", "epochs"])
 @pytest.mark.parametrize("crash_after", range(1, operations() + 1))
+@pytest.mark.slow
 def test_a_small_file_is_lost_as_well(crash_after: int, name: str) -> None:
     """Nothing that is acknowledged goes, also where what says what was going on is unreadable."""
     keyed = written(crash_after)
@@ -129,6 +129,7 @@ def test_a_small_file_is_lost_as_well(crash_after: int, name: str) -> None:
     keyed.check()
 
 
+@pytest.mark.slow
 def test_a_failed_flush_ends_the_log_and_the_next_opening_finds_it_whole() -> None:
     total = operations()
     for at in range(total):
@@ -148,7 +149,6 @@ def test_a_failed_flush_ends_the_log_and_the_next_opening_finds_it_whole() -> No
 CHOSEN = os.environ.get("ZBROKER_SEED")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [int(CHOSEN)] if CHOSEN else seeds(150))
 def test_histories(seed: int) -> None:
     """Everything at once, in any order: writes, compactions, moves of the log start, kills and power failures."""

@@ -110,6 +110,7 @@ def test_a_state_of_ten_times_the_memory_is_restored() -> None:
 
 
 @pytest.mark.parametrize("end", ["killed", "killed, and its requests lost", "frozen"])
+@pytest.mark.slow
 def test_a_worker_may_end_at_every_step(end: str) -> None:
     """faust #517, #323, #177"""
     app = window_counter(tumbling("1s", grace="0"), rekey=True)
@@ -269,6 +270,7 @@ def test_no_match_is_said_only_after_window_and_grace_and_is_final() -> None:
     st.sampled_from(["inner", "left"]),
     st.booleans(),
 )
+@pytest.mark.slow
 def test_joins_with_one_sided_windows_and_records_out_of_order(
     steps: list[Any], span: Any, how: str, live: bool
 ) -> None:
