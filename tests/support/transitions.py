@@ -1,6 +1,6 @@
 """State machines whose transition tables stand in their modules' docstrings: every test checks that they keep to them.
 
-A table has the columns `state`, `on`, `next` and `effect`; the first is named after the attribute. `any` stands for
+A table has the columns `state`, `on`, `next` and `effect`. `any` stands for
 every state. A state may always stay the `same`.
 """
 
@@ -39,7 +39,7 @@ def read_table(machine: type) -> dict[str, set[str]]:
         ValueError: there is none, or its columns are out of line.
     """
     lines = (sys.modules[machine.__module__].__doc__ or "").splitlines()
-    head = next((at for at, line in enumerate(lines) if re.match(r"(state|life) +on +next +effect", line)), None)
+    head = next((at for at, line in enumerate(lines) if re.match(r"state +on +next +effect", line)), None)
     if head is None:
         raise ValueError(f"{machine.__module__} has no transition table")
     columns = [match.span() for match in re.finditer("=+", lines[head - 1])]
@@ -60,12 +60,12 @@ class CheckedState:
     Reading the attribute costs nothing: without `__get__`, Python takes it from the instance.
     """
 
-    def __init__(self, machine: type, attribute: str = "state") -> None:
-        self._name, self._table, self._attribute = machine.__name__, read_table(machine), attribute
+    def __init__(self, machine: type) -> None:
+        self._name, self._table = machine.__name__, read_table(machine)
 
     def __set__(self, machine: Any, state: str) -> None:
-        self.check(vars(machine).get(self._attribute, state), state)
-        vars(machine)[self._attribute] = state
+        self.check(vars(machine).get("state", state), state)
+        vars(machine)["state"] = state
 
     def check(self, before: str, state: str) -> None:
         assert state in self._table, f"{self._name} is {state}, which its transition table does not have"
@@ -78,8 +78,7 @@ class CheckedState:
 def check_transitions() -> None:
     """Has all machines of this process checked from now on."""
     for machine in MACHINES:
-        attribute = "life" if machine is Partition else "state"
-        setattr(machine, attribute, CheckedState(machine, attribute))
+        machine.state = CheckedState(machine)
 
     # The leader's table is about each follower's session. That is a struct, which has slots instead of a dictionary.
     sessions, slot = CheckedState(Leader), vars(FollowerProgress)["state"]

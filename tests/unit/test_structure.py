@@ -79,7 +79,7 @@ def test_a_class_with_many_methods_is_named_with_its_reason() -> None:
 
 def sets_state(node: ast.AST) -> bool:
     match node:
-        case ast.Assign([ast.Attribute(ast.Name("self"), "state" | "_state" | "life")], ast.Constant(str())):
+        case ast.Assign([ast.Attribute(ast.Name("self"), "state" | "_state")], ast.Constant(str())):
             return True
     return False
 

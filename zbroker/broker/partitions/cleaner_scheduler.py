@@ -31,7 +31,7 @@ class CleanerScheduler:
 def _cleanable_ratio(partition: Partition) -> float:
     """How urgently a copy is to be compacted, 0 where it is not."""
     at_work = partition.serves or partition.replica.follower is not None
-    if partition.life != "open" or partition.restoring or not at_work:
+    if partition.state != "open" or partition.restoring or not at_work:
         return 0.0
     return partition.log.cleaner.cleanable_ratio(
         partition.high_watermark, partition.cluster_clock.run_time, partition.replica.everyone_has_below

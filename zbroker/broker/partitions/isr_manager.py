@@ -34,7 +34,7 @@ class IsrManager:
         """
         leader, epoch = partition.leader, partition.replica.epoch
         leadership = (partition.topic_id, partition.number, epoch)
-        if leader is not None and partition.life in ("open", "stopping"):
+        if leader is not None and partition.state in ("open", "stopping"):
             leader_and_isr = partition.replica.leader_and_isr
             wanted = leader.isr_to_propose(eligible, now)
             if wanted is not None:

@@ -6,7 +6,7 @@ Nothing is answered before what the answer promises is true, and nothing is serv
 exposed.
 
 ========= ========================================== ========= =========================================================
-life      on                                         next      effect
+state     on                                         next      effect
 ========= ========================================== ========= =========================================================
 open      a new leader epoch                         open      the replica's role changes; see `replication.replica`
 open      the replica leads                          open      records are taken; read once the watermark is exposed
@@ -70,7 +70,7 @@ from zbroker.replication.leader import Leader, LeaderSettings
 from zbroker.replication.replica import LeaderAndIsr, Replica
 from zbroker.topics import SEGMENT_SIZE_MIN, TopicSettings
 
-Life = Literal["open", "stopping", "closing", "closed", "deleting", "deleted", "failed"]
+State = Literal["open", "stopping", "closing", "closed", "deleting", "deleted", "failed"]
 
 TOPICS_FOLDER = "topics"
 """Where the topics' logs are, under the data folder."""
@@ -183,7 +183,7 @@ class Partition:
         self.clock = clock
         self.watermarks = WatermarkHistory()
         self.settings = settings
-        self.life: Life = "open"
+        self.state: State = "open"
         self.error: ZBrokerError | None = None
         self.log = Log(partition_folder(topic_id, number), log_settings(settings), storage)
         self._node = node
@@ -250,7 +250,7 @@ class Partition:
         """The newest metadata of the partition."""
         self.wake(now)
         self.version = version
-        if self.life == "open":
+        if self.state == "open":
             self.replica.apply_leadership(leader_and_isr, now)
             self._on_replica_changed()
 
@@ -269,28 +269,28 @@ class Partition:
         self.fetch_purgatory.resume_all()
         if self.listener is not None:
             self.listener.stop()
-        if self.life == "open":
-            self.life = "stopping"
+        if self.state == "open":
+            self.state = "stopping"
             self._stop_deadline = now + STOP_MS
         self._close_when_idle()
 
     def delete(self, now: int) -> None:
         """The topic is gone: refuses waiting requests, and closes the log so that its files can go."""
         self.wake(now)
-        self.life = "deleting"
+        self.state = "deleting"
         if self.listener is not None:
             self.listener.stop()
         self._refuse_all(UnknownTopic(f"topic {self.topic!r} was deleted", outcome_unknown=True))
         self._close()
 
     def _close_when_idle(self) -> None:
-        if self.life != "stopping":
+        if self.state != "stopping":
             return
         leader = self.leader
         idle = not (self.produce_purgatory or (leader is not None and leader.uncommitted))
         late = self._stop_deadline is not None and self.now >= self._stop_deadline
         if idle or late or self.log.state == "failed":
-            self.life = "closing"
+            self.state = "closing"
             if leader is not None:
                 self._refuse_all(ShuttingDown("the node is stopping", outcome_unknown=True))
             self._close()
@@ -303,10 +303,10 @@ class Partition:
     def _finish_closing(self) -> None:
         """Ends once the log is closed, and its last reads are answered."""
         if self.log.state == "closed" and not self.pending_reads:
-            if self.life == "deleting":
-                self.life = "deleted"
-            elif self.life == "closing":
-                self.life = "closed"
+            if self.state == "deleting":
+                self.state = "deleted"
+            elif self.state == "closing":
+                self.state = "closed"
 
     # Whether a request is taken ---
 
@@ -316,11 +316,11 @@ class Partition:
         Raises:
             NotReady, NotLeader, UnknownTopic, StorageFailed, ShuttingDown: with a sentence that says what to do.
         """
-        if self.life in ("deleting", "deleted"):
+        if self.state in ("deleting", "deleted"):
             raise UnknownTopic(f"topic {self.topic!r} was deleted")
-        if self.life == "failed":
+        if self.state == "failed":
             raise StorageFailed(f"the disk under {self.name} failed: {self.error}")
-        if self.life in ("closing", "closed"):
+        if self.state in ("closing", "closed"):
             raise ShuttingDown("the node is stopping")
         if self.leader is None:
             raise self.not_leader_error()
@@ -332,7 +332,7 @@ class Partition:
 
     def check_writable(self) -> Leader:
         """The leadership under which records are taken here. Raises as `check_readable` does."""
-        if self.life != "open":
+        if self.state != "open":
             self.check_readable()
             raise ShuttingDown("the node is stopping and takes nothing new; another try finds it again")
         if self.leader is None:
@@ -473,7 +473,7 @@ class Partition:
         """Tells subscribers where the partition ends, so that a dropped tail is noticed; whether there are any."""
         if not self._publisher.has_subscribers:
             return False
-        if self.serves and not self.restoring and self.life in ("open", "stopping"):
+        if self.serves and not self.restoring and self.state in ("open", "stopping"):
             self._publisher.publish(self.replica, [None])
         return True
 
@@ -519,7 +519,7 @@ class Partition:
                 self._on_append_failed(event)
             case LogFailed():
                 self.error = error = event.error
-                self.life = "failed"
+                self.state = "failed"
                 if self.listener is not None:
                     self.listener.stop()
                 if not isinstance(error, DataFolderError):
@@ -565,7 +565,7 @@ class Partition:
                 self._linearizable_reads.advance(leader, self.now)
         if self.listener is not None:
             self.listener.on_partition_changed()
-        if self.life == "stopping":
+        if self.state == "stopping":
             self._close_when_idle()
 
     def _refuse_all(self, error: ZBrokerError) -> None:
@@ -584,7 +584,7 @@ class Partition:
         self._on_replica_changed()
         if self.listener is not None:
             self.listener.on_tick(now, wall)
-        if self.life in ("open", "stopping") and self.leader is not None:
+        if self.state in ("open", "stopping") and self.leader is not None:
             self._expire_requests(self.leader, now)
         if self._stop_deadline is not None:
             self._close_when_idle()
@@ -596,7 +596,7 @@ class Partition:
         )
         if self.is_idle:
             self._missed_ticks = True
-            stop_by = self._stop_deadline if self.life == "stopping" else None
+            stop_by = self._stop_deadline if self.state == "stopping" else None
             dues = (self.log.next_due, self.fetch_purgatory.due, self.produce_purgatory.due, stop_by)
             self.due = min((due for due in dues if due is not None), default=None)
 
@@ -631,9 +631,9 @@ class Partition:
             Whether there is something to do in the next second, too.
         """
         self._reporter.on_second(now, leads=self.leads)
-        if self.life == "open" and self.serves and not self.restoring:
+        if self.state == "open" and self.serves and not self.restoring:
             self.log.retention.delete_old_segments(self.high_watermark, self.cluster_clock.run_time)
-        elif self.life == "open" and self.replica.follower is not None:
+        elif self.state == "open" and self.replica.follower is not None:
             self.log.retention.roll_as_follower(self.cluster_clock.run_time)
         if not self.log.is_idle:
             self.resume_ticks()

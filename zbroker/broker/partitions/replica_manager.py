@@ -88,8 +88,8 @@ class ReplicaManager:
         """Partitions by their log's folder: where completions go."""
         self._scheduler = TickScheduler(self._by_folder)
         self._all_settled = PartitionCheck(self._by_folder, lambda each: each.replica.is_settled)
-        self._all_finished = PartitionCheck(self._by_folder, lambda each: each.life != "stopping")
-        self._all_closed = PartitionCheck(self._by_folder, lambda each: each.life in ("closed", "deleted", "failed"))
+        self._all_finished = PartitionCheck(self._by_folder, lambda each: each.state != "stopping")
+        self._all_closed = PartitionCheck(self._by_folder, lambda each: each.state in ("closed", "deleted", "failed"))
         self._cleaner_scheduler = CleanerScheduler()
         self._isr_manager = IsrManager(settings.node, settings.incarnation, controller_channel)
         self._subscribed: dict[Partition, None] = {}
@@ -213,7 +213,7 @@ class ReplicaManager:
         delete_folder(self._storage, path)
 
     def _delete_partition(self, partition: Partition, now: int) -> None:
-        if partition.life == "open":
+        if partition.state == "open":
             self._deleting_folders.add(partition.log.folder)
             partition.delete(now)
             self._on_life_changed(partition)
@@ -240,7 +240,7 @@ class ReplicaManager:
                 session=message.session, status="not_ready",
             )  # fmt: skip
             self._peers.send(sender, answer)
-        elif partition.life == "open":
+        elif partition.state == "open":
             partition.wake(now)
             written = partition.log.written_offset
             partition.replica.on_append_entries(sender, message, batches, now)
@@ -272,9 +272,9 @@ class ReplicaManager:
                 self._report("storage_request_failed", folder=owner, error=str(completion.error))
             self._on_change()
             return True
-        before = (partition.life, partition.replica.state)
+        before = (partition.state, partition.replica.state)
         partition.on_event(completion, now)
-        if before != (partition.life, partition.replica.state):
+        if before != (partition.state, partition.replica.state):
             self._on_life_changed(partition)
         return True
 
@@ -286,9 +286,9 @@ class ReplicaManager:
         for throttle in self._catch_up_throttles.values():
             throttle.wake_waiting()
         for partition in self._scheduler.due_for_tick(now):
-            before = partition.life
+            before = partition.state
             partition.on_tick(now, wall)
-            if partition.life != before:
+            if partition.state != before:
                 self._on_life_changed(partition)
             self._isr_manager.on_tick(partition, eligible, now)
             if partition.is_idle:
@@ -328,12 +328,12 @@ class ReplicaManager:
     def _on_life_changed(self, partition: Partition) -> None:
         """A partition changed: what follows from that for the node."""
         self._subscribed[partition] = None  # a subscriber may have waited for it to be led here
-        if partition.life == "failed":
+        if partition.state == "failed":
             assert partition.error is not None
             self._on_failed(partition.error)
-        elif partition.life == "closed" and self.find(partition.topic_id, partition.number) is None:
+        elif partition.state == "closed" and self.find(partition.topic_id, partition.number) is None:
             self._forget(partition)
-        elif partition.life == "deleted":
+        elif partition.state == "deleted":
             self._forget(partition)
             self._delete_folder(partition.log.folder)
             topic_id = partition.topic_id

@@ -46,7 +46,7 @@ class PendingFetch:
             return
         if request.offset < partition.high_watermark:
             self._quota.acquire(self._client, request.max_bytes, self._read)
-        elif request.max_wait and partition.life == "open":
+        elif request.max_wait and partition.state == "open":
             partition.fetch_purgatory.add(request.offset, now + request.max_wait, self._resume)
         else:
             self._reply(request.offset, request.offset, b"")
