@@ -4,6 +4,7 @@ Every function is pure, as in `topic_lifecycle`. The rules:
 
 - A leader is up and in the ISR. If no in-sync replica is up, the partition has no leader.
 - Every new leader gets a new leader epoch. A node that restarts no longer leads what it led before.
+- The leaderships of a node that goes are spread: each goes to the candidate that leads the fewest partitions.
 - A node may take part only if its disk is no older copy (`rollback_protection`).
 - A drained node leads only partitions that no other node can lead.
 - The last replica in the ISR stays there, even if it is dead. A replica that left the ISR before it may lead in its
@@ -18,6 +19,7 @@ Every function is pure, as in `topic_lifecycle`. The rules:
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Literal
 
@@ -93,6 +95,7 @@ def register_node(state: ClusterState, node: str, request: RegisterNode, *, seco
             cluster_settings=dict(request.cluster_settings),
         )
     ]
+    load = leaderships(state)
     for ref in _replicas_on(state, node):
         topic, _, partition = ref
         if partition.in_unclean_recovery:
@@ -102,14 +105,14 @@ def register_node(state: ClusterState, node: str, request: RegisterNode, *, seco
         if partition.needed_disk is not None and node in partition.isr:
             had_disk = partition.needed_disk
         if had_disk == disk_id:
-            records += _on_restart(state, ref, node, is_complete=is_complete, min_epoch=min_epoch)
+            records += _on_restart(state, ref, node, load, is_complete=is_complete, min_epoch=min_epoch)
         else:
-            records += _on_disk_replaced(state, ref, node, had_disk)
+            records += _on_disk_replaced(state, ref, node, had_disk, load)
     return records
 
 
 def _on_restart(
-    state: ClusterState, ref: PartitionRef, node: str, *, is_complete: bool, min_epoch: int
+    state: ClusterState, ref: PartitionRef, node: str, load: Counter[str], *, is_complete: bool, min_epoch: int
 ) -> list[MetadataRecord]:
     """Updates one partition of a node that has restarted on the same disk."""
     topic, _, partition = ref
@@ -128,11 +131,13 @@ def _on_restart(
     if not up and isr == partition.isr and partition.leader is None:
         return []
     avoid = node if partition.leader == node else None
-    leader = _choose_leader(state, partition, up, avoid=avoid)
+    leader = _choose_leader(state, partition, up, load, avoid=avoid)
     return [_change_leader(ref, leader, isr, elr=elr, min_epoch=min_epoch)]
 
 
-def _on_disk_replaced(state: ClusterState, ref: PartitionRef, node: str, had_disk: str) -> list[MetadataRecord]:
+def _on_disk_replaced(
+    state: ClusterState, ref: PartitionRef, node: str, had_disk: str, load: Counter[str]
+) -> list[MetadataRecord]:
     """Updates one partition of a node that has started on another disk than before (`had_disk`)."""
     topic, _, partition = ref
     if node not in partition.isr or partition.needed_disk is not None:
@@ -149,7 +154,7 @@ def _on_disk_replaced(state: ClusterState, ref: PartitionRef, node: str, had_dis
     if partition.leader not in (node, None):
         return _change_isr(ref, isr)
     up = [each for each in isr if _can_lead(state, partition, each)]
-    return [_change_leader(ref, _choose_leader(state, partition, up), isr)]
+    return [_change_leader(ref, _choose_leader(state, partition, up, load), isr)]
 
 
 def fence_node(state: ClusterState, node: str, reason: Reason, after_ms: int = -1) -> list[MetadataRecord]:
@@ -157,6 +162,7 @@ def fence_node(state: ClusterState, node: str, reason: Reason, after_ms: int = -
     if not state.is_up(node):
         return []
     records: list[MetadataRecord] = [NodeFenced(node, state.nodes[node].incarnation, reason, after_ms)]
+    load = leaderships(state)
     for ref in _replicas_on(state, node):
         _, _, partition = ref
         isr = _without(partition.isr, node) or partition.isr
@@ -164,7 +170,7 @@ def fence_node(state: ClusterState, node: str, reason: Reason, after_ms: int = -
         if partition.leader == node:
             up = [each for each in isr if each != node and _can_lead(state, partition, each)]
             if up:
-                leader = _choose_leader(state, partition, up)
+                leader = _choose_leader(state, partition, up, load)
                 records.append(_change_leader(ref, leader, isr, elr=elr))
             else:
                 records.append(_elect_from_elr(state, ref, isr, elr, without=node))
@@ -267,12 +273,17 @@ def _confirm_isr(state: ClusterState, ref: PartitionRef, isr: Sequence[str]) -> 
 
 def move_leaders_off(state: ClusterState, node: str) -> list[MetadataRecord]:
     """Moves a node's leaderships to other in-sync replicas, if there are any, before the node stops."""
+    load = leaderships(state)
     return [
-        record for ref in _replicas_on(state, node) for record in move_leader_off(state, ref, node, allow_drained=True)
+        record
+        for ref in _replicas_on(state, node)
+        for record in move_leader_off(state, ref, node, load, allow_drained=True)
     ]
 
 
-def move_leader_off(state: ClusterState, ref: PartitionRef, node: str, *, allow_drained: bool) -> list[LeaderChanged]:
+def move_leader_off(
+    state: ClusterState, ref: PartitionRef, node: str, load: Counter[str], *, allow_drained: bool
+) -> list[LeaderChanged]:
     """Does the same for one partition. With `allow_drained`, a drained node may become the leader."""
     _, _, partition = ref
     others = [
@@ -282,7 +293,7 @@ def move_leader_off(state: ClusterState, ref: PartitionRef, node: str, *, allow_
     ]
     if partition.leader != node or not others:
         return []
-    return [_change_leader(ref, _choose_leader(state, partition, others), partition.isr)]
+    return [_change_leader(ref, _choose_leader(state, partition, others, load), partition.isr)]
 
 
 def replace_leader(state: ClusterState, node: str, request: ReplaceLeader) -> list[MetadataRecord]:
@@ -301,6 +312,7 @@ def replace_leader(state: ClusterState, node: str, request: ReplaceLeader) -> li
 def elect_preferred_leaders(state: ClusterState) -> list[LeaderChanged]:
     """Moves leaderships back to the preferred leaders, if these can lead, and away from drained nodes."""
     records: list[LeaderChanged] = []
+    load = leaderships(state) if state.drained else Counter[str]()
     for ref in all_partitions(state):
         _, _, partition = ref
         leader, first = partition.leader, partition.replicas[0]
@@ -310,8 +322,14 @@ def elect_preferred_leaders(state: ClusterState) -> list[LeaderChanged]:
         if leader != first and in_sync and first not in state.drained:
             records.append(_change_leader(ref, first, partition.isr))
         elif leader in state.drained:
-            records += move_leader_off(state, ref, leader, allow_drained=False)
+            records += move_leader_off(state, ref, leader, load, allow_drained=False)
     return records
+
+
+def leaderships(state: ClusterState) -> Counter[str]:
+    """How many partitions each node leads."""
+    leaders = (partition.leader for topic in state.topics.values() for partition in topic.partitions)
+    return Counter(filter(None, leaders))
 
 
 def _replicas_on(state: ClusterState, node: str) -> Iterator[PartitionRef]:
@@ -328,11 +346,29 @@ def _can_lead(state: ClusterState, partition: PartitionState, node: str) -> bool
 
 
 def _choose_leader(
-    state: ClusterState, partition: PartitionState, up: Sequence[str], avoid: str | None = None
+    state: ClusterState,
+    partition: PartitionState,
+    up: Sequence[str],
+    load: Counter[str] | None = None,
+    *,
+    avoid: str | None = None,
 ) -> str | None:
-    """The first replica that can lead. The node `avoid` and drained nodes are chosen only if no other can lead."""
-    ranked = [node for node in partition.replicas if node in up]
-    return min(ranked, key=lambda node: (node == avoid, node in state.drained), default=None)
+    """The preferred replica if it can lead, else the one that leads the fewest partitions, else the first.
+
+    The node `avoid` and drained nodes are chosen only if no other can lead.
+
+    Args:
+        load: the `leaderships`, where many leaders are chosen at once. The choice is added to it.
+    """
+    counts = Counter[str]() if load is None else load
+
+    def rank(node: str) -> tuple[bool, bool, bool, int]:
+        return node == avoid, node in state.drained, node != partition.replicas[0], counts[node]
+
+    leader = min((node for node in partition.replicas if node in up), key=rank, default=None)
+    if leader is not None:
+        counts[leader] += 1
+    return leader
 
 
 def _change_leader(

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from zbroker.errors import InvalidRequest, UnknownPartition
-from zbroker.metadata.controller.partition_leaders import move_leader_off
+from zbroker.metadata.controller.partition_leaders import leaderships, move_leader_off
 from zbroker.metadata.controller.placement import place_replicas
 from zbroker.metadata.controller.placement_candidates import add_load, placement_candidates
 from zbroker.metadata.controller.topic_lifecycle import PartitionRef, all_partitions, find_topic
@@ -138,11 +138,12 @@ def drain_node(state: ClusterState, node: str, *, undo: bool) -> list[MetadataRe
     if undo:
         return [NodeDrained(node, False)] if node in state.drained else []
     records: list[MetadataRecord] = [] if node in state.drained else [NodeDrained(node, True)]
+    load = leaderships(state)
     for ref in all_partitions(state):
-        records += move_leader_off(state, ref, node, allow_drained=False)
+        records += move_leader_off(state, ref, node, load, allow_drained=False)
     return records
 
 
 def count_leaderships(state: ClusterState, node: str) -> int:
     """How many partitions a node leads."""
-    return sum(partition.leader == node for _, _, partition in all_partitions(state))
+    return leaderships(state)[node]
