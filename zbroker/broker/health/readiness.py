@@ -1,4 +1,4 @@
-"""Explains to an operator what a node waits for, and what to do about it.
+"""Explains to an operator what a node waits for, and tells clients which nodes are alive.
 
 Owns the messages of a node that does not serve yet or has no controller. It only reads state and decides nothing.
 """
@@ -6,7 +6,7 @@ Owns the messages of a node that does not serve yet or has no controller. It onl
 from __future__ import annotations
 
 from zbroker.broker.cluster.node_identity import NodeIdentity, name_taken_error
-from zbroker.broker.cluster.peer_connections import PeerConnections
+from zbroker.broker.cluster.peer_connections import SILENT_MS, PeerConnections
 from zbroker.broker.interfaces import KEY_ADVICE, BrokerSettings, PeerTransport
 from zbroker.metadata.bootstrap import ClusterBootstrap
 from zbroker.metadata.health.node_checks import WRONG_ADDRESS, not_serving_because
@@ -18,7 +18,11 @@ QUORUM_LOSS_ADVICE_MS = 10_000
 
 
 class Readiness:
-    """What one node waits for."""
+    """What one node waits for.
+
+    Attributes:
+        controller_changed_at: when this node last learned of a new controller; ms, monotonic.
+    """
 
     def __init__(
         self,
@@ -29,6 +33,7 @@ class Readiness:
         peer_transport: PeerTransport,
         identity: NodeIdentity,
     ) -> None:
+        self.controller_changed_at = 0
         self._settings = settings
         self._formation = formation
         self._quorum = quorum
@@ -96,6 +101,20 @@ class Readiness:
         leader = self._quorum.leader
         is_alive = leader == self._settings.node or leader in self._peers.alive()
         return leader if is_alive else None
+
+    def is_alive(self, node: str, now: int) -> bool:
+        """Whether clients are told that a node is up.
+
+        Clients believe this if there is a controller, and take a node that is up and unreachable for a wrong address.
+        But the metadata call a dead node up until it is fenced, which takes a new controller a session timeout. So a
+        node that is not heard here counts as up only once the controller has had the time to fence it.
+        """
+        if not self._quorum.cluster_state.is_up(node):
+            return False
+        peer = self._peers.by_name.get(node)
+        if peer is None or (peer.linked and peer.silence < SILENT_MS) or self.live_controller() is None:
+            return True
+        return min(now - self.controller_changed_at, peer.silence - SILENT_MS) > 2 * self._settings.session_timeout
 
     def _waiting_for_controller(self, waited: int) -> str:
         """Why there is no controller, as far as this node knows."""

@@ -15,6 +15,7 @@ from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.cluster.controller_service import ControllerResult
 from zbroker.broker.health.disk_space import DiskSpace
 from zbroker.broker.health.health_monitor import HealthMonitor
+from zbroker.broker.health.readiness import Readiness
 from zbroker.broker.interfaces import BrokerSettings, ClientTransport, NewId, RequestContext, Response, SendReply
 from zbroker.broker.partitions.replica_manager import ReplicaManager
 from zbroker.broker.requests.authorizer import Authorizer
@@ -103,7 +104,7 @@ class AdminHandler:
         reply: SendReply,
         new_id: NewId,
         authorizer: Authorizer,
-        live_controller: Callable[[], str | None],
+        readiness: Readiness,
     ) -> None:
         self.started_at = 0
         self._settings = settings
@@ -116,7 +117,7 @@ class AdminHandler:
         self._reply = reply
         self._new_id = new_id
         self._authorizer = authorizer
-        self._live_controller = live_controller
+        self._readiness = readiness
         self._producer_ids = range(0)
 
     # This node ---
@@ -218,8 +219,11 @@ class AdminHandler:
                 self._authorizer.on_forbidden("metadata", forbidden(user.name, "read", hidden[0]), now)
         reply = messages.MetadataReply(
             cluster_id=state.cluster_id or "", cluster_name=state.cluster_name,
-            metadata_offset=self._quorum.version, controller=self._live_controller(), topics=topics,
-            nodes=[_describe_node(state, node) for node in state.nodes.values()],
+            metadata_offset=self._quorum.version, controller=self._readiness.live_controller(), topics=topics,
+            nodes=[
+                _describe_node(state, node, alive=self._readiness.is_alive(name, now))
+                for name, node in state.nodes.items()
+            ],
         )  # fmt: skip
         if self._settings.cluster_keys:
             reply.user, reply.cluster_keys = user.name, list(self._settings.cluster_keys)
@@ -354,12 +358,12 @@ def _describe_change(state: ClusterState, request: ClusterChange, result: Contro
             return messages.ChangeVotersReply(voters=sorted(state.voters))
 
 
-def _describe_node(state: ClusterState, node: NodeRegistered) -> messages.Node:
+def _describe_node(state: ClusterState, node: NodeRegistered, *, alive: bool) -> messages.Node:
     host, port = node.client_address
     return messages.Node(
         name=node.node, host=host, port=port, rack=node.rack,
         internal_address=str(Address(node.host, node.port)) if node.advertised else "",
-        alive=state.is_up(node.node), voter=node.node in state.voters,
+        alive=alive, voter=node.node in state.voters,
         drained=node.node in state.drained, kafka=node.kafka,
     )  # fmt: skip
 
