@@ -32,6 +32,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         churn: topics are deleted and made again, and records deleted, while all this goes on.
         moves: partitions are moved, get more and fewer copies, and nodes are drained, on four or five nodes.
         ages: there is a topic that keeps its records for seconds.
+        steady: all links between nodes are slow, and a topic has a steady flow of small batches.
     """
 
     about: str
@@ -40,6 +41,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     churn: bool = False
     moves: bool = False
     ages: bool = False
+    steady: bool = False
     fsyncs: tuple[FsyncPolicy, ...] = ("always", "always", "interval", "never")
 
 
@@ -102,6 +104,7 @@ PROFILES: dict[str, Profile] = {
         weights={"stall_disk": 1},
         pause=(3000, 9000),
     ),
+    "steady": Profile(about="no fault, but slow links and a steady flow", weights={}, steady=True),
     "storm": Profile(
         about="the same without a pause",
         weights={**PROCESS, **NETWORK, **DISK, **CLOCK},

@@ -55,6 +55,7 @@ class Invariants(Observer):
         unclean_elections: all unclean elections.
         groups, leader_answers: check consumer groups, and answers that only a leader may give.
         retention: checks which records expire; None in most runs.
+        all_keep_up: no fault holds a replica back, so none may leave an ISR.
         metadata: the newest committed metadata that any node has applied.
         checks: how often each comparison was made, to find checks that never run.
     """
@@ -64,6 +65,7 @@ class Invariants(Observer):
         self.metadata = ClusterState()
         self.checks: dict[str, int] = {}
         self.unclean_elections: list[UncleanElection] = []
+        self.all_keep_up = False
         self._applied = -1
         self._waiting: dict[str, dict[str, str]] = {}
         """For partitions in unclean recovery, the disks of the last known ISR: by folder, then by node."""
@@ -216,6 +218,16 @@ class Invariants(Observer):
                 leader = partition.replica.leader
                 if leader is not None:
                     self._check_leader(process, partition.log.folder, leader)
+                    if self.all_keep_up:
+                        self._check_nobody_leaves(process, partition.log.folder, leader)
+
+    def _check_nobody_leaves(self, process: Process, folder: str, leader: Leader) -> None:
+        self._count("stable-isr leaders")
+        if leader.proposed is not None and not set(leader.isr) <= set(leader.proposed):
+            raise InvariantViolated(
+                f"stable-isr: all replicas of {folder} keep up, and {process.name} proposes {leader.proposed} in place "
+                f"of {leader.isr}"
+            )
 
     def _find_unclean_elections(self, cluster: SimulatedCluster) -> None:
         for topic in self.metadata.topics.values():

@@ -15,6 +15,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
+from itertools import permutations
 
 import msgspec
 from simulation.disk_faults import STALL_TIMEOUT
@@ -50,6 +51,11 @@ EXPIRING = "expiring"
 """A topic that keeps its records for seconds."""
 EXPIRY_SECONDS = 60.0
 """Simulated seconds within which all its records are deleted. Without a controller they do not grow older."""
+
+FLOW = "flow"
+"""A topic that always has several batches on their way to its followers."""
+LINK_DELAYS = (2 * MS, 30 * MS)
+"""Least and most microseconds that a slow link adds."""
 
 GROUP_SHARE = 0.5
 """The share of seeds with a consumer group."""
@@ -190,7 +196,7 @@ class Simulation:
         cluster.form()
         self.admin = SimulatedAdmin("admin", cluster)
         if cluster.keys:
-            topics = ("*",) if self._with_streams else ("a", "b", EXPIRING)
+            topics = ("*",) if self._with_streams else ("a", "b", EXPIRING, FLOW)
             self.admin.limit_clients(read=topics, write=topics, manage=("_streams.*",), group=("*",))
         self._make_topic("a", partitions=rng.choice((1, 2, 3)))
         if self.profile.churn:
@@ -250,8 +256,25 @@ class Simulation:
         for number in range(len(self.producers)):
             at = int(self.rng.uniform(0, self.seconds) * SECOND)
             self.cluster.timeline.after(at, partial(self._start_latest_consumer, f"l{number}"))
+        flows = self._start_steady_flow() if self.profile.steady else []
         self.cluster.run(until - self.cluster.now)
         self.faults.end()
+        for producer in flows:
+            producer.sending = False
+
+    def _start_steady_flow(self) -> list[SimulatedProducer]:
+        """Slows each link by a delay of its own, and starts producers whose history nobody checks."""
+        cluster, rng = self.cluster, self.rng
+        self.admin.create_topic(FLOW, fsync=rng.choice(self.profile.fsyncs))
+        for pair in permutations(cluster.names, 2):
+            cluster.network.delays[pair] = rng.randint(*LINK_DELAYS)
+        self.invariants.all_keep_up = True
+        return [
+            SimulatedProducer(
+                f"f{n}", cluster, History(), {FLOW: 1}, acks=acks, interval=(4 * MS, 6 * MS), linger=0.001
+            )
+            for n, acks in enumerate(("leader", "all"))
+        ]
 
     def _start_latest_consumer(self, name: str) -> None:
         ends = {path: ledger.end for path, ledger in self.invariants.committed_logs.items()}

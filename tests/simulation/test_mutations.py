@@ -36,6 +36,7 @@ from zbroker.protocol.batch import BatchHeader, read_header
 from zbroker.protocol.peer_messages import VoteRequest
 from zbroker.replication import leader as leader_module
 from zbroker.replication.follower import Follower
+from zbroker.replication.follower_progress import FollowerProgress
 from zbroker.replication.leader import Leader
 from zbroker.testing.simulator.cluster import DelayedStorage
 from zbroker.testing.simulator.errors import InvariantViolated
@@ -300,6 +301,17 @@ def take_any_push_for_the_next(patch: Patch) -> None:
     patch.setattr(FetchMerger, "take_next_batch", take)
 
 
+def move_the_target_with_each_answer(patch: Patch) -> None:
+    """A follower is caught up only if an answer covers all that the leader had at the answer before it."""
+    real = FollowerProgress.update_caught_up
+
+    def update(self: FollowerProgress, now: int, durable: int, end: int) -> None:
+        real(self, now, durable, end)
+        self.target_end, self.target_at = end, now
+
+    patch.setattr(FollowerProgress, "update_caught_up", update)
+
+
 DEPOSED = Profile(about="leaders die and hang", weights={"kill_leader": 5, "freeze": 6, "restart": 3})
 MISTAKES: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
     (forget_votes, "process", 0),
@@ -326,6 +338,7 @@ MISTAKES: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
     (commit_alone_despite_followers, "dark", 0),
     (count_an_interrupted_send_as_unsent, "calm", 0),
     (take_any_push_for_the_next, "network", 0),
+    (move_the_target_with_each_answer, "steady", 0),
 ]
 """Each with a profile that meets it, and the seed to begin with: one that noticed when it was looked for."""
 RARE: list[tuple[Callable[[Patch], None], str | Profile, int]] = [

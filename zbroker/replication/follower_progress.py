@@ -53,7 +53,8 @@ class FollowerProgress(msgspec.Struct):
         needs_resync: it has to discard what counts as committed, once it is out of the ISR.
         needs_snapshot: its log ends before the leader's begins: it needs what only a snapshot has.
         caught_up_at: when it last had all that the leader had.
-        end_when_heard: the leader's log end offset when the follower was last heard.
+        has_caught_up: it did so in this session.
+        target_end, target_at: the leader's log end offset that the follower is to reach next, and when it was that.
     """
 
     node: str
@@ -83,7 +84,9 @@ class FollowerProgress(msgspec.Struct):
     needs_resync: bool = False
     needs_snapshot: bool = False
     caught_up_at: int = 0
-    end_when_heard: int = -1
+    has_caught_up: bool = False
+    target_end: int = -1
+    target_at: int = 0
 
     def counted_offset(self, *, flushed: bool) -> int:
         """The offset that counts."""
@@ -107,7 +110,7 @@ class FollowerProgress(msgspec.Struct):
         self.state = "probing"
         self.sent_bytes = self.send_limit = self.written = self.flushed = 0
         self.durable_epoch = self.acked_high_watermark = -1
-        self.is_reading = False
+        self.is_reading = self.has_caught_up = False
 
     def wait_until(self, retry_at: int, next_offset: int | None = None) -> None:
         """Ends the session; the next one begins later, with a probe at `next_offset` if that is given."""
@@ -138,13 +141,18 @@ class FollowerProgress(msgspec.Struct):
     def update_caught_up(self, now: int, durable: int, end: int) -> None:
         """An answer came: the follower is caught up as of the time at which the leader's log ended where it is now.
 
+        A target stands until it is reached. The leader sends ahead, so in a steady flow over a slow link no answer
+        covers all that the leader had at the answer before it.
+
         Args:
             durable: what the follower has.
             end: the leader's log end offset.
         """
-        if durable >= end:
-            self.caught_up_at = now
-        elif 0 <= self.end_when_heard <= durable:
-            self.caught_up_at = max(self.caught_up_at, self.heard_at)
         self.heard_at = now
-        self.end_when_heard = end
+        if durable >= end:
+            self.caught_up_at, self.has_caught_up = now, True
+        elif durable < self.target_end:
+            return
+        elif self.target_end >= 0:
+            self.caught_up_at, self.has_caught_up = max(self.caught_up_at, self.target_at), True
+        self.target_end, self.target_at = end, now

@@ -32,6 +32,9 @@ The high watermark moves to the offset that every member of ISR and pending ISR 
 the topic's `fsync` counts; not before each of them has acknowledged the beginning of this epoch, not while the ISR is
 smaller than `min_insync`, and never back. A voted leader exposes it only beyond the beginning of its own epoch, so
 that nothing of an older epoch is committed by counting (Raft, section 5.4.2).
+
+It also waits for a follower outside the ISR that keeps up. Joining takes all that is committed, and in a steady flow a
+follower that is a little slower than the others would never have that.
 """
 
 from __future__ import annotations
@@ -101,6 +104,7 @@ class Leader:
         high_watermark: all below it is committed; -1 until it is exposed.
         isr: the in-sync replicas as committed, or the voters of the metadata partition.
         joining: those whose joining of the ISR was proposed and counts already.
+        awaited: followers outside the ISR that keep up; the high watermark waits for them, so that they can join.
         elr: others that may lead next.
         proposed: the ISR that is proposed, None where none is.
         sent_beyond: the offset below which something was sent to a follower in this epoch.
@@ -136,6 +140,7 @@ class Leader:
         self.high_watermark = -1
         self.isr: list[str] = sorted(isr)
         self.joining: set[str] = set()
+        self.awaited: Collection[str] = ()
         self.elr: Collection[str] = ()
         self.proposed: list[str] | None = None
         self.followers: dict[str, FollowerProgress] = {}
@@ -579,6 +584,8 @@ class Leader:
         offset = in_sync_offset(offsets, members)
         if offset < self.epoch_start:
             return -1
+        for node in self.awaited:
+            offset = min(offset, offsets.get(node, offset))
         # With too few in sync nothing new is committed; what is known to be committed is served all the same.
         return self._known_high_watermark if len(self.isr) < settings.min_insync else offset
 
@@ -595,12 +602,14 @@ class Leader:
         Args:
             eligible: nodes that are registered and not fenced, under the incarnations of `set_followers`.
         """
-        if self.proposed is not None or self.settings.by_majority:
+        if self.settings.by_majority:
+            return None
+        outside = [follower for node, follower in self.followers.items() if node in eligible and node not in self.isr]
+        self.awaited = [follower.node for follower in outside if self._keeps_up(follower, now)]
+        if self.proposed is not None:
             return None
         wanted = {node for node in self.isr if not self._must_leave(node, now)}
-        for node, follower in self.followers.items():
-            if node not in self.isr and node in eligible and self._may_join(follower):
-                wanted.add(node)
+        wanted.update(follower.node for follower in outside if self._may_join(follower))
         if wanted == set(self.isr):
             return None
         self.proposed = sorted(wanted)
@@ -631,6 +640,12 @@ class Leader:
         if follower.state != "streaming" and now - follower.throttle.heard_at < lag_max:
             lag_max *= EPOCH_START_FACTOR  # it answers for other partitions, and comes to this one
         return now - follower.caught_up_at > lag_max
+
+    def _keeps_up(self, follower: FollowerProgress, now: int) -> bool:
+        """Whether a follower lags so little that it would stay in the ISR, with room to spare."""
+        if self.high_watermark < 0 or follower.state != "streaming" or not follower.has_caught_up:
+            return False
+        return now - follower.caught_up_at <= self.settings.max_lag_ms // 2
 
     def _may_join(self, follower: FollowerProgress) -> bool:
         """In this epoch, and with everything that is committed (KIP-966, KIP-320).
