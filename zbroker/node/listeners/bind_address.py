@@ -23,6 +23,7 @@ import struct
 import sys
 from typing import Literal
 
+from zbroker._util import listening
 from zbroker._util.dns import is_numeric
 from zbroker.config import Config, NodeConfig
 from zbroker.errors import AddressInUse, ConfigError
@@ -81,8 +82,8 @@ def any_address() -> str:
 def is_local(host: str) -> bool:
     """Whether a numeric address is one of this machine's: whatever is none cannot be bound."""
     try:
-        with socket.socket(_family(host), socket.SOCK_DGRAM) as probe:
-            probe.bind(socket_address(host, 0))
+        with socket.socket(listening.family_of(host), socket.SOCK_DGRAM) as probe:
+            probe.bind(listening.socket_address(host, 0))
     except OSError:
         return False
     return True
@@ -118,15 +119,9 @@ def open_server_socket(host: str, port: int, backlog: int, *, setting: Setting =
     Raises:
         AddressInUse: the port is taken, or the address is not one of this machine's.
     """
-    server_socket = socket.socket(_family(host), socket.SOCK_STREAM)
     try:
-        server_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if server_socket.family == socket.AF_INET6:
-            server_socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        server_socket.bind(socket_address(host, port))
-        server_socket.listen(backlog)
+        server_socket = listening.listen(host, port, backlog)
     except OSError as error:
-        server_socket.close()
         raise bind_error(host, port, error.strerror, setting) from None
     # A connection that ends before it is accepted must not make anybody wait for the next.
     server_socket.setblocking(False)
@@ -147,15 +142,3 @@ def bind_error(host: str, port: int, reason: str | None, setting: Setting = "lis
     if warning and is_local(host):
         remedy += f" ({warning})"
     return AddressInUse(f"{address} cannot be bound: {reason}; {remedy}", address=address)
-
-
-def socket_address(host: str, port: int) -> tuple[str, int] | tuple[str, int, int, int]:
-    """What Python's sockets take for a numeric address, whose zone they would drop."""
-    if "%" not in host:
-        return host, port
-    found = socket.getaddrinfo(host, None, socket.AF_INET6, flags=socket.AI_NUMERICHOST)[0][4]
-    return str(found[0]), port, 0, int(found[3])  # type: ignore[misc]
-
-
-def _family(host: str) -> socket.AddressFamily:
-    return socket.AF_INET6 if ":" in host else socket.AF_INET

@@ -15,8 +15,8 @@ import socket
 from collections.abc import Callable, Sequence
 from typing import Literal, NamedTuple
 
+from zbroker._util.listening import socket_address
 from zbroker.node.limits import descriptors
-from zbroker.node.listeners.bind_address import socket_address
 from zbroker.units import Address
 
 PAUSE_MIN_MS = 2
