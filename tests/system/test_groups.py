@@ -1,7 +1,6 @@
 """Groups in a whole cluster by script: coordinators that are killed, cut off and deposed; members that freeze.
 
-The numbers are those of the bugs that others had, in `docs/guarantees.md`; K is Kafka. Beside each promise stands the
-mistake that breaks it, made in the running core.
+Beside each promise stands the mistake that breaks it, made in the running core.
 """
 
 from __future__ import annotations
