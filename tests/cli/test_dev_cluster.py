@@ -20,7 +20,7 @@ from support.processes import gone, is_there
 from zbroker import Admin, Consumer, Producer
 from zbroker.testing.nodes import free_ports, wait_for
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 SERVES = {1: "is serving", 2: "all 2 nodes serve", 3: "all 3 nodes serve"}
 PROCESS = re.compile(r"zbroker: (node\d) is process (\d+); kill it")

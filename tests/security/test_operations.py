@@ -147,6 +147,7 @@ def test_a_file_of_users_is_applied_after_its_difference_is_shown(lab: Lab, tmp_
     assert "its key would be lost" in zbroker(tmp_path, f"user add third --out kept.key {options}", 1)
 
 
+@pytest.mark.processes
 def test_the_session_of_the_guide_runs_on_a_dev_node(tmp_path: Path) -> None:
     guide = (Path(__file__).parents[2] / "docs" / "security.md").read_text(encoding="utf-8")
     session = guide.partition("```console\n")[2].partition("```")[0]

@@ -34,9 +34,9 @@ def mark(item: pytest.Function) -> None:
         seed = item.callspec.params["seed"]
         if _first_seeds.setdefault(item.function, seed) != seed:
             item.add_marker("slow")
-    if item.path.is_relative_to(TESTS / "docs") and not item.get_closest_marker("tools"):
+    markers = {marker.name for marker in item.iter_markers()}
+    if item.path.is_relative_to(TESTS / "docs") and markers & {"processes", "slow"} and "tools" not in markers:
         item.add_marker("smoke")
-        item.add_marker("processes")  # a page's commands are in no code
 
 
 @cache
