@@ -43,8 +43,7 @@ def check(file: Path) -> None:
         f"{format_count(len(cluster.nodes), 'node')} of cluster {cluster.name}, data in {found.data}"
     )
     print_line(_describe_data_folder(found.data, found.node))
-    doubt = ephemeral_ports.warning(found.ports)
-    if doubt:
+    for doubt in filter(None, (found.warning, ephemeral_ports.warning(found.ports))):
         print_error(doubt, "warning")
 
 

@@ -150,6 +150,7 @@ def dev(
             data = Path(stack.enter_context(temporary))
             print_info(f"{what}, until Ctrl-C; its data will be deleted then")
         else:
+            data = data if data.exists() else Path(os.path.expanduser(data))  # a shell leaves the ~ of --data=~/x
             print_info(f"{what}, until Ctrl-C; its data will stay in {data}")
         if keys:
             _make_dev_key(data.absolute() / DEV_KEY, port)
@@ -194,7 +195,11 @@ def _dev_config(folder: Path, port: int, keys: bool, kafka: int | None) -> Confi
 
 def _run_node(config: Config, log_format: LogFormat, log_level: str) -> int:
     from zbroker.node import run_node
+    from zbroker.node.monitoring import event_log
 
+    if config.warning:
+        event_log.configure(log_format, log_level)
+        event_log.LOGGER.warning("%s", escape_text(config.warning), extra={"event": "config_warning"})
     return run_node(config, log_format=log_format, log_level=log_level)
 
 

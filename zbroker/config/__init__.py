@@ -21,7 +21,7 @@ from typing import Any
 import msgspec
 
 from zbroker import topics
-from zbroker.config import addresses, yaml
+from zbroker.config import addresses, paths, yaml
 from zbroker.config.addresses import CLIENT_PORTS, PORTS_PER_NODE
 from zbroker.config.yaml import YamlValue
 from zbroker.errors import InvalidSetting
@@ -121,6 +121,8 @@ class Config(msgspec.Struct, frozen=True):
     limits: Limits = Limits()
     kafka: GatewaySettings | None = None
     """The gateway for Kafka's clients that this node runs, if any."""
+    warning: str = ""
+    """What the file says that works, but may not be meant."""
 
     @property
     def this_node(self) -> NodeConfig:
@@ -176,22 +178,15 @@ def _config(root: YamlValue) -> Config:
     if node not in names:
         fields["node"].fail(f"node {node!r} is not among the cluster's nodes{topics.did_you_mean(node, names)}")
     hosts = _http_hosts(fields["http_hosts"]) if "http_hosts" in fields else ()
-    config = Config(
-        node=node, data=_path(fields["data"], "the path of a folder"), cluster=cluster, http_hosts=hosts, limits=limits
-    )
+    data, warning = paths.data_folder(fields["data"])
+    config = Config(node=node, data=data, cluster=cluster, http_hosts=hosts, limits=limits, warning=warning)
     if "http" in fields:
         config = msgspec.structs.replace(config, http=_listen_address(fields["http"], config, "127.0.0.1:5554"))
     return msgspec.structs.replace(config, kafka=_kafka(fields["kafka"], config)) if "kafka" in fields else config
 
 
 def _path(item: YamlValue, expected: str) -> Path:
-    text = item.text(expected)
-    if not text or "\0" in text:
-        item.fail(f"found {text!r}, expected {expected}")
-    try:
-        return Path(os.path.abspath(item.file.parent / Path(text).expanduser()))
-    except RuntimeError:
-        item.fail(f"found {text!r}, expected {expected}: there is no such user")
+    return paths.absolute(paths.file_path(item, expected))
 
 
 def _listen_address(item: YamlValue, config: Config, example: str) -> Address:
@@ -287,12 +282,9 @@ def _load_included(item: YamlValue) -> YamlValue:
     """The cluster's mapping: either this item, or the content of the file that the item names."""
     if item.is_mapping:
         return item
-    text = item.text("a mapping, or the name of a file that holds it")
-    if not text or "\0" in text:
-        item.fail(f"found {text!r}, expected a mapping, or the name of a file that holds it")
-    file = item.file.parent / text
+    file = paths.file_path(item, "a mapping, or the name of a file that holds it")
     if not os.path.isfile(file):
-        item.fail(f"found {text!r}, expected a mapping, or a file: there is no file {file}")
+        item.fail(f"found {item.text('')!r}, expected a mapping, or a file: there is no file {file}")
     included = yaml.read(file)
     if included.is_mapping:
         for name, (key, _) in included.entries("a cluster").items():

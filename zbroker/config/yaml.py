@@ -9,12 +9,15 @@ reader as text, so that no YAML rule about sixty-based numbers or octals comes b
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NoReturn, TypeVar
 
 import yaml
 
+from zbroker._util.encodings import ODD_SPACES, detect_encoding
+from zbroker.config.yaml_loader import Loader
 from zbroker.errors import ConfigError
 from zbroker.topics import did_you_mean
 
@@ -36,13 +39,17 @@ _KINDS = {
 }
 # YAML 1.1 gives << and = a meaning of their own; here they are texts like any other.
 _TEXTS = ("str", "merge", "value")
+_TYPOGRAPHIC_QUOTES = set("\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb")
+_PROBLEM_MAX = 400
+"""Characters of an error's sentence, which may quote a value of any length."""
 
 
 class YamlValue:
     """One value of a YAML file and where it stands."""
 
-    def __init__(self, file: Path, node: yaml.Node) -> None:
+    def __init__(self, file: Path, node: yaml.Node, source: str) -> None:
         self.file = file
+        self._source = source
         self._node = node
 
     @property
@@ -79,7 +86,22 @@ class YamlValue:
             self.fail(f"found {self.describe()}, expected {expected}")
         if self._kind not in _KINDS:
             self.fail(f"found the tag {self._node.tag!r}, expected {expected}")
-        return str(self._node.value)
+        text = str(self._node.value)
+        if self._node.style is None and len(text) > 1 and {text[0], text[-1]} <= _TYPOGRAPHIC_QUOTES:
+            self.fail(f'found {text!r} in typographic quotes, expected straight ones (") or none')
+        return text
+
+    def literal_text(self) -> str | None:
+        """A scalar as YAML has it, with no-break spaces around it as its first or last letters. None for all else."""
+        if not isinstance(self._node, yaml.ScalarNode) or self._kind == "null":
+            return None
+        start, end = self._node.start_mark.index, self._node.end_mark.index
+        if self._node.style is not None:
+            return str(self._node.value)
+        before = self._source[len(self._source[:start].rstrip()) : start].rpartition("\n")[2].lstrip(" ")
+        after = re.split(r" #|[\r\n,}]", self._source[end:], maxsplit=1)[0].rstrip(" ")
+        before, after = (part if ODD_SPACES.search(part) else "" for part in (before, after))
+        return f"{before}{self._node.value}{after}"
 
     def string(self, expected: str) -> str:
         """A scalar that YAML too takes for text: `no` and `1` are asked to be put in quotes."""
@@ -89,11 +111,11 @@ class YamlValue:
         return text
 
     def flag(self) -> bool:
-        """`true` or `false`."""
+        """`true` or `false`, or what else YAML takes for them: `True`, `no`, `ON`."""
         text = self.text("true or false")
-        if text not in ("true", "false"):
+        if text.lower() not in Loader.bool_values:
             self.fail(f"found {text[:20]!r}, expected true or false")
-        return text == "true"
+        return bool(Loader.bool_values[text.lower()])
 
     def parsed(self, parse: Callable[[str], T], expected: str) -> T:
         """A scalar's text put through `parse`, whose `ValueError` becomes an error with its place."""
@@ -109,12 +131,12 @@ class YamlValue:
             self.fail(f"found {self.describe()}, expected {expected}")
         entries: dict[str, tuple[YamlValue, YamlValue]] = {}
         for key_node, value_node in self._node.value:
-            key = YamlValue(self.file, key_node)
+            key = YamlValue(self.file, key_node, self._source)
             name = key.string("a key")
             if name in entries:
                 first = entries[name][0]._node.start_mark.line + 1
                 key.fail(f"key {name!r} is given twice, first in line {first}")
-            entries[name] = key, YamlValue(self.file, value_node)
+            entries[name] = key, YamlValue(self.file, value_node, self._source)
         return entries
 
     def fields(self, known: Sequence[str], *, required: Sequence[str] = (), expected: str) -> dict[str, YamlValue]:
@@ -132,7 +154,7 @@ class YamlValue:
         """A list's elements."""
         if not isinstance(self._node, yaml.SequenceNode):
             self.fail(f"found {self.describe()}, expected {expected}")
-        return (YamlValue(self.file, node) for node in self._node.value)
+        return (YamlValue(self.file, node, self._source) for node in self._node.value)
 
     @property
     def _kind(self) -> str:
@@ -159,20 +181,22 @@ def parse(data: bytes, file: Path) -> YamlValue:
     """The one document in a YAML text; `file` is what errors call it. Raises as `read` does."""
     if len(data) > FILE_SIZE_MAX:
         raise _error(file, 0, 0, f"found more than {FILE_SIZE_MAX} bytes, expected a YAML file")
+    encoding = detect_encoding(data)
     try:
-        text = data.decode("utf-8-sig")
+        text = data.decode(encoding).lstrip("\ufeff")
     except UnicodeDecodeError as problem:
-        before = data[: problem.start].decode("utf-8-sig", "replace")
-        found = data[problem.start]
-        raise _error(file, *_position(before), f"found the byte 0x{found:02x}, expected UTF-8") from None
+        before = data[: problem.start].decode(encoding).lstrip("\ufeff")
+        found = f"found the byte 0x{data[problem.start]:02x}, expected {encoding}; save the file as UTF-8"
+        raise _error(file, *_position(before), found) from None
     try:
-        loader = yaml.SafeLoader(text)
+        loader = Loader(text)
         node = loader.get_single_node()
     except yaml.MarkedYAMLError as problem:
         mark = problem.problem_mark or problem.context_mark
         line, column = (mark.line, mark.column) if mark is not None else (0, 0)
         parts = [part for part in (problem.context, problem.problem) if part]
-        raise _error(file, line, column, f"not YAML: {', '.join(parts)}") from None
+        advice = "; indent with spaces, not with tabs" if "character '\\t'" in str(problem.problem) else ""
+        raise _error(file, line, column, f"not YAML: {', '.join(parts)}{advice}") from None
     except yaml.reader.ReaderError as problem:
         character = ord(text[problem.position])
         raise _error(
@@ -183,19 +207,20 @@ def parse(data: bytes, file: Path) -> YamlValue:
     except (ValueError, OverflowError):  # of chr(), for an escape such as "\U99999999"
         mark = loader.get_mark()
         raise _error(file, mark.line, mark.column, "not YAML: found an escape that is no character") from None
-    except RecursionError:
-        raise _error(file, 0, 0, "not YAML: nested too deeply") from None
     if node is None:
         raise _error(file, 0, 0, "found an empty file, expected a mapping of keys to values")
-    return YamlValue(file, node)
+    return YamlValue(file, node, text)
 
 
 def _position(before: str) -> tuple[int, int]:
     """Line and column, from 0, of what follows `before`."""
-    return before.count("\n"), len(before) - (before.rfind("\n") + 1)
+    lines = re.split(r"\r\n?|\n", before)
+    return len(lines) - 1, len(lines[-1])
 
 
 def _error(file: Path, line: int, column: int, problem: str) -> ConfigError:
+    if len(problem) > _PROBLEM_MAX:
+        problem = f"{problem[: _PROBLEM_MAX // 4]}…{problem[-_PROBLEM_MAX * 3 // 4 :]}"
     return ConfigError(
         f"{file}:{line + 1}:{column + 1}: {problem}",
         file=str(file),

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from zbroker._util.encodings import ODD_SPACES, detect_encoding
 from zbroker._util.flush import flush
 from zbroker._util.text import command_line
 from zbroker.errors import ConfigError
@@ -154,7 +155,7 @@ def read_key(path: Path) -> KeyFile:
     """Reads a key file. Raises `ConfigError` if it cannot be read or is no key file."""
     try:
         with path.open("rb") as file:
-            found = _parse(file.read(FILE_SIZE_MAX), path.absolute())
+            found = _parse(_as_written(file.read(FILE_SIZE_MAX)), path.absolute())
     except OSError as error:
         raise ConfigError(f"the key file {path} cannot be read: {error.strerror}", file=str(path)) from None
     if found is None:
@@ -164,6 +165,12 @@ def read_key(path: Path) -> KeyFile:
             file=str(path),
         )
     return found
+
+
+def _as_written(content: bytes) -> bytes:
+    """A key file without what editors and web pages do to it: UTF-8 with plain spaces. No value has white space."""
+    text = content.decode(detect_encoding(content), "replace").lstrip("\ufeff")
+    return ODD_SPACES.sub(" ", text).replace("\t", " ").encode()
 
 
 def read_cluster_key(path: Path) -> KeyFile:
@@ -181,7 +188,7 @@ def read_cluster_key(path: Path) -> KeyFile:
 
 def parse_key(content: bytes) -> KeyFile:
     """A key that stays in memory, from the content of a key file that anybody may have sent. Raises `ConfigError`."""
-    found = _parse(content, Path("your key file"))
+    found = _parse(_as_written(content), Path("your key file"))
     if found is None:
         raise ConfigError("that is no key file; expected a file that `zbroker user add` or `zbroker key new` wrote")
     return msgspec.structs.replace(found, servers="", in_memory=True)
