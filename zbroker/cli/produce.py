@@ -53,6 +53,7 @@ from zbroker.errors import (
 if TYPE_CHECKING:
     from zbroker import Producer
     from zbroker.cli.record_format import InputRecord, RecordSplitter
+    from zbroker.cli.text_input import JsonReader
     from zbroker.client.producer.delivery import Delivery, DeliveryGroup
 
 READ_SIZE = 1 << 20
@@ -83,7 +84,7 @@ RECORD_ERRORS = (
 """Errors of a single record: the next one may be accepted."""
 
 SendRecords = Callable[["RecordSender", int, list[bytes]], None]
-"""Sends the records of a chunk. The number is the first record's, counted from 1."""
+"""Sends the records of a chunk. The number is the first record's, counted from 1. No records: the input has ended."""
 
 Advance = Callable[[int, int], None]
 """Shows progress: so many more bytes, and so many more records."""
@@ -99,7 +100,8 @@ Advance = Callable[[int, int], None]
 @click.argument("topic", type=TopicName())
 @separator_option("Split each record at the first SEP into key and value.")
 @click.option("--null", is_flag=True, help="Records end with a NUL byte, not with a newline.")
-@click.option("--json", "as_json", is_flag=True, help="Records are JSON objects, one per line.")
+@click.option("--json", "as_json", is_flag=True, help="Records are JSON objects: one per line, indented, or in a list.")
+@click.option("--text", is_flag=True, help="Read text as editors and spreadsheets save it, not bytes.")
 @click.option(
     "--acks",
     type=click.Choice(["all", "leader", "none"]),
@@ -135,6 +137,7 @@ def produce(
     separator: bytes | None,
     null: bool,
     as_json: bool,
+    text: bool,
     acks: Literal["all", "leader", "none"],
     compression: Literal["none", "lz4", "zstd"],
     on_error: str,
@@ -144,18 +147,23 @@ def produce(
 ) -> None:
     """Send standard input to a topic, one record per line.
 
-    Bytes are sent as they are, and an empty line is an empty record. With --json, an object has a value, and optionally
-    a key, headers, a timestamp and a partition. Bytes that are not UTF-8 are written as {"base64": …}, and the value
-    null is a tombstone.
+    Bytes are sent as they are, and an empty line is an empty record, except with --key-separator. With --text, lines
+    may end with CR LF or CR, UTF-16 becomes UTF-8, and byte order marks and blank lines are left out.
+
+    With --json, which reads text too, an object has a value, and optionally a key, headers, a timestamp and a
+    partition. Bytes that are not UTF-8 are written as {"base64": …}, any other object as the value is sent as its JSON,
+    and the value null is a tombstone.
 
     At the start, a node must answer within --timeout. After that, the command retries each record for
     --delivery-timeout, so it survives restarts of nodes. The exit status is 0 only if every record was acknowledged.
     """
     check_exclusive(json=as_json, null=null)
     check_exclusive(json=as_json, key_separator=separator)
+    check_exclusive(text=text, null=null)
     check_separator(separator, null)
     from zbroker import Producer
     from zbroker.cli.record_format import RecordSplitter
+    from zbroker.cli.text_input import TextDecoder
 
     log_to_stderr()
     if sys.stdin is None:
@@ -169,8 +177,9 @@ def produce(
     # A record that the splitter cuts must still be too large without its separator, or decoded from JSON.
     longest = limit * JSON_OVERHEAD_MAX + (64 << 10) if as_json else limit + len(separator or b"")
     splitter = RecordSplitter(b"\0" if null else b"\n", longest)
-    warn = None if as_json or null else partial(print_error, kind="warning")
-    send_all = partial(_send_all, sys.stdin.buffer, splitter, sender, _choose_format(as_json, separator), warn)
+    prepare = TextDecoder().feed if as_json or text else None if null else _warn_of_surprises()
+    send = _choose_format(as_json, separator, text=text, longest=longest)
+    send_all = partial(_send_all, sys.stdin.buffer, splitter, sender, send, prepare)
     _run(producer, sender, send_all, timeout)
 
 
@@ -225,36 +234,72 @@ def _send_all(
     splitter: RecordSplitter,
     sender: RecordSender,
     send: SendRecords,
-    warn: Callable[[str], None] | None,
+    prepare: Callable[[bytes], bytes] | None,
     advance: Advance,
 ) -> None:
     """Sends the whole input.
 
     Args:
-        warn: gets a warning if the first line is not what people expect.
+        prepare: gets each chunk, and an empty one at the end; returns what is to be cut into records.
     """
-    from zbroker.cli.record_format import find_surprise
-
     read: Callable[[int], bytes] = getattr(source, "read1", source.read)
-    number = 1
-    while chunk := read(READ_SIZE):
-        records = splitter.feed(chunk)
+    number, is_end = 1, False
+    while not is_end:
+        chunk = read(READ_SIZE)
+        is_end = not chunk
+        try:
+            records = splitter.feed(chunk if prepare is None else prepare(chunk))
+        except ValueError as problem:
+            raise RecordFailed(f"from record {number} on: {problem}") from None
+        if is_end:
+            records += splitter.finish()
         if records:
-            if number == 1 and warn is not None and (surprise := find_surprise(records[0])):
-                warn(surprise)
             send(sender, number, records)
             number += len(records)
         sender.count_done()
         advance(len(chunk), len(records))
-    if last := splitter.finish():
-        send(sender, number, last)
-        advance(0, 1)
+    send(sender, number, [])
 
 
-def _choose_format(as_json: bool, separator: bytes | None) -> SendRecords:
+def _warn_of_surprises() -> Callable[[bytes], bytes]:
+    from zbroker.cli.text_input import SurpriseFinder
+
+    finder = SurpriseFinder()
+
+    def look(chunk: bytes) -> bytes:
+        if warning := finder.feed(chunk):
+            print_error(warning, kind="warning")
+        return chunk
+
+    return look
+
+
+def _choose_format(
+    as_json: bool, separator: bytes | None, *, text: bool = False, longest: int = READ_SIZE
+) -> SendRecords:
+    from zbroker.cli.text_input import JsonReader
+
     if as_json:
-        return _send_json
-    return _send_values if separator is None else partial(_send_keyed, separator)
+        return partial(_send_json, JsonReader(longest))
+    send = _send_values if separator is None else partial(_send_keyed, separator)
+    return partial(_send_text, send, separator or b"") if text else send
+
+
+def _send_text(send: SendRecords, separator: bytes, sender: RecordSender, number: int, lines: list[bytes]) -> None:
+    """Sends the lines that are not blank. Each of several joined files may begin with a byte order mark."""
+    from zbroker.cli.record_format import BOM, find_non_utf8
+
+    lines = [line.removeprefix(BOM) for line in lines]
+    start = 0
+    for at, line in enumerate(lines):
+        problem = find_non_utf8(line) if len(line) <= sender.limit else None  # a longer one was cut, anywhere
+        if not problem and line.replace(separator, b"").decode(errors="replace").strip():
+            continue  # not blank, and not a spreadsheet's empty row, which has separators
+        send(sender, number + start, lines[start:at])
+        start = at + 1
+        if problem:
+            sender.reject(number + at, problem)
+    send(sender, number + start, lines[start:])
 
 
 def _send_values(sender: RecordSender, number: int, records: list[bytes]) -> None:
@@ -270,24 +315,17 @@ def _send_keyed(separator: bytes, sender: RecordSender, number: int, records: li
     for at in [*bad, len(records)]:
         end = sent + at - start
         sender.send_many(range(number + start, number + at), values[sent:end], keys[sent:end])
-        if at < len(records):
+        if at < len(records) and records[at].strip():  # a blank line has neither key nor value
             shown = escape_bytes(separator).decode()
             sender.reject(number + at, f"found no separator '{shown}', expected KEY SEP VALUE")
         start, sent = at + 1, end
 
 
-def _send_json(sender: RecordSender, number: int, records: list[bytes]) -> None:
-    from zbroker.cli.record_format import BOM, parse_json
-
-    for at, line in enumerate(records, number):
-        if at == 1:
-            line = line.removeprefix(BOM)
-        if not line.strip():
-            continue
-        try:
-            record = parse_json(line)
-        except ValueError as problem:
-            sender.reject(at, str(problem))
+def _send_json(reader: JsonReader, sender: RecordSender, number: int, lines: list[bytes]) -> None:
+    found = (one for at, line in enumerate(lines, number) for one in reader.feed(at, line))
+    for at, record in found if lines else reader.finish():
+        if isinstance(record, str):
+            sender.reject(at, record)
         else:
             sender.send(at, record)
 
@@ -313,7 +351,7 @@ class RecordSender:
     ) -> None:
         self._producer = producer
         self._topic = topic
-        self._limit = limit
+        self.limit = limit
         self._skip = skip
         self._report = report
         self._in_flight: deque[tuple[Sequence[int], Delivery | DeliveryGroup]] = deque()
@@ -330,7 +368,7 @@ class RecordSender:
         largest = len(max(values, key=len))
         if keys:
             largest += len(max(keys, key=len))
-        if largest + BATCH_OVERHEAD <= self._limit:
+        if largest + BATCH_OVERHEAD <= self.limit:
             try:
                 delivery = self._producer.send_many(self._topic, values, keys)
             except KeyboardInterrupt:
@@ -347,8 +385,8 @@ class RecordSender:
     def send(self, number: int, record: InputRecord) -> None:
         """Sends a record."""
         try:
-            if len(record.value or b"") + len(record.key or b"") > self._limit:
-                largest = units.format_size(self._limit)
+            if len(record.value or b"") + len(record.key or b"") > self.limit:
+                largest = units.format_size(self.limit)
                 raise MessageTooLarge(f"it is too large: topic {self._topic!r} takes at most {largest} (max_batch)")
             delivery = self._producer.send(
                 self._topic,

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
+from itertools import accumulate
 from typing import Any
 
 import msgspec
 
+from zbroker._util.encodings import detect_encoding
 from zbroker.cli.formatting import escape_bytes, escape_json
 from zbroker.cli.parsing import unescape
 from zbroker.client.record_json import Text, record_to_json
@@ -19,6 +21,13 @@ from zbroker.client.records import Headers, Record
 
 BOM = b"\xef\xbb\xbf"
 """UTF-8's byte order mark, with which some programs begin a file."""
+
+DEPTH_MAX = 200
+"""Levels of a value that is an object. Parsers that are to read it have limits too."""
+
+_STRING = re.compile(rb'"(?:[^"\\]++|\\.?)*+"?', re.DOTALL)
+_NO_BRACKETS = bytes(set(range(256)) - set(b"{}[]"))
+_OTHER_OBJECT = re.compile(r"Object (contains unknown|missing required) field `.*` - at `\$\.value`", re.DOTALL)
 
 _JSON_EXPECTED = 'expected an object such as {"key": "k", "value": "v"}'
 
@@ -102,13 +111,16 @@ def split_keys(records: Sequence[bytes], separator: bytes) -> tuple[list[bytes],
 
 def find_surprise(first: bytes) -> str | None:
     """A sentence about the input if its first line suggests that the bytes are not what the user thinks they are."""
-    if first.startswith((b"\xff\xfe", b"\xfe\xff")):
-        return "the input looks like UTF-16, and is sent as it is; `iconv -f UTF-16 -t UTF-8` changes that"
-    if first.endswith(b"\r"):
-        return "lines end with CR LF, and the CR is kept in each record; `tr -d '\\r'` removes it"
+    if (encoding := detect_encoding(first)) != "UTF-8":
+        return f"the input looks like {encoding}, and is sent as it is; --text makes UTF-8 of it"
+    found = []
     if first.startswith(BOM):
-        return "the input begins with a byte order mark, which is kept in the first record"
-    return None
+        found.append("the input begins with a byte order mark, which is kept in the first record")
+    if b"\r" in first.rstrip(b"\r"):
+        found.append("lines seem to end with CR alone, which ends no record")
+    elif first.endswith(b"\r"):
+        found.append("lines end with CR LF, and the CR is kept in each record")
+    return f"{', and '.join(found)}; --text changes that" if found else None
 
 
 # JSON ---------------------------------------------------------------------------------------------
@@ -126,6 +138,12 @@ class JsonRecord(msgspec.Struct, forbid_unknown_fields=True):
     offset: int | None = None
 
 
+class JsonRecordWithObject(JsonRecord):
+    """A line whose value is an object, which is sent as its JSON."""
+
+    value: msgspec.Raw  # type: ignore[assignment]
+
+
 class InputRecord(msgspec.Struct, frozen=True):
     """A record to be sent."""
 
@@ -137,6 +155,8 @@ class InputRecord(msgspec.Struct, frozen=True):
 
 
 _decode = msgspec.json.Decoder(JsonRecord).decode
+_decode_with_object = msgspec.json.Decoder(JsonRecordWithObject).decode
+_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _encode = msgspec.json.Encoder().encode
 
 
@@ -152,22 +172,81 @@ def parse_json(line: bytes) -> InputRecord:
     if not line.strip():
         raise ValueError(f"found an empty line, {_JSON_EXPECTED}")
     try:
-        record = _decode(line)
+        record, value = _decode_record(line)
         headers = record.headers.items() if isinstance(record.headers, dict) else record.headers or ()
         found = InputRecord(
             key=_to_bytes(record.key),
-            value=_to_bytes(record.value),
+            value=value,
             headers=tuple((name, _to_bytes(text)) for name, text in headers),
             timestamp=record.timestamp,
             partition=record.partition,
         )
-    except msgspec.ValidationError as problem:
-        raise ValueError(_reword(str(problem))) from None
     except (msgspec.DecodeError, UnicodeError, RecursionError) as problem:
-        raise ValueError(f"is not JSON ({_reword(str(problem))}), {_JSON_EXPECTED}") from None
+        raise ValueError(_describe_problem(problem, line)) from None
     _check_range("timestamp", found.timestamp, -(2**63), 2**63 - 1)
     _check_range("partition", found.partition, 0, 2**31 - 1)
     return found
+
+
+def _decode_record(line: bytes) -> tuple[JsonRecord, bytes | None]:
+    try:
+        record = _decode(line)
+        return record, _to_bytes(record.value)
+    except msgspec.ValidationError as problem:
+        if not _OTHER_OBJECT.fullmatch(str(problem)):
+            raise
+        refusal = problem
+    if len(brackets := json_brackets(line)) > DEPTH_MAX and _depth(brackets) > DEPTH_MAX + 1:
+        raise ValueError(f"value: nested too deeply, more than {DEPTH_MAX} levels")
+    line.decode()  # msgspec does not look at the text of a raw value
+    with_object = _decode_with_object(line)
+    if any(name.lower().startswith("base6") for name in _decode_fields(with_object.value)):
+        raise refusal  # it may be meant as bytes
+    return with_object, msgspec.json.format(bytes(with_object.value), indent=-1)
+
+
+def split_json_list(document: bytes) -> list[bytes]:
+    """The JSON of each element of a list. Raises `ValueError` if that is no list."""
+    try:
+        return [bytes(element) for element in msgspec.json.decode(document, type=list[msgspec.Raw])]
+    except (msgspec.DecodeError, RecursionError) as problem:
+        raise ValueError(_describe_problem(problem, document)) from None
+
+
+def json_brackets(text: bytes) -> bytes:
+    """The brackets of JSON that are outside its strings.
+
+    >>> json_brackets(b'{"a}": [1]')
+    b'{[]'
+    """
+    return _STRING.sub(b"", text).translate(None, _NO_BRACKETS)
+
+
+def _depth(brackets: bytes) -> int:
+    return max(accumulate(1 if bracket in b"{[" else -1 for bracket in brackets))
+
+
+def find_non_utf8(text: bytes) -> str | None:
+    """A sentence about the first byte that is not UTF-8, if there is one."""
+    try:
+        text.decode()
+    except UnicodeDecodeError as error:
+        return f"found the byte 0x{text[error.start]:02x}, expected UTF-8; save the input as UTF-8"
+    return None
+
+
+def _describe_problem(problem: Exception, text: bytes) -> str:
+    if found := find_non_utf8(text):
+        return found
+    if isinstance(problem, RecursionError):
+        return f"nested too deeply, more than {DEPTH_MAX} levels"
+    sentence = _reword(str(problem)[:200])
+    if isinstance(problem, msgspec.ValidationError):
+        is_row = sentence.startswith(("unknown field", "the field 'value'"))
+        return f"{sentence}; without --json, each whole line is a record's value" if is_row else sentence
+    if at := re.search(r"\(byte (\d+)\)", sentence):
+        sentence += f" near {text[max(0, int(at[1]) - 4) : int(at[1]) + 12].decode(errors='ignore')!r}"
+    return f"is not JSON ({sentence}), {_JSON_EXPECTED}"
 
 
 def _check_range(name: str, value: int | None, low: int, high: int) -> None:

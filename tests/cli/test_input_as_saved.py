@@ -1,0 +1,142 @@
+"""The input of `produce` as Windows, editors, spreadsheets and instruments write it, in chunks of any size."""
+
+import io
+import json
+from types import SimpleNamespace
+
+import pytest
+
+from zbroker.cli import produce
+from zbroker.cli.record_format import RecordSplitter
+from zbroker.cli.text_input import SurpriseFinder, TextDecoder
+
+LIMIT = 2000
+
+
+class Sink:
+    """Takes the place of the `RecordSender`, and skips what is wrong."""
+
+    limit = LIMIT
+
+    def __init__(self):
+        self.records, self.problems = [], []
+
+    def send_many(self, _numbers, values, keys):
+        self.records += zip(keys or [None] * len(values), values, strict=True)
+
+    def send(self, _number, record):
+        self.records.append((record.key, record.value))
+
+    def reject(self, number, problem):
+        self.problems.append(f"{number}: {problem}")
+
+    def count_done(self):
+        pass
+
+
+def read(data, *, as_json=False, separator=None, text=False, chunk=1 << 20):
+    sink, stream = Sink(), io.BytesIO(data)
+    source = SimpleNamespace(read=lambda _size: stream.read(chunk))
+    send = produce._choose_format(as_json, separator, text=text, longest=LIMIT)
+    prepare = TextDecoder().feed if as_json or text else None
+    produce._send_all(source, RecordSplitter(b"\n", LIMIT), sink, send, prepare, lambda *_: None)
+    return sink.records, sink.problems
+
+
+FORMS = {
+    "clean": str.encode,
+    "Excel": lambda text: text.replace("\n", "\r\n").encode("utf-8-sig"),
+    "CR": lambda text: text.replace("\n", "\r").encode(),
+    "PowerShell": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
+    "UTF-16 without a mark": lambda text: text.encode("utf-16-be"),
+    "blank lines": lambda text: ("\n" + text.replace("\n", "\n \xa0\n")).encode(),
+    "joined files": lambda text: b"".join(line.encode("utf-8-sig") for line in text.splitlines(True)),
+    "no last line end": lambda text: text.rstrip().encode(),
+}
+ROWS = [{"key": "öl", "value": {"°C": 81.5, "at": ["}", '"{']}}, {"key": "b", "value": "x"}]
+RECORDS = [("öl".encode(), '{"°C":81.5,"at":["}","\\"{"]}'.encode()), (b"b", b"x")]
+LAYOUTS = {
+    "lines": "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in ROWS),
+    "indented": "".join(json.dumps(row, ensure_ascii=False, indent=2) + "\n" for row in ROWS),
+    "list": json.dumps(ROWS, ensure_ascii=False) + "\n",
+    "indented list": json.dumps(ROWS, ensure_ascii=False, indent="\t") + "\n",
+    "web page": json.dumps(ROWS, ensure_ascii=False, indent="\xa0 ") + "\n",
+}
+
+
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("chunk", [1, 3, 1000])
+def test_each_form_gives_the_records_of_the_clean_file(form, chunk):
+    for layout in LAYOUTS.values():
+        assert read(FORMS[form](layout), as_json=True, chunk=chunk) == (RECORDS, [])
+    table = FORMS[form]("oven,81.5\n,\nöl,a,b\n")
+    assert read(table, separator=b",", text=True, chunk=chunk) == ([(b"oven", b"81.5"), ("öl".encode(), b"a,b")], [])
+
+
+def test_a_value_keeps_its_digits():
+    assert read(b'{"value": {"a": 1.10, "b": 1e999}}\n{"value": {}}', as_json=True)[0] == [
+        (None, b'{"a":1.10,"b":1e999}'),
+        (None, b"{}"),
+    ]
+
+
+def test_raw_bytes_stay_and_only_a_line_without_key_and_value_is_left_out():
+    assert read(b"\xef\xbb\xbfa\r\n\n\xff\rb")[0] == [(None, b"\xef\xbb\xbfa\r"), (None, b""), (None, b"\xff\rb")]
+    assert read(b"a,1\r\n\r\n,\n\n", separator=b",") == ([(b"a", b"1\r"), (b"", b"")], [])
+
+
+@pytest.mark.parametrize(
+    ("broken", "cause"),
+    [
+        (b'{"value": "cut', "is not JSON"),
+        (b'{\n "value": "cut",', "(lines 2 to 3)"),
+        (b"[INFO started", "expected an object"),
+        (b'[{"key": "k"}]', "element 1 of the list: the field 'value' is missing"),
+        (b'{"value": "\xe4"}', "0xe4, expected UTF-8"),
+        (b'{"value": {"a": "\xe4"}}', "0xe4, expected UTF-8"),
+        (b'{"value": {"a": NaN}}', "NaN"),
+        ('{"value":\xa0"a"}'.encode(), "\\xa0"),
+        (b'{"value": {"base64": "YQ==", "type": "png"}}', "unknown field 'type'"),
+        (b'{"celsius": 81.5}', "without --json"),
+        (b'{"value": {"a": ' + b"[" * 200 + b"]" * 200 + b"}}", "more than 200 levels"),
+        (b'{"value": [\n' + b" 1,\n" * LIMIT + b" 1]}", "too large"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_broken_json_names_its_cause_and_spares_its_neighbours(broken, cause):
+    records, (problem,) = read(b'{"value": "a"}\n' + broken + b'\n{"value": "b"}\n', as_json=True)
+    assert records == [(None, b"a"), (None, b"b")]
+    assert problem.startswith("2: ")
+    assert cause in problem
+
+
+def test_what_is_cut_off_at_the_end_is_reported():
+    assert "is not JSON" in read(b'{\n"value": "a"\n', as_json=True)[1][0]
+    with pytest.raises(produce.RecordFailed, match="UTF-16"):
+        read("ab\n".encode("utf-16")[:-1], text=True)
+
+
+def test_text_in_another_encoding_is_refused_by_its_line():
+    records, problems = read("a\n\nöl\nb\n".encode("cp1252"), text=True)
+    assert records == [(None, b"a"), (None, b"b")]
+    assert problems == ["3: found the byte 0xf6, expected UTF-8; save the input as UTF-8"]
+
+
+@pytest.mark.parametrize(
+    ("data", "causes"),
+    [
+        (b"a\nb\n", []),
+        (b"\xef\xbb\xbfa\r\nb\r\n", ["byte order mark", "CR LF"]),
+        (b"\xef\xbb\xbfa", ["byte order mark"]),
+        (b"1\r2\r3\r", ["CR alone"]),
+        (b"a\nb\r\nc\r\n", ["CR LF"]),
+        ("ab\r\nc".encode("utf-16-le"), ["UTF-16"]),
+    ],
+)
+@pytest.mark.parametrize("chunk", [2, 5, 100])
+def test_each_surprise_in_raw_bytes_is_said_once(data, causes, chunk):
+    finder = SurpriseFinder()
+    said = " ".join(finder.feed(data[at : at + chunk]) or "" for at in [*range(0, len(data), chunk), len(data)])
+    assert [
+        cause for cause in ("byte order mark", "CR LF", "CR alone", "UTF-16") for _ in range(said.count(cause))
+    ] == causes
