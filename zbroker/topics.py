@@ -44,9 +44,6 @@ PARTITIONS_MAX = 4096
 
 SEGMENT_SIZE_MIN = MIB
 """A small `retention_size` makes segments smaller, but never smaller than this."""
-RETENTION_SIZE_MIN = 4 * SEGMENT_SIZE_MIN
-"""The smallest `retention_size`. Retention deletes whole segments: with fewer than four of them, a partition would
-keep far more than this setting says."""
 
 GROUPS_TOPIC = "__groups"
 """The internal topic that stores consumer groups and their offsets."""
@@ -283,12 +280,6 @@ def _check(settings: TopicSettings, nodes: int) -> None:
             f"min_insync: found {settings.min_insync}, expected at most replicas, which is {settings.replicas}",
             setting="min_insync",
         )
-    if settings.retention_size is not None and settings.retention_size < settings.max_batch:
-        raise InvalidSetting(
-            f"retention_size: found {format_size(settings.retention_size)}, expected at least max_batch, which is "
-            f"{format_size(settings.max_batch)}: a batch is kept as a whole",
-            setting="retention_size",
-        )
 
 
 def _as_int(value: SettingValue) -> int:
@@ -391,12 +382,12 @@ SETTINGS: dict[str, Setting] = {
         description="how long records are kept, or up to a quarter longer; only time while the cluster runs counts",
     ),
     "retention_size": Setting(
-        *_size(RETENTION_SIZE_MIN, 1 << 60, "unlimited"),
-        description="how many bytes of a partition are kept, or up to a quarter more; at least `max_batch`",
+        *_size(0, 1 << 60, "unlimited"),
+        description="how many bytes of a partition are kept, and up to one segment more",
     ),
     "segment_size": Setting(
         *_size(KIB, 2 * GIB),
-        description="the size at which a new segment file begins; at most a quarter of `retention_size`",
+        description="the size at which a new segment file begins; at most a quarter of `retention_size`, or 1MiB",
     ),
     "segment_age": Setting(
         *_duration(1, 10 * 365 * DAY),

@@ -42,6 +42,7 @@ SETTINGS = st.builds(
         ("retention_size", "10GiB", 10 << 30),
         ("retention_size", 5_000_000, 5_000_000),
         ("retention_size", "unlimited", None),
+        ("retention_size", "0", 0),
         ("segment_size", "1MiB", MIB),
         ("max_batch", "2MB", 2_000_000),
         ("timestamp", "append", "append"),
@@ -72,7 +73,6 @@ def test_a_setting(name: str, value: int | str, kept: topics.SettingValue) -> No
         ("retention", "unlimited", "retention: found 'unlimited', expected a duration"),
         ("retention", "0", "retention: found '0', expected 1ms to 36500d"),
         ("retention_size", "forever", "or 'unlimited'"),
-        ("retention_size", "1MiB", "retention_size: found '1MiB', expected 4MiB to "),
         ("segment_size", "1B", "segment_size: found '1B', expected 1KiB to 2GiB"),
         ("segment_age", "forever", "segment_age: found 'forever', expected a duration"),
         ("fsync", "Always", "fsync: found 'Always', expected always or interval or never"),
@@ -140,11 +140,6 @@ def test_replicas_and_min_insync(
         ({"replicas": 4}, {}, "replicas: found 4, expected at most 3: the cluster has 3 nodes"),
         ({"min_insync": 4}, {}, "min_insync: found 4, expected at most replicas, which is 3"),
         ({"min_insync": 2}, {"replicas": 1}, "min_insync: found 2, expected at most replicas"),
-        (
-            {"max_batch": 8 * MIB},
-            {"retention_size": 4 * MIB},
-            "retention_size: found 4MiB, expected at least max_batch",
-        ),
     ],
 )
 def test_what_the_cluster_cannot_meet(given: dict[str, Any], defaults: dict[str, Any], problem: str) -> None:
@@ -157,6 +152,7 @@ def test_what_the_cluster_cannot_meet(given: dict[str, Any], defaults: dict[str,
     ("given", "says"),
     [
         ({"fsync_interval": "5s"}, "fsync_interval has no effect while fsync is always"),
+        ({"retention_size": "100KiB"}, "a partition may keep 4.00 MiB more"),
         ({"min_dirty": 10}, "min_dirty has no effect while cleanup is delete"),
         ({"cleanup": "compact", "retention_size": "1GiB"}, "nothing is deleted by age or size"),
         ({"replicas": 3, "min_insync": 3}, "while one of their nodes is down, the topic takes no records"),

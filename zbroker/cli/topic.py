@@ -375,10 +375,18 @@ def find_ineffective_settings(settings: TopicSettings, given: Iterable[str]) -> 
     >>> find_ineffective_settings(TopicSettings(fsync="always"), ["partitions", "fsync_interval"])
     ['fsync_interval has no effect while fsync is always']
     """
+    from zbroker.topics import SEGMENT_SIZE_MIN
+
     found = []
+    smallest = max(settings.max_batch, min(settings.segment_size, SEGMENT_SIZE_MIN))
     for name in given:
         if name in ("retention", "retention_size") and not settings.deletes:
             found.append(f"{name} has no effect while cleanup is compact: nothing is deleted by age or size")
+        elif name == "retention_size" and settings.retention_size is not None and settings.retention_size < smallest:
+            found.append(
+                "retention_size deletes whole segments and never splits a batch: a partition may keep "
+                f"{format_size(smallest)} more"
+            )
         elif name in ("tombstone_grace", "min_dirty") and not settings.compacts:
             found.append(f"{name} has no effect while cleanup is delete")
         elif name == "fsync_interval" and settings.fsync != "interval":
