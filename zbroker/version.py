@@ -1,3 +1,8 @@
 """The package's version. It has a module of its own so that nothing within the package imports the public face."""
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
+
+
+def written_by(version: str) -> str:
+    """Names the version that wrote something of a newer format, for the sentence that refuses it."""
+    return f"zbroker {version[:40]}, which wrote it" if version else "the version that wrote it"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import product
+
 import msgspec
 import pytest
 from log.world import FOLDER, SMALL, World
@@ -152,8 +154,13 @@ def test_rolling_checkpoints_so_that_a_scan_stays_short(world: World) -> None:
     assert world.crash().scanned_bytes <= 2 * SMALL.segment_size
 
 
-@pytest.mark.parametrize("harm", ["missing", "corrupt", "empty", "nonsense"])
-@pytest.mark.parametrize("what", ["checkpoint", "epochs", ".index", ".producers", "all"])
+@pytest.mark.parametrize(
+    ("what", "harm"),
+    [
+        *product(["checkpoint", "epochs", ".index", ".producers", "all"], ["missing", "corrupt", "empty"]),
+        (".index", "nonsense"),
+    ],
+)
 def test_what_can_be_rebuilt_may_be_lost(world: World, what: str, harm: str) -> None:
     for sequence in range(40):
         world.append(epoch=sequence // 10, producer=(sequence % 3, 0, sequence // 3))
@@ -230,11 +237,31 @@ def test_a_newer_format_is_left_untouched(world: World, name: str) -> None:
     assert {name: world.content(world.path(name)) for name in world.names()} == before
 
 
-def test_a_newer_batch_is_not_taken_for_a_torn_tail(world: World) -> None:
+@pytest.mark.parametrize("name", ["checkpoint", "epochs", "compaction"])
+def test_an_intact_file_that_is_not_understood_is_not_written_anew(world: World, name: str) -> None:
+    world.fill(3)
+    world.close()
+    magic = {"checkpoint": b"ZBCP", "epochs": b"ZBEP", "compaction": b"ZBCM"}[name]
+    world.write(world.path(name), encode(magic, b"\xa3new"))
+    before = {name: world.content(world.path(name)) for name in world.names()}
+    world.log = Log(FOLDER, SMALL, world.storage)
+    world.log.open()
+    (event,) = world.run()
+    assert isinstance(event.error, UnsupportedVersion)
+    assert {name: world.content(world.path(name)) for name in world.names()} == before
+
+
+@pytest.mark.parametrize(
+    ("at", "other"),
+    [(96, b"\0\0\0\0"), (96, b"mark"), (92, b"CRC is elsewhere")],
+    ids=["without a flush mark", "with a flush mark", "with a longer header"],
+)
+def test_a_newer_batch_is_not_taken_for_a_torn_tail(world: World, at: int, other: bytes) -> None:
     world.fill(2)
     batch, _ = world.make()
     batch[4] = 2
     batches.stamp(batch, base_offset=2, append_time=0, run_time=0, leader_epoch=0)
+    batch[at:100] = other
     path = world.segment(0)
     size = world.files.size(path)
     world.files.write(path, size, [batch])

@@ -17,6 +17,7 @@ import msgspec
 
 from zbroker.errors import BackupError, UnsupportedVersion
 from zbroker.protocol.batch import crc32c
+from zbroker.version import __version__, written_by
 
 NAME = "manifest.json"
 UNFINISHED = "manifest.tmp"
@@ -95,6 +96,7 @@ class Manifest(msgspec.Struct):
         topics: in the order in which they were first saved.
         groups: committed offsets by the groups' names.
         replaced: folders of old copies. The cluster then had other records than these, and was copied anew.
+        software: the version of zbroker that began the backup, or gave it its format.
     """
 
     cluster_id: str
@@ -105,6 +107,7 @@ class Manifest(msgspec.Struct):
     topics: list[SavedTopic] = []
     groups: dict[str, list[SavedOffset]] = {}
     replaced: list[str] = []
+    software: str = __version__
 
     def topic(self, topic_id: str) -> SavedTopic | None:
         """The topic of that id."""
@@ -120,6 +123,7 @@ class _ChecksummedFile(msgspec.Struct):
 
 class _Format(msgspec.Struct):
     format: int
+    software: str = ""
 
 
 def encode(manifest: Manifest) -> bytes:
@@ -140,10 +144,11 @@ def decode(data: bytes, path: str) -> Manifest:
         body = bytes(sealed.backup)
         if f"{crc32c(body):08x}" != sealed.crc32c:
             raise BackupError(f"{path} does not match its checksum: it was changed or damaged")
-        found = msgspec.json.decode(body, type=_Format).format
-        if found > FORMAT:
+        found = msgspec.json.decode(body, type=_Format)
+        if found.format > FORMAT:
             raise UnsupportedVersion(
-                f"{path} has format {found}, and this zbroker knows up to {FORMAT}; use the version that wrote it"
+                f"{path} has format {found.format}, and this zbroker knows up to {FORMAT}; "
+                f"use {written_by(found.software)}"
             )
         return msgspec.json.decode(body, type=Manifest)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:

@@ -81,14 +81,27 @@ def load(files: Files, path: str, magic: bytes) -> bytes | None:
 
 
 def load_as(files: Files, path: str, magic: bytes, decode_body: Callable[[bytes], _Body]) -> _Body | None:
-    """The decoded body of a file, None where it is missing, unreadable or damaged. Raises as `load` does."""
+    """The decoded body of a file, None where it is missing, unreadable or damaged.
+
+    Raises:
+        LimitReached: as in `load`.
+        UnsupportedVersion: as in `load`, or the body is intact and not understood. It must not be written anew then.
+    """
     body = load(files, path, magic)
     if body is None:
         return None
     try:
         return decode_body(body)
-    except msgspec.MsgspecError:
-        return None
+    except msgspec.MsgspecError as error:
+        raise not_understood(path, error) from None
+
+
+def not_understood(path: str, error: Exception) -> UnsupportedVersion:
+    """The error for a file that is not damaged, and cannot be decoded."""
+    return UnsupportedVersion(
+        f"{path} has something that this version does not understand ({error}); start the version that wrote it, "
+        "or a newer one"
+    )
 
 
 def save(files: Files, folder: str, name: str, data: bytes, *, durable: bool = True) -> None:

@@ -8,26 +8,32 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterator
+from typing import Protocol
 
 import msgspec
 
 from zbroker.errors import InvalidBatch, UnsupportedAttribute, UnsupportedVersion
 from zbroker.log.index import Index
 from zbroker.log.storage import Files
-from zbroker.protocol.batch import (
-    HEADER_CRC_AT,
-    HEADER_SIZE,
-    MAGIC,
-    BatchHeader,
-    crc32c,
-    header_intact,
-    payload_intact,
-    read_header,
-)
+from zbroker.protocol import batch, first_batch
+from zbroker.protocol.batch import FLUSH_MARK_AT, HEADER_CRC_AT, HEADER_SIZE, MAGIC, BatchHeader, Buffer, crc32c
 
 CHUNK = 1 << 20
 _SMALL = 4096
 _PAGE = 4096
+_VERSION_AT, _VERSION_MAX = len(MAGIC), 15
+
+
+class Layout(Protocol):
+    """How batches are laid out: the module `batch`, or `first_batch` during a migration."""
+
+    HEADER_SIZE: int
+
+    def read_header(self, data: Buffer, at: int) -> BatchHeader: ...
+
+    def header_intact(self, data: Buffer, at: int, header: BatchHeader) -> bool: ...
+
+    def payload_intact(self, data: Buffer, at: int, header: BatchHeader) -> bool: ...
 
 
 class Segment(msgspec.Struct, eq=False):
@@ -80,6 +86,7 @@ class ScanCursor(msgspec.Struct):
     epoch: int = -1
     run_time: int = -1
     limit: int = 1 << 62
+    layout: Layout = batch
 
     def advance(self, header: BatchHeader) -> None:
         """Moves on past a batch."""
@@ -103,7 +110,7 @@ def scan(
     position, size = start, 0
     while position < end:
         at = position - data_at
-        if not 0 <= at <= len(data) - HEADER_SIZE:
+        if not 0 <= at <= len(data) - bounds.layout.HEADER_SIZE:
             # Without payloads, reading ahead is worth while only where batches are small.
             ahead = CHUNK if payloads or size < _SMALL else _SMALL
             data, data_at, at = read_leniently(files, path, position, min(ahead, end - position)), position, 0
@@ -113,7 +120,7 @@ def scan(
             if at + header.size > len(data):
                 length = min(max(CHUNK, header.size), end - position)
                 data, data_at, at = read_leniently(files, path, position, length), position, 0
-            is_whole = payload_intact(data, at, header)
+            is_whole = bounds.layout.payload_intact(data, at, header)
         if header is None or not is_whole:
             gap = skip_damage(files, path, position, end, bounds)
             yield gap
@@ -135,29 +142,59 @@ def valid_header_at(data: bytes, at: int, bounds: ScanCursor, *, exact: bool) ->
             False: it may begin at any later offset.
 
     Raises:
-        UnsupportedVersion: the batch is of a newer version, and its header's CRC is right.
+        UnsupportedVersion: a batch of another format is where the next one belongs. It must not pass for damage.
     """
     try:
-        header = read_header(data, at)
-    except InvalidBatch:
-        return None
-    except UnsupportedAttribute as error:
-        zone = memoryview(data)[at : at + HEADER_CRC_AT]
-        stored = int.from_bytes(data[at + HEADER_CRC_AT : at + HEADER_SIZE], "little")
-        if crc32c(zone) == stored:
-            raise UnsupportedVersion(f"{error}; start the newer version of zbroker that wrote it") from None
-        return None
-    offset = header.base_offset
-    fits = header.continues(bounds.offset) if exact else offset >= bounds.offset
+        header = bounds.layout.read_header(data, at)
+    except (InvalidBatch, UnsupportedAttribute):
+        header = None
     if (
-        fits
+        header is not None
+        and (header.continues(bounds.offset) if exact else header.base_offset >= bounds.offset)
         and header.leader_epoch >= bounds.epoch
         and header.run_time >= bounds.run_time
-        and header_intact(data, at, header)
-        and offset + header.span <= bounds.limit
+        and bounds.layout.header_intact(data, at, header)
+        and header.base_offset + header.span <= bounds.limit
     ):
         return header
+    if exact:
+        _refuse_other_format(data[at : at + HEADER_SIZE], bounds)
     return None
+
+
+def _refuse_other_format(head: bytes, bounds: ScanCursor) -> None:
+    """Raises `UnsupportedVersion` if a header that does not fit is not torn or damaged, but of another release."""
+    if len(head) < first_batch.HEADER_SIZE or not head.startswith(MAGIC):
+        return
+    version = head[_VERSION_AT]
+    if version == batch.VERSION:
+        other: Layout = batch if bounds.layout is first_batch else first_batch
+        if len(head) >= other.HEADER_SIZE:
+            header = other.read_header(head, 0)
+            if other.header_intact(head, 0, header) and header.continues(bounds.offset):
+                raise UnsupportedVersion(
+                    f"the batch at offset {header.base_offset} has a header of {other.HEADER_SIZE} bytes, not of "
+                    f"{bounds.layout.HEADER_SIZE}: the first release and a later one differ in that. `zbroker run` "
+                    "migrates a data folder of the first release, but only as a whole"
+                )
+    elif _is_newer(head):
+        raise UnsupportedVersion(
+            f"a batch has version {version}, and this zbroker knows {batch.VERSION}; start the newer version of "
+            "zbroker that wrote it"
+        )
+
+
+def _is_newer(head: bytes) -> bool:
+    """Whether a header's other version is real. A newer layout may have its CRC elsewhere."""
+    stored = int.from_bytes(head[HEADER_CRC_AT:FLUSH_MARK_AT], "little")
+    if crc32c(head[:HEADER_CRC_AT]) == stored:
+        return True
+    repaired = head[:_VERSION_AT] + bytes([batch.VERSION]) + head[_VERSION_AT + 1 :]
+    is_flipped = crc32c(repaired[:HEADER_CRC_AT]) == stored or (
+        first_batch.header_intact(repaired, 0, first_batch.read_header(repaired))
+    )
+    # Garbage behind an intact magic hardly ever has both a small version and a reserved byte of zero.
+    return not is_flipped and batch.VERSION < head[_VERSION_AT] <= _VERSION_MAX and not head[_VERSION_AT + 1]
 
 
 def skip_damage(files: Files, path: str, position: int, end: int, bounds: ScanCursor) -> DamagedRange:
@@ -173,7 +210,7 @@ def skip_damage(files: Files, path: str, position: int, end: int, bounds: ScanCu
     alone: DamagedRange | None = None
     alone_behind = 0
     for candidate in _iter_magics(files, path, begin, end):
-        trial = ScanCursor(bounds.offset, bounds.epoch, bounds.run_time, bounds.limit)
+        trial = msgspec.structs.replace(bounds)
         header = _intact_header_at(files, path, candidate, end, trial, exact=False)
         if header is None:
             continue
@@ -191,19 +228,17 @@ def _intact_header_at(
     files: Files, path: str, position: int, end: int, bounds: ScanCursor, *, exact: bool
 ) -> BatchHeader | None:
     """The header of the batch at a position, None unless both its CRCs are right."""
-    if end - position < HEADER_SIZE:
-        return None
-    head = read_leniently(files, path, position, HEADER_SIZE)
+    head = read_leniently(files, path, position, min(HEADER_SIZE, end - position))
     header = valid_header_at(head, 0, bounds, exact=exact)
     if header is None or position + header.size > end:
         return None
     data = read_leniently(files, path, position, header.size)
-    return header if payload_intact(data, 0, header) else None
+    return header if bounds.layout.payload_intact(data, 0, header) else None
 
 
 def _iter_magics(files: Files, path: str, position: int, end: int) -> Iterator[int]:
     """Positions at which a batch may begin: where the magic is."""
-    while end - position >= HEADER_SIZE:
+    while end - position >= first_batch.HEADER_SIZE:
         data = read_leniently(files, path, position, min(CHUNK, end - position))
         at = data.find(MAGIC)
         while at >= 0:

@@ -128,10 +128,7 @@ class LoadDiskTokens(StorageRequest):
 
     def run(self, files: Files) -> tuple[int, ...]:
         """Returns no tokens if the disk has none or has lost them. The metadata then show whether it had some."""
-        try:
-            return _decode(durable_file.load(files, f"{self.owner}/{NAME}", MAGIC) or b"\x90")
-        except msgspec.MsgspecError:
-            return ()
+        return durable_file.load_as(files, f"{self.owner}/{NAME}", MAGIC, _decode) or ()
 
 
 class DiskTokens:

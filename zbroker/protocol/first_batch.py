@@ -9,6 +9,8 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator
 
+from msgspec.structs import astuple
+
 from zbroker.errors import InvalidBatch
 from zbroker.protocol import batch
 from zbroker.protocol.batch import BatchHeader, Buffer, crc32c
@@ -24,15 +26,26 @@ _U32 = struct.Struct("<I")
 _NO_RUN_TIME, _NO_MARK = bytes(8), bytes(4)
 
 
-def header_intact(data: Buffer, at: int = 0) -> bool:
-    """Whether a stamped header of the first layout is at a position."""
-    head = memoryview(data)[at : at + HEADER_SIZE]
-    return len(head) == HEADER_SIZE and crc32c(head[:_CRC_AT]) == _U32.unpack_from(head, _CRC_AT)[0]
+class _Header(BatchHeader, frozen=True):
+    @property
+    def size(self) -> int:
+        return HEADER_SIZE + self.payload_length
 
 
 def read_header(data: Buffer, at: int = 0) -> BatchHeader:
-    """The header at a position, as `to_current` makes it. Raises as `batch.read_header` does."""
-    return batch.read_header(to_current(memoryview(data)[at : at + HEADER_SIZE]))
+    """The header at a position, with today's fields and its own size. Raises as `batch.read_header` does."""
+    return _Header(*astuple(batch.read_header(to_current(memoryview(data)[at : at + HEADER_SIZE]))))
+
+
+def header_intact(data: Buffer, at: int, header: BatchHeader) -> bool:
+    """As `batch.header_intact`."""
+    return batch.header_intact(to_current(memoryview(data)[at : at + HEADER_SIZE]), 0, header)
+
+
+def payload_intact(data: Buffer, at: int, header: BatchHeader) -> bool:
+    """As `batch.payload_intact`."""
+    view = memoryview(data)[at : at + header.size]
+    return len(view) == header.size and crc32c(view[HEADER_SIZE:], crc32c(view[: batch.CRC_AT])) == header.crc
 
 
 def iter_first(chunk: Buffer) -> Iterator[memoryview]:

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     import zmq
 
 VARIABLE = "ZBROKER_KEY"
+FORMAT = 1
+"""Of key files. The first ones did not say it."""
 FILE_SIZE_MAX = 1 << 16
 
 
@@ -95,7 +97,7 @@ class KeyFile(msgspec.Struct, frozen=True):
 
         fields = {"user": self.user, "servers": self.servers, "cluster": self.cluster, **self.pair._fields()}
         others = {name: pair._fields() for name in ("next", "previous") if (pair := getattr(self, name))}
-        lines = [f"{name}: {json.dumps(value)}\n" for name, value in (fields | others).items()]
+        lines = [f"{name}: {json.dumps(value)}\n" for name, value in (fields | others | {"format": FORMAT}).items()]
         path = self.path.resolve()
         if path.exists() and not replace:
             raise ConfigError(f"{self.path} exists, and its key would be lost; choose another file")
@@ -208,6 +210,11 @@ def _parse(content: bytes, path: Path) -> KeyFile | None:
         if any(isinstance(token, yaml.AliasToken) for token in yaml.scan(content, yaml.SafeLoader)):
             return None  # a few lines of aliases can stand for gigabytes
         fields = yaml.safe_load(content)
+        if fields.get("format", 1) > FORMAT:
+            raise ConfigError(
+                f"{path} has format {int(fields['format'])}, and this zbroker knows up to {FORMAT}; use the newer "
+                "version that wrote it"
+            )
         cluster, servers = tuple(fields["cluster"]), fields.get("servers") or ""
         for key in cluster:
             KeyPair(key)  # checks the Z85

@@ -197,6 +197,17 @@ def test_a_commit_log_that_has_lost_commits_stops_the_task() -> None:
     assert values(test)[-3:] == [[2, 2], [3, 3], [4, 4]]
 
 
+def test_state_of_a_newer_format_stops_the_task_before_it_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    test = counter().simulate()
+    test.send("in", 1, "k")
+    written = len(commit_log(test).batches)
+    monkeypatch.setattr("zbroker.streams.task.progress.FORMAT", 0)
+    test.crash()
+    with pytest.raises(AppFailed, match="has format 1, and this zbroker knows up to 0"):
+        test.send("in", 2, "k")
+    assert len(commit_log(test).batches) == written
+
+
 # Owners ---
 
 

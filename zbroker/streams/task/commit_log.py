@@ -30,7 +30,7 @@ from zbroker.protocol.batch import PayloadRecord, encode_batch, set_producer
 from zbroker.protocol.chunks import Batch
 from zbroker.streams.state_store import Changes, LocalStore
 from zbroker.streams.task.partition import CATCH_UP_WAIT_MS, RemotePartition
-from zbroker.streams.task.progress import Progress, failure
+from zbroker.streams.task.progress import Progress, StateFormat, failure
 from zbroker.streams.task.scheduler import Scheduler
 
 IDENTITY, OPEN, OUTPUT, PROGRESS, SKIP = b"identity/", b"open", b"o/", b"progress", b"waive"
@@ -113,6 +113,7 @@ class CommitLog:
                 self.run_time = batch.header.run_time
             self._store(changes, reply.next_offset, reply.last_fetched_epoch)
             if reply.next_offset >= ends.offset:
+                (self.get(PROGRESS, StateFormat) or StateFormat()).check(f"the commit log {self.partition.name}")
                 return
 
     def _store(self, changes: Changes, offset: int, epoch: int) -> None:
@@ -199,5 +200,6 @@ async def read_progress(partition: RemotePartition) -> Progress:
         first, back = max(ends.log_start_offset, ends.offset - back), back * 4
         for record in reversed(await partition.records(first, ends.offset)):
             if record.key == PROGRESS and record.value:
+                msgspec.msgpack.decode(record.value, type=StateFormat).check(f"the commit log {partition.name}")
                 return msgspec.msgpack.decode(record.value, type=Progress)
     return Progress()

@@ -8,6 +8,10 @@ import msgspec
 
 from zbroker.errors import AppFailed
 from zbroker.streams.events import NO_TIME
+from zbroker.version import written_by
+
+FORMAT = 1
+"""The format of all that an app stores. A later one names the `software` that it needs, too."""
 
 
 class TaskSettings(msgspec.Struct, frozen=True):
@@ -170,6 +174,22 @@ class Progress(msgspec.Struct):
     error: str = ""
     stopped: bool = False
     skip: Skip | None = None
+    format: int = FORMAT
+
+
+class StateFormat(msgspec.Struct):
+    """What a `Progress` and a pipeline's registration have in every format. The first one did not say its number."""
+
+    format: int = 1
+    software: str = ""
+
+    def check(self, place: str) -> None:
+        """Raises `AppFailed` if a newer version of zbroker wrote the state."""
+        if self.format > FORMAT:
+            raise failure(
+                f"{place} has format {self.format}, and this zbroker knows up to {FORMAT}; "
+                f"use {written_by(self.software)}"
+            )
 
 
 def failure(

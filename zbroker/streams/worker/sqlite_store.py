@@ -18,15 +18,17 @@ from zlib import crc32
 
 from zbroker.errors import AppFailed
 from zbroker.streams.state_store import LocalStoreDamaged
+from zbroker.streams.task.progress import FORMAT, StateFormat
 
 KEYS_A_QUERY = 500
-_SETUP = """
+_SETUP = f"""
     PRAGMA locking_mode = EXCLUSIVE;
     PRAGMA journal_mode = WAL;
     PRAGMA synchronous = NORMAL;
     PRAGMA wal_autocheckpoint = 4000;
     BEGIN EXCLUSIVE;
     CREATE TABLE IF NOT EXISTS state (key BLOB PRIMARY KEY, copy BLOB, crc INTEGER, value BLOB) WITHOUT ROWID;
+    PRAGMA user_version = {FORMAT};
     COMMIT;
 """
 _UPSERT = (
@@ -47,6 +49,8 @@ class SqliteStore:
         self._db = sqlite3.connect(path or "", timeout=0, check_same_thread=False)
         try:
             with self._translated():
+                (found,) = self._db.execute("PRAGMA user_version").fetchone()
+                StateFormat(found).check(f"the local state in {path}")
                 self._db.executescript(_SETUP)
                 is_whole = self._db.execute("PRAGMA quick_check(1)").fetchall() == [("ok",)]
                 if not is_whole or self._db.execute("SELECT 1 FROM state WHERE key IS NOT copy LIMIT 1").fetchall():
