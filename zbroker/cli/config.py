@@ -57,7 +57,11 @@ def _describe_data_folder(folder: Path, node: str) -> str:
     from zbroker.topics import is_internal
 
     try:
-        data_folder_info.read_identity(folder, node)
+        if data_folder_info.is_of_first_release(folder, data_folder_info.read_identity(folder, node)):
+            return (
+                f"the data folder {folder} is of the first release: `zbroker run` migrates it. Stop all nodes first, "
+                "and see that the disk has room for a second copy"
+            )
         cluster = data_folder_info.cluster_id(folder)
         if not cluster:
             return (

@@ -71,13 +71,14 @@ def run_node(config: Config, *, log_format: event_log.LogFormat = "human", log_l
     own = config.this_node
     listen = bind_address.choose(own)
     key = bind_address.key_for(config, listen)
+    is_exposed = bind_address.is_exposed(config, listen)
     address = str(Address(listen, own.address.port))
     report = event_log.reporter(node=config.node, cluster=config.cluster.name, address=address, data=str(config.data))
     report(
         "starting",
         version=__version__,
         data=str(config.data),
-        contents=data_folder_info.summarize(config.data),
+        contents=data_folder_info.summarize(config.data, config.node),
     )
     if key is not None and key.path.stat().st_mode & stat.S_IROTH:
         report("key_exposed", file=str(key.path))
@@ -85,7 +86,7 @@ def run_node(config: Config, *, log_format: event_log.LogFormat = "human", log_l
     address_check.start_check(own, others, listen, report)
     allowance = descriptors.set_limit(config.limits.clients, report)
     with contextlib.ExitStack() as stack:
-        folder = DataFolder(config.data, config.node)
+        folder = DataFolder(config.data, config.node, report, is_exposed=is_exposed)
         stack.callback(folder.close)
         limits = config.limits
         listener = ZmqListener(
@@ -113,6 +114,7 @@ def run_node(config: Config, *, log_format: event_log.LogFormat = "human", log_l
             clock=lambda: time.monotonic_ns() // 1000,
             report=report,
         )
+        broker.health.facts.is_exposed = is_exposed
         disk_monitor = DiskMonitor(folder)
         stack.callback(disk_monitor.close)
         metrics_cache = _MetricsCache(broker, listener, peer_transport, disk_monitor)

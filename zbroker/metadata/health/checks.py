@@ -32,6 +32,7 @@ from zbroker.metadata.health.node_checks import (
     foreign_nodes,
     limit_reached,
     never_there,
+    no_keys,
     not_serving,
     two_of_one_name,
     wrong_address,
@@ -83,6 +84,7 @@ NODE_CHECKS = (
     Check("limit_reached", True, "a limit of its system keeps a node from writing", limit_reached),
     Check("disk_stalled", True, "a node's disk does not answer", disk_stalled),
     Check("disk_filling", False, "a node's disk will be full at the present rate", disk_filling),
+    Check("no_keys", False, "a node of the first release still lets everybody in", no_keys),
 )
 
 

@@ -49,6 +49,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         disk_free: free bytes on the disk; None if that is not known.
         disk_full_in: ms until the disk is full at the present rate; None if it is not filling up.
         disk_used: bytes of records on the disk; only known while the disk fills up.
+        is_exposed: other machines can reach the node, and its file has neither a key nor `open: true`.
     """
 
     node: str
@@ -64,6 +65,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     disk_free: int | None = None
     disk_full_in: int | None = None
     disk_used: int = 0
+    is_exposed: bool = False
 
 
 def not_serving(facts: NodeFacts) -> Iterator[Problem]:
@@ -85,6 +87,17 @@ def disk_full(facts: NodeFacts) -> Iterator[Problem]:
             f"the disk of {facts.node} is full: it takes no records until there is room. Free some, or let records "
             "expire. They go a segment at a time, the newest segment only once all of it has expired",
             "zbroker topic alter TOPIC --set retention=TIME",
+        )
+
+
+def no_keys(facts: NodeFacts) -> Iterator[Problem]:
+    """A node of the first release, which had no keys, goes on without them."""
+    if facts.is_exposed:
+        yield Problem(
+            facts.node,
+            f"{facts.node} lets everybody in, as it did before it was upgraded. Write 'open: true' beside the "
+            "cluster's name to keep it so, or 'key: cluster.key' with a new key",
+            "zbroker key new cluster.key",
         )
 
 

@@ -1,28 +1,39 @@
 """A node's data folder: its format, the identity of its disk, and the lock that keeps two nodes from sharing it.
 
-This module writes only `lock`, `node.json` and the disk reserve, all at the top of the folder.
+This module writes `lock`, `node.json` and the disk reserve, all at the top of the folder, and has `migration` convert a
+folder of the first release.
 """
 
 from __future__ import annotations
 
 import contextlib
 import fcntl
-import json
 import os
 import secrets
 import time
 from pathlib import Path
 
-from zbroker.errors import DataFolderError
+import msgspec
+
+from zbroker.broker.interfaces import ReportEvent
+from zbroker.errors import DataFolderError, ZBrokerError
+from zbroker.metadata.rollback_protection import next_token
 from zbroker.node.disk import data_folder_info
-from zbroker.node.disk.data_folder_info import FORMAT, IDENTITY, LOCK, PARTIAL
+from zbroker.node.disk.data_folder_info import FORMAT, IDENTITY, LOCK, PARTIAL, Identity
 from zbroker.node.disk.disk_reserve import DiskReserve
+from zbroker.node.disk.files import RealFiles
+from zbroker.node.disk.migration import folder as migration
+from zbroker.version import __version__
 
 RANDOM_BITS = 31
 """The random bits of an incarnation; the bits above them are the time of the start."""
 START_MAX = 2**32 - 2**24
 """The latest start time that is taken from the clock. If the clock was once far ahead, later starts still find larger
 numbers above this one."""
+
+
+def _ignore(*_: object, **__: object) -> None:
+    pass
 
 
 class DataFolder:
@@ -36,8 +47,12 @@ class DataFolder:
         reserve: disk space for everything but new records.
     """
 
-    def __init__(self, path: Path, node: str) -> None:
+    def __init__(self, path: Path, node: str, report: ReportEvent = _ignore, *, is_exposed: bool = False) -> None:
         """Creates the folder if it is missing, locks it, and reads or creates its identity.
+
+        Args:
+            report: is told how a migration goes.
+            is_exposed: see `Identity.open`.
 
         Raises:
             DataFolderError: another node uses the folder, it belongs to another node or a newer version, or it cannot
@@ -55,10 +70,12 @@ class DataFolder:
             ) from None
         try:
             self._take_lock()
-            self._node = node
-            self.clean_shutdown_token = 0
             self._random = secrets.randbits(RANDOM_BITS)
-            self.disk_id, self.start = self._load_identity(node)
+            last = self._load_identity(node, report)
+            self.disk_id, self.clean_shutdown_token = last.disk_id, int(last.clean)
+            self.start = max(last.start + 1, min(int(time.time()), START_MAX))
+            self._identity = Identity(last.format, node, last.disk_id, __version__, self.start, open=is_exposed)
+            self._write_identity(self._identity)  # before another node can learn of this start
             self.reserve.fill()
             self._folder_stat = os.stat(path)
         except BaseException:
@@ -111,24 +128,41 @@ class DataFolder:
         """
         return (self.start << RANDOM_BITS) + self._random
 
-    def _load_identity(self, node: str) -> tuple[str, int]:
-        """The disk's id and the time of this start. Both are on disk before another node can learn of them."""
-        file = self.path / IDENTITY
+    def _load_identity(self, node: str, report: ReportEvent) -> Identity:
+        """The folder's identity as of its last start. A folder of the first release is migrated first."""
         known = data_folder_info.read_identity(self.path, node)
         if known is None:
-            return self._create_identity(file, node)
-        disk_id, self.clean_shutdown_token = str(known["disk_id"]), known["clean"]
-        start = max(known["start"] + 1, min(int(time.time()), START_MAX))
-        self._write_identity(file, node, disk_id, start)
-        return disk_id, start
+            self._flush_parents()
+            return Identity(FORMAT, node, secrets.token_hex(16))
+        files = RealFiles(self.path)
+        try:
+            if data_folder_info.is_of_first_release(self.path, known):
+                known = self._stage_migration(files, known, report)
+            if known.migrating:
+                migration.swap(files)
+                report("migrated")
+        except OSError as error:
+            raise DataFolderError(
+                f"the data folder {self.path} is of the first release, and migrating it failed ({error}); no record "
+                "is lost: remove the cause, and start the node again"
+            ) from None
+        finally:
+            files.close()
+        return known
 
-    def _create_identity(self, file: Path, node: str) -> tuple[str, int]:
-        """Creates the identity of a new folder."""
-        self._flush_parents()
-        disk_id = secrets.token_hex(16)
-        start = min(int(time.time()), START_MAX)
-        self._write_identity(file, node, disk_id, start)
-        return disk_id, start
+    def _stage_migration(self, files: RealFiles, old: Identity, report: ReportEvent) -> Identity:
+        """Writes the new files, and then the identity with which they count."""
+        token = next_token((), secrets.randbits(32)) if old.clean is True else 0
+        migration.discard(files)
+        migration.check_room(files, self.path)
+        try:
+            migration.stage(files, report, clean_shutdown_token=token)
+        except (OSError, ZBrokerError):
+            migration.discard(files)
+            raise
+        new = Identity(FORMAT, old.node, old.disk_id, __version__, clean=token, migrating=True, open=True)
+        self._write_identity(new)
+        return new
 
     def _flush_parents(self) -> None:
         """Flushes all parent folders, because some of them may be new too.
@@ -150,17 +184,12 @@ class DataFolder:
 
     def record_clean_shutdown(self, token: int) -> None:
         """Notes that everything written is on disk. The next start relies on it if the disk still has this token."""
-        self._write_identity(self.path / IDENTITY, self._node, self.disk_id, self.start, clean_shutdown_token=token)
+        self._write_identity(msgspec.structs.replace(self._identity, clean=token))
 
-    def _write_identity(
-        self, file: Path, node: str, disk_id: str, start: int, *, clean_shutdown_token: int = 0
-    ) -> None:
+    def _write_identity(self, identity: Identity) -> None:
         """Replaces `node.json` atomically."""
-        identity = {
-            "format": FORMAT, "node": node, "disk_id": disk_id, "start": start, "clean": clean_shutdown_token,
-        }  # fmt: skip
-        text = json.dumps(identity, indent=2) + "\n"
-        partial = self.path / PARTIAL
+        text = msgspec.json.format(msgspec.json.encode(identity)).decode() + "\n"
+        file, partial = self.path / IDENTITY, self.path / PARTIAL
         try:
             self.reserve.run(lambda: self._replace(file, partial, text))
         except OSError as error:

@@ -5,29 +5,69 @@ These functions take no lock and write nothing, so that they also work while a n
 
 from __future__ import annotations
 
-import json
+import contextlib
 from pathlib import Path
-from typing import Any
+
+import msgspec
 
 from zbroker._util.folder_check import describe_contents
 from zbroker.broker.partitions.partition import TOPICS_FOLDER
 from zbroker.errors import DataFolderError, ZBrokerError
+from zbroker.log import file_names
 from zbroker.metadata.bootstrap import FOLDER as METADATA_FOLDER
+from zbroker.metadata.bootstrap import NAME as CLUSTER_ID
 from zbroker.metadata.bootstrap import LoadClusterIdentity
 from zbroker.node.disk.disk_reserve import NAME as RESERVE
 from zbroker.node.disk.files import RealFiles
+from zbroker.protocol import first_batch
+from zbroker.version import written_by
 
-FORMAT = 1
-"""The folder format that this version reads and writes."""
+FORMAT = 2
+"""The format of new and of migrated folders.
+
+The two releases before 0.2.0 both said 1. The second one's folders have the layout of format 2, and keep their number,
+so that this release can be undone. The first one's are told by `is_of_first_release`, and migrated.
+"""
 LOCK, IDENTITY = "lock", "node.json"
 PARTIAL = "node.partial"
+FIRST_CLUSTER_ID = "cluster"
+"""The first release's name of the file with the cluster's id."""
 LOG_FOLDERS = (METADATA_FOLDER, TOPICS_FOLDER)
 """Folders with data. A data folder that has one of them must have an identity too."""
 IGNORED = (LOCK, PARTIAL, RESERVE)
 """Files that a folder without an identity may have: they hold no data."""
 
 
-def read_identity(folder: Path, node: str) -> dict[str, Any] | None:
+class Identity(msgspec.Struct, omit_defaults=True):
+    """The content of `node.json`.
+
+    Attributes:
+        software: the version of zbroker that ran here last.
+        start, clean: `DataFolder.start` and `DataFolder.clean_shutdown_token`.
+        migrating: the files of a migration are written, and perhaps not all in place yet.
+        open: the node comes from the first release, which had no keys, and has let other machines in ever since.
+        starts: only the first release counted its starts.
+    """
+
+    format: int
+    node: str
+    disk_id: str
+    software: str = ""
+    start: int = 0
+    clean: int | bool = 0
+    migrating: bool = False
+    open: bool = False
+    starts: int | None = None
+
+
+class _Format(msgspec.Struct):
+    """What `node.json` has in every format."""
+
+    format: int
+    software: str = ""
+
+
+def read_identity(folder: Path, node: str) -> Identity | None:
     """Reads `node.json`. None means that there is none, and that the node may use the folder as its own.
 
     Raises:
@@ -43,23 +83,54 @@ def read_identity(folder: Path, node: str) -> dict[str, Any] | None:
     except (OSError, UnicodeDecodeError) as error:
         raise DataFolderError(f"{file} cannot be read: {error}") from None
     try:
-        known: dict[str, Any] = json.loads(text)
-        version, owner, _ = known["format"], known["node"], known["disk_id"]
-        known["start"], known["clean"] = int(known.get("start", 0)), int(known.get("clean", 0))
-    except (ValueError, KeyError, TypeError, AttributeError):
+        _check_format(folder, msgspec.json.decode(text, type=_Format))
+        known = msgspec.json.decode(text, type=Identity)
+    except msgspec.MsgspecError:
         raise DataFolderError(
             f"{file} is damaged; restore it from a copy, or name another folder with `data:`"
         ) from None
-    if version != FORMAT:
+    if known.node != node:
         raise DataFolderError(
-            f"the data folder {folder} has format {version}, and this version knows {FORMAT}; "
-            "start the version that wrote it, or a newer one"
-        )
-    if owner != node:
-        raise DataFolderError(
-            f"the data folder {folder} belongs to node {owner!r}, not to {node!r}; name another folder with `data:`"
+            f"the data folder {folder} belongs to node {known.node!r}, not to {node!r}; "
+            "name another folder with `data:`"
         )
     return known
+
+
+def _check_format(folder: Path, found: _Format) -> None:
+    if not 1 <= found.format <= FORMAT:
+        raise DataFolderError(
+            f"the data folder {folder} has format {found.format}, and this version knows {FORMAT}; "
+            f"start {written_by(found.software)}, or a newer one"
+        )
+
+
+def is_of_first_release(folder: Path, identity: Identity | None) -> bool:
+    """Whether the folder has to be migrated. The second release may have replaced `node.json` before it gave up."""
+    if identity is None or identity.format != 1:
+        return False
+    metadata = folder / METADATA_FOLDER
+    had_cluster = (metadata / FIRST_CLUSTER_ID).exists()
+    if not (metadata / CLUSTER_ID).exists():
+        return had_cluster or identity.starts is not None
+    for segment in sorted(metadata.glob(f"*{file_names.LOG}"))[:1] if had_cluster else ():
+        with segment.open("rb") as file, contextlib.suppress(ZBrokerError):
+            head = file.read(first_batch.HEADER_SIZE)
+            return first_batch.header_intact(head, 0, first_batch.read_header(head))
+    return False
+
+
+def stays_open(folder: Path, node: str) -> bool:
+    """Whether the node may let other machines in without keys, as it did in the first release.
+
+    Raises:
+        DataFolderError: the node cannot use the folder.
+    """
+    try:
+        identity = read_identity(folder, node) if folder.is_dir() else None
+        return identity is not None and (identity.open or is_of_first_release(folder, identity))
+    except OSError as error:
+        raise DataFolderError(f"the data folder {folder} cannot be read: {error.strerror}") from None
 
 
 def _check_is_free(folder: Path) -> None:
@@ -96,12 +167,14 @@ def topic_ids(folder: Path) -> list[str]:
     return RealFiles(folder).list(TOPICS_FOLDER)
 
 
-def summarize(folder: Path) -> str:
+def summarize(folder: Path, node: str) -> str:
     """The folder's cluster, or that the folder is new, for the first line of the node's log.
 
     A damaged folder is only "not readable" here: the start of the node reports the error itself.
     """
     try:
+        if is_of_first_release(folder, read_identity(folder, node)):
+            return "of the first release"
         cluster = cluster_id(folder)
     except (OSError, ZBrokerError):
         return "not readable"

@@ -27,6 +27,7 @@ from zbroker._util import listening
 from zbroker._util.dns import is_numeric
 from zbroker.config import Config, NodeConfig
 from zbroker.errors import AddressInUse, ConfigError
+from zbroker.node.disk.data_folder_info import stays_open
 from zbroker.node.listeners import ephemeral_ports
 from zbroker.security.keys import KeyFile, read_cluster_key
 from zbroker.units import Address
@@ -59,13 +60,18 @@ def key_for(config: Config, listen: str) -> KeyFile | None:
     """
     if config.cluster.key is not None:
         return read_cluster_key(config.cluster.key)
-    if not config.cluster.open and not ipaddress.ip_address(listen).is_loopback:
+    if is_exposed(config, listen) and not stays_open(config.data, config.node):
         shown = f"{config.node}, which listens on all addresses ({listen})," if listen in (ANY, ANY_IPV4) else listen
         raise ConfigError(
             f"{shown} can be reached by others, and this cluster has no key; make one with 'zbroker key new' and write "
             "'key: cluster.key' beside the cluster's name, or write 'open: true' there to let everybody in"
         )
     return None
+
+
+def is_exposed(config: Config, listen: str) -> bool:
+    """Whether other machines can reach a node whose file has neither a key nor `open: true`."""
+    return config.cluster.key is None and not config.cluster.open and not ipaddress.ip_address(listen).is_loopback
 
 
 def any_address() -> str:

@@ -23,6 +23,16 @@ EVENTS: dict[str, tuple[int, str]] = {
         logging.INFO,
         "zbroker {version}: starting node {node} of cluster {cluster}, data in {data} ({contents})",
     ),
+    "migration_began": (
+        logging.INFO,
+        "migrating {data} from the first release's format: {logs} logs, {bytes} bytes",
+    ),
+    "migration_progress": (logging.INFO, "migrating {data}: {percent} % done"),
+    "migration_set_aside": (
+        logging.WARNING,
+        "{folder}: {bytes} bytes were torn by a crash or are damaged; they are kept in its files *.unread",
+    ),
+    "migrated": (logging.INFO, "migrated {data}; the first release cannot use it any more"),
     "serving": (
         logging.INFO,
         "node {node} is serving on {address}: {topics} topics, {partitions} partitions here",
