@@ -7,13 +7,13 @@ from typing import Any
 
 from zbroker.metadata.controller import partition_leaders, unclean_recovery
 from zbroker.metadata.records import (
-    FEATURE_LEVEL,
     LeaderChanged,
     MetadataRecord,
     ReplicasChanged,
     TopicCreated,
 )
 from zbroker.metadata.state import ClusterState, PartitionState
+from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.protocol.peer_messages import LogEnd, RegisterNode, ReportLogEnds
 from zbroker.topics import FsyncPolicy, TopicSettings
 

@@ -12,6 +12,7 @@ import msgspec
 
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.batch import Buffer
+from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.protocol.messages import ClusterChange, Push, Reply, User
 from zbroker.security.rights import ANONYMOUS
 
@@ -158,6 +159,8 @@ class BrokerSettings(msgspec.Struct, frozen=True, kw_only=True):
     offsets_retention: int = 7 * 86_400_000
     """How long the positions of a group without members are kept."""
     software: str = "zbroker"
+    feature_level: int = FEATURE_LEVEL
+    """The newest feature level that this node knows."""
     cluster_keys: tuple[str, ...] = ()
     """The cluster's public keys. Without any, everybody may do everything."""
 

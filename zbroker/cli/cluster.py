@@ -48,7 +48,7 @@ WAIT_PAUSE_S = 0.3
 PARTITIONS_MAX = 50
 """Unhealthy partitions that are listed. The others are only counted."""
 
-_NUMBERS = ("clients", "leads", "keeps", "size", "free")
+_NUMBERS = ("clients", "leads", "keeps", "size", "free", "level")
 
 
 @click.group(cls=CommandGroup, epilog=epilog("zbroker cluster status"))
@@ -230,6 +230,7 @@ def _cluster_facts(found: ClusterDescription) -> list[tuple[str, str]]:
         ("nodes", f"{up}; down: {', '.join(down)}" if down else up),
         ("voters", ", ".join(node.name for node in nodes if node.voter)),
         ("can lose", can_lose),
+        ("feature level", str(found.feature_level or "")),
         ("topics", f"{found.topics:,}"),
         ("under-replicated", _count_partitions(found, lambda part: part.under_replicated) or "0 partitions"),
         ("without leader", _count_partitions(found, lambda part: part.leader is None)),
@@ -248,7 +249,20 @@ def _count_partitions(found: ClusterDescription, condition: Callable[[UnhealthyP
 
 def _tables(found: ClusterDescription) -> Iterator[tuple[Sequence[str], list[list[str]]]]:
     """Columns and rows of the nodes, and of the unhealthy partitions if there are any."""
-    columns = ("node", "role", "address", "state", "up", "clients", "leads", "keeps", "size", "free", "software")
+    columns = (
+        "node",
+        "role",
+        "address",
+        "state",
+        "up",
+        "clients",
+        "leads",
+        "keeps",
+        "size",
+        "free",
+        "software",
+        "level",
+    )
     yield columns, [_node_row(node, node.name == found.controller) for node in found.nodes]
     if found.unhealthy:
         rows = [_partition_row(part) for part in found.unhealthy[:PARTITIONS_MAX]]
@@ -276,6 +290,7 @@ def _node_row(node: NodeDescription, controls: bool) -> list[str]:
         format_known(node.size, format_size),
         format_known(node.disk_free, format_size),
         node.software or "?",
+        format_known(node.feature_level, str),
     ]
 
 

@@ -83,6 +83,8 @@ class NodeDescription(msgspec.Struct, frozen=True):
     """Free bytes on the node's disk."""
     disk_full_in: float | None = None
     """Seconds until the disk is full at the present rate; None if it is not filling up."""
+    feature_level: int | None = None
+    """The newest feature level that the node knows."""
 
 
 class UnhealthyPartition(msgspec.Struct, frozen=True):
@@ -142,6 +144,8 @@ class ClusterDescription(msgspec.Struct, frozen=True):
     """Why the cluster could not survive one more failure."""
     topics: int = 0
     """The number of topics, without internal ones."""
+    feature_level: int | None = None
+    """The feature level that the cluster uses; None if no node answered. A node must know it to take part."""
 
 
 class PartitionDescription(msgspec.Struct, frozen=True):

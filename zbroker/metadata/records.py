@@ -1,7 +1,8 @@
 """The records of the metadata log, as typed structs.
 
 Each struct is the value of one record, a MessagePack map whose `kind` names the struct. A node that reads an unknown
-kind stops. So the controller writes a new kind only once the cluster's feature level shows that every node knows it.
+kind stops. So the controller writes a new kind only once the cluster's feature level shows that every node knows it;
+see `zbroker.protocol.features`.
 """
 
 from __future__ import annotations
@@ -12,8 +13,6 @@ from zbroker.errors import UnsupportedVersion
 from zbroker.protocol.messages import User
 from zbroker.topics import TopicSettings
 
-FEATURE_LEVEL = 2
-"""The newest feature level that this version understands."""
 UNCLEAN_RECOVERY_LEVEL = 2
 """From this level on, the replica with the longest log becomes the leader if all replicas have stopped uncleanly."""
 

@@ -16,7 +16,6 @@ from zbroker.errors import UnsupportedVersion
 from zbroker.metadata import cluster_settings
 from zbroker.metadata.changed_partitions import ChangedPartitions
 from zbroker.metadata.records import (
-    FEATURE_LEVEL,
     UNCLEAN_RECOVERY_LEVEL,
     ClusterCreated,
     DiskTokenRenewed,
@@ -43,6 +42,7 @@ from zbroker.metadata.records import (
     VoterReplacementChanged,
     VotersChanged,
 )
+from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.protocol.messages import ClusterEvent, User
 from zbroker.topics import TopicSettings
 
@@ -273,8 +273,8 @@ class ClusterState:
     def _feature_level_raised(self, record: FeatureLevelRaised) -> None:
         _check_level(record.level)
         assert record.level > self.feature_level, "feature levels only grow"
-        self.feature_level = record.level
-        for topic in self.topics.values():
+        had_last_known_isr, self.feature_level = self.feature_level >= UNCLEAN_RECOVERY_LEVEL, record.level
+        for topic in () if had_last_known_isr else self.topics.values():
             for partition in topic.partitions:
                 partition.last_known_isr = self._disk_ids(partition.isr)
             self.changed_partitions.add(topic.topic_id)

@@ -15,6 +15,8 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
+from zbroker.protocol.features import BASE_LEVEL
+
 PROTOCOL_VERSION = 1
 NO_TOPICS = "(none)"
 """Stands for an empty subscription, since an empty list means "as before". No topic can have this name."""
@@ -795,6 +797,8 @@ class StatusReply(Message, tag_field="op", tag="status"):
         dict[str, list[PartitionStats]],
         Meta(description="by topic id, for readable topics; unlike in `stats`, the leadership is not confirmed first"),
     ] = {}
+    feature_level: Annotated[int, Meta(description="the newest feature level that the node knows")] = BASE_LEVEL
+    cluster_feature_level: Annotated[int, Meta(description="the feature level that the cluster uses")] = BASE_LEVEL
 
 
 # Users ---

@@ -433,9 +433,15 @@ class CreateInternalTopic(PeerMessage, tag="create_internal_topic"):
     name: str
 
 
+class RaiseFeatureLevel(PeerMessage, tag="raise_feature_level"):
+    """A client's request needs a feature level. It is sent only once every node says that it knows the level."""
+
+    level: Number
+
+
 ControllerRequest = (
     RegisterNode | RenewDiskToken | ChangeIsr | ReplaceLeader | ControlledShutdown | ReportLogEnds
-    | AllocateProducerIds | ReadIndex | CreateInternalTopic
+    | AllocateProducerIds | ReadIndex | CreateInternalTopic | RaiseFeatureLevel
     | CreateTopic | AlterTopic | DeleteTopic | ReassignPartitions | DrainNode | ForgetNode | ChangeVoters | AcceptLoss
     | AlterUsers
 )  # fmt: skip

@@ -20,13 +20,13 @@ from zbroker.metadata.controller import (
     unclean_recovery,
 )
 from zbroker.metadata.records import (
-    FEATURE_LEVEL,
     IsrConfirmed,
     LeaderChanged,
     MetadataRecord,
     UncleanLeaderElected,
 )
 from zbroker.metadata.state import ClusterState, PartitionState
+from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.protocol.messages import AlterTopic, CreateTopic, ReassignPartitions
 from zbroker.protocol.peer_messages import ChangeIsr, LogEnd, ReplaceLeader, ReportLogEnds
 from zbroker.topics import FsyncPolicy

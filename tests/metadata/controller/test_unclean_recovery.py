@@ -10,14 +10,15 @@ from metadata.states import apply, nodes, register, report, set_isr, shown, topi
 
 from zbroker.errors import InvalidRequest, NotReady, UnsupportedVersion
 from zbroker.metadata.controller import (
+    feature_levels,
     partition_leaders,
     reassignment,
-    topic_lifecycle,
     unclean_recovery,
 )
 from zbroker.metadata.raft import snapshot_file
-from zbroker.metadata.records import FEATURE_LEVEL, FeatureLevelRaised, IsrConfirmed, MetadataRecord
+from zbroker.metadata.records import FeatureLevelRaised, IsrConfirmed, MetadataRecord
 from zbroker.metadata.state import ClusterState, PartitionState
+from zbroker.protocol.features import BASE_LEVEL
 from zbroker.protocol.messages import AcceptLoss, ReassignPartitions
 from zbroker.protocol.peer_messages import ChangeIsr, ReplaceLeader
 from zbroker.topics import FsyncPolicy
@@ -343,15 +344,15 @@ def test_the_feature_level_rises_once_every_node_understands_it() -> None:
     state, partition = dark()
     state.feature_level = 1
     partition.last_known_isr = {}
-    level = FEATURE_LEVEL
-    assert topic_lifecycle.raise_feature_level(state, {"a": level, "b": level}) == [], "c is not heard"
-    assert topic_lifecycle.raise_feature_level(state, {"a": level, "b": level, "c": 1}) == []
+    level = BASE_LEVEL
+    assert feature_levels.raise_to_base(state, {"a": level, "b": level}) == [], "c is not heard"
+    assert feature_levels.raise_to_base(state, {"a": level, "b": level, "c": 1}) == []
     state.voters["d"] = "disk-d"
-    assert topic_lifecycle.raise_feature_level(state, dict.fromkeys("abc", level)) == []
+    assert feature_levels.raise_to_base(state, dict.fromkeys("abc", level)) == []
     understood = dict.fromkeys("abcd", level + 7)
-    assert apply(state, topic_lifecycle.raise_feature_level(state, understood)) == [FeatureLevelRaised(level)]
+    assert apply(state, feature_levels.raise_to_base(state, understood)) == [FeatureLevelRaised(level)]
     assert sorted(partition.last_known_isr) == ["a", "b", "c"]
-    assert topic_lifecycle.raise_feature_level(state, understood) == [], "once"
+    assert feature_levels.raise_to_base(state, understood) == [], "once"
     with pytest.raises(UnsupportedVersion, match="feature level 99"):
         state.apply(FeatureLevelRaised(99))
 

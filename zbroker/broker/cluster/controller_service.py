@@ -25,6 +25,7 @@ from zbroker.broker.interfaces import BrokerSettings, NewId, ReportEvent
 from zbroker.errors import InvalidSetting, InvalidTopic, NotReady, UnsupportedVersion, ZBrokerError
 from zbroker.metadata.bootstrap import ClusterIdentity
 from zbroker.metadata.controller import (
+    feature_levels,
     internal_topics,
     node_removal,
     partition_leaders,
@@ -37,7 +38,6 @@ from zbroker.metadata.controller import (
 from zbroker.metadata.controller.partition_limit import check_partition_limit
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.metadata.records import (
-    FEATURE_LEVEL,
     MetadataRecord,
     ProducerIdsAllocated,
     TopicAltered,
@@ -52,6 +52,7 @@ from zbroker.protocol.peer_messages import (
     ControlledShutdown,
     ControllerRequest,
     CreateInternalTopic,
+    RaiseFeatureLevel,
     RegisterNode,
     RenewDiskToken,
     ReportLogEnds,
@@ -235,7 +236,7 @@ class ControllerService:
         self._fence_silent(draft, self._controller_since)
         run_time, led = quorum.cluster_clock.run_time, now - self._controller_since
         self._propose(draft, topic_lifecycle.save_run_time(draft, run_time, led))
-        self._propose(draft, topic_lifecycle.raise_feature_level(draft, self._feature_levels()))
+        self._propose(draft, feature_levels.raise_to_base(draft, self._peers.feature_levels()))
         self._advance_changes(draft)
         self._propose(draft, voters.continue_replacement(draft, quorum.voter_set.disk_ids, quorum.caught_up_nodes))
         if now >= self._next_membership_check:
@@ -275,11 +276,6 @@ class ControllerService:
             self._returned_leaderships |= {(record.topic_id, record.partition) for record in step}
             self._next_preferred_election = now + PREFERRED_ELECTION_STEP_MS
         self._propose(draft, step)
-
-    def _feature_levels(self) -> dict[str, int]:
-        """The newest feature level that each node that is linked understands."""
-        linked = {node: handshake.feature_level for node, handshake in self._peers.handshakes.items()}
-        return {self._settings.node: FEATURE_LEVEL} | linked
 
     def _check_membership(self, draft: ClusterState, now: int) -> None:
         """Goes by the nodes' files: adds a voter that they all name, and forgets nodes that none names any more."""
@@ -413,6 +409,12 @@ class ControllerService:
         if request.name not in internal_topics.SETTINGS:
             raise InvalidTopic(f"this controller knows no internal topic {request.name[:60]!r}")
         return internal_topics.create_internal_topic(draft, request.name, self._new_id())
+
+    def raise_feature_level(
+        self, draft: ClusterState, _node: str, request: RaiseFeatureLevel
+    ) -> Sequence[MetadataRecord]:
+        """Raises the feature level if every node knows it. Other nodes check this before they ask the controller."""
+        return feature_levels.raise_level(draft, request.level, self._peers.feature_levels())
 
     def create_topic(self, draft: ClusterState, _node: str, request: CreateTopic) -> Sequence[MetadataRecord]:
         """A topic is made, if the nodes carry it."""

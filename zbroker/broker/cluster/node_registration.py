@@ -29,7 +29,6 @@ from zbroker.broker.cluster.node_identity import NodeIdentity
 from zbroker.broker.interfaces import BrokerSettings, ReportEvent
 from zbroker.log.storage import Completion
 from zbroker.metadata.quorum import MetadataQuorum
-from zbroker.metadata.records import FEATURE_LEVEL
 from zbroker.metadata.rollback_protection import RENEWAL_INTERVAL_MS, LoadDiskTokens, rollback_error, stands_for_later
 from zbroker.protocol.peer_messages import ControlledShutdown, RegisterNode, RenewDiskToken
 
@@ -128,7 +127,7 @@ class NodeRegistration:
             disk_id=settings.disk_id, incarnation=settings.incarnation, disk_tokens=[],
             host=settings.host, port=settings.port, rack=settings.rack,
             advertised=settings.advertised, cluster_settings=dict(settings.file), was_clean_stop=clean,
-            feature_level=FEATURE_LEVEL, kafka=settings.kafka,
+            feature_level=settings.feature_level, kafka=settings.kafka,
         )  # fmt: skip
         self._ask_with_new_token(request, self._on_registered)
 

@@ -39,10 +39,10 @@ from zbroker.broker.cluster.identity_conflicts import IdentityConflicts
 from zbroker.broker.cluster.node_identity import NodeIdentity
 from zbroker.broker.interfaces import BrokerSettings, PeerTransport
 from zbroker.errors import ZBrokerError
-from zbroker.metadata.records import FEATURE_LEVEL
 from zbroker.metadata.rollback_protection import is_rolled_back
 from zbroker.protocol import peer_messages
 from zbroker.protocol.batch import Buffer
+from zbroker.protocol.features import ADDED, level_of
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import Finding
 from zbroker.protocol.peer_messages import (
@@ -155,6 +155,7 @@ class PeerConnections:
         if peer is None or not peer.linked:
             self.dropped["not_linked"] += 1
             return
+        assert not ADDED or (peer.handshake and level_of(message) <= peer.handshake.feature_level), message
         has_records = isinstance(message, AppendEntries) and message.topic_id != METADATA_TOPIC_ID
         lane: Literal["control", "data"] = "data" if has_records or isinstance(message, InstallSnapshot) else "control"
         self._peer_transport.send(node, lane, [self._envelope(node, peer), peer_messages.encode(message), *batches])
@@ -181,7 +182,7 @@ class PeerConnections:
             disk_tokens=list(identity.tokens), peer_disk_token=known or 0,
             peer_votes_alone=identity.is_only_voter(node), voters=list(settings.voters),
             disk_is_empty=self.lacks_first_voters, host=settings.host, port=settings.port,
-            software=settings.software, feature_level=FEATURE_LEVEL, findings=self.findings,
+            software=settings.software, feature_level=settings.feature_level, findings=self.findings,
             expected_node=node, topic_count=self.topic_count,
         )  # fmt: skip
         self._peer_transport.send(node, "control", [self._envelope(node, peer), peer_messages.encode(handshake)])
@@ -317,6 +318,11 @@ class PeerConnections:
         return {
             name: peer.handshake for name, peer in self.by_name.items() if peer.linked and peer.handshake is not None
         }
+
+    def feature_levels(self) -> dict[str, int]:
+        """The newest feature level that each live node knows, this one included."""
+        peers = {name: self.handshakes[name].feature_level for name in self.alive()}
+        return peers | {self._settings.node: self._settings.feature_level}
 
     def alive(self) -> list[str]:
         """The linked peers that are there now. A peer stays linked when its process ends, for it may only be slow."""

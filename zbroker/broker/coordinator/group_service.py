@@ -173,6 +173,7 @@ class GroupService:
             partition, catalog=lambda: self._catalog, respond=self._respond, park=self._park,
             on_loaded=self.complete_lookups, report=self._report,
             offsets_retention=self._settings.offsets_retention,
+            feature_level=lambda: self._quorum.cluster_state.feature_level,
         )  # fmt: skip
 
     def _park(self, requester: Requester) -> None:

@@ -17,6 +17,7 @@ from zbroker.groups.records import decode, encode
 from zbroker.groups.state import GroupsState
 from zbroker.groups.topic_catalog import TopicCatalog
 from zbroker.protocol.batch import EncodedRecord
+from zbroker.protocol.features import level_of
 from zbroker.protocol.messages import ListGroups
 
 EXPIRE_OFFSETS_MS = 60_000
@@ -45,6 +46,7 @@ class GroupShard:
         partition: Partition,
         *,
         catalog: Callable[[], TopicCatalog],
+        feature_level: Callable[[], int],
         respond: Callable[[Requester, Response], None],
         park: Callable[[Requester], None],
         on_loaded: Callable[[int], None],
@@ -64,6 +66,7 @@ class GroupShard:
         self._replicated = partition.listener = ReplicatedState(partition, self, respond, kind="group")
         self._former_rebalances = 0
         self._catalog = catalog
+        self._feature_level = feature_level
         self._park = park
         self._on_loaded = on_loaded
         self._report = report
@@ -115,6 +118,7 @@ class GroupShard:
 
     def _take_decisions(self, coordinator: GroupCoordinator) -> Decisions:
         records, answers = coordinator.result.take()
+        assert level_of(records) <= self._feature_level(), "an older node could not read this"
         for event, facts in coordinator.result.events:
             self._report(event, **facts)
         coordinator.result.events.clear()

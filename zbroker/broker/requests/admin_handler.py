@@ -147,6 +147,7 @@ class AdminHandler:
         partitions, names = list(replica_manager), self._quorum.cluster_state.topic_ids
         reply = messages.StatusReply(
             node=self._settings.node, software=self._settings.software,
+            feature_level=self._settings.feature_level, cluster_feature_level=self._quorum.cluster_state.feature_level,
             uptime=now - self.started_at, clients=self._transport.client_count(),
             topics=sum(not is_internal(name) for name in filter(describable(to.principal), names)),
             partitions=len(partitions),

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.cluster.controller_service import ControllerService, Decide
@@ -47,11 +47,13 @@ from zbroker.metadata.controller.users import alter_users
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.protocol import frames as wire
 from zbroker.protocol import messages, peer_messages
+from zbroker.protocol.features import level_of
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import DeleteRecords, Fetch, ListOffsets, Produce, RecoverQuorum, RestoreRecords
 from zbroker.topics import check_not_internal
 
 WITH_BATCH = (Produce, RestoreRecords)
+RAISE_LEVEL_MS = 1000
 METADATA_ERRORS = (UnknownTopic, UnknownPartition, TopicChanged, MessageTooLarge, InvalidRecord)
 """Errors that metadata may be the reason of: what topics there are, and how they are set."""
 
@@ -107,6 +109,7 @@ class RequestHandler:
         self._request_channel = request_channel
         self._authorizer = authorizer
         self._why_closed = why_closed
+        self._controller = controller
         self.apis: dict[type[Any], Api] = {
             # Records ---
             Produce: Api("write", self._produce),
@@ -160,6 +163,7 @@ class RequestHandler:
             peer_messages.AllocateProducerIds: Api(
                 "admin", None, lambda state, node, _: [allocate_producer_ids(state, node)]
             ),
+            peer_messages.RaiseFeatureLevel: Api("admin", None, controller.raise_feature_level),
             peer_messages.ReadIndex: Api("admin", None, lambda *_: ()),
         }  # fmt: skip
 
@@ -229,6 +233,9 @@ class RequestHandler:
         wants_reply = not (isinstance(request, Produce) and request.acks == "none")
         self._request_channel.add(to.client, wants_reply=wants_reply)
         try:
+            level = self._quorum.cluster_state.feature_level
+            if level < self._settings.feature_level and (needed := level_of(request)) > level:
+                self._raise_feature_level(needed, now)
             handle(to, request, *bodies, now, wall)
         except METADATA_ERRORS as error:
             if wants_reply:
@@ -236,6 +243,14 @@ class RequestHandler:
         except ZBrokerError as error:
             if wants_reply:
                 self._request_channel.reply(to, error)
+
+    def _raise_feature_level(self, level: int, now: int) -> NoReturn:
+        """Has the level raised for a request that needs it. The client's next attempt is served."""
+        request = peer_messages.RaiseFeatureLevel(level=level)
+        # This refuses by naming the old nodes. An old controller would not answer at all.
+        self._controller.raise_feature_level(self._quorum.cluster_state, self._settings.node, request)
+        self._controller_channel.ask(request, lambda _: None, now, timeout=RAISE_LEVEL_MS)
+        raise NotReady(f"the cluster is being raised to feature level {level}; try again in a moment")
 
     def _refuse_when_caught_up(self, to: RequestContext, error: ZBrokerError, now: int) -> None:
         """Refuses a request for what the metadata say, once they are known to have been as new as the request."""

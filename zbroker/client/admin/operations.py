@@ -194,7 +194,7 @@ def cluster_description(reply: messages.MetadataReply, statuses: Mapping[str, Re
                 "software": outcome.software, "uptime": outcome.uptime / 1000, "clients": outcome.clients,
                 "partitions": outcome.partitions, "leading": outcome.leading,
                 "under_replicated": outcome.under_replicated, "size": outcome.size,
-                "disk_full": outcome.disk_full, "disk_free": outcome.disk_free,
+                "disk_full": outcome.disk_full, "disk_free": outcome.disk_free, "feature_level": outcome.feature_level,
                 "disk_full_in": None if outcome.disk_full_in is None else outcome.disk_full_in / 1000,
             }  # fmt: skip
         nodes.append(
@@ -203,12 +203,13 @@ def cluster_description(reply: messages.MetadataReply, statuses: Mapping[str, Re
                 voter=node.voter, drained=node.drained, **known,
             )
         )  # fmt: skip
+    levels = [one.cluster_feature_level for one in statuses.values() if isinstance(one, messages.StatusReply)]
     return ClusterDescription(
         id=reply.cluster_id, name=reply.cluster_name, controller=reply.controller, version=reply.metadata_offset,
         nodes=tuple(nodes), unhealthy=tuple(unhealthy(reply.topics)),
         can_lose=reply.can_lose if reply.can_lose >= 0 else None, limited_by=reply.limited_by,
         findings=tuple(Finding(**msgspec.structs.asdict(each)) for each in reply.findings),
-        topics=sum(not is_internal(topic.name) for topic in reply.topics),
+        topics=sum(not is_internal(topic.name) for topic in reply.topics), feature_level=max(levels, default=None),
     )  # fmt: skip
 
 

@@ -14,9 +14,7 @@ from zbroker.errors import InvalidRequest, TopicChanged, TopicExists, UnknownTop
 from zbroker.metadata.controller.placement import place_replicas
 from zbroker.metadata.controller.placement_candidates import first_leaders, placement_candidates
 from zbroker.metadata.records import (
-    FEATURE_LEVEL,
     ClusterCreated,
-    FeatureLevelRaised,
     MetadataRecord,
     ProducerIdsAllocated,
     RunTimeAdvanced,
@@ -25,6 +23,7 @@ from zbroker.metadata.records import (
 )
 from zbroker.metadata.state import ClusterState, PartitionState, TopicState
 from zbroker.protocol.batch import crc32c
+from zbroker.protocol.features import BASE_LEVEL
 from zbroker.protocol.messages import CreateTopic, DeleteTopic
 
 PRODUCER_ID_BLOCK = 1000
@@ -39,19 +38,7 @@ PartitionRef = tuple[TopicState, int, PartitionState]
 
 def create_cluster(cluster_id: str, name: str, voters: Mapping[str, str]) -> list[MetadataRecord]:
     """The first records of a new cluster; `voters` are disk ids by node name."""
-    return [ClusterCreated(cluster_id=cluster_id, name=name, feature_level=FEATURE_LEVEL, voters=dict(voters))]
-
-
-def raise_feature_level(state: ClusterState, understood: Mapping[str, int]) -> list[MetadataRecord]:
-    """Raises the feature level, once every node knows the records of the new level.
-
-    Args:
-        understood: the newest feature level that each linked node knows, this node included.
-    """
-    everyone = [*state.nodes, *state.voters]
-    level = min((understood.get(node, 0) for node in everyone), default=0)
-    level = min(level, FEATURE_LEVEL)
-    return [FeatureLevelRaised(level)] if 0 < state.feature_level < level else []
+    return [ClusterCreated(cluster_id=cluster_id, name=name, feature_level=BASE_LEVEL, voters=dict(voters))]
 
 
 def save_run_time(state: ClusterState, run_time: int, led_for: int) -> list[RunTimeAdvanced]:

@@ -20,10 +20,11 @@ import msgspec
 from zbroker.errors import DataDamaged, DataFolderError, UnsupportedVersion
 from zbroker.log import durable_file, os_errors
 from zbroker.log.storage import Files, StorageRequest
-from zbroker.metadata.records import FEATURE_LEVEL, NodeRegistered
+from zbroker.metadata.records import NodeRegistered
 from zbroker.metadata.replace_node_hint import REPLACE_NODE
 from zbroker.metadata.state import ClusterState, TopicState
 from zbroker.protocol.batch import Buffer
+from zbroker.protocol.features import ADDED, FEATURE_LEVEL
 from zbroker.protocol.messages import ClusterEvent, User
 
 MAGIC = b"ZBMS"
@@ -31,8 +32,11 @@ NAME = "snapshot"
 INCOMING = "incoming-snapshot"
 
 
-class SnapshotState(msgspec.Struct, forbid_unknown_fields=True):
-    """The fields of `ClusterState` that a snapshot keeps. The other fields follow from these."""
+class SnapshotState(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
+    """The fields of `ClusterState` that a snapshot keeps. The other fields follow from these.
+
+    An older version refuses a field that it does not know. So a new one is left out until the cluster has its level.
+    """
 
     cluster_id: str | None
     cluster_name: str
@@ -87,7 +91,9 @@ def encode(cluster_state: ClusterState, offset: int, epoch: int) -> bytes:
         "drained": list(cluster_state.drained),
         "topics": list(cluster_state.topics.values()),
     }
-    state = msgspec.Raw(msgspec.msgpack.encode(SnapshotState(**fields)))
+    level = cluster_state.feature_level
+    allowed = {name: value for name, value in fields.items() if ADDED.get(f"SnapshotState.{name}", 0) <= level}
+    state = msgspec.Raw(msgspec.msgpack.encode(SnapshotState(**allowed)))
     return durable_file.encode(MAGIC, msgspec.msgpack.encode(Snapshot(offset, epoch, state, cluster_state.events)))
 
 
@@ -101,29 +107,26 @@ def decode(data: bytes, path: str) -> LoadedSnapshot:
         DataDamaged: the snapshot is damaged.
         UnsupportedVersion: a newer version wrote the snapshot.
     """
+    body = durable_file.decode(MAGIC, data, path)
+    if body is None:
+        raise DataDamaged(f"{path} is damaged")
     try:
-        snapshot = _decode(durable_file.decode(MAGIC, data, path) or b"")
-    except msgspec.MsgspecError:
-        raise DataDamaged(f"{path} is damaged") from None
-    state = _cluster_state(snapshot.state, path)
+        snapshot = _decode(body)
+        state = _cluster_state(snapshot.state, path)
+    except msgspec.MsgspecError as error:
+        raise durable_file.not_understood(path, error) from None
     state.events = snapshot.events
     return LoadedSnapshot(snapshot.offset, snapshot.epoch, state)
 
 
 def _cluster_state(data: Buffer, path: str) -> ClusterState:
-    try:
-        level = _decode_level(data).feature_level
-        if level > FEATURE_LEVEL:
-            raise UnsupportedVersion(
-                f"{path} is of feature level {level}, and this version knows {FEATURE_LEVEL}; start the version "
-                "that wrote it, or a newer one"
-            )
-        state = _decode_state(data)
-    except msgspec.MsgspecError as error:
+    level = _decode_level(data).feature_level
+    if level > FEATURE_LEVEL:
         raise UnsupportedVersion(
-            f"{path} has something that this version does not understand ({error}); start the version that wrote it, "
-            "or a newer one"
-        ) from None
+            f"{path} is of feature level {level}, and this version knows {FEATURE_LEVEL}; start the version that "
+            "wrote it, or a newer one"
+        )
+    state = _decode_state(data)
     restored = ClusterState()
     for name in SnapshotState.__struct_fields__:
         setattr(restored, name, getattr(state, name))

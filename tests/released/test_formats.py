@@ -1,0 +1,71 @@
+"""Nothing is added between nodes without a feature level, and what a newer version stored is refused untouched."""
+
+import json
+import sqlite3
+
+import msgspec
+import pytest
+from released.releases import HERE, SECOND
+from released.shared_names import shared_names
+from released.stored import snapshot_of, unpack
+
+from zbroker import AppFailed, ConfigError
+from zbroker.backup import manifest
+from zbroker.errors import DataFolderError, UnsupportedVersion
+from zbroker.log import durable_file
+from zbroker.metadata.raft import snapshot_file
+from zbroker.node.disk.data_folder import DataFolder
+from zbroker.protocol.features import ADDED, BASE_LEVEL
+from zbroker.security.keys import cluster_key, read_key
+from zbroker.streams.worker.sqlite_store import SqliteStore
+
+SENT_ONLY_TO_NODES_THAT_KNOW_IT = {"RaiseFeatureLevel", "RaiseFeatureLevel.level"}
+
+
+def test_all_that_nodes_share_is_known_to_the_second_release_or_has_a_feature_level():
+    released = set((HERE / "data" / f"{SECOND}-shared-names.txt").read_text().split())
+    today = shared_names() - SENT_ONLY_TO_NODES_THAT_KNOW_IT
+    assert released - today == set(), "stored data and older nodes still use these"
+    without_level = {name for name in today - released if ADDED.keys().isdisjoint((name, name.partition(".")[0]))}
+    assert without_level == set(), "see zbroker/protocol/features.py"
+    assert all(level > BASE_LEVEL for level in ADDED.values())
+
+
+def test_a_newer_folder_is_refused_before_a_byte_is_written(tmp_path):
+    folder = unpack(SECOND, "1-killed", tmp_path) / "node1" / "data"
+    (folder / "node.json").write_text(json.dumps({"format": 3, "software": "7", "everything": "else differs"}))
+    before = snapshot_of(folder)
+    with pytest.raises(DataFolderError, match="has format 3, and this version knows 2; start zbroker 7, which wrote"):
+        DataFolder(folder, "node1")
+    assert snapshot_of(folder) == before
+
+
+def test_an_intact_snapshot_of_another_form_is_not_called_damaged():
+    with pytest.raises(UnsupportedVersion, match="does not understand"):
+        snapshot_file.decode(durable_file.encode(snapshot_file.MAGIC, msgspec.msgpack.encode([1, 2])), "snapshot")
+
+
+def test_a_newer_backup_names_the_version_that_it_needs():
+    with pytest.raises(UnsupportedVersion, match=r"has format 2, .* use zbroker 7, which wrote it"):
+        manifest.decode(manifest.encode(manifest.Manifest("id", "lab", format=2, software="7")), "manifest.json")
+
+
+def test_a_newer_key_file_is_not_called_damaged(tmp_path):
+    file = tmp_path / "cluster.key"
+    cluster_key(file).write()
+    text = file.read_text()
+    file.write_text(text.replace("format: 1\n", ""))
+    assert read_key(file).is_cluster_key
+    file.write_text(text.replace("format: 1", "format: 2"))
+    with pytest.raises(ConfigError, match="has format 2, and this zbroker knows up to 1"):
+        read_key(file)
+
+
+def test_newer_local_state_is_not_deleted_as_damaged(tmp_path):
+    database = sqlite3.connect(tmp_path / "task.sqlite")
+    database.executescript("PRAGMA user_version = 2; CREATE TABLE state (other BLOB);")
+    database.close()
+    before = snapshot_of(tmp_path)
+    with pytest.raises(AppFailed, match="has format 2, and this zbroker knows up to 1"):
+        SqliteStore(tmp_path / "task.sqlite")
+    assert snapshot_of(tmp_path) == before

@@ -1,0 +1,125 @@
+"""Rolling upgrades in simulated time. Some of today's requests, records and fields stand in for those of a level 3."""
+
+import msgspec
+import pytest
+from simulation.scenario import Scenario
+
+from zbroker.errors import UnsupportedVersion
+from zbroker.log import durable_file
+from zbroker.metadata import state as state_module
+from zbroker.metadata.raft import snapshot_file
+from zbroker.metadata.records import FeatureLevelRaised, NodeDrained, TopicCreated
+from zbroker.protocol import features, messages
+from zbroker.topics import TopicSettings
+
+DRAIN = messages.DrainNode(node="n3")
+
+
+@pytest.fixture(autouse=True)
+def level_3(monkeypatch):
+    for name in ("DrainNode", "NodeDrained", "CommitOffsets", "OffsetRecord", "SnapshotState.users_version"):
+        monkeypatch.setitem(features.ADDED, name, 3)
+    for module in (state_module, snapshot_file):
+        monkeypatch.setattr(module, "FEATURE_LEVEL", 3)
+
+
+def restart(scenario, name, level):
+    cluster = scenario.cluster
+    machine = cluster.machines[name]
+    machine.kill()
+    cluster.settings = {**cluster.settings, "feature_level": level}
+    machine.start()
+    scenario.serves(machine)
+    cluster.run_until(lambda: scenario.in_sync() and scenario.controller, 20, "all in sync")
+    cluster.run(1)
+
+
+def upgraded(*names):
+    scenario = Scenario()
+    for name in names:
+        restart(scenario, name, 3)
+    return scenario
+
+
+def levels(scenario):
+    scenario.cluster.run(1)
+    return {machine.broker.metadata.feature_level for machine in scenario.cluster.up}
+
+
+def commit(scenario):
+    offset = messages.GroupOffset(topic_id=scenario.topic_id, partition=0, offset=1)
+    return messages.CommitOffsets(group="g", offsets=[offset])
+
+
+def test_an_upgrade_alone_can_be_undone():
+    scenario = upgraded("n1", "n2", "n3")
+    scenario.admin.create_topic("more")
+    assert levels(scenario) == {2}
+    for name in ("n1", "n2", "n3"):
+        restart(scenario, name, 2)
+    scenario.admin.delete_topic("more")
+
+
+@pytest.mark.parametrize("request_of", [lambda _: DRAIN, commit], ids=["for the controller", "for a group"])
+def test_the_first_use_raises_the_level_once_every_node_knows_it(request_of):
+    scenario = upgraded("n1", "n2")
+    with pytest.raises(UnsupportedVersion, match="needs feature level 3 on every node; n3 knows only level 2"):
+        scenario.admin.call(request_of(scenario), node="n1")
+    assert levels(scenario) == {2}
+    restart(scenario, "n3", 3)
+    scenario.admin.call(request_of(scenario))
+    assert levels(scenario) == {3}
+    status = scenario.admin.call(messages.Status())
+    assert (status.feature_level, status.cluster_feature_level) == (3, 3)
+
+
+def test_an_old_controller_is_named_and_not_waited_for():
+    scenario = Scenario()
+    new = next(name for name in scenario.cluster.names if name != scenario.controller.name)
+    restart(scenario, new, 3)
+    with pytest.raises(UnsupportedVersion, match=f"{scenario.controller.name} knows only level 2"):
+        scenario.admin.call(DRAIN, node=new)
+
+
+def test_a_node_that_is_down_may_come_back_old_and_holds_the_level():
+    scenario = upgraded("n1", "n2", "n3")
+    scenario.cluster.machines["n2"].kill()
+    scenario.cluster.run(4)
+    with pytest.raises(UnsupportedVersion, match="n2 does not answer: start it"):
+        scenario.admin.call(DRAIN, node="n1")
+    assert levels(scenario) == {2}
+
+
+def test_a_record_above_the_clusters_level_is_never_written():
+    quorum = upgraded("n1", "n2", "n3").controller.broker.quorum
+    end = quorum.replica.log.end_offset
+    with pytest.raises(AssertionError, match="an older node could not read this"):
+        quorum.propose([NodeDrained("n1", True)], lambda _: None, 0)
+    assert quorum.replica.log.end_offset == end
+
+
+def test_a_snapshot_has_a_new_field_only_from_its_level_on():
+    state = Scenario().controller.broker.metadata.copy()
+    state.users_version = 5
+
+    def fields():
+        body = durable_file.decode(snapshot_file.MAGIC, snapshot_file.encode(state, 9, 1), "snapshot")
+        return msgspec.msgpack.decode(body)["state"]
+
+    assert "users_version" not in fields()
+    state.apply(FeatureLevelRaised(3))
+    assert fields()["users_version"] == 5
+
+
+def test_a_higher_level_keeps_the_last_known_isr():
+    state = Scenario().controller.broker.metadata.copy()
+    (partition,) = state.topic_by_name("t").partitions
+    partition.isr = ["n1"]
+    state.apply(FeatureLevelRaised(3))
+    assert sorted(partition.last_known_isr) == ["n1", "n2", "n3"]
+
+
+def test_a_new_field_counts_at_any_depth_unless_it_has_its_default(monkeypatch):
+    monkeypatch.setitem(features.ADDED, "TopicSettings.min_dirty", 4)
+    assert features.level_of([TopicCreated("id", "t", TopicSettings(), [])]) == 0
+    assert features.level_of([TopicCreated("id", "t", TopicSettings(min_dirty=1), [])]) == 4
