@@ -75,6 +75,7 @@ def test_a_healthy_cluster(cluster: ScriptedCluster) -> None:
         "nodes": "3 of 3 up",
         "voters": "node1, node2, node3",
         "can lose": "1 more machine: a majority has to be left of the 3 voters",
+        "feature level": "2",
         "topics": "1",
         "under-replicated": "0 partitions",
     }
