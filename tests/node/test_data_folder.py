@@ -222,3 +222,12 @@ def test_a_node_notices_that_its_folder_is_gone(tmp_path: Path, how: str) -> Non
     wait_for(lambda: watch.error)
     assert "removed or moved" in str(watch.error)
     folder.close()
+
+
+def test_a_new_folder_is_for_its_owner_alone_and_an_old_one_keeps_its_mode(tmp_path: Path) -> None:
+    shared = tmp_path / "shared"
+    shared.mkdir()
+    shared.chmod(0o750)
+    for folder, mode in ((tmp_path / "new", 0o700), (shared, 0o750)):
+        DataFolder(folder, "node1").close()
+        assert folder.stat().st_mode & 0o777 == mode

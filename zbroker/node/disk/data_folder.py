@@ -15,6 +15,7 @@ from pathlib import Path
 
 import msgspec
 
+from zbroker._util.flush import flush
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.errors import DataFolderError, ZBrokerError
 from zbroker.metadata.rollback_protection import next_token
@@ -61,7 +62,7 @@ class DataFolder:
         self.path = path
         self.reserve = DiskReserve(path)
         try:
-            path.mkdir(parents=True, exist_ok=True)
+            path.mkdir(mode=0o700, parents=True, exist_ok=True)
             data_folder_info.read_identity(path, node)  # first, so that a foreign folder gets no lock file
             self._lock = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         except OSError as error:
@@ -201,7 +202,7 @@ class DataFolder:
         with partial.open("w", encoding="utf-8") as out:
             out.write(text)
             out.flush()
-            os.fsync(out.fileno())
+            flush(out.fileno())
         partial.rename(file)
         _flush_folder(self.path)
 
@@ -209,6 +210,6 @@ class DataFolder:
 def _flush_folder(path: Path) -> None:
     folder = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(folder)
+        flush(folder)
     finally:
         os.close(folder)
