@@ -1,0 +1,96 @@
+"""README and docs say what the results say, and no figure that is not in them."""
+
+from __future__ import annotations
+
+import copy
+import json
+import re
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+from bench.harness.results import Results
+from bench.report import chart, figures, pages
+
+FIGURE = re.compile(
+    r"\d[\d.,]*\s*(?:k|M|thousand|million)?\s*(?:records/s|records a second|MiB/s|MB/s|ns a record|µs a batch|ms at)"
+)
+
+
+@pytest.fixture
+def results() -> Results:
+    return Results.read(pages.PUBLISHED)
+
+
+def test_pages_and_pictures_are_as_the_files_say() -> None:
+    assert [str(path.name) for path, _ in pages.changes()] == [], "python -m bench.report writes them"
+
+
+@pytest.mark.parametrize("page", [*pages.PAGES, pages.ROOT / "bench" / "README.md"], ids=lambda page: page.name)
+def test_no_figure_is_typed_by_hand(page: Path) -> None:
+    by_hand = pages.PART.sub("", page.read_text(encoding="utf-8"))
+    assert FIGURE.findall(by_hand) == []
+
+
+def test_a_page_that_says_something_else_is_noticed(results: Results) -> None:
+    text = "<!-- measured: medians -->\n| 100,000,000 records/s |\n<!-- end -->"
+    assert pages.rendered(text, results) != text
+    assert FIGURE.findall("it takes 1.2 M records/s")
+
+
+@pytest.mark.parametrize(
+    ("spoil", "reason"),
+    [
+        (lambda results: results.head.update(quick=True), "--quick"),
+        (lambda results: results.head.update(seconds=2), "less than 10 s"),
+        (lambda results: results.head.update(keys=True), "--keys"),
+        (lambda results: results.head.update(commit=None), "differed from their commit"),
+        (lambda results: results.head["versions"].pop("kafka"), "a peer is missing"),
+        (lambda results: results.fail("nats", "produce", "", "a record was lost"), "failed"),
+        (lambda results: results.rows.clear(), "a figure is missing"),
+        (lambda results: results.rows[0].values.pop(), "fewer than 3 runs"),
+    ],
+)
+def test_what_was_not_measured_by_the_method_is_not_published(results, tmp_path, spoil, reason) -> None:
+    spoil(results)
+    results.write(tmp_path / "spoilt.json")
+    with pytest.raises(SystemExit, match=reason):
+        pages.publishable(tmp_path / "spoilt.json")
+
+
+def test_taking_longer_to_create_topics_is_a_loss(results: Results) -> None:
+    for row in results.of(*figures.TOPICS.case, figures.TOPICS.metric):
+        row.values = [{"zbroker": 5.0, "kafka": 2.0}.get(row.system, 10.0)] * 3
+    assert "| Creating 200 topics | Kafka (2.5) |" in pages.slower(results)
+    assert "| Creating 200 topics | 0.4 | 2 |  |  |" in pages.ratios(results)
+
+
+def test_a_repeat_that_lies_outside_the_spread_is_named(results: Results) -> None:
+    repeat = copy.deepcopy(results)
+    assert re.search(r"gave (\d+) of \1 medians .* No win became a loss", pages.agreement(results, repeat))
+    (row,) = figures.mine(repeat, figures.START)
+    row.values = [row.median * 100] * 3
+    text = pages.agreement(results, repeat)
+    assert "- Start, zbroker: +9900 %" in text
+    assert "Start, beside Kafka" in text
+    repeat.head["commit"] = "another"
+    with pytest.raises(SystemExit, match="another commit"):
+        pages.agreement(results, repeat)
+
+
+@pytest.mark.parametrize("theme", chart.THEMES)
+def test_the_picture_has_a_bar_for_each_figure(results: Results, theme: str) -> None:
+    picture = ElementTree.fromstring(chart.svg(results, theme))
+    space = "{http://www.w3.org/2000/svg}"
+    bars = [bar for panel in chart.PANELS for bar in chart.bars_of(results, panel)]
+    assert len(picture.findall(f"{space}rect")) == len(bars) > 0
+    texts = [element.text for element in picture.findall(f"{space}text")]
+    assert all(chart.value_of(bar) in texts for bar in bars)
+
+
+def test_every_committed_result_says_what_it_was_measured_on() -> None:
+    for path in sorted(pages.RESULTS.glob("*.json")):
+        head = json.loads(path.read_text(encoding="utf-8"))["head"]
+        assert {"command", "date", "machine", "versions", "runs"} <= set(head), path
+        assert {"cores", "cpu", "python", "load_before"} <= set(head["machine"]), path
