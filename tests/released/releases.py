@@ -19,7 +19,7 @@ class Release:
 
     def __init__(self, commit: str, folder: Path) -> None:
         self.commit, self.folder = commit, folder
-        self.variables = {"PYTHONPATH": str(folder), "PYTHONSAFEPATH": "1"}
+        self.variables = {"PYTHONPATH": f"{folder}{os.pathsep}{HERE / 'programs'}", "PYTHONSAFEPATH": "1"}
         """What makes a Python import this zbroker, in whatever folder it runs."""
         paths = ["zbroker", "examples", ":(exclude,glob)**/target/**"]
         archive = subprocess.run([need("git"), "archive", commit, *paths], cwd=HERE.parents[1], capture_output=True)

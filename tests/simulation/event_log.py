@@ -129,7 +129,9 @@ class EventLog(Invariants):
         """See `Observer`."""
         super().on_push(process, subject, head, batch)
         if batch is not None and process.has_subscribers(subject):
-            self._add_message(process.name, "*", head, [batch])
+            self._add_message(
+                process.name, "*", messages.Push(topic_id=head.topic_id, partition=head.partition), [batch]
+            )
 
     # Words ---
 

@@ -66,6 +66,8 @@ BEACON_EPOCH, BATCH_EPOCH, EARLY_BATCH_EPOCH = 1, 0, -2
 """`epoch` in pushes. The last is for batches while a `consumer.js` reads, which may have had no beacon yet."""
 EXTRA_BEACONS = 1000
 """For how many pushes after its last request such a reader is taken to be there."""
+BATCHES_MAX = 2000
+"""Batches that are converted for one fetch, during which the node does nothing else."""
 CONNECTIONS_MAX = 65_536
 """Connections that are remembered of each release: a ROUTER does not say which have ended."""
 
@@ -209,7 +211,7 @@ def _first_chunk(reply: m.FetchReply, chunk: Buffer) -> bytes:
     last: BatchHeader | None = None
     while at < len(view):
         header = read_header(view, at)
-        if last is not None and header.append_time < last.append_time:
+        if last is not None and (header.append_time < last.append_time or len(batches) == BATCHES_MAX):
             reply.next_offset, reply.last_fetched_epoch = last.next_offset, last.leader_epoch
             break
         batches.append(first_batch.to_first(view[at : at + header.size]))

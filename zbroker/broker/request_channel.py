@@ -5,6 +5,7 @@ Owns how many a client, and all clients together, may have unanswered.
 
 from __future__ import annotations
 
+from zbroker.broker.first_release import FirstReleaseClients
 from zbroker.broker.interfaces import BrokerSettings, ClientTransport, RequestContext, Response
 from zbroker.errors import Overloaded, ZBrokerError
 from zbroker.protocol.batch import Buffer
@@ -16,10 +17,12 @@ class RequestChannel:
 
     Attributes:
         in_flight: how many there are, by client; clients without any are left out.
+        releases: which clients are of the first release.
     """
 
     def __init__(self, settings: BrokerSettings, transport: ClientTransport) -> None:
         self.in_flight: dict[bytes, int] = {}
+        self.releases = FirstReleaseClients()
         self._total = 0
         self._settings = settings
         self._transport = transport
@@ -60,4 +63,6 @@ class RequestChannel:
             body = None if isinstance(response, ZBrokerError) else body
         message = to_error_reply(response, to.id) if isinstance(response, ZBrokerError) else response
         message.id = to.id
+        if to.client in self.releases.first:
+            message, body = self.releases.translate_reply(to, message, body)
         self._transport.reply(to, message, body)

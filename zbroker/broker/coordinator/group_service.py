@@ -33,6 +33,7 @@ from zbroker.protocol.messages import (
     FindCoordinatorReply,
     GroupHeartbeat,
     ListGroups,
+    ListGroupsReply,
 )
 from zbroker.protocol.peer_messages import CreateInternalTopic
 
@@ -121,12 +122,25 @@ class GroupService:
         requester = Requester(to)
         self._refresh_catalog()
         topic = self._quorum.cluster_state.topic_by_name(TOPIC)
+        if to.client in self._request_channel.releases.first:
+            self._request_channel.reply(to, self._all_groups())
+            return
         if topic is None:
             raise UnknownTopic(f"there is no topic {TOPIC}: no group has been asked for yet")
         if request.partition >= len(topic.partitions):
             raise UnknownPartition(f"{TOPIC} has {len(topic.partitions)} partitions")
         shard = self._led_shard(topic, request.partition, "the groups")
         shard.handle(requester, request, now, wall)
+
+    def _all_groups(self) -> ListGroupsReply:
+        """The groups of every partition that is led here, which is what the first release's clients ask for."""
+        found = []
+        for shard in self.shards():
+            if shard.coordinator is not None:
+                found += shard.coordinator.listings()
+            elif shard.partition.leads:
+                raise NotReady("this node is still reading the groups that it coordinates")
+        return ListGroupsReply(groups=sorted(found, key=lambda listing: listing.group))
 
     def _handle_when_caught_up(self, requester: Requester, request: GroupRequest, now: int, wall: int) -> None:
         """Takes a request with a topic that is not known here: it may have been made a moment ago."""

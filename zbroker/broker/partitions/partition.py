@@ -212,7 +212,7 @@ class Partition:
         self._committed = -1
         self._stop_deadline: int | None = None
         self._reporter = LogReporter(self.log, topic, number, self.name, report)
-        self._publisher = PushPublisher(transport, topic_id, topic, number)
+        self.publisher = PushPublisher(transport, topic_id, topic, number)
         self.produce_purgatory = ProducePurgatory()
         self.fetch_purgatory = FetchPurgatory()
         self._linearizable_reads = LinearizableReads(self.name)
@@ -439,7 +439,7 @@ class Partition:
             leader.send_ahead(batch, header)
         is_written = write_now and self.log.write_ahead(batch, header)
         if is_written and leader.commit_ahead(header):
-            self._publisher.publish(self.replica, (batch,))
+            self.publisher.publish(self.replica, (batch,))
             self.log.append(batch, header, is_written=True)
         else:
             leader.append(batch, header, is_written=is_written)
@@ -466,15 +466,15 @@ class Partition:
         if batches:
             self._count_uncommitted(-sum(map(len, batches)))
             if not self.restoring:
-                self._publisher.publish(self.replica, batches)
+                self.publisher.publish(self.replica, batches)
         self.fetch_purgatory.complete(leader.high_watermark)
 
     def beacon(self) -> bool:
         """Tells subscribers where the partition ends, so that a dropped tail is noticed; whether there are any."""
-        if not self._publisher.has_subscribers:
+        if not self.publisher.has_subscribers:
             return False
         if self.serves and not self.restoring and self.state in ("open", "stopping"):
-            self._publisher.publish(self.replica, [None])
+            self.publisher.publish(self.replica, [None])
         return True
 
     # What happens to the replica ---

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from zbroker.broker.first_release import BATCH_EPOCH, BEACON_EPOCH, EARLY_BATCH_EPOCH, PushForAll
 from zbroker.broker.interfaces import ClientTransport
 from zbroker.protocol.batch import Buffer
 from zbroker.protocol.frames import subject
-from zbroker.protocol.messages import Push
 from zbroker.replication.replica import Replica
 
 
@@ -17,7 +17,9 @@ class PushPublisher:
     def __init__(self, transport: ClientTransport, topic_id: str, topic: str, number: int) -> None:
         self._transport = transport
         self._subject = subject(topic, number)
-        self._head = Push(topic_id=topic_id, partition=number)
+        self._head = PushForAll(topic_id=topic_id, partition=number)
+        self.extra_beacons = 0
+        """How many more times batches are followed by a beacon, for a reader of the first release."""
 
     @property
     def has_subscribers(self) -> bool:
@@ -31,5 +33,11 @@ class PushPublisher:
         head = self._head
         head.leader_epoch, head.high_watermark = replica.epoch, replica.high_watermark
         head.log_start_offset = replica.log.start_offset
+        batch_epoch = EARLY_BATCH_EPOCH if self.extra_beacons else BATCH_EPOCH
         for batch in batches:
+            head.epoch = BEACON_EPOCH if batch is None else batch_epoch
             self._transport.publish(self._subject, head, batch)
+        if head.epoch == EARLY_BATCH_EPOCH and self.extra_beacons:
+            self.extra_beacons -= 1
+            head.epoch = BEACON_EPOCH
+            self._transport.publish(self._subject, head)

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, NoReturn
 from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.cluster.controller_service import ControllerService, Decide
 from zbroker.broker.coordinator.group_service import GroupService
+from zbroker.broker.first_release import EXTRA_BEACONS
 from zbroker.broker.interfaces import BrokerSettings, RequestContext
 from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.partitions.replica_manager import ReplicaManager
@@ -107,6 +108,7 @@ class RequestHandler:
         self._replica_manager = replica_manager
         self._controller_channel = controller_channel
         self._request_channel = request_channel
+        self._releases = request_channel.releases
         self._authorizer = authorizer
         self._why_closed = why_closed
         self._controller = controller
@@ -172,6 +174,8 @@ class RequestHandler:
         delimited, number = False, 0
         try:
             delimited, head, bodies = wire.split_request(frames)
+            if client not in self._releases.current:
+                head, bodies = self._releases.translate_request(client, head, bodies)
             try:
                 request = wire.decode_request(head)
             except ZBrokerError:
@@ -285,17 +289,23 @@ class RequestHandler:
     def _fetch(self, to: RequestContext, request: Fetch, now: int, _: int) -> None:
         request.max_wait = min(request.max_wait, self._settings.wait_max)
         request.max_bytes = max(1, min(request.max_bytes, self._settings.fetch_max))
-        partition, quota = self._find_partition(request, now), self._replica_manager.fetch_quota
+        partition, quota = self._find_to_read(to, request, now), self._replica_manager.fetch_quota
         respond = partial(self._request_channel.reply, to)
         PendingFetch(partition, request, client=to.client, quota=quota, respond=respond).start(now)
 
     def _list_offsets(self, to: RequestContext, request: ListOffsets, now: int, wall: int) -> None:
-        list_offsets(self._find_partition(request, now), request, partial(self._request_channel.reply, to), wall)
+        list_offsets(self._find_to_read(to, request, now), request, partial(self._request_channel.reply, to), wall)
 
     def _delete_records(self, to: RequestContext, request: DeleteRecords, now: int, _: int) -> None:
         partition = self._find_partition(request, now)
         check_not_internal(partition.topic)
         delete_records(partition, request.before_offset, partial(self._request_channel.reply, to))
+
+    def _find_to_read(self, to: RequestContext, request: Fetch | ListOffsets, now: int) -> Partition:
+        partition = self._find_partition(request, now)
+        if self._releases.waits_for_beacons(to.client):
+            partition.publisher.extra_beacons = EXTRA_BEACONS
+        return partition
 
     def _find_partition(
         self, request: Produce | RestoreRecords | Fetch | ListOffsets | DeleteRecords, now: int
