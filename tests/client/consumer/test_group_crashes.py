@@ -13,19 +13,19 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.group_members import (
-    DeliveredRange,
-    Duplicate,
-    Journal,
-    MemberProcess,
-    find_duplicates,
-    find_missing,
-    longest_pauses,
-    read_journal,
-    takeover_times,
-)
 
 from zbroker import GroupDescription, Producer, ZBrokerError
+from zbroker.testing.journals import (
+    Duplicate,
+    Journal,
+    Run,
+    duplicates,
+    missing,
+    pauses,
+    read_journal,
+    taken_over,
+)
+from zbroker.testing.members import MemberProcess
 from zbroker.testing.nodes import ClusterProcesses, wait_for
 
 PARTITIONS = 6
@@ -36,7 +36,7 @@ SESSION_S = 2.0
 
 
 def journal(name: str, *runs: tuple[float, int, int, int]) -> Journal:
-    return Journal(name, [DeliveredRange(*run) for run in runs], [])
+    return Journal(name, [Run(*run) for run in runs], [])
 
 
 def test_what_nobody_was_handed_and_what_two_were() -> None:
@@ -44,9 +44,9 @@ def test_what_nobody_was_handed_and_what_two_were() -> None:
         journal("a", (1.0, 0, 0, 10), (2.0, 0, 10, 20), (1.5, 1, 0, 5)),
         journal("b", (3.0, 0, 15, 30), (3.0, 1, 7, 9)),
     ]
-    assert find_missing(found, {0: 30, 1: 10, 2: 1}) == [(1, 5, 7), (1, 9, 10), (2, 0, 1)]
-    assert find_duplicates(found) == [Duplicate(0, 15, 20, "b", "a")]
-    assert takeover_times(found, [0, 1, 2], "a", 2.0) == {0: 3.0, 1: 3.0, 2: float("inf")}
+    assert missing(found, {0: 30, 1: 10, 2: 1}) == [(1, 5, 7), (1, 9, 10), (2, 0, 1)]
+    assert duplicates(found) == [Duplicate(0, 15, 20, "b", "a")]
+    assert taken_over(found, [0, 1, 2], "a", 2.0) == {0: 3.0, 1: 3.0, 2: float("inf")}
 
 
 def test_a_pause_is_of_a_partition_that_a_member_had_all_through() -> None:
@@ -55,14 +55,14 @@ def test_a_pause_is_of_a_partition_that_a_member_had_all_through() -> None:
         journal("b", *((at, 2, 0, 0) for at in (1.0, 5.0)), (1.0, 3, 0, 0), (5.0, 3, 0, 0)),
         journal("c", (3.0, 3, 0, 0)),
     ]
-    assert longest_pauses(found, 1.5, 4.5) == {0: 1.5, 2: 4.0}  # 3 was another's in between
+    assert pauses(found, 1.5, 4.5) == {0: 1.5, 2: 4.0}  # 3 was another's in between
 
 
 def test_a_journal_is_read_but_for_a_line_that_is_not_whole(tmp_path: Path) -> None:
     path = tmp_path / "a.journal"
     path.write_text("started 1.0\ngot 2.0 3 0 7\nfenced 3.5 session\ngot 4.0 3 7")
     found = read_journal("a", path)
-    assert found.ranges == [DeliveredRange(2.0, 3, 0, 7)]
+    assert found.runs == [Run(2.0, 3, 0, 7)]
     assert found.when("fenced") == 3.5
     assert found.when("fenced", 3.5) is None
 
@@ -189,13 +189,13 @@ def test_a_group_survives_what_its_members_and_its_coordinator_do_not(scene: Sce
     frozen.thaw()
     woke = frozen.frozen[-1][1]
     told = wait_for(lambda: frozen.journal().when("fenced", woke), 20, "the frozen member's news")
-    assert frozen.journal().ranges_between(woke, told) == []
+    assert frozen.journal().runs_between(woke, told) == []
     scene.wait_for_members(3)
 
     ends = scene.end()
     journals = [member.journal() for member in scene.members]
-    assert find_missing(journals, ends) == []
-    for found in find_duplicates(journals):
+    assert missing(journals, ends) == []
+    for found in duplicates(journals):
         (before,) = [member for member in scene.members if member.name == found.before]
         assert before in (killed, frozen), found
         died = before.died_at if before is killed else frozen.frozen[0][0]
@@ -221,5 +221,5 @@ def test_static_members_that_are_restarted_one_by_one_keep_their_partitions(scen
     assert shares[0] == shares[1]
     ends = scene.end()
     journals = [member.journal() for member in scene.members]
-    assert find_missing(journals, ends) == []
-    assert find_duplicates(journals) == []
+    assert missing(journals, ends) == []
+    assert duplicates(journals) == []

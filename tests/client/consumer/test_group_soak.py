@@ -21,16 +21,16 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from support.group_members import (
-    Journal,
-    MemberProcess,
-    find_duplicates,
-    find_missing,
-    longest_pauses,
-    takeover_times,
-)
 
 from zbroker import Admin, GroupDescription, Producer, ZBrokerError
+from zbroker.testing.journals import (
+    Journal,
+    duplicates,
+    missing,
+    pauses,
+    taken_over,
+)
+from zbroker.testing.members import MemberProcess
 from zbroker.testing.nodes import ClusterProcesses, wait_for
 
 TOPIC, GROUP = "bench", "survivors"
@@ -260,9 +260,9 @@ def check_results(scene: GroupRun, watcher: Watcher, yardstick: DiskLatency, sen
     journals = {journal.name: journal for journal in scene.journals()}
     wrong: list[str] = []
     print(f"\n{sent:,} records sent, {sum(ends.values()):,} in the log, ", end="")
-    lost = find_missing(journals.values(), ends)
+    lost = missing(journals.values(), ends)
     wrong += [f"nobody was handed {gap}" for gap in lost[:5]]
-    twice = find_duplicates(journals.values())
+    twice = duplicates(journals.values())
     print(f"{sum(one.after - one.first for one in twice):,} handed out twice")
     wrong += bad_duplicates(scene, watcher, twice)
     (quiet,) = [at for at, what, _ in scene.events if what == "nothing"]
@@ -294,8 +294,8 @@ def bad_duplicates(scene: GroupRun, watcher: Watcher, twice: list) -> list[str]:
 
 def longest_pause(journals: dict[str, Journal], but: str, since: float, until: float) -> tuple[float, int]:
     """The longest pause in partitions that stayed with a member, in seconds, and how many partitions those are."""
-    held = {run.partition for run in journals[but].ranges_between(since, until)} if but in journals else set()
-    found = longest_pauses(journals.values(), since, until)
+    held = {run.partition for run in journals[but].runs_between(since, until)} if but in journals else set()
+    found = pauses(journals.values(), since, until)
     others = [pause for partition, pause in found.items() if partition not in held]
     return max(others, default=0.0), len(others)
 
@@ -318,20 +318,20 @@ def moved(
     text = ""
     if whom in journals and what in ("stop", "kill", "freeze"):
         last = at
-        held = {run.partition for run in journals[whom].ranges_between(at - 1.0, at)}
+        held = {run.partition for run in journals[whom].runs_between(at - 1.0, at)}
         if what == "stop":
             last = journals[whom].when("closing", at - 1) or at
         limit = 0.1 if what == "stop" else scene.session + 0.2
         if what != "stop":
             limit += (watcher.new_coordinator(at, at + scene.session + 0.2) or at) - at
-        came = takeover_times(journals.values(), held, whom, last)
+        came = taken_over(journals.values(), held, whom, last)
         longest = max((moment - last for moment in came.values()), default=0.0)
         text = f"its {len(held)} partitions with others after {longest * 1000:.0f} ms (limit {limit * 1000:.0f})"
         if limit + noise < longest < float("inf"):
             wrong.append(f"{what} {whom}: {text}")
     if what == "thaw":
         args = journals[whom].when("fenced", at) or float("inf")
-        handed = journals[whom].ranges_between(at, args)
+        handed = journals[whom].runs_between(at, args)
         text = f"told after {(args - at) * 1000:.0f} ms, handed {len(handed)} batches before that"
         if handed or args == float("inf"):
             wrong.append(f"{whom} woke up: {text}")

@@ -55,7 +55,6 @@ REQUEST_TIMEOUT = 1.5
 """Seconds within which a node has to answer."""
 DELIVERY_TIMEOUT = 8.0
 """Seconds after which a producer gives up on a record."""
-REREAD_BYTES = 20_000
 
 
 class SimulatedClient:

@@ -1,148 +1,27 @@
 """Members of a consumer group as real processes: each writes a journal of what it was handed, and when.
 
-Owns the members' lives (start, stop in order, kill, freeze) and the checks of their journals: which records nobody was
-handed, which ones two members were, how long partitions paused. A member ends with the process that started it. Run as
-a script this file is such a member. Times are monotonic seconds, the same in every process of a machine.
+A test can stop, kill and freeze them; `zbroker.testing.journals` checks what they wrote. A member ends with the process
+that started it. Run as a module, this file is such a member.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
-import itertools
 import os
 import signal
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple, TextIO
+from typing import Any, TextIO
 
 from zbroker import Consumer, MemberFenced, ZBrokerError
+from zbroker.testing.journals import Journal, read_journal
 
 POLL_S = 0.5
 BATCH = 500
-
-
-class DeliveredRange(NamedTuple):
-    """Records that a member was handed together: offsets `first` to before `after`."""
-
-    at: float
-    partition: int
-    first: int
-    after: int
-
-
-class Journal(NamedTuple):
-    """One member's life: its runs, and its other entries as (kind, when, words)."""
-
-    name: str
-    ranges: list[DeliveredRange]
-    entries: list[tuple[str, float, list[str]]]
-
-    def when(self, kind: str, after: float = 0.0) -> float | None:
-        """When it first wrote an entry of a kind after a moment."""
-        return next((at for name, at, _ in self.entries if name == kind and at > after), None)
-
-    def ranges_between(self, since: float, until: float) -> list[DeliveredRange]:
-        """What it was handed in between."""
-        return [run for run in self.ranges if since < run.at < until]
-
-
-class Duplicate(NamedTuple):
-    """Offsets that a second member was handed, too, or the same one again."""
-
-    partition: int
-    first: int
-    after: int
-    by: str
-    before: str
-    """Who had been handed them first."""
-
-
-def read_journal(name: str, path: Path) -> Journal:
-    """A member's journal, but for a last line that is not whole."""
-    journal = Journal(name, [], [])
-    text = path.read_text(encoding="utf-8") if path.exists() else ""
-    for line in text.split("\n")[:-1]:
-        kind, at, *words = line.split(" ")
-        if kind == "got":
-            partition, first, after = map(int, words)
-            journal.ranges.append(DeliveredRange(float(at), partition, first, after))
-        else:
-            journal.entries.append((kind, float(at), words))
-    return journal
-
-
-def by_partition(journals: Iterable[Journal]) -> dict[int, list[tuple[DeliveredRange, str]]]:
-    """Every run of each partition, with who got it, in order of time."""
-    found: dict[int, list[tuple[DeliveredRange, str]]] = {}
-    for journal in journals:
-        for run in journal.ranges:
-            found.setdefault(run.partition, []).append((run, journal.name))
-    for runs in found.values():
-        runs.sort()
-    return found
-
-
-def find_missing(journals: Iterable[Journal], ends: Mapping[int, int]) -> list[tuple[int, int, int]]:
-    """Offsets that nobody was handed: (partition, first, after)."""
-    found = []
-    runs = by_partition(journals)
-    for partition, end in sorted(ends.items()):
-        reached = 0
-        for first, after in sorted((run.first, run.after) for run, _ in runs.get(partition, [])):
-            if first > reached:
-                found.append((partition, reached, first))
-            reached = max(reached, after)
-        if reached < end:
-            found.append((partition, reached, end))
-    return found
-
-
-def find_duplicates(journals: Iterable[Journal]) -> list[Duplicate]:
-    """What was handed out more than once, by who had it first."""
-    found = []
-    for partition, runs in by_partition(journals).items():
-        had: list[tuple[int, int, str]] = []
-        for run, name in runs:
-            for first, after, before in had:
-                low, high = max(first, run.first), min(after, run.after)
-                if low < high:
-                    found.append(Duplicate(partition, low, high, name, before))
-            had.append((run.first, run.after, name))
-    return found
-
-
-def takeover_times(journals: Iterable[Journal], partitions: Iterable[int], name: str, since: float) -> dict[int, float]:
-    """For each partition, when somebody else was first handed some of it after a moment; infinite for never."""
-    runs = by_partition(journals)
-    return {
-        partition: next(
-            (run.at for run, who in runs.get(partition, []) if run.at > since and who != name),
-            float("inf"),
-        )
-        for partition in partitions
-    }
-
-
-def longest_pauses(journals: Iterable[Journal], since: float, until: float) -> dict[int, float]:
-    """The longest pause in each partition that one member had all through, in seconds."""
-    found: dict[int, float] = {}
-    for partition, runs in by_partition(journals).items():
-        first = max((at for at, (run, _) in enumerate(runs) if run.at <= since), default=None)
-        last = min((at for at, (run, _) in enumerate(runs) if run.at >= until), default=None)
-        if first is None or last is None:
-            continue
-        through = runs[first : last + 1]
-        if len({name for _, name in through}) == 1:
-            found[partition] = max(
-                (after.at - before.at for (before, _), (after, _) in itertools.pairwise(through)),
-                default=0.0,
-            )
-    return found
 
 
 class MemberProcess:
@@ -166,9 +45,7 @@ class MemberProcess:
         self.frozen: list[tuple[float, float]] = []
         self._journal = folder / f"{name}.journal"
         self._log = folder / f"{name}.log"
-        command = [
-            sys.executable, __file__, servers, topic, group, str(self._journal),
-        ]  # fmt: skip
+        command = [sys.executable, "-m", "zbroker.testing.members", servers, topic, group, str(self._journal)]
         for key, value in {"client_id": name, **options}.items():
             command += ["--option", f"{key}={value}"]
         with self._log.open("ab") as log:

@@ -1,0 +1,3 @@
+"""The first release's name of `zbroker.testing.simulator.history`."""
+
+from zbroker.testing.simulator.history import *  # noqa: F403
