@@ -1,0 +1,34 @@
+"""Writes the files in `data/` for one released commit, with that commit's own code. They never change afterwards.
+
+PYTHONPATH=tests python -m released.freeze COMMIT
+"""
+
+from __future__ import annotations
+
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+from released.releases import HERE, Release
+
+
+def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
+    member.uid = member.gid = member.mtime = 0
+    member.uname = member.gname = ""
+    return member
+
+
+def freeze(commit: str, folder: Path) -> None:
+    release = Release(commit, folder)
+    for name in ("wire", "public"):
+        (HERE / f"data/{name}-{commit}.txt").write_text(release.python(HERE / f"programs/list_{name}.py").stdout)
+    if (folder / "zbroker/streams").exists():
+        release.python(HERE / "programs/shop.py", folder / "shop")
+        with tarfile.open(HERE / f"data/shop-{commit}.tar.gz", "w:gz") as archive:
+            archive.add(folder / "shop", ".", filter=anonymous)
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as scratch:
+        freeze(sys.argv[1], Path(scratch))

@@ -1,0 +1,43 @@
+"""A backup and a stream app's state that the second release has written. The first had neither."""
+
+from __future__ import annotations
+
+import json
+import shutil
+
+import pytest
+from released.programs import shop
+from released.releases import HERE, SECOND
+
+from zbroker.backup import restore
+from zbroker.testing.nodes import running_node
+
+pytestmark = [
+    pytest.mark.keyless(reason="the folder is of a cluster without keys"),
+    pytest.mark.filterwarnings("ignore:Python 3.14 will:DeprecationWarning"),
+]
+
+
+@pytest.fixture
+def expected(tmp_path):
+    shutil.unpack_archive(HERE / f"data/shop-{SECOND}.tar.gz", tmp_path)
+    return json.loads((tmp_path / "expected.json").read_text())
+
+
+def test_a_backup_is_restored_whole(expected, tmp_path):
+    with running_node(tmp_path / "new") as node:
+        restore(node.servers, tmp_path / "backup")
+        found = shop.content(node.servers)
+    assert found.pop("group") == expected["backup"].pop("group") == [["orders", 0, 2]]
+    for topic, saved in expected["backup"].items():
+        assert found[topic]["records"] == saved["records"]
+        assert found[topic]["settings"].items() >= saved["settings"].items()
+    assert len(found["orders"]["records"]) == 2
+
+
+@pytest.mark.parametrize("state", ["state", "no-local-copy"])
+def test_an_app_goes_on_with_its_state(expected, tmp_path, state):
+    with running_node(tmp_path) as node:
+        found = shop.run_round(node.servers, tmp_path / state, 1)
+    assert found == expected["app"]
+    assert '["ann", [1, 5, 6]]' in found["baskets"]  # the input has lost the first of these
