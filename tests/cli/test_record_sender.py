@@ -217,3 +217,11 @@ def test_a_run_that_ends_early_tells_of_a_record_once(
     gc.collect()  # the client logs what became of records when nobody can ask any more
     log.flush(5)
     assert "not delivered" not in capsys.readouterr().err
+
+
+def test_what_a_spreadsheet_does_to_keys_is_named() -> None:
+    assert Run(b"k;1\n", separator=b",").failure.endswith("did you mean --key-separator ';'?")
+    run = Run(b'k,1\n"k",2\n"l",3', separator=b",")
+    assert [key for key, _ in run.producer.sent] == [b"k", b'"k"', b'"l"']
+    (told,) = run.told
+    assert "looks like CSV" in told

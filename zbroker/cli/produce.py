@@ -310,6 +310,10 @@ def _send_keyed(separator: bytes, sender: RecordSender, number: int, records: li
     from zbroker.cli.record_format import split_keys
 
     keys, values, bad = split_keys(records, separator)
+    if b'\n"' in b"\n".join([b"", *keys]) or keys[:1] == [b"sep="]:
+        sender.note(
+            "the input looks like CSV, but is only split at the separator: quotes and header lines are sent too"
+        )
     start = sent = 0
     # The records before a bad one are sent first: if it ends the command, they are in the log.
     for at in [*bad, len(records)]:
@@ -317,7 +321,9 @@ def _send_keyed(separator: bytes, sender: RecordSender, number: int, records: li
         sender.send_many(range(number + start, number + at), values[sent:end], keys[sent:end])
         if at < len(records) and records[at].strip():  # a blank line has neither key nor value
             shown = escape_bytes(separator).decode()
-            sender.reject(number + at, f"found no separator '{shown}', expected KEY SEP VALUE")
+            others = [escape_bytes(other).decode() for other in (b"\t", b";", b",", b"|") if other in records[at]]
+            advice = f"; did you mean --key-separator '{others[0]}'?" if others else ""
+            sender.reject(number + at, f"found no separator '{shown}', expected KEY SEP VALUE{advice}")
         start, sent = at + 1, end
 
 
@@ -354,6 +360,7 @@ class RecordSender:
         self.limit = limit
         self._skip = skip
         self._report = report
+        self._noted: set[str] = set()
         self._in_flight: deque[tuple[Sequence[int], Delivery | DeliveryGroup]] = deque()
         self.acknowledged = 0
         self.undelivered = 0
@@ -404,6 +411,12 @@ class RecordSender:
             self._skip_or_fail(number, error)
             return
         self._in_flight.append(((number,), delivery))
+
+    def note(self, sentence: str) -> None:
+        """Reports something about the input, once."""
+        if sentence not in self._noted:
+            self._noted.add(sentence)
+            self._report(sentence)
 
     def reject(self, number: int, problem: str) -> None:
         """Counts a record that cannot be sent, and skips it or ends the command."""

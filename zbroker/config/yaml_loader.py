@@ -30,20 +30,20 @@ class Loader(yaml.SafeLoader):
         self._text = text
         self.buffer = _BLANKS.sub(_without_tabs, ODD_SPACES.sub(" ", text)) + "\0"
         self._depth = self._values = 0
-        self._sizes: dict[yaml.Node | None, int] = {}
+        self._sizes: dict[yaml.Node, int] = {}
 
     def prefix(self, length: int = 1) -> str:
         return self._text[self.pointer : self.pointer + length]
 
     def scan_to_next_token(self) -> None:
-        super().scan_to_next_token()  # type: ignore[no-untyped-call]
+        super().scan_to_next_token()
         while self.buffer[self.pointer] == "\t" and self.flow_level:  # inside brackets, indentation means nothing
-            self.forward()  # type: ignore[no-untyped-call]
-            super().scan_to_next_token()  # type: ignore[no-untyped-call]
+            self.forward()
+            super().scan_to_next_token()
         if self.flow_level > DEPTH_MAX:  # the scanner looks far ahead, at a cost that grows with the depth
-            raise _too_deep(self.get_mark())  # type: ignore[no-untyped-call]
+            raise _too_deep(self.get_mark())
 
-    def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
+    def compose_node(self, parent: yaml.Node | None, index: yaml.Node | int | None) -> yaml.Node:
         event = self.peek_event()  # type: ignore[no-untyped-call]
         if self._depth > DEPTH_MAX:
             raise _too_deep(event.start_mark)
