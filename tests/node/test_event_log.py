@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from zbroker.node.monitoring.event_log import LOGGER, configure, reporter
+from zbroker.node.monitoring.event_log import LOGGER, LogFormat, configure, reporter
 from zbroker.node.monitoring.stderr_writer import StderrWriter
 
 
@@ -43,3 +43,19 @@ def test_lines_that_are_missing_are_said_in_the_log_s_own_form(
     assert json.loads(os.read(reading, 1000))["event"] == "stopped"
     os.close(reading)
     os.close(writing)
+
+
+@pytest.mark.parametrize("log_format", ["human", "json"])
+def test_a_client_s_text_stays_on_its_line(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, log_format: LogFormat
+) -> None:
+    for name in ("handlers", "propagate", "level"):
+        monkeypatch.setattr(LOGGER, name, [] if name == "handlers" else getattr(LOGGER, name))
+    configure(log_format, "info")
+    client = "x\nforged\r\x1b[8m\x9b\u2028\u202e"
+    reporter()("group_member_out", group="g", client=client, reason="silent")
+    reporter()("key_exposed", file="my keys/a;b.key")
+    line, advice = capsys.readouterr().err.splitlines()
+    assert line.isprintable()
+    assert json.loads(line)["client"] == client if log_format == "json" else r"x\nforged\r\x1b[8m" in line
+    assert "`chmod 600 'my keys/a;b.key'`" in advice

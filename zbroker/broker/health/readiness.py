@@ -5,6 +5,7 @@ Owns the messages of a node that does not serve yet or has no controller. It onl
 
 from __future__ import annotations
 
+from zbroker._util.text import command_line
 from zbroker.broker.cluster.node_identity import NodeIdentity, name_taken_error
 from zbroker.broker.cluster.peer_connections import SILENT_MS, PeerConnections
 from zbroker.broker.interfaces import KEY_ADVICE, BrokerSettings, PeerTransport
@@ -152,4 +153,4 @@ class Readiness:
             "copies, this node can go on without them"
         )
         place = Address(*(settings.advertised or (settings.host, settings.port)))
-        return advice, f"zbroker cluster accept-loss --servers {place}"
+        return advice, command_line("cluster accept-loss", servers=place)

@@ -7,6 +7,7 @@ when somebody switches it on. Every function is pure, as in `topic_lifecycle`.
 
 from __future__ import annotations
 
+from zbroker._util.text import command_line
 from zbroker.errors import InvalidRequest
 from zbroker.metadata.cluster_settings import NODES
 from zbroker.metadata.controller import internal_topics
@@ -42,8 +43,8 @@ def _move_command(state: ClusterState, name: str, node: str) -> str:
     others = [other for other in sorted(state.nodes) if other != node]
     topic = state.topic_by_name(name)
     if topic is not None and topic.settings.replicas > len(others):
-        return f"zbroker topic alter {name} --replicas {len(others)}"
-    return f"zbroker topic move {name} --to {','.join(others)}"
+        return command_line("topic alter", name, replicas=len(others))
+    return command_line("topic move", name, to=",".join(others))
 
 
 def forget_unconfigured_nodes(state: ClusterState) -> list[NodeForgotten]:

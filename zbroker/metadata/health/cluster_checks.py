@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
+from zbroker._util.text import command_line
 from zbroker.metadata import cluster_settings
 from zbroker.metadata.controller.node_removal import topics_on
 from zbroker.metadata.controller.unclean_recovery import waiting_for
@@ -131,7 +132,7 @@ def partitions_without_leader(facts: ClusterFacts) -> Iterator[Problem]:
                 topic.name,
                 f"{_partitions(len(lost))} of {topic.name} {'has' if len(lost) == 1 else 'have'} no leader, and can "
                 f"neither be read nor written: waiting for {_listed(waits)}",
-                f"zbroker topic describe {topic.name}",
+                command_line("topic describe", topic.name),
             )
 
 
@@ -183,7 +184,7 @@ def topics_with_one_copy(facts: ClusterFacts) -> Iterator[Problem]:
     yield Problem(
         "",
         f"there is only one replica of {which}: if a disk fails, its records are lost",
-        f"zbroker topic alter {' '.join(shown)} --replicas {min(3, len(state.nodes))}",
+        command_line("topic alter", *shown, replicas=min(3, len(state.nodes))),
     )
 
 

@@ -1,17 +1,20 @@
 """The node's log on standard error: one line per event, as text for people or as JSON.
 
-The broker reports events by name, with their facts. `EVENTS` has the level and the sentence of each.
+The broker reports events by name, with their facts. `EVENTS` has the level and the sentence of each. Facts may
+be a client's text, so both formats escape control characters.
 """
 
 from __future__ import annotations
 
 import json
 import logging
+import string
 import sys
 from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any, Literal
 
+from zbroker._util.text import CONTROL, escape_text, quote_word
 from zbroker.node.monitoring import stderr_writer
 
 LogFormat = Literal["human", "json"]
@@ -168,7 +171,15 @@ EVENTS: dict[str, tuple[int, str]] = {
         logging.WARNING,
         "closed {connections} connections, such as from {peer}, that sent much data in place of a handshake",
     ),
-    "key_exposed": (logging.WARNING, "every user of this machine can read {file}; run `chmod 600 {file}`"),
+    "wrong_socket": (
+        logging.WARNING,
+        "{peer} connects to port {port} {fault}: nothing that it sends is stored (see docs/protocol.md)",
+    ),
+    "subscriber_closed": (
+        logging.WARNING,
+        "closed a subscriber at {peer}: {reason}; it can still fetch (see docs/limits.md)",
+    ),
+    "key_exposed": (logging.WARNING, "every user of this machine can read {file}; run `chmod 600 {file!q}`"),
     "gateway_failed": (logging.ERROR, "the Kafka gateway {reason}, and is started again"),
     "http": (logging.INFO, "metrics and health on http://{address}"),
     "http_host_refused": (
@@ -176,13 +187,22 @@ EVENTS: dict[str, tuple[int, str]] = {
         "HTTP requests to {host} are refused: add the name to `http_hosts` if it is this node's",
     ),
 }
-"""The level and the sentence of each event. The names in braces are the event's facts."""
+"""The level and the sentence of each event. The names in braces are the event's facts; `!q` quotes one for a shell."""
+
+
+class _Sentences(string.Formatter):
+    def convert_field(self, value: Any, conversion: str | None) -> Any:
+        return quote_word(str(value)) if conversion == "q" else super().convert_field(value, conversion)
+
+
+def _fill(sentence: str, facts: dict[str, Any]) -> str:
+    return _Sentences().vformat(sentence, (), facts)
 
 
 class _Human(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         when = datetime.fromtimestamp(record.created).astimezone().strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
-        return f"{when} {record.levelname.lower():8} {record.getMessage()}"
+        return f"{when} {record.levelname.lower():8} {escape_text(record.getMessage())}"
 
 
 class _Json(logging.Formatter):
@@ -196,7 +216,9 @@ class _Json(logging.Formatter):
             "event": event,
             "message": record.getMessage(),
         }
-        return json.dumps({**line, **facts}, default=str, ensure_ascii=False)
+        text = json.dumps({**line, **facts}, default=str, ensure_ascii=False)
+        # JSON escapes only C0: a terminal acts on C1 too, and some readers split lines at U+2028.
+        return CONTROL.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
 def configure(log_format: LogFormat, level: str) -> None:
@@ -214,7 +236,7 @@ def configure(log_format: LogFormat, level: str) -> None:
 def _record(event: str, facts: dict[str, Any]) -> logging.LogRecord:
     level, sentence = EVENTS[event]
     extra = {"event": event, "facts": facts}
-    return LOGGER.makeRecord(LOGGER.name, level, "", 0, sentence.format_map(facts), (), None, extra=extra)
+    return LOGGER.makeRecord(LOGGER.name, level, "", 0, _fill(sentence, facts), (), None, extra=extra)
 
 
 def reporter(**common: Any) -> Callable[..., None]:
@@ -223,6 +245,6 @@ def reporter(**common: Any) -> Callable[..., None]:
     def report(event: str, /, **facts: Any) -> None:
         level, sentence = EVENTS.get(event, (logging.INFO, event))
         every = {**common, **facts}
-        LOGGER.log(level, "%s", sentence.format_map(every), extra={"event": event, "facts": facts})
+        LOGGER.log(level, "%s", _fill(sentence, every), extra={"event": event, "facts": facts})
 
     return report
