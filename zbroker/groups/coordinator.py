@@ -35,8 +35,8 @@ from zbroker.groups.coordinator_result import CoordinatorResult, Requester
 from zbroker.groups.description import describe, list_entry
 from zbroker.groups.records import GroupKey, GroupRecord, GroupValue
 from zbroker.groups.sessions import MemberSession, Sessions
-from zbroker.groups.state import Group, GroupsState, Member, TopicIdPartition
-from zbroker.groups.target_assignments import GroupRuntime, TargetAssignments, with_subscription
+from zbroker.groups.state import Group, GroupsState, Member, TopicIdPartition, member_size
+from zbroker.groups.target_assignments import GroupRuntime, TargetAssignments, new_member, with_subscription
 from zbroker.groups.topic_catalog import TopicCatalog
 from zbroker.groups.validation import check_heartbeat
 from zbroker.protocol.messages import (
@@ -62,6 +62,12 @@ SHARD_MEMBERS_MAX = 50_000
 """Members of all groups of one partition of the internal topic."""
 SHARD_GROUPS_MAX = 10_000
 """Groups of one partition of the internal topic."""
+SHARD_BYTES_MAX = 64 << 20
+"""Memory of their members and positions. Beyond it, only what needs no more is taken."""
+COMPARISONS_MAX = 50_000
+"""What it may cost to match the different subscriptions of one group; see `TopicCatalog.cost`."""
+STRAY_PARTITIONS_MAX = 1_000
+"""Partitions that are remembered as reported by a member that does not hold them."""
 
 
 class GroupCoordinator:
@@ -137,6 +143,8 @@ class GroupCoordinator:
         resubscribes = bool(request.subscribed_topics) and with_subscription(request, member.value) != member.value
         if released or resubscribes:
             self.result.check_writable()
+        if resubscribes:
+            self._check_subscription(request, group, member)
         session = self.targets.session(group, member)
         self.targets.answer_pending(session, group, member)
         if request.classic_members is not None and member.value.assignor == classic.CLASSIC:
@@ -163,8 +171,8 @@ class GroupCoordinator:
         """Whether a member is to be told its assignment now: it was not, or seems not to have heard."""
         unheard = epoch < member.epoch or session.told_version != session.assignment_version
         if owned is not None and owned != session.reported_owned:
-            session.reported_owned = owned
             holds = member.assigned.keys() | member.releasing.keys()
+            session.reported_owned = owned if len(owned) <= len(holds) + STRAY_PARTITIONS_MAX else owned & holds
             return unheard or not member.assigned.keys() <= owned <= holds
         return unheard
 
@@ -176,9 +184,10 @@ class GroupCoordinator:
             raise InvalidRequest("a member joins with the topics that it subscribes to, found none")
         runtime = self.targets.runtimes.get(request.group)
         classic.check_join(request, group, (other for _, other in runtime.joining.values()) if runtime else ())
+        former = None if group is None else group.instances.get(request.instance_id or "")
+        self._check_subscription(request, group, None if group is None else group.members.get(former or ""))
         if request.instance_id is not None:
             self._replace_instance_join(request)
-            former = None if group is None else group.instances.get(request.instance_id)
             if group is not None and former is not None:
                 self._replace_static_member(requester, request, group, group.members[former])
                 return
@@ -196,6 +205,31 @@ class GroupCoordinator:
             raise Overloaded(f"{len(self.sessions)} members are coordinated here: no more are")
         if group is None and name not in self.targets.runtimes and self._group_count() >= SHARD_GROUPS_MAX:
             raise Overloaded(f"{self._group_count()} groups are coordinated here: no more are")
+
+    def _check_subscription(self, request: GroupHeartbeat, group: Group | None, replaced: Member | None) -> None:
+        """That there is memory for a member's subscription, and time to match it whenever the topics change."""
+        self._check_memory(member_size(new_member(request)) - member_size(None if replaced is None else replaced.value))
+        catalog = self.targets.catalog
+        if not catalog.cost(request.subscribed_topics):
+            return
+        runtime = self.targets.runtimes.get(request.group, GroupRuntime())
+        members = () if group is None else group.members.values()
+        others = {tuple(member.value.subscribed_topics) for member in members if member is not replaced}
+        others |= {tuple(joining.subscribed_topics) for _, joining in runtime.joining.values()}
+        cost = sum(map(catalog.cost, others | {tuple(request.subscribed_topics)}))
+        if cost > COMPARISONS_MAX:
+            raise InvalidRequest(
+                f"subscribed_topics: the patterns of group {request.group!r} would take {cost:,} comparisons with "
+                f"the names of topics, expected at most {COMPARISONS_MAX:,}; use fewer patterns, or ones that do not "
+                "begin with *"
+            )
+
+    def _check_memory(self, growth: int) -> None:
+        if growth > 0 and self.state.size + growth > SHARD_BYTES_MAX:
+            raise Overloaded(
+                f"the members and offsets that are coordinated here take {self.state.size >> 20} MiB: no more are "
+                "taken; delete groups that are not needed"
+            )
 
     def _group_count(self) -> int:
         return len(self.state.groups) + sum(name not in self.state.groups for name in self.targets.runtimes)
@@ -302,6 +336,8 @@ class GroupCoordinator:
         if group is None and len(self.state.groups) >= SHARD_GROUPS_MAX:
             raise Overloaded(f"{len(self.state.groups)} groups are coordinated here: no more are")
         records, refused = offsets.commit(group, request, self.targets.catalog, run_time, wall)
+        if self.state.size > SHARD_BYTES_MAX // 2:  # one request cannot add the other half
+            self._check_memory(sum(map(self.state.growth, records)))
         for record in records:
             self.result.write(record)
         self.result.answer(requester, CommitOffsetsReply(refused=refused))

@@ -204,6 +204,13 @@ def are_topics_known(request: CommitOffsets | FetchOffsets, catalog: TopicCatalo
     return all(each.topic_id or each.topic in catalog.by_name for each in request.partitions or ())
 
 
+def count_named(request: CommitOffsets | FetchOffsets) -> int:
+    """How many positions a request names."""
+    if isinstance(request, CommitOffsets):
+        return len(request.offsets)
+    return sum(len(topic.partitions) for topic in request.partitions or ())
+
+
 def fetch(group: Group | None, wanted: Sequence[TopicPartitions] | None, catalog: TopicCatalog) -> list[GroupOffset]:
     """The positions asked for, `offset: -1` where there is none; all that there are where nothing is named.
 

@@ -30,6 +30,10 @@ TopicIdPartition = tuple[str, int]
 """A topic's id, and a partition's number."""
 
 
+ENTRY_BYTES, NAME_BYTES = 200, 60
+"""About the memory of a member or a position without its texts, and of each name in a subscription."""
+
+
 class Member(msgspec.Struct):
     """A member as it is known.
 
@@ -79,13 +83,30 @@ class Group(msgspec.Struct):
 
 
 class GroupsState:
-    """All groups of one partition. Read it freely; change it only through `apply`."""
+    """All groups of one partition. Read it freely; change it only through `apply`.
+
+    Attributes:
+        size: about how many bytes the members and positions take.
+    """
 
     def __init__(self) -> None:
         self.groups: dict[str, Group] = {}
+        self.size = 0
+
+    def growth(self, record: Record) -> int:
+        """What a record would add to `size`."""
+        group = self.groups.get(record.key.group)
+        if isinstance(record, OffsetRecord):
+            before = None if group is None else group.offsets.get(record.key.topic_id, {}).get(record.key.partition)
+            return _offset_size(record.value) - _offset_size(before)
+        if isinstance(record, MemberRecord):
+            member = None if group is None else group.members.get(record.key.member)
+            return member_size(record.value) - member_size(None if member is None else member.value)
+        return 0
 
     def apply(self, record: Record) -> None:
         """Makes one record true."""
+        self.size += self.growth(record)
         group = self.groups.get(record.key.group)
         if group is None:
             if record.value is None:
@@ -100,6 +121,18 @@ class GroupsState:
                 _apply_group(group, record)
         if group.is_gone:
             del self.groups[group.name]
+
+
+def member_size(value: MemberValue | None) -> int:
+    """About how many bytes a member takes, without its partitions."""
+    if value is None:
+        return 0
+    texts = (*value.subscribed_topics, value.client_id, value.rack or "", value.instance_id or "")
+    return ENTRY_BYTES + NAME_BYTES * len(value.subscribed_topics) + sum(map(len, texts))
+
+
+def _offset_size(value: OffsetValue | None) -> int:
+    return 0 if value is None else ENTRY_BYTES + len(value.metadata)
 
 
 def _apply_group(group: Group, record: GroupRecord) -> None:

@@ -38,6 +38,8 @@ MEMBERS_PER_DELAY_MS = 4
 """And a ms longer for so many members."""
 MEMBERS_PER_TICK = 1_000
 """Members whose targets are made in one go, but for the last group's: a few ms of work. The others follow."""
+COMPARISONS_PER_TICK = 10_000
+"""The same for the comparisons of subscriptions with the names of topics."""
 HEARTBEAT_MS = 2_500
 """How often a member is to be heard; sooner where its session is short."""
 
@@ -76,6 +78,8 @@ class TargetAssignments:
         self._result = result
         self._sessions = sessions
         self._due: dict[str, None] = {}
+        self._unchecked: dict[str, None] = {}
+        """Groups whose subscriptions may mean other partitions by now."""
 
     def runtime(self, group: str) -> GroupRuntime:
         """What is known of a group."""
@@ -93,7 +97,7 @@ class TargetAssignments:
     @property
     def is_idle(self) -> bool:
         """Whether no target is due, and so no member waits to join."""
-        return not self._due
+        return not (self._due or self._unchecked)
 
     def target(self, group: str) -> TargetAssignment | None:
         """A group's target."""
@@ -119,22 +123,29 @@ class TargetAssignments:
         """Makes the targets that are due, as many as are not too much work for now."""
         if self._result.refusal is not None:
             return
-        members = 0
+        members, most = 0, self.catalog.comparisons + COMPARISONS_PER_TICK
         for name in list(self._due):
             runtime = self.runtimes[name]
             if runtime.due_at is not None and runtime.due_at <= self._sessions.clock:
                 del self._due[name]
                 runtime.due_at = None
                 members += self._make(name, runtime)
-                if members >= MEMBERS_PER_TICK:
+                if members >= MEMBERS_PER_TICK or self.catalog.comparisons >= most:
                     return
+        self._check_subscriptions(most)
 
     def on_topics_changed(self) -> None:
         """Topics came, went or grew: groups whose subscriptions mean other partitions than before get new targets."""
+        self._unchecked |= dict.fromkeys(self.runtimes)
+        self._check_subscriptions(self.catalog.comparisons + COMPARISONS_PER_TICK)
+
+    def _check_subscriptions(self, most: int) -> None:
+        """Checks groups until the catalog has made so many comparisons. `make_due` goes on with the others."""
         catalog = self.catalog
-        for name, runtime in self.runtimes.items():
-            group = self._result.state.groups.get(name)
-            if group is None or runtime.target is None or runtime.due_at is not None:
+        while self._unchecked and catalog.comparisons < most:
+            del self._unchecked[name := next(iter(self._unchecked))]
+            group, runtime = self._result.state.groups.get(name), self.runtimes.get(name)
+            if group is None or runtime is None or runtime.target is None or runtime.due_at is not None:
                 continue
             values = {each: member.value for each, member in group.members.items()}
             if rebalance.subscribed_topics(values, catalog) != runtime.target.partition_counts:
