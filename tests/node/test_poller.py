@@ -68,7 +68,7 @@ def test_a_request_that_came_while_a_reply_was_sent_is_seen(sockets: ZmqListener
         while select.select([descriptor], [], [], 0)[0]:
             # A send makes the socket take note of what came, about once a millisecond.
             assert time.monotonic() < deadline
-            sockets.reply(RequestContext(name, False, 1), ErrorReply(id=1, code="x", message=""))
+            sockets.reply(RequestContext(name, (), 1), ErrorReply(id=1, code="x", message=""))
         assert poller.poll(0, ()) == set(), "its descriptor says nothing of it"
         assert poller.poll(10_000, sockets.to_poll) == {sockets.router}
     poller.close()

@@ -181,11 +181,11 @@ def test_the_correlation_number_is_saved_where_it_can_be(data: bytes, number: in
 
 def test_frames_come_apart() -> None:
     h, b, c = b"head", b"body", b"more"
-    assert frames.split_request([h]) == (False, h, [])
-    assert frames.split_request([h, b]) == (False, h, [b])
-    assert frames.split_request([b"", h]) == (True, h, [])
-    assert frames.split_request([b"", h, b, c]) == (True, h, [b, c])
-    assert frames.split_request([h, b""]) == (False, h, [b""])
+    assert frames.split_request([h]) == ((), h, [])
+    assert frames.split_request([h, b]) == ((), h, [b])
+    assert frames.split_request([b"", h]) == ((b"",), h, [])
+    assert frames.split_request([b"", h, b, c]) == ((b"",), h, [b, c])
+    assert frames.split_request([h, b""]) == ((), h, [b""])
     assert frames.split_request([memoryview(b""), memoryview(h)])[0]
 
 

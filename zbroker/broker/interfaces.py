@@ -28,17 +28,23 @@ class RequestContext(msgspec.Struct, frozen=True):
     """One request of a client: its user, and the route for the reply.
 
     Attributes:
-        client: the client's route. `delimited`: whether it sends a delimiter before each message.
+        client: the client's route.
+        envelope: the frames before the head, which the reply repeats; the last one is the empty delimiter.
         id: the request's correlation number.
         principal: the client's user.
         screen: makes the response one that the user may see.
     """
 
     client: bytes
-    delimited: bool
+    envelope: tuple[bytes, ...]
     id: int
     principal: User = ANONYMOUS
     screen: Screen | None = None
+
+    @property
+    def delimited(self) -> bool:
+        """Whether the client sends an envelope, as a REQ socket does."""
+        return bool(self.envelope)
 
 
 class ClientTransport(Protocol):

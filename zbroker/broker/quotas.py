@@ -35,7 +35,7 @@ class FetchQuota:
             total: bytes that all together may have outstanding.
         """
         self._unread_bytes = unread_bytes
-        self._per_client = per_client
+        self.per_client = per_client
         self._total = total
         self._reading: dict[bytes, int] = {}
         self._reading_total = 0
@@ -93,4 +93,4 @@ class FetchQuota:
         if own == 0:
             return True
         everyone = self._reading_total + self._unread_bytes(None)
-        return own + size <= self._per_client and everyone + size <= self._total
+        return own + size <= self.per_client and everyone + size <= self._total

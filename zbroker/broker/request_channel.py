@@ -5,25 +5,35 @@ Owns how many a client, and all clients together, may have unanswered.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from zbroker.broker.backlog import Backlog
 from zbroker.broker.first_release import FirstReleaseClients
 from zbroker.broker.interfaces import BrokerSettings, ClientTransport, RequestContext, Response
 from zbroker.errors import Overloaded, ZBrokerError
+from zbroker.metadata.state import ClusterState
 from zbroker.protocol.batch import Buffer
 from zbroker.protocol.frames import to_error_reply
+from zbroker.protocol.messages import ErrorReply
 
 
 class RequestChannel:
     """The unanswered requests of one node.
 
     Attributes:
+        backlog: those whose work takes several turns.
         in_flight: how many there are, by client; clients without any are left out.
         releases: which clients are of the first release.
     """
 
-    def __init__(self, settings: BrokerSettings, transport: ClientTransport) -> None:
+    def __init__(
+        self, settings: BrokerSettings, transport: ClientTransport, metadata: Callable[[], ClusterState]
+    ) -> None:
         self.in_flight: dict[bytes, int] = {}
+        self.backlog = Backlog()
         self.releases = FirstReleaseClients()
         self._total = 0
+        self._metadata = metadata
         self._settings = settings
         self._transport = transport
 
@@ -61,8 +71,17 @@ class RequestChannel:
         if to.screen is not None:
             response = to.screen(response)
             body = None if isinstance(response, ZBrokerError) else body
-        message = to_error_reply(response, to.id) if isinstance(response, ZBrokerError) else response
+        message = self._error_reply(response, to.id) if isinstance(response, ZBrokerError) else response
         message.id = to.id
         if to.client in self.releases.first:
             message, body = self.releases.translate_reply(to, message, body)
         self._transport.reply(to, message, body)
+
+    def _error_reply(self, error: ZBrokerError, number: int) -> ErrorReply:
+        """An error that names a leader gives its address too, so that a simple client needs no metadata."""
+        reply, name = to_error_reply(error, number), error.details.get("leader")
+        leader = self._metadata().nodes.get(name) if isinstance(name, str) else None
+        if leader is not None:
+            host, port = leader.client_address
+            reply.details = {**reply.details, "host": host, "port": port}
+        return reply

@@ -6,6 +6,7 @@ headers are trusted. Reads run beside writes: sizes and limits in the request ke
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import Any
 
 import msgspec
@@ -17,7 +18,8 @@ from zbroker.log.derived_state import build_index, load_or_build_index
 from zbroker.log.index import Index
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, read_leniently, scan, valid_header_at
 from zbroker.log.storage import Files, StorageRequest
-from zbroker.protocol.batch import APPEND_TIME, HEADER_SIZE, BatchHeader, Buffer, decode_records, payload_intact
+from zbroker.protocol.batch import APPEND_TIME, HEADER_SIZE, BatchHeader, Buffer, payload_intact
+from zbroker.protocol.compacted_batch import iter_records
 
 _LOOKAHEAD = 4096
 VIEW_MIN = 64 << 10
@@ -215,15 +217,14 @@ class FindOffset(StorageRequest):
         if stamped and not header.is_compacted:
             return begin, header.append_time
         try:
-            records = decode_records(data, 0, header)
+            # In pieces: one call for a million records would keep the interpreter lock from the node's loop.
+            for offset, record in enumerate(chain.from_iterable(iter_records(data, header)), header.base_offset):
+                if record is not None and offset >= begin:
+                    timestamp = header.append_time if stamped else header.base_timestamp + record.timestamp_delta
+                    if timestamp >= self.timestamp:
+                        return offset, timestamp
         except (InvalidRecord, UnsupportedAttribute):
             return begin, header.visible_max_timestamp  # a read from there says what is wrong with it
-        for number, record in enumerate(records):
-            offset = header.base_offset + number
-            if record is not None and offset >= begin:
-                timestamp = header.append_time if stamped else header.base_timestamp + record[0]
-                if timestamp >= self.timestamp:
-                    return offset, timestamp
         if begin == header.base_offset and not header.is_compacted:
             # The header claims a later record than there is. One such batch is decoded, and the search ends here.
             return begin, header.visible_max_timestamp

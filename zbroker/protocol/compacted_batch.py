@@ -23,9 +23,11 @@ from zbroker.protocol.batch import (
     HEADER_SIZE,
     BatchHeader,
     Buffer,
+    Headers,
     Int64,
     PayloadRecord,
     array_head,
+    array_length,
     check_attributes,
     decompress_payload,
     finish_batch,
@@ -36,7 +38,11 @@ from zbroker.protocol.batch import (
 CHUNK_RECORDS = 4096
 """Most records that one call decodes or encodes."""
 
+CHUNK_BYTES = 256 << 10
+"""Most bytes of which one call decodes all headers. A header may have only three."""
+
 NIL = b"\xc0"
+_MALFORMED = (InvalidBatch, ValueError, msgpack.UnpackException, *DECODE_ERRORS)
 
 
 class RawRecord(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -53,6 +59,15 @@ class RawRecord(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=
         return bytes(self.value) == NIL
 
 
+class _LargeRecord(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
+    """A record whose headers are decoded apart from it."""
+
+    timestamp_delta: Int64
+    key: bytes | None
+    value: bytes | None
+    headers: msgspec.Raw
+
+
 class _RecordStart(msgspec.Struct, array_like=True, gc=False):
     """The beginning of a record that has a key. The rest is not decoded."""
 
@@ -62,6 +77,8 @@ class _RecordStart(msgspec.Struct, array_like=True, gc=False):
 
 _decode_rows = msgspec.msgpack.Decoder(list[RawRecord | None]).decode
 _decode_whole = msgspec.msgpack.Decoder(list[PayloadRecord | None]).decode
+_decode_large = msgspec.msgpack.Decoder(list[_LargeRecord | None]).decode
+_decode_headers = msgspec.msgpack.Decoder(Headers).decode
 _decode_keyed = msgspec.msgpack.Decoder(list[_RecordStart]).decode
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -75,8 +92,20 @@ def iter_keys(batch: Buffer, header: BatchHeader) -> Iterator[list[bytes | None]
         InvalidRecord, UnsupportedAttribute: as `decode_records`.
     """
     for piece in _iter_chunks(batch, header):
-        rows = _decode_chunk(header, _decode_whole, piece)
+        rows = _decode_chunk(header, _decode_whole if len(piece) <= CHUNK_BYTES else _decode_apart, piece)
         yield [None if row is None else row.key for row in rows]
+
+
+def _decode_apart(piece: Buffer) -> list[_LargeRecord | None]:
+    """Checks what `_decode_whole` does, in many short calls."""
+    rows = _decode_large(piece)
+    for row in filter(None, rows):
+        if len(row.headers) <= CHUNK_RECORDS:
+            _decode_headers(row.headers)
+        else:
+            for part in _split_array(memoryview(row.headers)):
+                _decode_headers(part)
+    return rows
 
 
 def iter_records(batch: Buffer, header: BatchHeader) -> Iterator[list[RawRecord | None]]:
@@ -91,10 +120,18 @@ def require_keys(batch: Buffer, header: BatchHeader) -> None:
     Raises:
         InvalidRecord: a record has no key, or is malformed.
     """
+    for _ in iter_key_checks(batch, header):
+        pass
+
+
+def iter_key_checks(batch: Buffer, header: BatchHeader) -> Iterator[int]:
+    """Does what `require_keys` does piece by piece, and yields the bytes of each."""
     payload = decompress_payload(batch, 0, header)
     try:
-        _decode_keyed(payload)
-    except DECODE_ERRORS as error:
+        for piece in _split_array(payload):
+            _decode_keyed(piece)
+            yield len(piece)
+    except _MALFORMED as error:
         raise InvalidRecord(
             f"every record of a compacted topic has a key, and this batch is not so: {error}; nothing of it was taken"
         ) from None
@@ -131,26 +168,33 @@ def _iter_chunks(batch: Buffer, header: BatchHeader) -> Iterator[Buffer]:
     """The payload as arrays of at most `CHUNK_RECORDS` records."""
     check_attributes(header)
     try:
-        payload = decompress_payload(batch, 0, header)
-        if header.span <= CHUNK_RECORDS:
-            yield payload
-            return
-        unpacker = msgpack.Unpacker(max_buffer_size=len(payload))
-        unpacker.feed(payload)
-        begin = unpacker.read_array_header() and unpacker.tell()
-        for at in range(0, header.span, CHUNK_RECORDS):
-            count = min(CHUNK_RECORDS, header.span - at)
-            for _ in range(count):
-                unpacker.skip()
-            end = unpacker.tell()
-            yield array_head(count) + bytes(memoryview(payload)[begin:end])
-            begin = end
-    except (InvalidBatch, ValueError, msgpack.UnpackException) as error:
+        yield from _split_array(decompress_payload(batch, 0, header))
+    except _MALFORMED as error:
         raise malformed_records(header, error) from None
+
+
+def _split_array(array: Buffer) -> Iterator[Buffer]:
+    """A MessagePack array as arrays of at most `CHUNK_RECORDS` elements. Raises one of `_MALFORMED`."""
+    length = array_length(array)
+    if length <= CHUNK_RECORDS:
+        yield array
+        return
+    unpacker = msgpack.Unpacker(max_buffer_size=len(array))
+    unpacker.feed(array)
+    begin = unpacker.read_array_header() and unpacker.tell()
+    for at in range(0, length, CHUNK_RECORDS):
+        count = min(CHUNK_RECORDS, length - at)
+        for _ in range(count):
+            unpacker.skip()
+        end = unpacker.tell()
+        yield array_head(count) + bytes(memoryview(array)[begin:end])
+        begin = end
+    if begin != len(array):
+        raise ValueError(f"{len(array) - begin} bytes follow the array")
 
 
 def _decode_chunk(header: BatchHeader, decode: Any, piece: Buffer) -> Any:
     try:
         return decode(piece)
-    except DECODE_ERRORS as error:
+    except _MALFORMED as error:
         raise malformed_records(header, error) from None

@@ -1,4 +1,4 @@
-"""Turns messages into ZeroMQ frames and back: `[head][body]…`, after an empty delimiter where a REQ socket sent them.
+"""Turns messages into ZeroMQ frames and back: `[head][body]…`, after an envelope where a REQ socket sent them.
 
 Whatever the frames contain, decoding them raises only errors that have a code. Bodies are not decoded here.
 """
@@ -18,6 +18,8 @@ HEAD_MAX = 64 * 1024
 """Largest request head, bytes."""
 FRAMES_MAX = 4
 """Most frames in a request, with delimiter, head and bodies."""
+ROUTING_FRAMES_MAX, ROUTING_FRAME_MAX = 4, 255
+"""Most frames before the delimiter, and the bytes of each: a REQ socket's request id, and the ids that proxies add."""
 CLUSTER_SUBJECT = b"!cluster/"
 """Subject of pushed cluster changes; no topic's subject begins with `!`."""
 
@@ -47,19 +49,33 @@ class _HeadBeginning(msgspec.Struct):
 _decode_beginning = msgspec.msgpack.Decoder(_HeadBeginning).decode
 
 
-def split_request(frames: Sequence[Frame]) -> tuple[bool, Frame, Sequence[Frame]]:
-    """Splits a request's frames: whether an empty delimiter comes first, the head, and the bodies.
+def envelope_of(frames: Sequence[Frame]) -> tuple[bytes, ...]:
+    """The frames up to the first empty one, which a reply repeats, as a REP socket would. A last frame is never one.
+
+    >>> envelope_of([b"id", b"", b"head"]), envelope_of([b"head", b""])
+    ((b'id', b''), ())
+    """
+    for at, frame in enumerate(frames[:-1]):
+        if not len(frame):
+            return tuple(map(bytes, frames[: at + 1]))
+        if at == ROUTING_FRAMES_MAX or len(frame) > ROUTING_FRAME_MAX:
+            break
+    return ()
+
+
+def split_request(frames: Sequence[Frame]) -> tuple[tuple[bytes, ...], Frame, Sequence[Frame]]:
+    """Splits a request's frames: the envelope, the head, and the bodies.
 
     Raises:
         MalformedMessage: the head is missing, or there are too many frames.
     """
-    if len(frames) > FRAMES_MAX:
-        raise MalformedMessage(f"a message has at most {FRAMES_MAX} frames, and this one has {len(frames)}")
-    delimited = len(frames) > 1 and len(frames[0]) == 0
-    rest = frames[1:] if delimited else frames
+    envelope = envelope_of(frames)
+    rest = frames[len(envelope) :]
+    if (count := len(rest) + bool(envelope)) > FRAMES_MAX:
+        raise MalformedMessage(f"a message has at most {FRAMES_MAX} frames, and this one has {count}")
     if not rest or not len(rest[0]):
         raise MalformedMessage("a message is a head, one MessagePack map, and bodies behind it; the head is missing")
-    return delimited, rest[0], rest[1:]
+    return envelope, rest[0], rest[1:]
 
 
 def decode_request(head: Frame) -> Request:

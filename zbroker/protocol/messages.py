@@ -467,7 +467,7 @@ class CommitOffsets(Message, tag_field="op", tag="commit_offsets"):
     group: GroupName = ""
     member_id: Annotated[str, Meta(description="the member; empty: none, which only an empty group takes")] = ""
     member_epoch: Annotated[Epoch, Meta(description="the member's epoch, as last answered")] = -1
-    offsets: Annotated[list[GroupOffset], Meta(description="the positions")] = []
+    offsets: Annotated[list[GroupOffset], Meta(description="the positions", max_length=10_000)] = []
     commit_number: Annotated[
         int,
         Meta(

@@ -23,7 +23,8 @@ CATCH_UP_READ_BYTES = 512 << 10
 """Bytes that are read at a time for a follower that is behind.
 
 Two such reads fit into a link's budget: one is written and flushed while the next is on its way. With one at a time
-catching up is a third slower, and live records wait a fifth less for the disk that both share (`bench.catch_up`).
+catching up is a third slower, and live records wait a fifth less for the disk that both share
+(`bench.probes.catch_up`).
 """
 
 

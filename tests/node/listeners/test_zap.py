@@ -246,7 +246,7 @@ def test_clients_come_back_after_the_ports_were_opened_anew(ports: Ports) -> Non
 
 @pytest.mark.parametrize(
     "chosen",
-    [b"robot7", b"\0", b"\0\0\0\x07", b"\0abcd", b"\0abcdef", b"\xff\xfe", b"x" * 255],
+    [b"robot7", b"\0", b"\0\0\0\x07", b"\0abcd", b"\0abcdef", b"\xff\xfe", b"x" * 15],
     ids=repr,
 )
 def test_a_client_that_chose_its_routing_id_is_told_so(node_for_module: NodeProcess, chosen: bytes) -> None:

@@ -43,7 +43,7 @@ class Reader:
         self.socket.connect(sockets.router.get(zmq.LAST_ENDPOINT).decode().rstrip("\0"))
         self.socket.send(b"x")
         [(self.name, _, _)] = wait_for(lambda: received(sockets), 10)
-        self._sockets, self._to = sockets, RequestContext(self.name, False, 1)
+        self._sockets, self._to = sockets, RequestContext(self.name, (), 1)
 
     def is_sent(self, chunks: int) -> None:
         for _ in range(chunks):

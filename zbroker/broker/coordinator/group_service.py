@@ -7,10 +7,12 @@ coordinators know of topics, and the clients that wait for a coordinator. Never 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
 import msgspec
 
+from zbroker.broker.backlog import ITEM_US
 from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.coordinator.group_shard import GroupShard, Requester
 from zbroker.broker.coordinator.replicated_state import ReplicatedState
@@ -111,7 +113,7 @@ class GroupService:
         if isinstance(request, GroupHeartbeat):
             request.max_wait = min(request.max_wait, self._settings.wait_max)
         if isinstance(request, CommitOffsets | FetchOffsets) and not offsets.are_topics_known(request, self._catalog):
-            self._handle_when_caught_up(requester, request, now, wall)
+            self._handle_when_caught_up(to, request, now, wall)
         else:
             self._find_shard(request.group, now).handle(requester, request, now, wall)
         if isinstance(request, CommitOffsets):
@@ -142,8 +144,11 @@ class GroupService:
                 raise NotReady("this node is still reading the groups that it coordinates")
         return ListGroupsReply(groups=sorted(found, key=lambda listing: listing.group))
 
-    def _handle_when_caught_up(self, requester: Requester, request: GroupRequest, now: int, wall: int) -> None:
+    def _handle_when_caught_up(
+        self, to: RequestContext, request: CommitOffsets | FetchOffsets, now: int, wall: int
+    ) -> None:
         """Takes a request with a topic that is not known here: it may have been made a moment ago."""
+        requester, client = Requester(to), to.client
 
         def caught_up(error: ZBrokerError | None) -> None:
             try:
@@ -154,7 +159,9 @@ class GroupService:
             except ZBrokerError as refused:
                 self._respond(requester, refused)
 
-        self._controller_channel.when_caught_up(caught_up, now)
+        # All requests that have waited for the controller come back in one turn.
+        call, cost = self._request_channel.backlog.call, ITEM_US * offsets.count_named(request)
+        self._controller_channel.when_caught_up(lambda error: call(client, partial(caught_up, error), cost), now)
 
     def _find_shard(self, group: str, now: int) -> GroupShard:
         """The partition that has a group, led here.
@@ -321,7 +328,7 @@ class GroupService:
                     for number, position in positions.items() if partitions else ():
                         partition = partitions.get(number)
                         if partition is not None and partition.serves:
-                            lag = max(0, partition.high_watermark - position.offset)
+                            lag = max(0, partition.high_watermark - max(position.offset, partition.log.start_offset))
                             found.append(GroupLag(group.name, partition.topic, number, lag))
                     if len(found) >= LAGS_MAX:
                         return found

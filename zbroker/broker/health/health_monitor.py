@@ -74,6 +74,7 @@ class HealthMonitor:
         self._disk_space = disk_space
         self._disk_stalls = disk_stalls
         self._report = report
+        self._malformed = self._report_malformed_at = 0
         self._checked_at: tuple[object, ...] = ()
         self._cluster_findings: list[Finding] = []
         self._tolerance = FaultTolerance(0, "")
@@ -191,6 +192,15 @@ class HealthMonitor:
                 known.reported_at = now
                 self._report_finding("finding", finding)
         self._report_tolerance(now)
+        self._report_strangers(now)
+
+    def _report_strangers(self, now: int) -> None:
+        """The ports for nodes are PULL sockets, so a plain PUSH can connect and sees no error."""
+        malformed, port = self._peers.dropped["malformed"], self._settings.port
+        if malformed > self._malformed and now >= self._report_malformed_at:
+            self._malformed, self._report_malformed_at = malformed, now + REPORT_AGAIN_MS
+            fault = "and is no node: perhaps a plain PUSH"
+            self._report("wrong_socket", peer="a program", port=f"{port + 2} or {port + 3}", fault=fault)
 
     def _report_tolerance(self, now: int) -> None:
         """Says what the cluster can lose, once that has been so for a while; of a single node nobody expects any."""

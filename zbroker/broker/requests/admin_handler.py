@@ -7,10 +7,12 @@ that decided holds here.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Annotated, TypeVar
 
 import msgspec
 
+from zbroker.broker.backlog import ITEM_US, Backlog
 from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.cluster.controller_service import ControllerResult
 from zbroker.broker.health.disk_space import DiskSpace
@@ -105,6 +107,7 @@ class AdminHandler:
         new_id: NewId,
         authorizer: Authorizer,
         readiness: Readiness,
+        backlog: Backlog,
     ) -> None:
         self.started_at = 0
         self._settings = settings
@@ -118,6 +121,7 @@ class AdminHandler:
         self._new_id = new_id
         self._authorizer = authorizer
         self._readiness = readiness
+        self._backlog = backlog
         self._producer_ids = range(0)
 
     # This node ---
@@ -188,9 +192,13 @@ class AdminHandler:
         if all(name in names and may_describe(name) for name in request.topics or ()):
             self._describe(to, request, UnknownTopic.code, now)
         else:
+            topics = map(self._quorum.cluster_state.topic_by_name, request.topics or ())
+            cost = 3 * ITEM_US * sum(1 if topic is None else 10 + len(topic.partitions) for topic in topics)
 
             def caught_up(error: ZBrokerError | None) -> None:
-                self._describe(to, request, UnknownTopic.code if error is None else error.code, now)
+                # All requests that have waited for the controller come here in one turn.
+                describe = partial(self._describe, to, request, UnknownTopic.code if error is None else error.code, now)
+                self._backlog.call(to.client, describe, cost)
 
             self._controller_channel.when_caught_up(caught_up, now)
 

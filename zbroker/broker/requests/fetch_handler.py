@@ -7,6 +7,7 @@ watermark is served, nor anything for a position whose record was replaced.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from zbroker.broker.interfaces import Respond
 from zbroker.broker.partitions.partition import Partition
@@ -158,15 +159,18 @@ def _check_position(partition: Partition, offset: int, epoch: int) -> None:
 # Offsets ---
 
 
-def list_offsets(partition: Partition, request: ListOffsets, respond: Respond, wall: int) -> None:
+def list_offsets(
+    partition: Partition, request: ListOffsets, respond: Respond, wall: int, *, client: bytes, quota: FetchQuota
+) -> None:
     """Answers with the offset of the first record kept, of the next to be committed, or by time."""
     partition.check_readable()
     partition.check_not_restoring()
     check_end_known(partition)
+    find = partial(_find_by_time, partition, respond, client, quota)
     if request.ago and request.at == "latest":
-        _list_past_end(partition, request.ago, respond, wall)
+        _list_past_end(partition, request.ago, respond, wall, find)
     elif request.at == "time":
-        partition.respond_as_leader(respond, lambda: _find_by_time(partition, request.timestamp, respond))
+        partition.respond_as_leader(respond, lambda: find(request.timestamp, 1 << 62))
     else:
         earliest = request.at == "earliest"
         partition.respond_as_leader(
@@ -177,14 +181,16 @@ def list_offsets(partition: Partition, request: ListOffsets, respond: Respond, w
         )
 
 
-def _list_past_end(partition: Partition, ago: int, respond: Respond, wall: int) -> None:
+def _list_past_end(
+    partition: Partition, ago: int, respond: Respond, wall: int, find: Callable[[int, int], None]
+) -> None:
     """Answers with where the partition ended some time ago, µs."""
     asked = partition.clock()
     watermarks = partition.watermarks
     if not watermarks.covers(asked - ago):
         # This node was started since. Only the records say whether it was down then, or committed some after.
         timestamp, opened_end = max(0, wall - ago // 1000 - SENT_BEFORE_MS), watermarks.opened_end
-        partition.respond_as_leader(respond, lambda: _find_by_time(partition, timestamp, respond, opened_end))
+        partition.respond_as_leader(respond, lambda: find(timestamp, opened_end))
         return
     ended = watermarks.as_of(asked - ago)
 
@@ -195,8 +201,14 @@ def _list_past_end(partition: Partition, ago: int, respond: Respond, wall: int) 
     partition.respond_as_leader(respond, reply)
 
 
-def _find_by_time(partition: Partition, timestamp: int, respond: Respond, limit: int = 1 << 62) -> None:
-    """Answers with the first record that is as late, or with `limit` where no committed record before it is."""
+def _find_by_time(
+    partition: Partition, respond: Respond, client: bytes, quota: FetchQuota, timestamp: int, limit: int
+) -> None:
+    """Answers with the first record that is as late, or with `limit` where no committed record before it is.
+
+    A search may decode a million records on one of the few threads that read. It takes the client's whole quota, so
+    that each client has one at a time.
+    """
 
     def on_found(event: OffsetFound) -> None:
         error = _unreadable_error(partition) or event.error
@@ -204,9 +216,17 @@ def _find_by_time(partition: Partition, timestamp: int, respond: Respond, limit:
             respond(error)
         else:
             _reply_offset(partition, respond, event.offset, event.timestamp)
+        quota.release(client, quota.per_client)
 
-    partition.pending_reads += 1
-    partition.log.reader.find_offset_by_time(on_found, timestamp, min(limit, partition.high_watermark))
+    def start() -> None:
+        if (error := _unreadable_error(partition)) is not None:  # its turn may have come late
+            respond(error)
+            quota.release(client, quota.per_client)
+            return
+        partition.pending_reads += 1
+        partition.log.reader.find_offset_by_time(on_found, timestamp, min(limit, partition.high_watermark))
+
+    quota.acquire(client, quota.per_client, start)
 
 
 def _reply_offset(

@@ -1,37 +1,57 @@
 """What changes a partition's records: producing, restoring a backup, deleting.
 
 These are operations of a partition's leader, whichever protocol the request came by. Each answers through `respond`,
-now or later, or raises the error to answer with.
+now or later, or raises the error to answer with. Those that return a `Job` do so in its steps.
 """
 
 from __future__ import annotations
 
+from zbroker.broker.backlog import BATCH_US, BYTES_A_US, ITEM_US, Job
 from zbroker.broker.interfaces import Respond
 from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.requests.fetch_handler import check_end_known
 from zbroker.broker.requests.restored_batches import restamp, saved_batches
-from zbroker.errors import InvalidRecord, InvalidRequest, MessageTooLarge, OffsetOutOfRange, Overloaded, ZBrokerError
+from zbroker.errors import (
+    InvalidRecord,
+    InvalidRequest,
+    MessageTooLarge,
+    NotReady,
+    OffsetOutOfRange,
+    Overloaded,
+    ZBrokerError,
+)
 from zbroker.log.events import LogStartMoved
 from zbroker.log.os_errors import full_error
-from zbroker.protocol.batch import BatchHeader, payload_intact, read_header, validate_batch
-from zbroker.protocol.compacted_batch import require_keys
+from zbroker.protocol.batch import HEADER_SIZE, BatchHeader, payload_intact, read_header, validate_batch
+from zbroker.protocol.compacted_batch import CHUNK_RECORDS, iter_key_checks, require_keys
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import Acks, DeleteRecordsReply, ProduceReply, RestoreRecordsReply
 from zbroker.protocol.timestamps import check_timestamp_max
+from zbroker.replication.leader import Leader
 
 
-def produce(partition: Partition, batch: Frame, *, acks: Acks, deadline: int, respond: Respond, wall: int) -> None:
+def produce(
+    partition: Partition,
+    batch: Frame,
+    *,
+    acks: Acks,
+    deadline: int,
+    respond: Respond,
+    wall: int,
+    has_keys: bool = False,
+) -> None:
     """Checks, stamps and appends one batch; answers when it is as safe as asked, and never for `acks` none.
 
     Args:
         deadline: ms, monotonic, by which it is answered in any case.
+        has_keys: `check_keys` has passed the batch.
     """
     leader = partition.check_writable()
     partition.check_not_restoring()
-    _check_room(partition, len(batch))
+    check_room(partition, len(batch))
     if acks == "all" and len(leader.isr) < partition.settings.min_insync:
         raise partition.not_enough_replicas_error()
-    header = _check_batch(partition, batch)
+    header = _check_batch(partition, batch, has_keys)
     if header.producer_id >= 0:
         if acks != "all":
             raise InvalidRequest(f"an idempotent batch (producer_id {header.producer_id}) needs acks all, not {acks}")
@@ -61,7 +81,7 @@ def produce(partition: Partition, batch: Frame, *, acks: Acks, deadline: int, re
         partition.on_written_now()
 
 
-def _check_room(partition: Partition, size: int) -> None:
+def check_room(partition: Partition, size: int) -> None:
     """That there is room for so many bytes, on the disk and in memory."""
     if partition.log.full:
         raise full_error(partition.log.limit_error)
@@ -72,7 +92,7 @@ def _check_room(partition: Partition, size: int) -> None:
         )
 
 
-def _check_batch(partition: Partition, batch: Frame) -> BatchHeader:
+def _check_batch(partition: Partition, batch: Frame, has_keys: bool) -> BatchHeader:
     """The header of a batch that the topic takes.
 
     A batch that is in the log already passes too. The topic's settings may have changed before the producer repeated
@@ -80,30 +100,51 @@ def _check_batch(partition: Partition, batch: Frame) -> BatchHeader:
     """
     try:
         header = validate_batch(batch, max_length=partition.settings.max_batch)
-        if partition.settings.compacts:
+        if partition.settings.compacts and not has_keys:
             require_keys(batch, header)
     except (MessageTooLarge, InvalidRecord):
-        header = read_header(batch)
-        if not (partition.log.producers.contains(header) and payload_intact(batch, 0, header)):
+        if not _is_in_log(partition, batch):
             raise
+        header = read_header(batch)
     check_timestamp_max(header.max_timestamp)
     return header
 
 
-def restore(partition: Partition, chunk: Frame, *, previous_end_offset: int, deadline: int, respond: Respond) -> None:
+def _is_in_log(partition: Partition, batch: Frame) -> bool:
+    header = read_header(batch)
+    return partition.log.producers.contains(header) and payload_intact(batch, 0, header)
+
+
+def has_many_keys(batch: Frame) -> bool:
+    """Whether a batch has too many records to check their keys at once. A few hundred bytes can hold a million."""
+    return len(batch) >= HEADER_SIZE and read_header(batch).span > CHUNK_RECORDS
+
+
+def unpacking_cost(batch: Frame) -> int:
+    """What it costs to check a batch, in the unit of a `Job`."""
+    return BATCH_US + read_header(batch).uncompressed_size // BYTES_A_US
+
+
+def check_keys(partition: Partition, batch: Frame) -> Job:
+    """Checks in steps what `produce` would of a batch for a compacted topic."""
+    try:
+        header = validate_batch(batch, max_length=partition.settings.max_batch)
+        yield unpacking_cost(batch)
+        for size in iter_key_checks(batch, header):
+            yield min(header.span, CHUNK_RECORDS) * ITEM_US + size * ITEM_US // 100
+    except (MessageTooLarge, InvalidRecord):
+        if not _is_in_log(partition, batch):
+            raise
+
+
+def restore(partition: Partition, chunk: Frame, *, previous_end_offset: int, deadline: int, respond: Respond) -> Job:
     """Appends those batches of a backup that the log lacks; answers when all that the log has is committed.
 
     Args:
         previous_end_offset: the end of the batches that were sent before these.
         deadline: ms, monotonic.
     """
-    leader = partition.check_writable()
-    if not partition.restoring:
-        raise InvalidRequest(f"topic {partition.topic!r} is not being restored: it takes records from producers")
-    _check_room(partition, len(chunk))
-    if len(leader.isr) < partition.settings.min_insync:
-        raise partition.not_enough_replicas_error()
-    log = partition.log
+    log, leader = partition.log, _check_restorable(partition)
     if previous_end_offset > log.end_offset:
         missing = OffsetOutOfRange(
             f"{partition.name} ends at offset {log.end_offset}, and what is to be restored goes on at "
@@ -112,7 +153,17 @@ def restore(partition: Partition, chunk: Frame, *, previous_end_offset: int, dea
         )  # fmt: skip
         partition.refuse_as_leader(respond, missing)
         return
-    for batch, saved in list(saved_batches(chunk, max_length=partition.settings.max_batch)):
+    checked = []
+    for batch, saved in saved_batches(chunk, max_length=partition.settings.max_batch):
+        checked.append((batch, saved))
+        yield unpacking_cost(batch)
+    end = previous_end_offset
+    for batch, saved in checked:
+        yield BATCH_US
+        # Between two steps the log may have lost its end, which would pass for a gap that compaction has left.
+        if _check_restorable(partition) is not leader or log.end_offset < end:
+            raise NotReady(f"the log of {partition.name} has changed meanwhile; send the batches again")
+        end = saved.next_offset
         if saved.next_offset <= log.end_offset:
             continue
         if saved.base_offset < log.end_offset:
@@ -128,6 +179,16 @@ def restore(partition: Partition, chunk: Frame, *, previous_end_offset: int, dea
     reply = RestoreRecordsReply(partition=partition.number, end_offset=log.end_offset)
     partition.produce_purgatory.add(respond, reply, log.end_offset, deadline, commit=True)
     partition.acknowledge()
+
+
+def _check_restorable(partition: Partition) -> Leader:
+    leader = partition.check_writable()
+    if not partition.restoring:
+        raise InvalidRequest(f"topic {partition.topic!r} is not being restored: it takes records from producers")
+    check_room(partition, 0)
+    if len(leader.isr) < partition.settings.min_insync:
+        raise partition.not_enough_replicas_error()
+    return leader
 
 
 def delete_records(partition: Partition, before_offset: int, respond: Respond) -> None:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
+from zbroker.broker.backlog import Job
 from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.cluster.controller_service import ControllerService, Decide
 from zbroker.broker.coordinator.group_service import GroupService
@@ -26,7 +27,15 @@ from zbroker.broker.request_channel import RequestChannel
 from zbroker.broker.requests.admin_handler import AdminHandler
 from zbroker.broker.requests.authorizer import Authorizer, Need
 from zbroker.broker.requests.fetch_handler import PendingFetch, list_offsets
-from zbroker.broker.requests.produce_handler import delete_records, produce, restore
+from zbroker.broker.requests.produce_handler import (
+    check_keys,
+    check_room,
+    delete_records,
+    has_many_keys,
+    produce,
+    restore,
+    unpacking_cost,
+)
 from zbroker.errors import (
     CorruptBatch,
     Forbidden,
@@ -108,6 +117,7 @@ class RequestHandler:
         self._replica_manager = replica_manager
         self._controller_channel = controller_channel
         self._request_channel = request_channel
+        self._backlog = request_channel.backlog
         self._releases = request_channel.releases
         self._authorizer = authorizer
         self._why_closed = why_closed
@@ -171,9 +181,9 @@ class RequestHandler:
 
     def on_message(self, client: bytes, frames: Sequence[Frame], now: int, wall: int, key: str = "") -> None:
         """A request from a client with a public key, or without; whatever it holds, at most one reply comes of it."""
-        delimited, number = False, 0
+        number = 0
         try:
-            delimited, head, bodies = wire.split_request(frames)
+            envelope, head, bodies = wire.split_request(frames)
             if client not in self._releases.current:
                 head, bodies = self._releases.translate_request(client, head, bodies)
             try:
@@ -182,7 +192,7 @@ class RequestHandler:
                 number = wire.correlation_id(head)
                 raise
             number = request.id
-            to: RequestContext | None = RequestContext(client, delimited, number)
+            to: RequestContext | None = RequestContext(client, envelope, number)
             if to and self._settings.cluster_keys:
                 if bodies and wire.has_foreign_body(request, bodies[0]):
                     raise CorruptBatch("the frame behind the head is not the one that was sent with it (body_crc)")
@@ -190,7 +200,7 @@ class RequestHandler:
             if to:
                 self._handle(to, request, bodies, now, wall)
         except ZBrokerError as error:
-            self._request_channel.send(RequestContext(client, delimited, number), error)
+            self._request_channel.send(RequestContext(client, wire.envelope_of(frames), number), error)
 
     def _authorize(self, to: RequestContext, key: str, request: messages.Request, now: int) -> RequestContext | None:
         """The context with its user, or None if the request is refused."""
@@ -207,7 +217,7 @@ class RequestHandler:
 
         try:
             user, screen = authorizer.user_of(key), authorizer.authorize(key, request, right)
-            return RequestContext(to.client, to.delimited, to.id, user, screen)
+            return RequestContext(to.client, to.envelope, to.id, user, screen)
         except Forbidden:
             self._request_channel.add(to.client, wants_reply=True)
         self._controller_channel.when_caught_up(refuse, now)  # another node may just have granted the right
@@ -241,12 +251,9 @@ class RequestHandler:
             if level < self._settings.feature_level and (needed := level_of(request)) > level:
                 self._raise_feature_level(needed, now)
             handle(to, request, *bodies, now, wall)
-        except METADATA_ERRORS as error:
-            if wants_reply:
-                self._refuse_when_caught_up(to, error, now)
         except ZBrokerError as error:
             if wants_reply:
-                self._request_channel.reply(to, error)
+                self._refuse(to, error, now)
 
     def _raise_feature_level(self, level: int, now: int) -> NoReturn:
         """Has the level raised for a request that needs it. The client's next attempt is served."""
@@ -256,8 +263,11 @@ class RequestHandler:
         self._controller_channel.ask(request, lambda _: None, now, timeout=RAISE_LEVEL_MS)
         raise NotReady(f"the cluster is being raised to feature level {level}; try again in a moment")
 
-    def _refuse_when_caught_up(self, to: RequestContext, error: ZBrokerError, now: int) -> None:
-        """Refuses a request for what the metadata say, once they are known to have been as new as the request."""
+    def _refuse(self, to: RequestContext, error: ZBrokerError, now: int) -> None:
+        """Refuses a request. If that rests on the metadata, only once they are known to be as new as the request."""
+        if not isinstance(error, METADATA_ERRORS):
+            self._request_channel.reply(to, error)
+            return
         applied = self._quorum.applied_offset
 
         def caught_up(unsure: ZBrokerError | None) -> None:
@@ -273,18 +283,59 @@ class RequestHandler:
     def _produce(self, to: RequestContext, request: Produce, batch: Frame, now: int, wall: int) -> None:
         partition = self._find_partition(request, now)
         check_not_internal(partition.topic)
+        # A client's batches stay in order: behind one that is checked in steps, the others wait too.
+        if to.client in self._backlog.jobs or (partition.settings.compacts and has_many_keys(batch)):
+            steps = self._produce_in_steps(to, request, partition, batch, now + request.timeout)
+            self._add_job(to, partition, len(batch), steps, now, wall, wants_reply=request.acks != "none")
+            return
         produce(
             partition, batch, acks=request.acks, deadline=now + request.timeout,
             respond=partial(self._request_channel.reply, to), wall=wall,
         )  # fmt: skip
 
-    def _restore_records(self, to: RequestContext, request: RestoreRecords, batch: Frame, now: int, _: int) -> None:
+    def _produce_in_steps(
+        self, to: RequestContext, request: Produce, partition: Partition, batch: Frame, deadline: int
+    ) -> Job:
+        compacts = partition.settings.compacts
+        if compacts:
+            yield from check_keys(partition, batch)
+        respond, wall = partial(self._request_channel.reply, to), self._backlog.wall
+        yield unpacking_cost(batch)
+        produce(partition, batch, acks=request.acks, deadline=deadline, respond=respond, wall=wall, has_keys=compacts)
+
+    def _add_job(
+        self, to: RequestContext, partition: Partition, size: int, steps: Job, now: int, wall: int, *, wants_reply: bool
+    ) -> None:
+        """Has a write done in steps. Its bytes count against the node's memory while they wait."""
+        partition.check_writable()
+        check_room(partition, size)
+        quota, backlog = partition.memory_quota, self._backlog
+
+        def job() -> Job:
+            try:
+                while True:
+                    if partition.state == "open":
+                        partition.wake(backlog.now)
+                    quota.used -= size  # a step that appends counts the bytes itself
+                    if (cost := next(steps, None)) is None:
+                        return
+                    quota.used += size
+                    yield cost
+            except ZBrokerError as error:
+                if wants_reply:
+                    self._refuse(to, error, backlog.now)
+
+        quota.used += size
+        backlog.add(to.client, job(), now, wall)
+
+    def _restore_records(self, to: RequestContext, request: RestoreRecords, batch: Frame, now: int, wall: int) -> None:
         partition = self._find_partition(request, now)
         check_not_internal(partition.topic)
-        restore(
+        steps = restore(
             partition, batch, previous_end_offset=request.previous_end_offset, deadline=now + request.timeout,
             respond=partial(self._request_channel.reply, to),
         )  # fmt: skip
+        self._add_job(to, partition, len(batch), steps, now, wall, wants_reply=True)
 
     def _fetch(self, to: RequestContext, request: Fetch, now: int, _: int) -> None:
         request.max_wait = min(request.max_wait, self._settings.wait_max)
@@ -294,7 +345,8 @@ class RequestHandler:
         PendingFetch(partition, request, client=to.client, quota=quota, respond=respond).start(now)
 
     def _list_offsets(self, to: RequestContext, request: ListOffsets, now: int, wall: int) -> None:
-        list_offsets(self._find_to_read(to, request, now), request, partial(self._request_channel.reply, to), wall)
+        respond, quota = partial(self._request_channel.reply, to), self._replica_manager.fetch_quota
+        list_offsets(self._find_to_read(to, request, now), request, respond, wall, client=to.client, quota=quota)
 
     def _delete_records(self, to: RequestContext, request: DeleteRecords, now: int, _: int) -> None:
         partition = self._find_partition(request, now)

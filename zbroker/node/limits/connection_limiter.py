@@ -183,7 +183,7 @@ class ConnectionLimiter:
         except OSError:  # the next check tries again
             return found
         for name in names:
-            connection = _inspect(int(name), self._ports)
+            connection = inspect_connection(int(name), self._ports)
             if connection is not None:
                 found.append(connection)
         return found
@@ -201,7 +201,7 @@ def close_connection(connection: Connection) -> None:
             borrowed.detach()
 
 
-def _inspect(fd: int, ports: Collection[int]) -> Connection | None:
+def inspect_connection(fd: int, ports: Collection[int]) -> Connection | None:
     """The connection of a descriptor, or None if it is not a connection to one of the ports."""
     try:
         borrowed = socket.socket(fileno=fd)

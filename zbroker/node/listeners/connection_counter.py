@@ -1,35 +1,55 @@
 """Who is connected to a socket now: libzmq tells of each connection that begins and ends.
 
-Owns the count. Has no thread of its own: what libzmq has told waits until `count`, which is to be called now and then,
-also while nobody asks.
+Owns the count, and that of the peers of a wrong kind. Has no thread of its own: what libzmq has told waits
+until `count`, which is to be called now and then, also while nobody asks.
 """
 
 from __future__ import annotations
 
 import struct
 import uuid
+from collections.abc import Callable
 
 import zmq
 
 _EVENT = struct.Struct("=HI")
-"""What happened, and its value: the connection's descriptor."""
+"""What happened, and its value: the connection's descriptor, or an error."""
 _NOBLOCK = int(zmq.NOBLOCK)
 ACCEPTED, DISCONNECTED = int(zmq.EVENT_ACCEPTED), int(zmq.EVENT_DISCONNECTED)
+HANDSHAKE_ENDED = int(
+    zmq.EVENT_HANDSHAKE_SUCCEEDED
+    | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+    | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+)
+_OTHER_MECHANISM = (int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL), int(zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH))
 
 
 class ConnectionCounter:
-    """Counts the connections to one socket, which is not bound yet."""
+    """Counts the connections to one socket, which is not bound yet.
 
-    def __init__(self, socket: zmq.Socket[bytes]) -> None:
+    libzmq (4.3.5) reports how every handshake ends, except with a socket of the wrong type. These reports do not name
+    their connection, so a connection counts as of a wrong type if no handshake at all has ended while it was open.
+
+    Attributes:
+        wrong_types: connections of such sockets, since its reader last reset it.
+        wrong_mechanisms: the same for those without CURVE where there are keys, or the other way round.
+    """
+
+    def __init__(self, socket: zmq.Socket[bytes], on_accepted: Callable[[int], None] = lambda _: None) -> None:
+        """`on_accepted` gets the descriptor of each new connection, from `count`."""
+        self._on_accepted = on_accepted
         endpoint = f"inproc://connected-{uuid.uuid4().hex}"
-        socket.monitor(endpoint, ACCEPTED | DISCONNECTED)
+        socket.monitor(endpoint, ACCEPTED | DISCONNECTED | HANDSHAKE_ENDED)
         self._watched = socket
         self._socket = socket.context.socket(zmq.PAIR)
         self._socket.set(zmq.LINGER, 0)
         # libzmq's thread would wait for this side where the queue is full, and everybody's messages with it.
         self._socket.set(zmq.RCVHWM, 0)
         self._socket.connect(endpoint)
-        self._open: set[int] = set()
+        self.wrong_types = self.wrong_mechanisms = self._handshakes = 0
+        self._open: dict[int, int] = {}
+        """By descriptor: how many handshakes had ended when it was accepted."""
 
     def count(self) -> int:
         """How many there are."""
@@ -38,11 +58,15 @@ class ConnectionCounter:
                 frames = self._socket.recv_multipart(_NOBLOCK)
             except zmq.Again:
                 return len(self._open)
-            event, descriptor = _EVENT.unpack_from(frames[0])
+            event, value = _EVENT.unpack_from(frames[0])
             if event == ACCEPTED:
-                self._open.add(descriptor)
+                self._open[value] = self._handshakes
+                self._on_accepted(value)
             elif event == DISCONNECTED:
-                self._open.discard(descriptor)
+                self.wrong_types += self._open.pop(value, None) == self._handshakes
+            else:
+                self._handshakes += 1
+                self.wrong_mechanisms += (event, value) == _OTHER_MECHANISM
 
     def close(self) -> None:
         """To be called before the socket that it counts for is closed."""

@@ -9,6 +9,9 @@ connection. A client may claim an id of its own (`ZMQ_ROUTING_ID`), even one of 
 
 So the numbers start at random, and an id that the ROUTER has not given is taken for a claimed one. What remains is a
 client that guesses one of 2^32 numbers.
+
+Some libraries, such as Go's own, always claim a random id. One of `RANDOM_ID_MIN` bytes or more is never a number
+of the ROUTER's and cannot be guessed, so a cluster without keys takes it. A cluster with keys does not rely on that.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ import zmq
 
 from zbroker.node.listeners.zap import ZapHandler
 
+RANDOM_ID_MIN = 16
 _SIZE = 5
 _NUMBERS = 1 << 32
 _ENDPOINT = "inproc://first-routing-id"

@@ -9,13 +9,19 @@ after either the socket is replaced:
 - It queues addresses in memory. If a subscriber leaves before its subscription is read, a new connection may have its
   address by then. The end of the subscription is in the queue too in that case. So after a grant, nothing is pushed
   until the queue has been read to its end.
+
+libzmq keeps every subject that it receives, granted or not, at 70 bytes for a byte, until its connection ends. So a
+subscriber with too many is named to the socket's owner, which closes its connection.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+import time
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
+from math import inf
 
+import msgspec
 import zmq
 
 from zbroker.node.listeners.zap import KEY_SIZE
@@ -24,6 +30,26 @@ from zbroker.protocol.frames import CLUSTER_SUBJECT
 SUBSCRIBE, CANCEL = b"\x01", b"\x00"
 SUBJECT_MAX = 300
 """No subject is so long."""
+SUBSCRIBER_BYTES_MAX = 512 << 10
+"""Bytes of one connection's subjects: enough for 10,000 partitions of topics with names of 30 characters."""
+SUBJECT_BYTES_MAX = 3 << 20
+"""Bytes of all different subjects. Beyond it, the subscriber with the most is closed."""
+SUBJECT_EXTRA, SUBSCRIPTION_EXTRA = 16, 4
+"""What a subject counts beyond its bytes, and what each subscription to it adds to the total: short ones cost too."""
+
+
+class Subscriber(msgspec.Struct):
+    """One connection.
+
+    Attributes:
+        user_id: its `User-Id`.
+        fd: its descriptor, which may be another connection's once it has ended.
+        size: bytes of its subjects.
+    """
+
+    user_id: str
+    fd: int
+    size: int = 0
 
 
 class Subscriptions:
@@ -32,9 +58,10 @@ class Subscriptions:
     Attributes:
         counts: subscriptions by subject. Refused ones count too, because their end is reported without a user.
         must_end: whether the socket has to be replaced.
-        unconfirmed: the subjects that were granted since the queue was last empty.
+        unconfirmed: the subjects that were granted since the queue was last empty, with the connection if only one.
         offender: the public key that has sent something else than a subscription.
         has_more: whether the last `read` has stopped at its limit.
+        surplus: subscribers that are to be closed, each with the reason. The owner takes them out.
     """
 
     def __init__(self, xpub: zmq.Socket[bytes], *, manual: bool) -> None:
@@ -44,69 +71,131 @@ class Subscriptions:
         self._xpub, self._manual = xpub, manual
         self._matches: dict[bytes, bool] = {}
         self._total = 0
-        self.unconfirmed: dict[bytes, None] = {}
+        self.unconfirmed: dict[bytes, str] = {}
         self.offender = ""
         self._held: dict[tuple[str, bytes], None] = {}
         """Connections with their subjects, the oldest first. Nobody can cancel the subscription of another."""
+        self.surplus: list[tuple[Subscriber, str]] = []
+        self._subscribers: dict[str, Subscriber] = {}
+        self._closed: deque[str] = deque(maxlen=100)
+        """The latest that were closed. What they had sent is still read, and is not granted."""
+        self._subject_bytes = self._close_next_at = 0
+        """Bytes of all different subjects, and at how many to close another subscriber: an end is reported late."""
+        self._confirmed: deque[bytes] = deque()
 
     @property
     def is_safe(self) -> bool:
         """Whether every subscription is known to be with the connection that has asked for it."""
         return not (self.must_end or self.unconfirmed)
 
-    def read(self, limit: int, allows: Callable[[str, bytes], bool]) -> Iterator[bytes]:
-        """The subjects of new subscriptions. `allows` takes a public key and a subject."""
-        self.has_more = False
+    def read(self, limit: int, allows: Callable[[str, bytes], bool], until_ns: float = inf) -> Iterator[bytes]:
+        """The subjects of new subscriptions, until there is a `surplus` subscriber.
+
+        Args:
+            allows: takes a public key and a subject.
+            until_ns: `time.monotonic_ns` after which no further message is read.
+        """
+        self.has_more = True
         for _ in range(limit):
             if self.must_end:
+                self.has_more = False
                 return
+            if self.surplus or time.monotonic_ns() > until_ns:
+                return
+            if self._confirmed:
+                yield self._confirmed.popleft()
+                continue
             try:
                 frame = self._xpub.recv(zmq.NOBLOCK, copy=False)
             except zmq.Again:
-                granted, self.unconfirmed = self.unconfirmed, {}
-                yield from granted
-                return
-            kind, subject = frame.bytes[:1], frame.bytes[1:]
-            if kind not in (SUBSCRIBE, CANCEL):
-                if self._manual:
-                    self.must_end, self.offender = True, _connection_of(frame)[:KEY_SIZE]
-            elif not self._manual:
-                self._count(subject, 1 if kind == SUBSCRIBE else -1)
-                yield from [subject] * (kind == SUBSCRIBE)
-            elif kind == CANCEL:
-                self._cancel(_connection_of(frame), subject)
-            elif self._subscribe(_connection_of(frame), subject, allows):
-                self.unconfirmed[subject] = None
-        self.has_more = True
+                if not self.unconfirmed:
+                    self.has_more = False
+                    return
+                self._confirmed.extend(self.unconfirmed)
+                self.unconfirmed = {}
+            else:
+                if (subject := self._on_message(frame, allows)) is not None:
+                    yield subject
 
-    def _subscribe(self, connection: str, subject: bytes, allows: Callable[[str, bytes], bool]) -> bool:
-        if len(subject) > SUBJECT_MAX:
+    def _on_message(self, frame: zmq.Frame, allows: Callable[[str, bytes], bool]) -> bytes | None:
+        kind, subject, connection = frame.bytes[:1], frame.bytes[1:], _connection_of(frame)
+        if kind == CANCEL:
+            self._cancel(connection, subject)
+        elif kind != SUBSCRIBE:
+            if self._manual:
+                self.must_end, self.offender = True, connection[:KEY_SIZE]
+        elif self._hold(connection, subject, frame) and len(subject) <= SUBJECT_MAX:
+            if not self._manual:
+                return subject
+            if allows(connection[:KEY_SIZE], subject):
+                self._xpub.set(zmq.SUBSCRIBE, subject)
+                self.unconfirmed[subject] = "" if subject in self.unconfirmed else connection
+        return None
+
+    def _hold(self, connection: str, subject: bytes, frame: zmq.Frame) -> bool:
+        """Counts a subscription. Returns whether its connection stays."""
+        if (connection, subject) in self._held:
+            return connection not in self._closed
+        self._count(subject, 1)  # of a closed one too, for its end will be reported
+        if connection in self._closed:
             return False
-        if (connection, subject) not in self._held:
-            self._held[connection, subject] = None
-            self._count(subject, 1)
+        self._held[connection, subject] = None
+        if (subscriber := self._subscribers.get(connection)) is None:
+            subscriber = self._subscribers[connection] = Subscriber(
+                connection, int(frame.get(zmq.SRCFD)) if connection else -1
+            )
+        subscriber.size += len(subject) + SUBJECT_EXTRA
+        if subscriber.size > SUBSCRIBER_BYTES_MAX:
+            self._close(subscriber, f"its subjects have more than {SUBSCRIBER_BYTES_MAX >> 10} KiB")
+        elif self._subject_bytes > SUBJECT_BYTES_MAX and self._subject_bytes >= self._close_next_at:
+            largest = max(self._subscribers.values(), key=lambda each: each.size)
+            self._close(largest, f"all subjects have more than {SUBJECT_BYTES_MAX >> 20} MiB, and it has the most")
         # Entries of connections that are gone cannot be told from others. Forgetting a live one only costs idle pushes.
         if len(self._held) > 2 * self._total + 1000:
-            self._held = dict.fromkeys(list(self._held)[len(self._held) // 4 :])
-        if not allows(connection[:KEY_SIZE], subject):
+            for oldest in list(self._held)[: len(self._held) // 4]:
+                self._release(*oldest)
+        return connection not in self._closed
+
+    def _close(self, subscriber: Subscriber, reason: str) -> None:
+        del self._subscribers[subscriber.user_id]
+        self._closed.append(subscriber.user_id)
+        self.surplus.append((subscriber, reason))
+        self._close_next_at = self._subject_bytes + SUBSCRIBER_BYTES_MAX // 8
+
+    def on_closed(self, subscriber: Subscriber) -> None:
+        """Its connection was there until the owner closed it. So no grant to it can have gone to another."""
+        self.unconfirmed = {subject: to for subject, to in self.unconfirmed.items() if to != subscriber.user_id}
+
+    def _release(self, connection: str, subject: bytes) -> bool:
+        """Returns whether the connection had the subject."""
+        if self._held.pop((connection, subject), False) is not None:
             return False
-        self._xpub.set(zmq.SUBSCRIBE, subject)
+        if (subscriber := self._subscribers.get(connection)) is not None:
+            subscriber.size -= len(subject) + SUBJECT_EXTRA
+            if subscriber.size <= 0:
+                del self._subscribers[connection]
         return True
 
     def _cancel(self, connection: str, subject: bytes) -> None:
-        if connection:
+        if self._manual and connection:
             self._xpub.set(zmq.UNSUBSCRIBE, subject)
         elif subject in self.unconfirmed and subject != CLUSTER_SUBJECT:
             self.must_end = True
-        if not connection or self._held.pop((connection, subject), False) is None:
+        if not connection or self._release(connection, subject):
             self._count(subject, -1)
 
     def _count(self, subject: bytes, change: int) -> None:
         if change > 0 or subject in self.counts:
             self._total += change
+            self._subject_bytes += change * SUBSCRIPTION_EXTRA
             self.counts[subject] += change
-            if not self.counts[subject]:
+            if self.counts[subject] == change:
+                self._subject_bytes += len(subject) + SUBJECT_EXTRA
+            elif not self.counts[subject]:
                 del self.counts[subject]
+                self._subject_bytes -= len(subject) + SUBJECT_EXTRA
+            if self._subject_bytes <= SUBJECT_BYTES_MAX:
+                self._close_next_at = 0
             self._matches.clear()
 
     def match(self, subject: bytes) -> bool:

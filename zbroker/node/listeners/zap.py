@@ -17,7 +17,7 @@ The handler has no thread: the reactor polls `socket`. That is a ROUTER, so that
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, defaultdict, deque
 from typing import NamedTuple, Protocol
 
 import zmq
@@ -28,11 +28,10 @@ from zbroker.security.keys import KeyFile
 ENDPOINT = "inproc://zeromq.zap.01"
 """Where libzmq looks for the handler of a context."""
 VERSION = b"1.0"
-ANONYMOUS = b"anonymous"
 REQUESTS, PUSHES, PEERS = b"requests", b"pushes", b"peers"
 """The ZAP domains."""
 KEY_SIZE = 40
-"""A message's `User-Id` is so many characters of its sender's public key, and then the number of its connection."""
+"""A message's `User-Id` is so many characters of its sender's public key, if any, then its connection's number."""
 HANDSHAKE_MS = 3000
 """How long a handshake may take before its connection is dropped."""
 UNKNOWN_MS = 300
@@ -68,11 +67,13 @@ class ZapHandler:
     Attributes:
         socket: readable when connections wait for an answer.
         admitted: how many connections were let in so far.
+        recent: the same by domain and address, since its reader last cleared it.
         users: None until the node knows the present users.
     """
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], key: KeyFile | None = None) -> None:
         self.admitted = 0
+        self.recent: defaultdict[bytes, Counter[str]] = defaultdict(Counter)
         self.users: Users | None = None
         self._key = key
         self._waiting: deque[tuple[int, _Question]] = deque(maxlen=WAITING_MAX)
@@ -125,7 +126,8 @@ class ZapHandler:
         if self._key is not None and not is_user and question.key not in self._key.cluster:
             return False
         self.admitted += 1
-        self._answer(question, b"200", f"{question.key}{self.admitted}".encode() if question.key else ANONYMOUS)
+        self.recent[question.domain][question.address] += 1
+        self._answer(question, b"200", f"{question.key}{self.admitted}".encode())
         return True
 
     def _answer(self, question: _Question, status: bytes, user: bytes) -> None:

@@ -12,17 +12,20 @@ import socket
 import time
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterator
+from math import inf
 
 import zmq
 
 from zbroker._util.zmq_calls import MORE, NOBLOCK, POLLIN, poll, send
-from zbroker.broker.interfaces import RequestContext
+from zbroker.broker.interfaces import ReportEvent, RequestContext
 from zbroker.errors import InvalidRequest, Overloaded, ZBrokerError
+from zbroker.node.limits.connection_limiter import Connection, close_connection, inspect_connection
+from zbroker.node.limits.flood_guard import FloodGuard
 from zbroker.node.listeners import acceptor, bind_address, routing_ids
 from zbroker.node.listeners.acceptor import BACKLOG
 from zbroker.node.listeners.connection_counter import ConnectionCounter
-from zbroker.node.listeners.routing_ids import RoutingIds
-from zbroker.node.listeners.subscriptions import Subscriptions
+from zbroker.node.listeners.routing_ids import RANDOM_ID_MIN, RoutingIds
+from zbroker.node.listeners.subscriptions import SUBSCRIBER_BYTES_MAX, Subscriber, Subscriptions
 from zbroker.node.listeners.zap import HANDSHAKE_MS, KEY_SIZE, PUSHES, REQUESTS, ZapHandler
 from zbroker.protocol import frames as wire
 from zbroker.protocol.batch import Buffer
@@ -48,10 +51,16 @@ ADMIT_EVERY = 16
 """How many requests are taken before new connections are looked at again."""
 UNREAD_EVERY_S = 0.01
 """Seconds from one look at what all clients have taken to the next: it costs as much as there are clients."""
+SUBSCRIBER_WINDOW = 4096
+"""The receive buffer of a subscriber's connection, in bytes. It is small, so that `FloodGuard` comes in time."""
+CHECK_MS, REPORT_MS = 1000, 60_000
+"""How often the listener looks for peers of a wrong kind, and how often it logs the same fault."""
+WRONG_CONNECTIONS_MIN = 3
+"""How many connections of a wrong type it takes between two looks. libzmq tries about seven times a second."""
 
 _CHOSEN_ID = (
     "the client has chosen its own routing id, and could get the answers to another client's requests with it; "
-    "leave ZMQ_ROUTING_ID (ZMQ_IDENTITY) unset"
+    f"leave ZMQ_ROUTING_ID (ZMQ_IDENTITY) unset. A cluster without keys also takes {RANDOM_ID_MIN} or more random bytes"
 )
 
 
@@ -96,12 +105,21 @@ class ZmqListener:
         routing_ids.randomize()
         self._server_sockets: list[socket.socket] = []
         self._connection_counter: ConnectionCounter | None = None
+        self._subscriber_counter: ConnectionCounter | None = None
+        self._ports = (port, port + 1)
+        self._check_at = 0
+        self._report_at: dict[object, int] = {}
+        self._closed_subscribers: deque[tuple[Connection, str]] = deque()
+        self._flood_guard = FloodGuard(
+            port + 1, lambda closed: self._closed_subscribers.append((closed, "it sent a flood of subscriptions"))
+        )
         try:
             self.zap = ZapHandler(self._context, key)
             """Asked about each connection to any socket of the context."""
             self._server_sockets += [bind_address.open_server_socket(host, each, backlog) for each in (port, port + 1)]
+            self._server_sockets[1].setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SUBSCRIBER_WINDOW)
             self.router, self._routing_ids, self._connection_counter = self._open_router()
-            self.xpub, self._subscriptions = self._open_xpub()
+            self.xpub, self._subscriptions, self._subscriber_counter = self._open_xpub()
         except BaseException:
             self.close(0)
             raise
@@ -142,11 +160,13 @@ class ZmqListener:
 
         Raises as `reopen` does. Nothing is pushed until another call has succeeded.
         """
-        old = self.xpub
+        old, old_counter = self.xpub, self._subscriber_counter
         if self._subscriptions.offender:
             self.zap.bar_from_pushes(self._subscriptions.offender)
         self._subscriptions.must_end = True
-        self.xpub, self._subscriptions = self._open_xpub()
+        self.xpub, self._subscriptions, self._subscriber_counter = self._open_xpub()
+        if old_counter is not None:
+            old_counter.close()
         self.to_poll.discard(old)
         old.close(linger=0)
 
@@ -162,21 +182,66 @@ class ZmqListener:
 
     def close(self, linger_ms: int) -> None:
         """Sends what is queued for up to `linger_ms`, then closes."""
-        if self._connection_counter is not None:
-            self._connection_counter.close()
+        for counter in filter(None, (self._connection_counter, self._subscriber_counter)):
+            counter.close()
+        self._flood_guard.close()
         self._context.destroy(linger=linger_ms)
         for server_socket in self._server_sockets:
             server_socket.close()
+
+    def on_tick(self, now: int, report: ReportEvent) -> None:
+        """Logs the peers that were turned away without an answer, since nothing else tells their owners."""
+        if now < self._check_at:
+            return
+        self._check_at = now + CHECK_MS
+        events: list[tuple[str, dict[str, object]]] = []
+        while self._closed_subscribers:
+            connection, reason = self._closed_subscribers.popleft()
+            self.counters["subscribers_closed"] += 1
+            events.append(("subscriber_closed", {"peer": connection.address.removeprefix("::ffff:"), "reason": reason}))
+        for port, domain, counter in zip(
+            self._ports, (REQUESTS, PUSHES), (self._connection_counter, self._subscriber_counter), strict=True
+        ):
+            if counter is not None and (fault := self._find_fault(counter, domain)):
+                events.append(("wrong_socket", {"port": port, **fault}))
+        self.zap.recent.clear()
+        for event, facts in events:
+            if now >= self._report_at.get(key := (event, facts.get("port")), 0):
+                self._report_at[key] = now + REPORT_MS
+                report(event, **facts)
+
+    def _find_fault(self, counter: ConnectionCounter, domain: bytes) -> dict[str, str]:
+        """Which peer keeps failing its handshake, and why. libzmq gives no address: it is the one that came most."""
+        counter.count()
+        types, mechanisms = counter.wrong_types, counter.wrong_mechanisms
+        counter.wrong_types = counter.wrong_mechanisms = 0
+        address, connections = max(self.zap.recent[domain].items(), key=lambda item: item[1], default=("", 0))
+        if min(types, connections) >= WRONG_CONNECTIONS_MIN:
+            expected = "DEALER or REQ" if domain == REQUESTS else "SUB"
+            peer, fault = f"a program at {address}", f"with a socket such as PUSH or PUB, where it takes {expected}"
+        elif mechanisms:  # such a peer notices it too, and does not try again
+            plain = "without a key, as a plain PUSH or PUB does"
+            peer, fault = "a program", "with a key, and this cluster has none" if self._key is None else plain
+        else:
+            return {}
+        return {"peer": peer, "fault": fault}
 
     # Receiving ---
 
     def admit(self, limit: int) -> None:
         """Lets up to `limit` new connections in, to whichever of the context's sockets."""
-        if self.zap.answer_requests(limit) == limit:
+        count = self.zap.answer_requests(limit)
+        if count and self._subscriber_counter is not None:
+            self._subscriber_counter.count()  # a new subscriber is watched from now on
+        if count == limit:
             self.to_poll.add(self.zap.socket)
 
-    def requests(self, limit: int, now: int) -> Iterator[tuple[bytes, list[Frame], str]]:
-        """Up to `limit` requests that have arrived: the routing id, the other frames, and the public key."""
+    def requests(self, limit: int, now: int, until_ns: float = inf) -> Iterator[tuple[bytes, list[Frame], str]]:
+        """Up to `limit` requests that have arrived: the routing id, the other frames, and the public key.
+
+        Args:
+            until_ns: `time.monotonic_ns` after which no further one is taken.
+        """
         receive = self.router.recv
         for number in range(1, limit + 1):
             if number % ADMIT_EVERY == 0:
@@ -190,7 +255,7 @@ class ZmqListener:
             frames: list[Frame] = [frame.bytes]
             while frame.more:
                 frame = receive(NOBLOCK, copy=False)
-                if len(frames) <= wire.FRAMES_MAX + 1:
+                if len(frames) <= wire.ROUTING_FRAMES_MAX + wire.FRAMES_MAX + 1:
                     # A batch is stamped where libzmq received it, and sent on to subscribers from there.
                     frames.append(frame.bytes if len(frame) <= SMALL_FRAME else frame.buffer)
             client = bytes(frames.pop(0))
@@ -205,11 +270,17 @@ class ZmqListener:
             if number == 1 and not poll([(self.router, POLLIN)], 0):  # cheaper than `zmq.Again`
                 self.to_poll.discard(self.router)
                 return
+            if time.monotonic_ns() > until_ns:
+                break
         self.to_poll.add(self.router)
 
-    def subscriptions(self, limit: int, allows: Callable[[str, bytes], bool] = lambda *_: False) -> Iterator[bytes]:
+    def subscriptions(
+        self, limit: int, allows: Callable[[str, bytes], bool] = lambda *_: False, until_ns: float = inf
+    ) -> Iterator[bytes]:
         """Subjects that were newly subscribed to. With keys, `allows` decides on each public key and subject."""
-        yield from self._subscriptions.read(limit, allows)
+        yield from self._subscriptions.read(limit, allows, until_ns)
+        while self._subscriptions.surplus:
+            self._close_subscriber(*self._subscriptions.surplus.pop())
         if self._subscriptions.has_more:
             self.to_poll.add(self.xpub)
 
@@ -223,8 +294,8 @@ class ZmqListener:
         self.to_poll.add(router)
         try:
             send(router, to.client, MORE)
-            if to.delimited:
-                send(router, b"", MORE)
+            for frame in to.envelope:
+                send(router, frame, MORE)
             send(router, head, NOBLOCK if body is None else MORE)
             if body is not None and len(body) <= COPY_MAX:
                 send(router, body, NOBLOCK)
@@ -278,6 +349,17 @@ class ZmqListener:
 
     # Within ---
 
+    def _close_subscriber(self, subscriber: Subscriber, reason: str) -> None:
+        if self._key is not None and subscriber.size > SUBSCRIBER_BYTES_MAX:
+            self.zap.bar_from_pushes(subscriber.user_id[:KEY_SIZE])
+        connection = inspect_connection(subscriber.fd, self._ports[1:])
+        if connection is None or 0 < connection.received < subscriber.size // 8:
+            return  # it has ended already, and the descriptor may be another's
+        close_connection(connection)
+        if connection.received:  # else the system has no such count, and it may have been another
+            self._subscriptions.on_closed(subscriber)
+        self._closed_subscribers.append((connection, reason))
+
     def _send_large(self, client: bytes, body: Buffer) -> None:
         """Sends a body without copying it, and notes how much the client has yet to take."""
         tracker = self.router.send(body, NOBLOCK, copy=False, track=True)
@@ -304,7 +386,7 @@ class ZmqListener:
             self._unread_updated_at = time.monotonic()
 
     def _check_routing_id(self, client: bytes) -> ZBrokerError | None:
-        if self._routing_ids.was_issued(client):
+        if self._routing_ids.was_issued(client) or (self._key is None and len(client) >= RANDOM_ID_MIN):
             return None
         self.counters["routing_ids_refused"] += 1
         return InvalidRequest(_CHOSEN_ID)
@@ -329,8 +411,8 @@ class ZmqListener:
         return None
 
     def _reject(self, client: bytes, frames: list[Frame], error: ZBrokerError) -> None:
-        delimited = len(frames) > 1 and not frames[0]
-        to = RequestContext(client, delimited, wire.correlation_id(frames[1 if delimited else 0]) if frames else 0)
+        envelope = wire.envelope_of(frames)
+        to = RequestContext(client, envelope, wire.correlation_id(frames[len(envelope)]) if frames else 0)
         self.reply(to, ErrorReply(id=to.id, code=error.code, message=error.message, hint=error.hint))
 
     def _forget(self, client: bytes) -> None:
@@ -353,29 +435,40 @@ class ZmqListener:
             raise
         return router, ids, counter
 
-    def _open_xpub(self) -> tuple[zmq.Socket[bytes], Subscriptions]:
+    def _open_xpub(self) -> tuple[zmq.Socket[bytes], Subscriptions, ConnectionCounter]:
         xpub = self._context.socket(zmq.XPUB)
+        counter: ConnectionCounter | None = None
         try:
             subscriptions = Subscriptions(xpub, manual=self._key is not None)
             xpub.set(zmq.SNDHWM, PUSHES_MAX)
+            counter = ConnectionCounter(xpub, self._flood_guard.watch)
             self._bind(xpub, self._server_sockets[1])
         except BaseException:
+            if counter is not None:
+                counter.close()
             xpub.close(linger=0)
             raise
-        return xpub, subscriptions
+        return xpub, subscriptions, counter
 
     def _bind(self, zmq_socket: zmq.Socket[bytes], server_socket: socket.socket) -> None:
         zmq_socket.set(zmq.LINGER, 0)
         # Without a limit on what waits to be received: where the queue is full, a connection that sends ZMTP's pings
         # and ends takes the whole process with it (libzmq 4.3.5, an assertion). `MemoryGuard` bounds it instead.
         zmq_socket.set(zmq.RCVHWM, 0)
-        # What is only a little too large is answered by the broker; what is more ends the connection unread.
-        zmq_socket.set(zmq.MAXMSGSIZE, 2 * self._frame_max)
         zmq_socket.set(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
-        zmq_socket.set(zmq.HEARTBEAT_IVL, 5000)
-        zmq_socket.set(zmq.HEARTBEAT_TIMEOUT, 15_000)
-        zmq_socket.set(zmq.HEARTBEAT_TTL, 15_000)
         domain = PUSHES if zmq_socket.type == zmq.XPUB else REQUESTS
-        if domain == PUSHES and self._key is not None:
+        if domain == PUSHES:
             zmq_socket.set(zmq.MAXMSGSIZE, SUBSCRIPTION_MAX)
+            # No pings: the same assertion would end a subscriber whose queue is full. TCP finds those that are gone.
+            zmq_socket.set(zmq.TCP_MAXRT, 15_000)
+            zmq_socket.set(zmq.TCP_KEEPALIVE, 1)
+            zmq_socket.set(zmq.TCP_KEEPALIVE_IDLE, 5)
+            zmq_socket.set(zmq.TCP_KEEPALIVE_INTVL, 5)
+            zmq_socket.set(zmq.TCP_KEEPALIVE_CNT, 3)
+        else:
+            # What is only a little too large is answered by the broker; what is more ends the connection unread.
+            zmq_socket.set(zmq.MAXMSGSIZE, 2 * self._frame_max)
+            zmq_socket.set(zmq.HEARTBEAT_IVL, 5000)
+            zmq_socket.set(zmq.HEARTBEAT_TIMEOUT, 15_000)
+            zmq_socket.set(zmq.HEARTBEAT_TTL, 15_000)
         acceptor.attach(zmq_socket, server_socket, domain, self._key)

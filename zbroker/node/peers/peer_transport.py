@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import selectors
 import socket
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from math import inf
 from typing import Literal
 
 import zmq
@@ -178,8 +180,12 @@ class ZmqPeerTransport:
         if peer is None or not peer.send(lane, frames):
             self.counters[f"{lane}_messages_dropped"] += 1
 
-    def receive(self, lane: Literal["control", "data"], limit: int) -> Iterator[list[Frame]]:
-        """Up to `limit` received messages. Small frames are bytes; larger ones are views of libzmq's memory."""
+    def receive(self, lane: Literal["control", "data"], limit: int, until_ns: float = inf) -> Iterator[list[Frame]]:
+        """Up to `limit` received messages. Small frames are bytes; larger ones are views of libzmq's memory.
+
+        Args:
+            until_ns: `time.monotonic_ns` after which no further one is taken.
+        """
         pull = self.pulls[lane]
         for number in range(limit):
             if number in (1, 2) and not poll([(pull, POLLIN)], 0):  # cheaper than `zmq.Again`, after a lone record
@@ -202,6 +208,8 @@ class ZmqPeerTransport:
                 self.counters["messages_with_missing_frames"] += 1
                 continue
             yield frames
+            if time.monotonic_ns() > until_ns:
+                break
         self.to_poll.add(self.pulls[lane])
 
     # Peers ---
