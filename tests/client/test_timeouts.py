@@ -35,7 +35,7 @@ FOR_EVER = 20
 DOCUMENT = Path(__file__).parents[2] / "docs" / "clients.md"
 TABLE = re.findall(
     r"^\| (?:every call of )?`([\w.]+)` \|[^|]*\| (?:raises |returns an )?`?(\w+)",
-    DOCUMENT.read_text(encoding="utf-8"),
+    DOCUMENT.read_text(encoding="utf-8").partition("| call | waits at most |")[2].partition("\n\n")[0],
     re.M,
 )
 """Calls, and what the document says that they do when the time is up."""
