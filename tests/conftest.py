@@ -32,7 +32,8 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 
 # A client may log after its test, when pytest does not capture any more. Such lines would end up in the test report.
-logging.getLogger("zbroker").addHandler(logging.NullHandler())
+LOGGER = logging.getLogger("zbroker")
+LOGGER.addHandler(logging.NullHandler())
 
 
 SUMMARY_WIDTH = 400
@@ -49,6 +50,13 @@ def pytest_configure(config: pytest.Config) -> None:
     set_test_key(Path(folder.name, "cluster.key") if config.getoption("keys") else None)
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """`-m smoke` leaves out the files that have none: importing them all would take longer than most of its tests."""
+    if config.getoption("markexpr") == "smoke" and collection_path.match("test_*.py"):
+        return None if needs.may_have_smoke(collection_path) else True
+    return None
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
     if isinstance(item, pytest.Function):
         needs.mark(item)
@@ -56,8 +64,10 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Holds a test to its markers. A `keyless` one must not share a node with others."""
+    """Holds a test to its markers, and undoes its log handlers. A `keyless` one must not share a node with others."""
     with pytest.MonkeyPatch.context() as patch:
+        # A command that runs in this process puts its own handler there, which would write into later tests' output.
+        patch.setattr(LOGGER, "handlers", list(LOGGER.handlers))
         if not (item.get_closest_marker("processes") or item.get_closest_marker("soak")):
             needs.refuse_nodes(patch)
         if item.get_closest_marker("keyless"):

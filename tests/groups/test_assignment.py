@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterable
 from itertools import permutations
 
+import pytest
 from groups.simulated_group import catalog
 from hypothesis import given
 from hypothesis import strategies as st
@@ -114,6 +115,7 @@ def test_equal_subscriptions_are_even_by_topic_and_in_total_and_little_moves(
 
 
 @given(groups(equal=False))
+@pytest.mark.slow
 def test_other_subscriptions_are_even_by_topic_and_no_single_move_would_even_the_totals(
     case: tuple[dict[str, MemberSubscription], TopicCatalog],
 ) -> None:
@@ -147,6 +149,7 @@ def test_topics_of_one_partition_are_even_in_total_and_near_their_leaders() -> N
 
 
 @given(groups(equal=False), st.sampled_from(["sticky", "range"]))
+@pytest.mark.slow
 def test_who_has_its_target_keeps_it(case: tuple[dict[str, MemberSubscription], TopicCatalog], assignor: str) -> None:
     members, seen = case
     target = assign(assignor, members, seen)
@@ -155,6 +158,7 @@ def test_who_has_its_target_keeps_it(case: tuple[dict[str, MemberSubscription], 
 
 
 @given(groups(equal=True), st.integers(0, 7))
+@pytest.mark.slow
 def test_who_leaves_moves_little_but_what_it_had(
     case: tuple[dict[str, MemberSubscription], TopicCatalog], which: int
 ) -> None:

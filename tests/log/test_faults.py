@@ -431,6 +431,7 @@ def test_epochs_that_recovery_had_no_room_for_are_saved_before_the_next_batch(
     [(41,), (44, 33), (36,), (48,), (28,), (26,), (27, 27), (15, 4), (3,)],
     ids=["batch", "twice", "epoch", "end", "checkpoint", "segment", "below", "segments", "many"],
 )
+@pytest.mark.slow
 def test_wherever_the_power_goes_in_a_truncation_the_log_is_whole_and_longer_or_shorter(
     cuts: tuple[int, ...],
 ) -> None:

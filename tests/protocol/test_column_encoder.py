@@ -37,6 +37,7 @@ def same(values: Any, keys: Any, headers: Any, runs: Any, *, same_length: bool) 
 
 
 @given(data=st.data())
+@pytest.mark.slow
 def test_columns_of_any_kind(data: st.DataObject) -> None:
     values = data.draw(st.lists(BYTES, min_size=1, max_size=30))
     count = len(values)

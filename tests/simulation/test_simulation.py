@@ -30,6 +30,7 @@ def test_a_cluster_keeps_its_promises_whatever_happens(profile: str, seed: int, 
     assert not result.problems, "\n".join([*result.problems, result.place, again])
 
 
+@pytest.mark.slow
 def test_a_cluster_with_keys_serves_a_user_with_few_rights() -> None:
     simulation = Simulation(1000, nodes=3, seconds=3.0, group=True, keys=True)
     assert not simulation.run().problems

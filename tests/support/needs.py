@@ -19,8 +19,8 @@ import pytest
 from support import tools
 
 TESTS = Path(__file__).parents[1]
-STARTERS = frozenset({"NodeProcess", "ClusterProcesses", "LanCluster", "running_node"})
-"""What `zbroker.testing` starts real nodes with."""
+STARTERS = frozenset({"NodeProcess", "ClusterProcesses", "LanCluster", "running_node", "executable"})
+"""What `zbroker.testing` starts real nodes with, and `sys.executable`, with which any other Python is started."""
 
 _first_seeds: dict[object, object] = {}
 
@@ -37,6 +37,11 @@ def mark(item: pytest.Function) -> None:
     markers = {marker.name for marker in item.iter_markers()}
     if item.path.is_relative_to(TESTS / "docs") and markers & {"processes", "slow"} and "tools" not in markers:
         item.add_marker("smoke")
+
+
+def may_have_smoke(file: Path) -> bool:
+    """Whether a test of a file may be marked `smoke`, told without importing it."""
+    return file.is_relative_to(TESTS / "docs") or b"smoke" in file.read_bytes()
 
 
 @cache

@@ -38,6 +38,7 @@ def test_a_twin_ends_and_nobody_else_notices(name: str) -> None:
     assert not any(codes(machine) for machine in scenario.cluster.up), "it is forgotten"
 
 
+@pytest.mark.slow
 def test_a_twin_that_comes_while_the_voter_restarts_does_not_keep_it_out() -> None:
     for seed in range(10):
         scenario = Scenario(seed)
@@ -66,6 +67,7 @@ def test_a_twin_does_not_take_the_place_of_a_node_that_restarts_and_does_not_vot
     scenario.serves(twin, 50)  # it is a replacement by now
 
 
+@pytest.mark.slow
 def test_a_twin_among_nodes_that_form_a_cluster_leaves_one_cluster_of_all_names() -> None:
     for seed in range(20):
         cluster = SimulatedCluster(seed, 3, observer=Invariants())

@@ -348,6 +348,7 @@ def test_new_producers_are_not_taken_for_those_that_the_lost_voters_knew() -> No
 
 @pytest.mark.parametrize("away", [3, 200], ids=["briefly", "for-minutes"])
 @pytest.mark.parametrize("how", ["running", "killed"])
+@pytest.mark.slow
 def test_nodes_that_know_more_than_the_voter_that_is_left_follow_it(how: str, away: float) -> None:
     """What they have applied is not what the cluster goes on with; their records count, though."""
     outlived = Outlived()
@@ -376,6 +377,7 @@ def test_nodes_that_know_more_than_the_voter_that_is_left_follow_it(how: str, aw
 
 @pytest.mark.parametrize("nodes", [2, 3])
 @pytest.mark.parametrize("later", [0, 200])
+@pytest.mark.slow
 def test_the_only_voter_goes_on_with_an_older_copy_and_takes_the_records_of_the_others(
     nodes: int, later: float
 ) -> None:

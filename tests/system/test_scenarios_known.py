@@ -70,6 +70,7 @@ def test_a_topic_made_again_while_a_replica_was_away_has_nothing_of_the_old_one(
 
 @pytest.mark.parametrize("action", ["remove", "replace"])
 @pytest.mark.parametrize("who", ["the one cut off", "the one killed", "one that is well"])
+@pytest.mark.slow
 def test_a_cut_a_kill_and_a_voter_that_goes_lose_nothing(who: str, action: str) -> None:
     """Of five voters one is cut off and one is dead when a third change is asked for: whoever is left agrees."""
     scenario = Scenario(nodes=5, voters=["n1", "n2", "n3", "n4", "n5"], replicas=3, min_insync=2)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 
 import pytest
 from support.needs import needs
@@ -47,7 +46,7 @@ def test_a_test_needs_what_its_fixtures_need(bench, request):
 
 def test_a_node_is_not_started_without_the_marker(tmp_path):
     with pytest.raises(pytest.fail.Exception, match="starts a real node"):
-        subprocess.run([sys.executable, "-m", "zbroker", "run", tmp_path / "none.yaml"])
+        subprocess.run(["zbroker", "run", tmp_path / "none.yaml"])
 
 
 @pytest.mark.parametrize(("everything", "outcome"), [("", pytest.skip.Exception), ("1", pytest.fail.Exception)])
