@@ -42,7 +42,7 @@ ON_THE_SOURCE = {
 }
 
 NOT_OURS = {
-    "CONTRIBUTING.md": "imports librdkafka spark",
+    "CONTRIBUTING.md": "mypy smoke timed tox",
     "clients.md": "asyncio.timeout datetime monkey.patch_all os._exit thread timedelta",
     "console.md": "auto HttpOnly SameSite",
     "docker.md": "logging network_mode ports stop_grace_period volumes",
