@@ -45,7 +45,7 @@ def test_pages_that_the_source_names_are_there() -> None:
     named = {
         (str(path.relative_to(ROOT)), page)
         for path in sources()
-        for page in re.findall(r"\bdocs/\w+\.md", path.read_text(encoding="utf-8"))
+        for page in re.findall(r"\bdocs/\w+\.md", path.read_text(encoding="utf-8", errors="replace"))
     }
     assert sorted((source, page) for source, page in named if not (ROOT / page).exists()) == []
 
