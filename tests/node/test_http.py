@@ -218,9 +218,7 @@ def test_a_node_that_cannot_write_is_not_healthy(served: Served, snapshot: NodeM
     assert served.ask("Host: node1").split()[1] == status
 
 
-def test_too_many_requests_at_once_are_refused(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_idle_connections_shut_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "REQUESTS_MAX", 3)
     served = Served()
     with contextlib.ExitStack() as stack:
@@ -228,6 +226,13 @@ def test_too_many_requests_at_once_are_refused(
         silent = [
             stack.enter_context(socket.create_connection(("127.0.0.1", served.port), timeout=10)) for _ in range(4)
         ]
-        assert silent[-1].recv(1) == b""
-        silent[0].close()
-        wait_for(lambda: "200" in served.ask("Host: node1"))
+        assert " 200 " in served.ask("Host: node1")
+        assert [connection.recv(1) for connection in silent[:2]] == [b"", b""]
+        silent[-1].sendall(b"GET /health HTTP/1.0\r\n\r\n")
+        assert silent[-1].recv(12) == b"HTTP/1.0 200"
+
+
+def test_headers_past_the_limit_are_refused(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_server, "HEADERS_BYTES_MAX", 1000)
+    assert " 200 " in served.ask(*[f"Cookie: {'x' * 300}"] * 3)
+    assert " 431 " in served.ask(*[f"Cookie: {'x' * 300}"] * 4)

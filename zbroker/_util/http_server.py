@@ -2,26 +2,56 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import sys
 import threading
 import time
 from collections.abc import Callable
+from http.client import HTTPException
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any
+from io import BufferedIOBase
+from typing import Any, cast
 
 REQUESTS_MAX = 64
-"""Requests that are answered at a time; more are ended unheard."""
+"""Connections at a time. Another one ends the oldest that has not asked yet, so that idle ones shut nobody out."""
+HEADERS_BYTES_MAX = 32 << 10
+"""Python's server would take 6 MiB, and parse them while a node's loop waits for the interpreter."""
 BACKLOG = 128
 PAUSE_S = 0.1
+
+
+class _HeaderLines:
+    """The lines of a stream, up to `HEADERS_BYTES_MAX`."""
+
+    def __init__(self, stream: BufferedIOBase) -> None:
+        self._stream, self._left = stream, HEADERS_BYTES_MAX
+
+    def readline(self, _size: int) -> bytes:
+        line = self._stream.readline(self._left + 1)
+        self._left -= len(line)
+        if self._left < 0:
+            raise HTTPException(f"the headers have more than {HEADERS_BYTES_MAX} bytes")
+        return line
 
 
 class Handler(BaseHTTPRequestHandler):
     """The base of a port's handler."""
 
+    server: HttpPort
     timeout = 10
     server_version = "zbroker"
     sys_version = ""
+
+    def parse_request(self) -> bool:
+        """Reads the headers. Python's server answers 431 if there are too many."""
+        stream = self.rfile
+        self.rfile = cast("BufferedIOBase", _HeaderLines(stream))
+        try:
+            return super().parse_request()
+        finally:
+            self.rfile = stream
+            self.server.on_request(self.request)
 
     def log_message(self, format: str, *args: Any) -> None:  # noqa: A002
         """Requests are not logged: they come every few seconds."""
@@ -39,7 +69,9 @@ class HttpPort(ThreadingHTTPServer):
         self.socket.close()
         self.socket = listener
         listener.setblocking(False)  # a connection that ends before it is accepted must not make `close` wait
-        self._slots = threading.Semaphore(REQUESTS_MAX)
+        self._has_asked: dict[socket.socket, bool] = {}
+        """By connection, the oldest first."""
+        self._connections_lock = threading.Lock()
         self._thread = threading.Thread(target=self.serve_forever, args=(PAUSE_S,), name=thread_name, daemon=True)
         self._thread.start()
 
@@ -58,18 +90,27 @@ class HttpPort(ThreadingHTTPServer):
             raise
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        """Answers on a thread of its own, while there are not too many."""
-        if self._slots.acquire(blocking=False):
-            super().process_request(request, client_address)
-        else:
-            self.shutdown_request(request)
+        """Answers on a thread of its own, and makes room for that if need be."""
+        with self._connections_lock:
+            if len(self._has_asked) >= REQUESTS_MAX:
+                oldest = min(self._has_asked, key=self._has_asked.__getitem__)
+                del self._has_asked[oldest]
+                with contextlib.suppress(OSError):
+                    oldest.shutdown(socket.SHUT_RDWR)  # its thread wakes up, and ends
+            self._has_asked[request] = False
+        super().process_request(request, client_address)
 
-    def process_request_thread(self, request: Any, client_address: Any) -> None:
-        """The thread."""
-        try:
-            super().process_request_thread(request, client_address)
-        finally:
-            self._slots.release()
+    def on_request(self, connection: socket.socket) -> None:
+        """A connection has sent its whole request."""
+        with self._connections_lock:
+            if connection in self._has_asked:
+                self._has_asked[connection] = True
+
+    def shutdown_request(self, request: Any) -> None:
+        """Closes a connection."""
+        with self._connections_lock:
+            self._has_asked.pop(request, None)
+        super().shutdown_request(request)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         """Somebody who leaves before the answer is no error: the log would get a traceback each time."""
