@@ -118,6 +118,7 @@ class _Recovery:
             self._create_log()
         else:
             self._skip_deleted_segments()
+            self._skip_replaced_segments()
             self.sizes = {base: self.files.size(self._path(base)) for base in self.bases}
             state.snapshots = file_names.offsets(self.listing, file_names.PRODUCER_SNAPSHOT)
             state.clean = self._was_clean_shutdown()
@@ -198,6 +199,21 @@ class _Recovery:
             return
         while len(self.bases) > 1 and self.bases[1] <= start:
             self.deleted_segments.append(self.bases.pop(0))
+
+    def _skip_replaced_segments(self) -> None:
+        """Leaves out segments that compaction has merged into others. A copy made over an older copy still has them.
+
+        That is certain only where the log was closed, and every segment that it had then is there with its size.
+        """
+        known = self.checkpoint
+        if known is None or not known.clean or not known.segments or self.cleaner_state is None:
+            return
+        sizes = {row.base_offset: row.size for row in known.segments}
+        merged = range(min(sizes), min(max(sizes), self.cleaner_state.compacted_below))
+        replaced = {base for base in self.bases if base in merged and base not in sizes}
+        if replaced and all(self.files.size(self._path(base)) == size for base, size in sizes.items()):
+            self.deleted_segments += sorted(replaced)
+            self.bases = [base for base in self.bases if base not in replaced]
 
     def _remove_deleted_segments(self) -> None:
         """Deletes these segments, whose headers are not needed any more, and temporary files."""
