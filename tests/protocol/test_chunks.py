@@ -2,9 +2,9 @@
 
 import pytest
 
-from zbroker.errors import CorruptBatch, DataDamaged, OffsetOutOfRange
-from zbroker.protocol.batch import encode_batch, stamp
-from zbroker.protocol.chunks import READ_ATTEMPTS, ChunkReader, joined, offset_behind
+from zbroker.errors import CorruptBatch, DataDamaged, InvalidRecord, OffsetOutOfRange
+from zbroker.protocol.batch import encode_batch, finish_batch, read_header, stamp
+from zbroker.protocol.chunks import HEADERS_MAX, READ_ATTEMPTS, SLICE_BYTES, Batch, ChunkReader, joined, offset_behind
 
 
 def batch_at(offset):
@@ -31,3 +31,32 @@ def test_reading_goes_on_only_further_on():
     deleted = OffsetOutOfRange("", start=5, end=9)
     assert [offset_behind(deleted, 2), offset_behind(deleted, 12)] == [5, None]
     assert [offset_behind(DataDamaged("", next=7), 2), offset_behind(DataDamaged(""), 2)] == [7, None]
+
+
+def batch_of(records):
+    data = encode_batch(records, base_timestamp=0, max_timestamp=0, codec=2)
+    stamp(data, base_offset=10, append_time=0, run_time=0, leader_epoch=0)
+    return Batch(data, 0, read_header(data))
+
+
+@pytest.mark.parametrize("first", [0, 11, 30_000, 60_009])
+def test_slices_have_the_same_records_and_a_bounded_size(first):
+    rows = [(n, None, b"v" * (300_000 if n == 20_000 else 1), ()) if n % 7 else None for n in range(60_000)]
+    batch = batch_of(rows)
+    slices = list(batch.slices(first))
+    assert tuple([item for part in slices for item in part[side]] for side in (0, 1)) == batch.records(first)
+    assert max(len(offsets) for offsets, _ in slices) < SLICE_BYTES / 6
+
+
+def test_a_record_with_too_many_headers_is_refused_before_it_is_decoded():
+    assert len(list(batch_of([(0, None, None, (("", None),) * HEADERS_MAX)]).slices(0))) == 1
+    with pytest.raises(InvalidRecord, match="50,001 headers") as refused:
+        list(batch_of([(0, None, None, (("", None),) * (HEADERS_MAX + 1))]).slices(0))
+    assert offset_behind(refused.value, 10) == 11
+
+
+@pytest.mark.parametrize("start", [b"\x91\xc0", b"\x91\xc1", b"\x91" * 5000, b"\x91\xc6\xff\xff\xff\xff"], ids=len)
+def test_a_large_malformed_payload_is_an_invalid_record(start):
+    data = finish_batch(bytearray(100) + start + bytes(SLICE_BYTES), 1, base_timestamp=0, max_timestamp=0)
+    with pytest.raises(InvalidRecord):
+        list(Batch(data, 0, read_header(data)).slices(0))

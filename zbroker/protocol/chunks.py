@@ -2,13 +2,35 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple, TypeVar
 
-from zbroker.errors import CorruptBatch, OffsetOutOfRange, ZBrokerError
-from zbroker.protocol.batch import BatchHeader, Buffer, PayloadRecord, decode_payload_records, iter_batches
+import msgpack
+import msgspec
+
+from zbroker.errors import CorruptBatch, InvalidBatch, OffsetOutOfRange, ZBrokerError
+from zbroker.protocol.batch import (
+    DECODE_ERRORS,
+    BatchHeader,
+    Buffer,
+    PayloadRecord,
+    array_head,
+    array_length,
+    check_attributes,
+    decode_payload_records,
+    decompress_payload,
+    iter_batches,
+    malformed_records,
+)
 
 READ_ATTEMPTS = 3
 """How often batches that arrive damaged are fetched before the node's copy counts as damaged."""
+SLICE_BYTES = 128 << 10
+"""About how much of a payload a server decodes in one call, during which no other thread of its process runs."""
+HEADERS_MAX = 50_000
+"""Headers of a record that a server decodes. A few hundred compressed bytes can hold a million."""
+
+T = TypeVar("T")
 
 
 class Batch(NamedTuple):
@@ -20,11 +42,72 @@ class Batch(NamedTuple):
 
     def records(self, first: int) -> tuple[list[int], list[PayloadRecord]]:
         """The offsets and the records from an offset on, without those that compaction has removed."""
-        first = max(first, self.header.base_offset)
-        records: list[Any] = decode_payload_records(*self)[first - self.header.base_offset :]
-        if all(records):
-            return list(range(first, first + len(records))), records
-        return [offset for offset, record in enumerate(records, first) if record], list(filter(None, records))
+        return _kept(decode_payload_records(*self), self.header.base_offset, first)
+
+    def slices(self, first: int) -> Iterator[tuple[list[int], list[PayloadRecord]]]:
+        """The same in parts, for readers of batches that others may have written to do harm."""
+        for base, records in self.decode_slices(_decode_records, first):
+            yield _kept(records, base, first)
+
+    def decode_slices(self, decode: Callable[[Buffer], T], first: int = 0) -> Iterator[tuple[int, T]]:
+        """Arrays of about `SLICE_BYTES` of records, decoded, each with its first offset. None ends before `first`.
+
+        Raises:
+            UnsupportedAttribute, InvalidRecord: as `decode_records` does, and for more than `HEADERS_MAX` headers.
+        """
+        header = self.header
+        check_attributes(header)
+        try:
+            payload = decompress_payload(*self)
+            if len(payload) <= SLICE_BYTES:
+                yield header.base_offset, decode(payload)
+                return
+            for offsets, part in _cut(memoryview(payload), header.base_offset):
+                if offsets.stop > first:
+                    yield offsets.start, decode(b"".join((array_head(len(offsets)), part)))
+        except (InvalidBatch, ValueError, msgpack.UnpackException, *DECODE_ERRORS) as error:
+            raise malformed_records(header, error) from None
+
+
+class _Outline(msgspec.Struct, array_like=True):
+    """A record whose fields are not decoded."""
+
+    timestamp_delta: msgspec.Raw
+    key: msgspec.Raw
+    value: msgspec.Raw
+    headers: msgspec.Raw
+
+
+_decode_records = msgspec.msgpack.Decoder(list[PayloadRecord | None]).decode
+_decode_outline = msgspec.msgpack.Decoder(_Outline).decode
+
+
+def _kept(records: list[Any], base: int, first: int) -> tuple[list[int], list[PayloadRecord]]:
+    first = max(first, base)
+    records = records[first - base :]
+    if all(records):
+        return list(range(first, first + len(records))), records
+    return [offset for offset, record in enumerate(records, first) if record], list(filter(None, records))
+
+
+def _cut(payload: memoryview, base: int) -> Iterator[tuple[range, memoryview]]:
+    """Runs of whole records, with their offsets. Finding a record's end makes no object."""
+    unpacker = msgpack.Unpacker(max_buffer_size=len(payload))
+    unpacker.feed(payload)
+    skip, tell, stop = unpacker.skip, unpacker.tell, base + unpacker.read_array_header()
+    start = end = tell()
+    for following in range(base + 1, stop + 1):
+        skip()
+        record_at, end = end, tell()
+        if end - start >= SLICE_BYTES or following == stop:
+            if end - record_at > SLICE_BYTES:
+                headers = array_length(memoryview(_decode_outline(payload[record_at:end]).headers))
+                if headers > HEADERS_MAX:
+                    raise InvalidBatch(f"a record has {headers:,} headers, and at most {HEADERS_MAX:,} are read here")
+            yield range(base, following), payload[start:end]
+            base, start = following, end
+    if end != len(payload):
+        raise InvalidBatch("other bytes follow the last record")
 
 
 class ChunkReader:
