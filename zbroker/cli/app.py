@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from zbroker._util.text import command_line
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import (
     align_facts,
@@ -201,16 +202,24 @@ def _end(children: list[subprocess.Popen[bytes]]) -> None:
 @json_option
 @client_options
 def list_apps(servers: str, timeout: float, as_json: bool) -> None:
-    """List the apps that have run on the cluster."""
+    """List the apps that have run on the cluster.
+
+    The exit status is 1 if an app cannot be read. It is listed all the same.
+    """
     with _open_admin(servers, timeout) as admin:
-        print_list(
-            admin.apps(),
-            as_json,
-            ["app", "workers", "pipelines"],
-            lambda one: [one.name, str(len(one.workers)), ", ".join(one.pipelines)],
-            numbers=_NUMBERS,
-            empty="there are no apps yet; `zbroker app run MODULE` starts one",
-        )
+        apps = admin.apps()
+    print_list(
+        apps,
+        as_json,
+        ["app", "workers", "pipelines"],
+        lambda found: [found.name, str(len(found.workers)), "?" if found.error else ", ".join(found.pipelines)],
+        numbers=_NUMBERS,
+        empty="there are no apps yet; `zbroker app run MODULE` starts one",
+    )
+    if unreadable := [found for found in apps if found.error]:
+        for found in unreadable:
+            print_error(f"app {found.name}: {found.error}")
+        raise SystemExit(1)
 
 
 @app.command(epilog=epilog("zbroker app show spending", "zbroker app show spending --watch --json"))
@@ -255,7 +264,7 @@ def _print_app(found: AppDescription, before: AppDescription, seconds: float) ->
     earlier = {(task.stage, task.task): task.processed for task in before.tasks}
     rows = [
         [
-            task.stage, str(task.task), escape_text(task.worker or "-"), format_known(task.lag),
+            escape_text(task.stage), str(task.task), escape_text(task.worker or "-"), format_known(task.lag),
             format_rate(max(0, task.processed - earlier.get((task.stage, task.task), 0)) / seconds),
             format_known(task.watermark, format_timestamp, "-"), format_size(task.state_bytes), str(task.processed),
             str(task.late), str(task.failed),
@@ -267,9 +276,9 @@ def _print_app(found: AppDescription, before: AppDescription, seconds: float) ->
     for task in found.tasks:
         if task.error:
             verb = "has stopped" if task.stopped else "had this error last"
-            click.echo(f"{task.stage}/{task.task} {verb}: {escape_text(task.error)}")
+            click.echo(escape_text(f"{task.stage}/{task.task} {verb}: {task.error}"))
         if task.waiting and (task.worker or task.lag is None):
-            click.echo(f"{task.stage}/{task.task} waits for {escape_text(task.waiting)}")
+            click.echo(escape_text(f"{task.stage}/{task.task} waits for {task.waiting}"))
 
 
 # Skip, reset and delete ---------------------------------------------------------------------------
@@ -288,7 +297,8 @@ def skip(servers: str, timeout: float, name: str, yes: bool) -> None:
     with _open_admin(servers, timeout) as admin:
         errors = admin.skip(name, dry_run=True)
         if not errors:
-            raise click.ClickException(f"app {name} has nothing that can be skipped; see `zbroker app show {name}`")
+            show = command_line("app show", name)
+            raise click.ClickException(f"app {name} has nothing that can be skipped; see `{show}`")
         for error in errors:
             print_info(error)
         confirm(lambda: "give these records up for good?", yes=yes)

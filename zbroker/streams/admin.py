@@ -10,9 +10,9 @@ import msgspec
 
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.client.records import GroupDescription
-from zbroker.errors import InvalidApp, UnknownGroup, UnknownTopic, ZBrokerError
+from zbroker.errors import ClientClosed, InvalidApp, KeyRefused, UnknownGroup, UnknownTopic, ZBrokerError
 from zbroker.streams.task.commit_log import SKIP, read_progress
-from zbroker.streams.task.partition import RemotePartition, partitions_of
+from zbroker.streams.task.partition import RemotePartition, describe, partitions_of
 from zbroker.streams.task.progress import Position, Progress
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import check_app_name, commit_log_topic, internal_topic, is_internal
@@ -52,8 +52,14 @@ class TaskDescription(msgspec.Struct, frozen=True):
     inputs: tuple[str, ...] = ()
 
 
-class AppSummary(msgspec.Struct, frozen=True):
-    """An app in a list."""
+class _MayBeUnreadable(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A base of its own, so that the field comes behind those that subclasses take by position."""
+
+    error: str = ""
+
+
+class AppSummary(_MayBeUnreadable, frozen=True):
+    """An app in a list. `error` says why its workers or pipelines are not known; it is empty if they are."""
 
     name: str
     workers: tuple[str, ...]
@@ -74,10 +80,20 @@ class AppAdmin(StreamsClient):
     """
 
     def apps(self) -> list[AppSummary]:
-        """All apps, by name."""
+        """All apps, by name. One that cannot be read is listed with its `error`."""
         topics = [topic.name for topic in self.topics() if is_internal(topic.name)]
         names = [name for topic in topics if topic == internal_topic(name := topic.split(".")[1], REGISTRY)]
-        return [AppSummary(name, _workers(self._group(name)), tuple(self._registry(name))) for name in names]
+        return [self._summary(name) for name in names]
+
+    def _summary(self, name: str) -> AppSummary:
+        workers: tuple[str, ...] = ()
+        try:
+            workers = _workers(self._group(check_app_name(name)))
+            return AppSummary(name, workers, tuple(self._registry(name)))
+        except (ClientClosed, KeyRefused):
+            raise
+        except ZBrokerError as error:
+            return AppSummary(name, workers, (), error=str(error))
 
     def describe_app(self, name: str) -> AppDescription:
         """An app's workers and tasks."""
@@ -117,8 +133,11 @@ class AppAdmin(StreamsClient):
 
         host = ClusterHost(self)
         stopped = [(log, progress) for log, progress in host.call(read) if progress.skip is not None]
-        for log, progress in () if dry_run else stopped:
-            write_record(host, log.topic.name, log.number, SKIP, msgspec.msgpack.encode(progress.skip))
+        for log, progress in stopped:
+            if dry_run:
+                host.call(partial(_check_write_right, log))
+            else:
+                write_record(host, log.topic.name, log.number, SKIP, msgspec.msgpack.encode(progress.skip))
         return [f"task {logs[log.topic.name]}/{log.number}: {progress.error}" for log, progress in stopped]
 
     def reset_app(self, name: str, pipeline: str | None = None) -> None:
@@ -147,6 +166,8 @@ class AppAdmin(StreamsClient):
 
     def _topics_of_stopped(self, name: str) -> list[str]:
         group = self._group(check_app_name(name))
+        # Topics on which the user has no right are not listed, and would seem to be gone.
+        ClusterHost(self).call(partial(describe, names=[internal_topic(name, REGISTRY)], right="manage"))
         topics = [topic.name for topic in self.topics() if topic.name.startswith(internal_topic(name, ""))]
         if not topics and (group is None or group.offsets):  # apps commit no offsets: that is a group of consumers
             raise _unknown(name)
@@ -182,10 +203,19 @@ def _workers(group: GroupDescription | None) -> tuple[str, ...]:
     return tuple(sorted(member.client for member in group.members)) if group else ()
 
 
+async def _check_write_right(log: RemotePartition, scheduler: Scheduler) -> None:
+    await RemotePartition(scheduler, log.topic, log.number).check_write_right()
+
+
 async def _lag(scheduler: Scheduler, position: Position) -> int:
     partition = await find_partition(scheduler, position.topic, position.partition)
     ends = await partition.offsets()
     first = max(position.offset if position.topic_id == partition.topic.topic_id else 0, ends.log_start_offset)
     if not is_internal(position.topic) or ends.offset - first > MARKERS_MAX:
         return max(0, ends.offset - first)
-    return sum(record.key is not None for record in await partition.records(first, ends.offset))
+    counts: list[int] = []
+    try:
+        await partition.scan(first, ends.offset, lambda part: counts.append(sum(row.key is not None for row in part)))
+    except InvalidApp:  # so much data are no watermarks
+        return ends.offset - first
+    return sum(counts)

@@ -24,9 +24,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from zbroker.errors import Diverged, OffsetOutOfRange, OutOfOrderSequence, ProducerFenced, UnknownProducer
+from zbroker.errors import Diverged, InvalidApp, OffsetOutOfRange, OutOfOrderSequence, ProducerFenced, UnknownProducer
 from zbroker.protocol import messages
-from zbroker.protocol.batch import PayloadRecord, encode_batch, set_producer
+from zbroker.protocol.batch import DECODE_ERRORS, PayloadRecord, encode_batch, set_producer
 from zbroker.protocol.chunks import Batch
 from zbroker.streams.state_store import Changes, LocalStore
 from zbroker.streams.task.partition import CATCH_UP_WAIT_MS, RemotePartition
@@ -193,13 +193,21 @@ class CommitLog:
 
 
 async def read_progress(partition: RemotePartition) -> Progress:
-    """The progress of a task's last commit, without restoring its state."""
+    """The progress of a task's last commit, without restoring its state. Raises `InvalidApp` if it is malformed."""
     ends = await partition.offsets()
-    first, back = ends.offset, 1
-    while first > ends.log_start_offset:
+    first, back, latest = ends.offset, 1, b""
+
+    def on_records(records: list[PayloadRecord]) -> None:
+        nonlocal latest
+        latest = next((record.value for record in reversed(records) if record.key == PROGRESS and record.value), latest)
+
+    while first > ends.log_start_offset and not latest:
         first, back = max(ends.log_start_offset, ends.offset - back), back * 4
-        for record in reversed(await partition.records(first, ends.offset)):
-            if record.key == PROGRESS and record.value:
-                msgspec.msgpack.decode(record.value, type=StateFormat).check(f"the commit log {partition.name}")
-                return msgspec.msgpack.decode(record.value, type=Progress)
-    return Progress()
+        await partition.scan(first, ends.offset, on_records)
+    if not latest:
+        return Progress()
+    try:
+        msgspec.msgpack.decode(latest, type=StateFormat).check(f"the commit log {partition.name}")
+        return msgspec.msgpack.decode(latest, type=Progress)
+    except DECODE_ERRORS as error:
+        raise InvalidApp(f"{partition.name} cannot be read ({error}); only the app may write to it") from None

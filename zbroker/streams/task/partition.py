@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from typing import Any
 
-from zbroker.errors import Forbidden
+from zbroker.errors import Forbidden, InvalidApp, InvalidBatch, InvalidRequest
 from zbroker.protocol import messages
 from zbroker.protocol.batch import Buffer, PayloadRecord
 from zbroker.protocol.chunks import Batch, ChunkReader
@@ -15,6 +16,9 @@ from zbroker.units import parse_size
 
 FETCH_BYTES = 4 << 20
 PRODUCE_TIMEOUT_MS = 4000
+SCAN_BYTES_MAX = 64 << 20
+RECORD_OVERHEAD = 16
+"""What a record counts as, beside its bytes."""
 CATCH_UP_WAIT_MS = 200
 """A deposed leader may not have the records that its successor has confirmed. Fetches must not spin there."""
 
@@ -55,16 +59,35 @@ class RemotePartition:
                     on_batch(batch)
             first = reply.next_offset
 
-    async def records(self, first: int, end: int) -> list[PayloadRecord]:
-        """The records between two committed offsets, which are not far apart."""
-        found: list[PayloadRecord] = []
-        await self.read(first, end, lambda batch: found.extend(batch.records(first)[1]))
-        return found
+    async def scan(self, first: int, end: int, on_records: Callable[[list[PayloadRecord]], object]) -> None:
+        """Passes the records between two committed offsets, which are not far apart, to a function, part by part.
+
+        Administrators and the console read an app's topics so, and the app's user can write anything to these.
+
+        Raises:
+            InvalidApp: uncompressed, there are more than `SCAN_BYTES_MAX`.
+        """
+        left = SCAN_BYTES_MAX
+
+        def on_batch(batch: Batch) -> None:
+            nonlocal left
+            left -= batch.header.uncompressed_size + RECORD_OVERHEAD * batch.header.span
+            if left < 0:
+                raise InvalidApp(f"{self.name} has more than the {SCAN_BYTES_MAX >> 20} MiB that are read of it")
+            for _, records in batch.slices(first):
+                on_records(records)
+
+        await self.read(first, end, on_batch)
 
     async def append(self, batch: Buffer) -> messages.ProduceReply:
         """Appends a batch, and waits until the in-sync replicas have it."""
         message = messages.Produce(**self._place, timeout=PRODUCE_TIMEOUT_MS)
         return await self._scheduler.request(message, batch)  # type: ignore[no-any-return]
+
+    async def check_write_right(self) -> None:
+        """Raises `Forbidden` if the user may not append. A node checks that before it finds that there is no batch."""
+        with contextlib.suppress(InvalidBatch, InvalidRequest):
+            await self.append(b"")
 
     async def delete_before(self, offset: int) -> None:
         """Deletes the records before an offset."""

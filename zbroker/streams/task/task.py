@@ -18,6 +18,7 @@ from zlib import crc32
 
 import msgspec
 
+from zbroker._util.text import command_line
 from zbroker.errors import AppFailed, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.streams.state_store import Changes, LocalStore, LocalStoreDamaged, StateStore
@@ -137,7 +138,8 @@ class Task:
 
     def _named(self, error: ZBrokerError) -> AppFailed:
         app = self.stage.pipeline.app
-        advice = f"; to give that up and go on, run `zbroker app skip {app}`" if error.details.get("skip") else ""
+        skip = command_line("app skip", app)
+        advice = f"; to give that up and go on, run `{skip}`" if error.details.get("skip") else ""
         named = AppFailed(f"app {app}, task {self.name}: {error}{advice}")
         named.details = {name: value for name, value in error.details.items() if name != "skip"}
         named.__cause__ = error.__cause__ if isinstance(error, AppFailed) else error
@@ -180,9 +182,8 @@ class Task:
                 self.progress.waiting = ""
                 return topics
             if is_internal(missing):
-                raise failure(
-                    f"the internal topic {missing} was deleted; run `zbroker app reset {self.stage.pipeline.app}`"
-                )
+                reset = command_line("app reset", self.stage.pipeline.app)
+                raise failure(f"the internal topic {missing} was deleted; run `{reset}`")
             if not self.progress.waiting:
                 self.progress.waiting = f"topic {missing}, which was deleted"
                 self._host.warn(f"task {self.name} waits for {self.progress.waiting}")
@@ -228,10 +229,11 @@ class Task:
         for index, planned in enumerate(self.stage.inputs):
             topic = topics[planned.topic]
             if self.stage.has_state and len(topic.partitions) % tasks:
+                reset = command_line("app reset", self.stage.pipeline.app)
                 raise failure(
                     f"topic {topic.name} has {len(topic.partitions)} partitions now, so keys no longer reach the tasks "
-                    f"that have their state; run `zbroker app reset {self.stage.pipeline.app}`, and in future give the "
-                    f"topic a multiple of the number of tasks ({tasks})"
+                    f"that have their state; run `{reset}`, and in future give the topic a multiple of the number of "
+                    f"tasks ({tasks})"
                 )
             for number in range(self.number, len(topic.partitions), tasks):
                 partition = RemotePartition(self.scheduler, topic, number)
@@ -489,5 +491,5 @@ def describe_change(stage: Stage, stored: str, owner: str) -> str:
     return (
         f"stage {stage.name} has changed, and its state would be misread: {owner} has run it as [{stored}], and this "
         f"program has [{stage.fingerprint}]; give the pipeline a new name=, or discard its state with "
-        f"`zbroker app reset {pipeline.app} --pipeline {pipeline.name}`"
+        f"`{command_line('app reset', pipeline.app, pipeline=pipeline.name)}`"
     )

@@ -20,9 +20,10 @@ from typing import Any
 
 import msgspec
 
-from zbroker.errors import Forbidden, InvalidApp, TopicExists, UnknownGroup, UnknownTopic
+from zbroker._util.text import command_line
+from zbroker.errors import Forbidden, InvalidApp, InvalidRecord, TopicExists, UnknownGroup, UnknownTopic
 from zbroker.protocol import messages
-from zbroker.protocol.batch import NO_PRODUCER, set_producer
+from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord, set_producer
 from zbroker.streams.task.commit_log import encode_records
 from zbroker.streams.task.partition import RemotePartition, describe
 from zbroker.streams.task.scheduler import Scheduler
@@ -32,6 +33,7 @@ from zbroker.streams.worker.host import ClusterHost
 from zbroker.topics import MIB
 
 REGISTRY = "pipelines"
+PIPELINES_MAX, REGISTRY_BYTES_MAX = 1000, 4 * MIB
 MAX_BATCH = 7 * MIB
 _DURABLE = {"fsync": "always", "retention": "forever", "retention_size": "unlimited", "segment_size": "16MiB"}
 COMPACTED = {**_DURABLE, "cleanup": "compact", "timestamp": "append", "tombstone_grace": "30m", "min_dirty": 50}
@@ -85,18 +87,36 @@ def write_record(host: ClusterHost, topic: str, partition: int, key: bytes, valu
 
 
 def read_registry(host: ClusterHost, app: str) -> dict[str, PipelineEntry]:
-    """An app's pipelines by name. Raises `UnknownTopic` if the app has never run."""
+    """An app's pipelines by name.
 
-    async def read(scheduler: Scheduler) -> dict[bytes | None, bytes | None]:
+    Raises:
+        UnknownTopic: the app has never run.
+        InvalidApp: the topic has something else than registrations, or too much.
+    """
+    latest: dict[bytes, bytes] = {}
+
+    def on_records(records: list[PayloadRecord]) -> None:
+        for record in records:
+            if record.key and record.value:
+                latest[record.key] = record.value
+            elif record.key:
+                latest.pop(record.key, None)
+        if len(latest) > PIPELINES_MAX or sum(map(len, (*latest, *latest.values()))) > REGISTRY_BYTES_MAX:
+            raise InvalidApp(f"there are more than {PIPELINES_MAX} pipelines, or {REGISTRY_BYTES_MAX // MIB} MiB")
+
+    async def read(scheduler: Scheduler) -> None:
         partition = await find_partition(scheduler, internal_topic(app, REGISTRY))
         ends = await partition.offsets()
-        return {record.key: record.value for record in await partition.records(ends.log_start_offset, ends.offset)}
+        await partition.scan(ends.log_start_offset, ends.offset, on_records)
 
-    return {
-        key.decode(): msgspec.json.decode(value, type=PipelineEntry)
-        for key, value in host.call(read).items()
-        if key and value
-    }
+    try:
+        host.call(read)
+        return {key.decode(): msgspec.json.decode(value, type=PipelineEntry) for key, value in latest.items()}
+    except (InvalidApp, InvalidRecord, *DECODE_ERRORS) as error:
+        raise InvalidApp(
+            f"the list of pipelines of app {app} cannot be read ({error}); only the app may write to "
+            f"{internal_topic(app, REGISTRY)}; run `{command_line('app delete', app)}` to begin again"
+        ) from None
 
 
 def register(host: ClusterHost, pipelines: list[Pipeline], *, start: Any, tasks: int | None) -> dict[str, Offsets]:
@@ -114,7 +134,8 @@ def register(host: ClusterHost, pipelines: list[Pipeline], *, start: Any, tasks:
     used = {name for pipeline in pipelines for name in pipeline.topics}
     if missing := sorted(used - topics.keys()):
         raise UnknownTopic(
-            f"app {app} uses topics that do not exist: {', '.join(missing)}; run `zbroker topic create {missing[0]}`"
+            f"app {app} uses topics that do not exist: {', '.join(missing)}; "
+            f"run `{command_line('topic create', missing[0])}`"
             + (", and the same for the others" if len(missing) > 1 else ""),
             topic=missing[0],
         )
@@ -130,7 +151,7 @@ def register(host: ClusterHost, pipelines: list[Pipeline], *, start: Any, tasks:
     for name in sorted(known.keys() - {pipeline.name for pipeline in pipelines}):
         host.warn(
             f"app {app} has the state of a pipeline {name}, which this program lacks; it is kept until you run "
-            f"`zbroker app reset {app} --pipeline {name}`"
+            f"`{command_line('app reset', app, pipeline=name)}`"
         )
     return {name: registration.starts for name, registration in known.items()}
 
@@ -142,9 +163,8 @@ def _check_rights(host: ClusterHost, pipelines: list[Pipeline]) -> None:
         host.call(partial(describe, names=[internal_topic(app, REGISTRY)]))
     except Forbidden as error:
         user = error.details["user"]
-        sentence = (
-            f"user {user} may not run app {app}; an administrator can run `zbroker user allow {user} --app {app}`"
-        )
+        command = command_line("user allow", user, app=app)
+        sentence = f"user {user} may not run app {app}; an administrator can run `{command}`"
         raise Forbidden(sentence, **error.details) from None
     for pipeline in pipelines:
         host.call(partial(describe, names=[source.topic for source in pipeline.sources]))
@@ -162,12 +182,13 @@ def _create_registry(host: ClusterHost, app: str) -> None:
     name, topics = internal_topic(app, REGISTRY), _topics(host)  # after the group, which another worker makes last
     if name in topics:
         return
+    reset = command_line("app reset", app)
     if any(topic.startswith(internal_topic(app, "")) for topic in topics):
-        raise InvalidApp(f"the internal topic {name} was deleted; run `zbroker app reset {app}` to begin again")
+        raise InvalidApp(f"the internal topic {name} was deleted; run `{reset}` to begin again")
     if group is not None:
         raise InvalidApp(
             f"there is a consumer group {app} already; give the app another name, or, if the group is left from this "
-            f"app, run `zbroker app reset {app}` to begin again"
+            f"app, run `{reset}` to begin again"
         )
     with contextlib.suppress(TopicExists):
         host.client.create_topic(name, 1, None, **COMPACTED)
@@ -182,10 +203,10 @@ def _check(host: ClusterHost, pipeline: Pipeline, known: PipelineEntry, topics: 
             raise InvalidApp(describe_change(stage, stored, ", ".join(owners) or known.owner))
     for name, made in known.topics.items():
         if name not in topics or (topics[name].topic_id, len(topics[name].partitions)) != made:
+            reset = command_line("app reset", pipeline.app, pipeline=pipeline.name)
             raise InvalidApp(
                 f"the internal topic {name} was deleted, altered or restored from a backup, so the app cannot know "
-                f"which results it has written; run `zbroker app reset {pipeline.app} --pipeline {pipeline.name}` to "
-                "begin again"
+                f"which results it has written; run `{reset}` to begin again"
             )
 
 
