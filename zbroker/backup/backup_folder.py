@@ -2,6 +2,8 @@
 
 New batches are flushed to their files first, and then the manifest that counts them. So a crash, a full disk or Ctrl-C
 at any moment leaves the backup that the last manifest describes. One process uses a folder at a time.
+
+Only its owner can read a backup: it has records that the cluster shows to few.
 """
 
 from __future__ import annotations
@@ -10,11 +12,12 @@ import contextlib
 import errno
 import os
 import platform
+import re
 import shutil
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import TracebackType
-from typing import BinaryIO
+from typing import BinaryIO, cast
 
 from zbroker._util.folder_check import describe_contents
 from zbroker.backup import manifest as manifests
@@ -28,11 +31,27 @@ BASE_DIGITS = 20
 """Digits of the offset in a file's name."""
 OPEN_MAX = 64
 """Files that are open at a time."""
+NAME_CHARACTERS = 120
+"""Of a topic's name in that of its folder. File systems take 255 bytes, and encrypted ones 143."""
+PRIVATE_FOLDER, PRIVATE_FILE = 0o700, 0o600
 
 _NO_FLUSH = frozenset((errno.EINVAL, errno.ENOTSUP, errno.EBADF, errno.EACCES))
 """Errors of network shares and of Windows, which cannot flush a folder."""
 _NO_LOCKS = frozenset((errno.ENOLCK, errno.ENOTSUP, errno.ENOSYS, errno.EINVAL))
 _FULL = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
+_DEVICE = re.compile(r"(?i)(con|prn|aux|nul|com[0-9]|lpt[0-9])\.")
+"""Windows takes a name that begins so for a device."""
+_COPY_FOLDER = re.compile(rf"{manifests.TOPICS}/(?!\.\.?/)[A-Za-z0-9._-]+/[0-9]+(\.[0-9]+)?")
+_SEGMENT = re.compile(rf"[0-9]{{{BASE_DIGITS}}}\.log")
+
+
+def topic_folder(name: str, topic_id: str) -> str:
+    """The name of a topic's folder, which every file system takes.
+
+    >>> [topic_folder(name, "0123456789") for name in ("sales", "aux.power")]
+    ['sales-01234567', '_aux.power-01234567']
+    """
+    return f"{'_' if _DEVICE.match(name) else ''}{name[:NAME_CHARACTERS]}-{topic_id[:8]}"
 
 
 class BackupFolder:
@@ -54,9 +73,12 @@ class BackupFolder:
         """Folders that were made for the backup, the innermost first. If the first backup fails, they are removed."""
         if create:
             self._made = [each for each in (path, *path.parents) if not each.exists()]
-            path.mkdir(parents=True, exist_ok=True)
+            path.mkdir(PRIVATE_FOLDER, parents=True, exist_ok=True)
         self._check(create)
         self._lock = self._take_lock()
+        if create:  # earlier versions left it open to all; some file systems have no permissions
+            with contextlib.suppress(OSError):
+                (path / manifests.TOPICS).chmod(PRIVATE_FOLDER)
 
     def _check(self, create: bool) -> None:
         if (self.path / manifests.NAME).exists():
@@ -71,7 +93,7 @@ class BackupFolder:
 
     def _take_lock(self) -> BinaryIO | None:
         try:
-            file = (self.path / manifests.LOCK).open("ab")
+            file = _open_private(self.path / manifests.LOCK, "ab")
         except OSError as error:
             if error.errno in (errno.EROFS, errno.EACCES):
                 return None  # a restore can read it all the same
@@ -93,7 +115,7 @@ class BackupFolder:
         """For file systems without locks: a file that only one process can make. After a crash it is still there."""
         path = self.path / manifests.LOCK_BY_NAME
         try:
-            file = path.open("xb")
+            file = _open_private(path, "xb")
         except FileExistsError:
             held = path.read_text(errors="replace").strip()
             raise BackupError(
@@ -159,7 +181,8 @@ class BackupFolder:
                 raise BackupError(f"another backup has written to {self.path} meanwhile; run only one at a time")
             data = manifests.encode(manifest)
             temporary = self.path / manifests.UNFINISHED
-            with temporary.open("wb") as file:
+            temporary.unlink(missing_ok=True)  # it would keep its permissions
+            with _open_private(temporary, "wb") as file:
                 file.write(data)
                 file.flush()
                 os.fsync(file.fileno())
@@ -206,7 +229,7 @@ class BackupFolder:
                 self._close_one()
             self._make_folder(path.parent)
             self._new_folders.add(path.parent)
-            file = path.open("r+b" if size else "w+b")
+            file = _open_private(path, "r+b" if size else "w+b")
             file.truncate(size)  # an interrupted run may have left more
             file.seek(size)
             self._open[path] = file
@@ -221,7 +244,7 @@ class BackupFolder:
     def _make_folder(self, folder: Path) -> None:
         if not folder.exists():
             self._make_folder(folder.parent)
-            folder.mkdir(exist_ok=True)
+            folder.mkdir(PRIVATE_FOLDER, exist_ok=True)
             self._new_folders.add(folder.parent)
 
     def remove(self, name: str) -> None:
@@ -254,7 +277,9 @@ class BackupFolder:
             self._manifest_known = path.read_bytes()
         except FileNotFoundError:
             return None
-        return manifests.decode(self._manifest_known, str(path))
+        manifest = manifests.decode(self._manifest_known, str(path))
+        _check_names(manifest, path)
+        return manifest
 
     def find_missing(self, manifest: Manifest) -> list[str]:
         """A sentence for each file that is missing or cut short. Reads only the files' sizes."""
@@ -291,6 +316,17 @@ class BackupFolder:
             yield from _read_pieces(path, file, size)
         except OSError as error:
             raise BackupError(f"{path} cannot be read: {error.strerror or error}") from None
+
+
+def _open_private(path: Path, mode: str) -> BinaryIO:
+    return cast("BinaryIO", open(path, mode, opener=lambda name, flags: os.open(name, flags, PRIVATE_FILE)))
+
+
+def _check_names(manifest: Manifest, path: Path) -> None:
+    """Files are read, written and deleted by these names, so none may lead out of the backup."""
+    for copy in (copy for topic in manifest.topics for copy in topic.partitions):
+        if not (_COPY_FOLDER.fullmatch(copy.folder) and all(_SEGMENT.fullmatch(file.name) for file in copy.files)):
+            raise BackupError(f"{path} is damaged: it names a folder or file that no backup has, at {copy.folder!r}")
 
 
 def _find_missing(path: Path, saved: SavedFile) -> str:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
-from zbroker.backup.backup_folder import BackupFolder
+from zbroker.backup.backup_folder import BackupFolder, topic_folder
 from zbroker.backup.manifest import TOPICS, Manifest, SavedOffset, SavedPartition, SavedTopic
 from zbroker.backup.parallel import run_parallel
 from zbroker.backup.partition_copier import BackupReport, PartitionCopier, Progress, now_ms
@@ -21,6 +21,7 @@ from zbroker.errors import (
     BackupError,
     ClientClosed,
     Forbidden,
+    InvalidTopic,
     ServersUnreachable,
     TopicChanged,
     UnknownTopic,
@@ -98,12 +99,15 @@ class BackupJob:
         cluster = self._client.metadata()
         found, self._has_user = cluster.topics, bool(cluster.user)
         chosen = [topic for topic in found if not patterns or matches(patterns, topic.name)]
+        unmatched = [pattern for pattern in patterns if not any(matches([pattern], topic.name) for topic in chosen)]
+        refusals = {pattern: self._refusal(pattern) for pattern in unmatched}
         if patterns and not chosen:
-            raise UnknownTopic(f"no topic matches {', '.join(patterns)}")
+            raise next(filter(None, refusals.values()), UnknownTopic(f"no topic matches {', '.join(patterns)}"))
         report.problems += [
-            f"no topic matches {pattern}: nothing was saved for it"
-            for pattern in patterns
-            if not any(matches([pattern], topic.name) for topic in chosen)
+            f"topic {pattern} was not saved: {error}"
+            if error
+            else f"no topic matches {pattern}: nothing was saved for it"
+            for pattern, error in refusals.items()
         ]
         manifest.started = now_ms()
         self._restored_from = {topic.restored_from for topic in found if topic.restoring}
@@ -149,6 +153,17 @@ class BackupJob:
         self._folder.save(self._manifest)
         self._folder.remove_unlisted(self._manifest)
 
+    def _refusal(self, pattern: str) -> Forbidden | None:
+        """The error if a pattern is a name on which the user has no right: such a topic is not listed."""
+        try:
+            if self._has_user and "*" not in pattern:
+                self._client.describe_topic(pattern)
+        except Forbidden as error:
+            return error
+        except (UnknownTopic, InvalidTopic):
+            pass
+        return None
+
     def _is_hidden(self, describe: Callable[[str], object], name: str) -> bool:
         """Whether a saved topic or group is not listed because the user has no right on it. It may still exist."""
         try:
@@ -177,9 +192,11 @@ class BackupJob:
         saved.settings = dict(topic.settings)
         self.report.topics += 1
         for part in topic.partitions:
+            folder = f"{TOPICS}/{topic_folder(topic.name, topic.topic_id)}/{part.partition}"
             if part.partition >= len(saved.partitions):
-                folder = f"{TOPICS}/{topic.name}-{topic.topic_id[:8]}/{part.partition}"
                 saved.partitions.append(SavedPartition(part.partition, folder))
+            elif not saved.partitions[part.partition].files:  # an earlier version may have chosen too long a name
+                saved.partitions[part.partition].folder = folder
             yield partial(self._save_partition, topic, saved, part.partition)
 
     def _save_partition(self, topic: messages.Topic, saved: SavedTopic, number: int) -> None:
@@ -221,7 +238,16 @@ class BackupJob:
                 if self._is_hidden(self._client.committed, name):
                     groups[name] = self._manifest.groups[name]
             for group in listed:
-                for one in self._client.committed(group.name):
+                try:
+                    committed = self._client.committed(group.name)
+                except (ServersUnreachable, ClientClosed):
+                    raise
+                except ZBrokerError as error:
+                    self.report.problems.append(f"the offsets of group {group.name} were not saved: {error}")
+                    if group.name in self._manifest.groups:
+                        groups[group.name] = self._manifest.groups[group.name]
+                    continue
+                for one in committed:
                     if one.topic_id in chosen and one.offset >= 0:
                         saved = SavedOffset(one.topic_id, one.partition, one.offset, one.metadata)
                         groups.setdefault(group.name, []).append(saved)

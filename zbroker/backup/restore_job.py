@@ -19,7 +19,6 @@ A dry run checks the whole folder, also topics that exist. So backups can be che
 from __future__ import annotations
 
 import difflib
-import shlex
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -27,6 +26,7 @@ from pathlib import Path
 
 import msgspec
 
+from zbroker._util.text import command_line
 from zbroker.backup.backup_folder import BackupFolder
 from zbroker.backup.manifest import Manifest, SavedFile, SavedOffset, SavedPartition, SavedTopic
 from zbroker.backup.parallel import run_parallel
@@ -152,6 +152,7 @@ def restore(
         BackupError: the folder is no backup, or damaged. The sentence names the file.
         TopicExists: the cluster has topics of these names. Nothing was restored.
         UnknownTopic: the backup has no topic of a name.
+        Forbidden: the user lacks a right on a topic or a group. Nothing was restored.
         ZBrokerError: the cluster cannot take the topics.
     """
     with (
@@ -192,16 +193,13 @@ class _RestoreJob:
         offered = chosen if patterns else _choose_topics(manifest, [], removed=True)
         try:
             plans = self._prepare(report, chosen, offered, replicas, checked=dry_run)
+            groups = _offsets_in(manifest, {plan.saved.topic_id for plan in plans})
+            self._check_rights(plans, groups)
         except ZBrokerError as error:
             if not dry_run:
                 raise
             report.refused = str(error)
             return report
-        topic_ids = {plan.saved.topic_id for plan in plans}
-        groups = {}
-        for group, offsets in manifest.groups.items():
-            if chosen_offsets := [one for one in offsets if one.topic_id in topic_ids]:
-                groups[group] = chosen_offsets
         report.groups = len(groups)
         if not dry_run:
             self._restore(plans, groups)
@@ -264,6 +262,16 @@ class _RestoreJob:
         report.bytes = sum(plan.topic.bytes for plan in plans)
         return plans
 
+    def _check_rights(self, plans: list[_Plan], groups: dict[str, list[SavedOffset]]) -> None:
+        """Raises `Forbidden` now, and not when half of the topics are made; a dry run would never meet it."""
+        if not self._client.metadata().user:
+            return
+        for plan in plans:
+            self._client.check_manage_right(plan.saved.name)
+        names = {plan.saved.topic_id: plan.saved.name for plan in plans}
+        for group, offsets in groups.items():
+            self._client.check_commit_right(group, {names[offset.topic_id] for offset in offsets})
+
     def _suggest_others(self, offered: list[SavedTopic], present: dict[str, messages.Topic]) -> str:
         """Says which topics can be restored beside those that exist. It never suggests to delete a topic."""
         missing = []
@@ -273,9 +281,7 @@ class _RestoreJob:
                 missing.append(saved.name)
         if not missing:
             return "name another cluster with --servers: this one has all topics of the backup"
-        command = shlex.join(
-            ["zbroker", "restore", str(self._folder.path)] + [word for name in missing for word in ("--topic", name)]
-        )
+        command = command_line("restore", self._folder.path, topic=missing)
         return f"restore only what is missing in the cluster ({_join_names(missing)}) with `{command}`"
 
     def _check(self, topics: list[SavedTopic], *, removed: bool) -> None:
@@ -392,6 +398,15 @@ def _choose_topics(manifest: Manifest, patterns: list[str], *, removed: bool) ->
                 f"no topic in the backup matches {pattern!r}{meant}; name one that it has: {_join_names([*names])}"
             )
     return [found[name] for name in sorted(found)]
+
+
+def _offsets_in(manifest: Manifest, topic_ids: set[str]) -> dict[str, list[SavedOffset]]:
+    """The groups that have offsets in some topics, with these offsets."""
+    groups = {}
+    for group, offsets in manifest.groups.items():
+        if chosen := [offset for offset in offsets if offset.topic_id in topic_ids]:
+            groups[group] = chosen
+    return groups
 
 
 def _plan_topic(saved: SavedTopic, present: messages.Topic | None, nodes: int, replicas: int | None) -> _Plan:

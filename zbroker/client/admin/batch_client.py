@@ -6,19 +6,22 @@ The header and the payload of each batch that is read are checked, and no record
 
 from __future__ import annotations
 
+import contextlib
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.operations import Operation, ask, encode_settings, expect_reply, metadata, new_request_id
 from zbroker.client.admin.requests import AdminRequest, AdminRequests, GroupCoordinator
+from zbroker.client.admin.right_probes import PROBE_PASSED, manage_probe, read_probes, refused_topics
 from zbroker.client.admin.suspension import retry_if_suspended
 from zbroker.client.network.network_client import Body, ReplyOrError
 from zbroker.client.records import TopicPartition
 from zbroker.errors import error_from_code
 from zbroker.protocol import messages
 from zbroker.protocol.chunks import ChunkReader, joined
+from zbroker.security.rights import forbidden
 
 FRAME_MAX = 64 << 10
 """Bytes that every node takes in a frame."""
@@ -94,6 +97,11 @@ class BatchClient(Admin):
             self._timeout,
         ).end_offset
 
+    def check_manage_right(self, name: str) -> None:
+        """Raises `Forbidden` if the user may not create, change or delete a topic. Changes nothing."""
+        with contextlib.suppress(*PROBE_PASSED):
+            self._run(ask(manage_probe(name), messages.CreateTopicReply))
+
     def begin_restore(self, name: str, settings: dict[str, str | int], restored_from: str) -> messages.Topic:
         """Creates a topic that only takes the records of a backup, or returns the one that was created before.
 
@@ -119,6 +127,13 @@ class BatchClient(Admin):
         return retry_if_suspended(
             lambda: self._run(ask(message, messages.FetchOffsetsReply, coordinator)), self._timeout
         ).offsets
+
+    def check_commit_right(self, group: str, topics: Iterable[str]) -> None:
+        """Raises `Forbidden` if the user may not commit a group's offsets in these topics. Changes nothing."""
+        for probe in read_probes(group, topics):
+            reply = self._run(ask(probe, messages.FetchOffsetsReply, GroupCoordinator(group)))
+            if refused := refused_topics(reply):
+                raise forbidden(self.metadata().user, "read", min(refused))
 
     def commit(self, group: str, offsets: Sequence[messages.GroupOffset]) -> None:
         """Commits a group's offsets in topics that are being restored. They must fit into one request."""
