@@ -19,6 +19,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import BinaryIO, cast
 
+from zbroker._util.flush import flush
 from zbroker._util.folder_check import describe_contents
 from zbroker.backup import manifest as manifests
 from zbroker.backup.manifest import Manifest, SavedFile, SavedPartition
@@ -185,7 +186,7 @@ class BackupFolder:
             with _open_private(temporary, "wb") as file:
                 file.write(data)
                 file.flush()
-                os.fsync(file.fileno())
+                flush(file.fileno())
             os.replace(temporary, path)
             _flush_folder(self.path)
             if self._manifest_known is None:
@@ -239,7 +240,7 @@ class BackupFolder:
         """Flushes and closes the file that has been open longest."""
         with self._open.pop(next(iter(self._open))) as file:
             file.flush()
-            os.fsync(file.fileno())
+            flush(file.fileno())
 
     def _make_folder(self, folder: Path) -> None:
         if not folder.exists():
@@ -382,7 +383,7 @@ def _flush_folder(folder: Path) -> None:
     try:
         descriptor = os.open(folder, os.O_RDONLY)
         try:
-            os.fsync(descriptor)
+            flush(descriptor)
         finally:
             os.close(descriptor)
     except OSError as error:

@@ -29,6 +29,7 @@ from zbroker.errors import (
 )
 from zbroker.protocol import messages
 
+FILE_NAME_MAX = 255
 TIMEOUTS_MAX = 3
 """Partitions in a row whose leaders do not answer. Then the backup ends."""
 
@@ -195,8 +196,8 @@ class BackupJob:
             folder = f"{TOPICS}/{topic_folder(topic.name, topic.topic_id)}/{part.partition}"
             if part.partition >= len(saved.partitions):
                 saved.partitions.append(SavedPartition(part.partition, folder))
-            elif not saved.partitions[part.partition].files:  # an earlier version may have chosen too long a name
-                saved.partitions[part.partition].folder = folder
+            elif max(map(len, saved.partitions[part.partition].folder.split("/"))) > FILE_NAME_MAX:
+                saved.partitions[part.partition].folder = folder  # an earlier version chose it, and could not make it
             yield partial(self._save_partition, topic, saved, part.partition)
 
     def _save_partition(self, topic: messages.Topic, saved: SavedTopic, number: int) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from zbroker.cli.errors import check_system
 from zbroker.cli.node import LogFormat, log_options
 from zbroker.cli.parsing import ParsedText, WholeNumber, client_options, epilog
 from zbroker.errors import ConfigError
@@ -61,6 +62,7 @@ def kafka(
     each node's file instead. If the cluster has keys, clients log in with SASL/PLAIN: the user name and the password
     are `user` and `secret` of their key file.
     """
+    check_system()
     if for_node:
         threading.Thread(target=_exit_when_stdin_closes, name="stdin", daemon=True).start()
     import socket
