@@ -124,7 +124,7 @@ def test_a_small_request_overtakes_a_flood_and_each_answer_is_a_sign_of_life(nod
 
     async def order_of_answers(sizes):
         shared, answered = gateway_of(node), asyncio.Queue()
-        monkeypatch.setattr(Connection, "_respond", lambda *given: answered.put_nowait(given[3]))
+        monkeypatch.setattr(Connection, "_respond", lambda *given: answered.put(given[3]))
         with closing(shared.client), ExitStack() as stack:
             for size in sizes:
                 ours, theirs = map(stack.enter_context, socket.socketpair())

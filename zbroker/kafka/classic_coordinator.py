@@ -11,6 +11,7 @@ import contextlib
 import itertools
 import secrets
 from time import monotonic
+from typing import Literal
 
 from msgspec.structs import replace
 
@@ -32,6 +33,8 @@ GROUPS_MAX = 2000
 METADATA_BYTES_MAX = 128 << 20
 """What all members together may have stored here."""
 MEMBER_OVERHEAD = 2000
+SHOWN_BYTES_MAX = 64 << 10
+"""Of a group's assignments and subscriptions, which are decoded for each heartbeat. More would hardly fit into it."""
 
 
 class HeldGroup:
@@ -107,10 +110,16 @@ class HeldGroup:
 
     def _members_to_show(self) -> list[GroupMember]:
         """The members, with as much about them as fits into a request."""
-        members = [self._describe(member) for member in self.group.members.values()]
-        if len(encode(members)) > LIST_BYTES_MAX:
-            return [GroupMember(member_id=member.member_id[:16], state=member.state) for member in members]
-        return members
+        members = self.group.members.values()
+        if sum(len(member.assignment) + 4 * len(member.join.topics or ()) for member in members) <= SHOWN_BYTES_MAX:
+            described = [self._describe(member) for member in members]
+            if len(encode(described)) <= LIST_BYTES_MAX:
+                return described
+        return [GroupMember(member_id=member.id[:16], state=self._member_state) for member in members]
+
+    @property
+    def _member_state(self) -> Literal["stable", "waiting"]:
+        return "stable" if self.group.state == "Stable" else "waiting"
 
     def _describe(self, member: Member) -> GroupMember:
         group, topics = self.group, self.client.topics
@@ -123,7 +132,7 @@ class HeldGroup:
         ]
         return GroupMember(
             member_id=member.id, instance_id=member.join.instance_id, client_id=member.join.client_id,
-            member_epoch=group.generation, state="stable" if group.state == "Stable" else "waiting",
+            member_epoch=group.generation, state=self._member_state,
             subscribed_topics=sorted(member.join.topics or ()), assignment=assignment, target=assignment,
             since_heartbeat=int((monotonic() - member.heard_at) * 1000),
         )  # fmt: skip

@@ -38,6 +38,7 @@ ELEMENT_BYTES = 1000
 """About what one element of a request's arrays takes in memory while the request is handled."""
 
 _HEADER = struct.Struct(">hhih")
+_KEY_REFUSED = "its key is no longer accepted"
 _TLS_HELLO = b"\x16\x03"
 
 
@@ -95,7 +96,7 @@ class Connection(asyncio.Protocol):
         if login is None and now - self._opened_at > GREETING_TIMEOUT:
             self.close("" if self.active_at > self._opened_at else "it has not logged in")
         elif login is not None and login.error is not None:
-            self.close("its key is no longer accepted")
+            self.close(_KEY_REFUSED)
         elif self._has_ended if self._is_waiting else now - self.active_at > IDLE_TIMEOUT:
             self.close()
 
@@ -163,9 +164,12 @@ class Connection(asyncio.Protocol):
             size -= len(pieces[-1])
         return pieces[0] if len(pieces) == 1 else memoryview(b"".join(pieces))
 
-    def _respond(self, api: str, version: int, correlation_id: int, fields: wire.Fields | None) -> None:
-        if fields is not None and self._transport is not None and not self._transport.is_closing():
-            self._transport.write(memoryview(wire.encode_response(api, version, correlation_id, fields)))
+    async def _respond(self, api: str, version: int, correlation_id: int, fields: wire.Fields | None) -> None:
+        if fields is not None:
+            encode = partial(wire.encode_response, api, version, correlation_id, fields)
+            data = await self._gateway.decoding.run(encode, is_long=True) if wire.is_long(fields) else encode()
+            if self._transport is not None and not self._transport.is_closing():
+                self._transport.write(memoryview(data))
         self.active_at = monotonic()
 
     # Requests ---
@@ -209,6 +213,8 @@ class Connection(asyncio.Protocol):
             raise CloseConnection("the cluster has keys; it has to log in with SASL and sasl.mechanism=PLAIN")
         _check_size(size, LOGIN_MAX if self.session.login is None else PRODUCE_MAX if key == PRODUCE else REQUEST_MAX)
         reader = wire.Reader(await self._read(size - _HEADER.size))
+        if self.session.login is not None and self.session.login.error is not None:
+            raise CloseConnection(_KEY_REFUSED)
         self.session.client_id = str(reader.take(max(0, id_size))[:CLIENT_ID_MAX], "utf-8", "replace")
         self.session.version, self._handling = version, size
         await self._handle(key, version, correlation_id, reader)
@@ -225,12 +231,16 @@ class Connection(asyncio.Protocol):
         if key != PRODUCE:
             await self._until(lambda: not self._pipeline)
         if not api.min_version <= version <= api.max_version:
-            self._refuse_version(key, version, correlation_id)
+            await self._refuse_version(key, version, correlation_id)
             return
-        decode = partial(_decode, f"{api.name}Request", version, reader)
+        decode = partial(_decode, f"{api.name}Request", version, reader.rest())
         turns = self._gateway.turns if key == PRODUCE else self._gateway.decoding
-        request = decode() if self._handling <= SMALL_REQUEST else await turns.run(decode)
-        self._handling += reader.elements * ELEMENT_BYTES
+        try:
+            few = partial(decode, wire.FEW_ELEMENTS)
+            request, elements = few() if self._handling <= SMALL_REQUEST else await turns.run(few)
+        except wire.TooManyElements:
+            request, elements = await self._gateway.decoding.run(partial(decode, wire.ELEMENTS_MAX), is_long=True)
+        self._handling += elements * ELEMENT_BYTES
         self._count_memory()
         self._is_waiting = api.name in ("Fetch", "JoinGroup", "SyncGroup")
         response = await api.handle(self.session, request)
@@ -240,14 +250,14 @@ class Connection(asyncio.Protocol):
             self._pipeline_bytes += self._handling
             self._has_produce.set()
         else:
-            self._respond(api.name, version, correlation_id, response)
+            await self._respond(api.name, version, correlation_id, response)
 
-    def _refuse_version(self, key: int, version: int, correlation_id: int) -> None:
+    async def _refuse_version(self, key: int, version: int, correlation_id: int) -> None:
         api, refusal = APIS[key], {"error_code": Code.UNSUPPORTED_VERSION}
         if key == API_VERSIONS:  # KIP-511: in the layout that every client can read
-            self._respond(api.name, 0, correlation_id, offered() | refusal)
+            await self._respond(api.name, 0, correlation_id, offered() | refusal)
         elif wire.has_error_code(f"{api.name}Response", version):
-            self._respond(api.name, version, correlation_id, refusal)
+            await self._respond(api.name, version, correlation_id, refusal)
         else:
             raise CloseConnection(
                 f"found version {version} of {api.name}, expected {api.min_version} to {api.max_version}"
@@ -258,17 +268,19 @@ class Connection(asyncio.Protocol):
             self._has_produce.clear()
             await self._has_produce.wait()
         pending = self._pipeline[0]
-        self._respond("Produce", pending.version, pending.correlation_id, await pending.response())
+        await self._respond("Produce", pending.version, pending.correlation_id, await pending.response())
         self._pipeline.popleft()
         self._pipeline_bytes -= pending.size
         if not self._wanted:  # else the next request waits only for its bytes
             self._changed.set()
 
 
-def _decode(name: str, version: int, reader: wire.Reader) -> Any:
+def _decode(name: str, version: int, data: memoryview, elements_max: int) -> tuple[Any, int]:
+    """A request, and the number of its elements."""
+    reader = wire.Reader(data, elements_max=elements_max)
     if wire.is_flexible(name, version):
         reader.skip_tags()
-    return wire.codec(name, version).read(reader)
+    return wire.codec(name, version).read(reader), reader.elements
 
 
 def _check_size(size: int, limit: int) -> None:

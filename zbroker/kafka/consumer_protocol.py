@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from zbroker.kafka import wire
-from zbroker.protocol.messages import TopicPartitions
 
 CONSUMER = "consumer"
+SHORT_BYTES = 8 << 10
+"""Up to so many are read or written within a turn of the event loop."""
 _VERSION = bytes(2)
 
 
@@ -31,7 +32,7 @@ def encode_subscription(topics: list[str]) -> bytes:
     return _VERSION + wire.encode("ConsumerProtocolSubscription", 0, {"topics": topics})
 
 
-def encode_assignment(assignment: list[TopicPartitions]) -> bytes:
+def encode_assignment(assignment: dict[str, list[int]]) -> bytes:
     """The assignment that a classic member with these partitions would have."""
-    topics = [{"topic": assigned.topic, "partitions": assigned.partitions} for assigned in assignment]
+    topics = [{"topic": name, "partitions": numbers} for name, numbers in assignment.items()]
     return _VERSION + wire.encode("ConsumerProtocolAssignment", 0, {"assigned_partitions": topics})

@@ -8,6 +8,7 @@ import itertools
 import os
 import socket
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from time import monotonic
 from typing import TypeVar
 
@@ -24,7 +25,7 @@ MEMORY_MAX = 512 << 20
 """Bytes of requests and responses that all connections may hold. Beyond that, the one with the most is closed."""
 READERS_MAX = 32
 """Fetches that read from the nodes at a time."""
-LONG_TURN = 0.02
+LONG_TURN = 0.01
 """Seconds of work after which the other connections' work waits for the next turn of the event loop."""
 LIFE_INTERVAL = 0.25
 
@@ -34,15 +35,20 @@ T = TypeVar("T")
 class Turns:
     """Keeps the turns of the event loop short, so that the node does not take a busy gateway for one that hangs.
 
-    A compressed batch of 500 bytes can have half a million records, and every connection can bring one at once.
+    A compressed batch of 500 bytes can have half a million records, and every connection can bring one at once. Long
+    work goes to a thread, one piece at a time. Python switches between that and the event loop, except within a call of
+    compiled code: that is why large batches are decoded in slices.
     """
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
         self._spent = 0.0
+        self._thread = ThreadPoolExecutor(1, "zbroker-kafka-long")
 
-    async def run(self, work: Callable[[], T]) -> T:
-        """Calls a function, in the order of these calls."""
+    async def run(self, work: Callable[[], T], *, is_long: bool = False) -> T:
+        """Calls a function, in the order of these calls; short ones overtake long ones, which have to be pure."""
+        if is_long:
+            return await asyncio.get_running_loop().run_in_executor(self._thread, work)
         async with self._lock:
             started_at = monotonic()
             try:
@@ -62,7 +68,7 @@ class Gateway:
         memory: bytes that the connections hold.
         fetched: bytes that fetches have collected for their responses.
         turns: for the work on records.
-        decoding: for large requests without records, so that records do not queue behind them.
+        decoding: for large requests and responses without records, so that records do not queue behind them.
     """
 
     def __init__(self, settings: GatewaySettings, client: ClusterClient) -> None:

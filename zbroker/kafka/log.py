@@ -6,6 +6,8 @@ import logging
 from collections import Counter
 from time import monotonic
 
+from zbroker._util.text import escape_text
+
 BURST, WINDOW = 5, 10.0
 """Warnings of one kind that are logged within so many seconds. The next line counts the rest."""
 LINE_MAX = 1000
@@ -23,5 +25,4 @@ def warn(event: str, sentence: str) -> None:
             sentence += f" (and {skipped} similar warnings before)"
     _counts[event] += 1
     if _counts[event] <= BURST:
-        line = "".join(character if character.isprintable() else "?" for character in sentence[:LINE_MAX])
-        logger.warning("Kafka gateway: %s", line, extra={"event": f"kafka_{event}"})
+        logger.warning("Kafka gateway: %s", escape_text(sentence[:LINE_MAX]), extra={"event": f"kafka_{event}"})

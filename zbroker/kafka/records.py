@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterator
+from itertools import chain, islice
 from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple
 
@@ -10,11 +12,11 @@ import msgspec
 from aiokafka.errors import CorruptRecordException
 from aiokafka.record.default_records import DefaultRecordBatch, DefaultRecordBatchBuilder
 
-from zbroker.errors import InvalidBatch
 from zbroker.kafka import codecs
 from zbroker.kafka.errors import NO_TRANSACTIONS, Code, KafkaError
 from zbroker.protocol import batch as native
 from zbroker.protocol.batch import BatchHeader, Buffer, crc32c
+from zbroker.protocol.chunks import HEADERS_MAX, SLICE_BYTES, Batch
 from zbroker.protocol.timestamps import check_timestamp_max
 
 HEADER = struct.Struct(">qiibIhiqqqhii")
@@ -22,6 +24,8 @@ MAGIC = 2
 LENGTH_END, MAGIC_AT, CRC_AT, CRC_END = 12, 16, 17, 21
 CODEC_MASK, APPEND_TIME, TRANSACTIONAL, CONTROL = 0x07, 0x08, 0x10, 0x20
 RECORD_ERRORS_MAX = 1000
+SHORT_BYTES = 64 << 10
+"""Of records, uncompressed, that are transcoded within a turn of the event loop."""
 
 _PADDING = bytes(32)
 """aiokafka checks the bounds of only a varint's first byte, so it may read a few bytes beyond hostile records."""
@@ -56,6 +60,7 @@ class _StoredRecord(msgspec.Struct, array_like=True, forbid_unknown_fields=True,
 
 
 _decode_stored = msgspec.msgpack.Decoder(list[_StoredRecord | None]).decode
+_encode_stored = msgspec.msgpack.Encoder().encode
 
 
 def read_header(data: memoryview) -> KafkaHeader:
@@ -85,44 +90,92 @@ def from_kafka(data: memoryview, header: KafkaHeader, *, sequence: int, limit: i
     Raises:
         KafkaError, InvalidTimestamp: the records are malformed or too large.
     """
-    rows, size = _decode(data, header, limit)
-    base, deltas = header.base_timestamp, set(map(itemgetter(0), rows))
-    if rows[0][0] != 0 or None in deltas or base + min(deltas) < 0:
-        base, rows = _rebase(rows, base, wall)
+    batch, base, latest = bytearray(native.HEADER_SIZE) + native.array_head(header.record_count), -1, -1
+    for rows in _decode(data, header, limit):
+        if base < 0:
+            (base,) = _times(rows[:1], header.base_timestamp, wall)
         deltas = set(map(itemgetter(0), rows))
-    latest = base + max(deltas)  # some clients put a wrong one into the header
-    check_timestamp_max(latest)
+        if base != header.base_timestamp or None in deltas or base + min(deltas) < 0:
+            times = _times(rows, header.base_timestamp, wall)
+            rows[:] = [(time - base, *row[1:]) for time, row in zip(times, rows, strict=True)]
+            deltas = set(map(itemgetter(0), rows))
+        latest = max(latest, base + max(deltas))  # some clients put a wrong one into the header
+        check_timestamp_max(latest)
+        batch += memoryview(_encode_stored(rows))[len(native.array_head(len(rows))) :]
     producer = (header.producer_id, header.producer_epoch, sequence) if header.producer_id >= 0 else (-1, -1, -1)
-    return native.encode_batch(
-        rows, base_timestamp=base, max_timestamp=latest, codec=codecs.STORED_AS[header.attributes & CODEC_MASK],
-        producer_id=producer[0], producer_epoch=producer[1], base_sequence=producer[2], size_hint=size,
+    codec = codecs.STORED_AS[header.attributes & CODEC_MASK]
+    return native.finish_batch(
+        batch, header.record_count, base_timestamp=base, max_timestamp=latest, codec=codec,
+        producer_id=producer[0], producer_epoch=producer[1], base_sequence=producer[2],
     )  # fmt: skip
 
 
-def without_keys(data: memoryview, header: KafkaHeader, limit: int) -> list[int]:
+def without_keys(data: memoryview, header: KafkaHeader, *, limit: int) -> list[int]:
     """The indexes of the first records without a key, in a batch that has passed `from_kafka`."""
-    rows, _ = _decode(data, header, limit)
-    return [index for index, row in enumerate(rows) if row[1] is None][:RECORD_ERRORS_MAX]
+    rows = chain.from_iterable(_decode(data, header, limit))
+    return list(islice((index for index, row in enumerate(rows) if row[1] is None), RECORD_ERRORS_MAX))
 
 
-def _decode(data: memoryview, header: KafkaHeader, limit: int) -> tuple[list[Any], int]:
-    """The records as (timestamp delta, key, value, headers), and their size. A delta of -1 comes out as None."""
+def _decode(data: memoryview, header: KafkaHeader, limit: int) -> Iterator[list[Any]]:
+    """The records in slices, as (timestamp delta, key, value, headers). A delta of -1 comes out as None."""
     pieces = codecs.decompress(header.attributes & CODEC_MASK, data[HEADER.size :], limit)
-    # Behind a base timestamp of 0, aiokafka's timestamps are the deltas, and no Python code has to run for a record.
-    plain = b"".join((HEADER.pack(0, 0, 0, MAGIC, 0, 0, 0, 0, 0, -1, -1, -1, header.record_count), *pieces, _PADDING))
     try:
-        return list(map(_fields_of, DefaultRecordBatch(memoryview(plain)[: -len(_PADDING)]))), len(plain)
-    except (CorruptRecordException, ValueError, OverflowError, MemoryError) as error:
+        for count, part in _cut(memoryview(pieces[0] if len(pieces) == 1 else b"".join(pieces)), header.record_count):
+            # Behind a base timestamp of 0, aiokafka's timestamps are the deltas, which saves Python code for a record.
+            plain = b"".join((HEADER.pack(0, 0, 0, MAGIC, 0, 0, 0, 0, 0, -1, -1, -1, count), part, _PADDING))
+            yield list(map(_fields_of, DefaultRecordBatch(memoryview(plain)[: -len(_PADDING)])))
+    except (CorruptRecordException, ValueError, IndexError, OverflowError, MemoryError) as error:
         raise KafkaError(Code.INVALID_RECORD, f"the records are malformed: {error}") from None
 
 
-def _rebase(rows: list[Any], base: int, wall: int) -> tuple[int, list[Any]]:
-    """Gives every record a timestamp, and makes the deltas relative to the first."""
+def _cut(data: memoryview, count: int) -> Iterator[tuple[int, memoryview]]:
+    """Runs of whole records of about `SLICE_BYTES`, each with their number. aiokafka checks what is in them."""
+    while len(data) > SLICE_BYTES:
+        at = body = taken = 0
+        while at < SLICE_BYTES:
+            if (low := data[at]) < 0x80:  # the usual lengths, without a call
+                size, body = low >> 1, at + 1
+            elif (high := data[at + 1]) < 0x80:
+                size, body = high << 6 | (low & 0x7F) >> 1, at + 2
+            else:
+                size, body = _length(data, at)
+            at = body + size
+            taken += 1
+        if at - body > SLICE_BYTES and (headers := _count_headers(data[body:at])) > HEADERS_MAX:
+            raise KafkaError(Code.MESSAGE_TOO_LARGE, f"a record has {headers:,} headers, and may have {HEADERS_MAX:,}")
+        if taken > count or (taken == count and at != len(data)):
+            raise ValueError("other bytes follow the last record")
+        yield taken, data[:at]
+        data, count = data[at:], count - taken
+    if count:
+        yield count, data
+
+
+def _count_headers(record: memoryview) -> int:
+    at = 1  # behind the attributes
+    for _ in ("timestamp", "offset"):
+        _, at = _length(record, at)
+    for _ in ("key", "value"):
+        at = sum(_length(record, at))
+    return _length(record, at)[0]
+
+
+def _length(data: memoryview, at: int) -> tuple[int, int]:
+    """A signed varint, or 0 if it is negative, and the position behind it."""
+    value = 0
+    for index in range(10):
+        value |= (data[at + index] & 0x7F) << 7 * index
+        if data[at + index] < 0x80:
+            return 0 if value & 1 else value >> 1, at + index + 1
+    raise ValueError("a varint has more than 10 bytes")
+
+
+def _times(rows: list[Any], base: int, wall: int) -> list[int]:
+    """The records' timestamps. Those that have none get the time `wall`."""
     times = [base + (-1 if row[0] is None else row[0]) for row in rows]
     if min(times) < -1:
         raise KafkaError(Code.INVALID_TIMESTAMP, f"found the timestamp {min(times)}, expected none before 1970")
-    times = [wall if time == -1 else time for time in times]
-    return times[0], [(time - times[0], *row[1:]) for time, row in zip(times, rows, strict=True)]
+    return [wall if time == -1 else time for time in times]
 
 
 def to_kafka(chunk: Buffer, at: int, header: BatchHeader, codec: int = codecs.NONE) -> bytearray:
@@ -130,14 +183,14 @@ def to_kafka(chunk: Buffer, at: int, header: BatchHeader, codec: int = codecs.NO
 
     The batch keeps its last offset even if compaction has removed that record, or all: consumers go on from there.
     """
-    native.check_attributes(header)
     builder = DefaultRecordBatchBuilder(MAGIC, codecs.NONE, 0, -1, -1, -1, 2**31 - 1)
     append, base = builder.append, header.base_timestamp
     try:
-        for index, row in enumerate(_decode_stored(native.decompress_payload(chunk, at, header))):
-            if row is not None:
-                append(index, base + row.timestamp_delta, row.key, row.value, row.headers)
-    except (InvalidBatch, OverflowError, *native.DECODE_ERRORS) as error:
+        for first, rows in Batch(chunk, at, header).decode_slices(_decode_stored):
+            for index, row in enumerate(rows, first - header.base_offset):
+                if row is not None:
+                    append(index, base + row.timestamp_delta, row.key, row.value, row.headers)
+    except (OverflowError, *native.DECODE_ERRORS) as error:
         raise native.malformed_records(header, error) from None
     batch: bytearray = builder.build()
     built = KafkaHeader._make(HEADER.unpack_from(batch))

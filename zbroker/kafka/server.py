@@ -121,7 +121,7 @@ class _Server:
                 if gateway.monitor.is_cut_off:
                     connection.close()
                 connection.on_tick(now)
-            gateway.logins.close_unused({connection.session.login for connection in self._connections}, now)
+            gateway.logins.on_tick({connection.session.login for connection in self._connections}, now)
             for client in (gateway.client, *gateway.logins.clients.values()):
                 client.tails.on_tick(now)
             await asyncio.sleep(TICK)

@@ -6,6 +6,7 @@ regular expression, whose topics change without a word from the member.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any, Literal
 
@@ -14,14 +15,20 @@ import re2
 
 from zbroker.client.network.request_size import names_fit
 from zbroker.kafka.errors import Code, KafkaError
+from zbroker.kafka.pacing import paced
 from zbroker.kafka.wire import Message
 from zbroker.protocol.messages import NO_TOPICS, TopicPartitions
 
 SESSION_TIMEOUT = 45.0
 """Seconds, as in Kafka: members cannot choose it, and need the time to find another gateway."""
 MEMBERS_MAX = 10_000
+BYTES_MAX, ITEM_BYTES = 128 << 20, 50
+"""What all subscriptions together may take in memory, and about what one item of their lists takes."""
+REGEX_MAX, WIDE_CLASSES_MAX = 1000, 20
+"""Characters, and what may begin a class of Unicode. RE2 limits what it compiles, but not how long it parses."""
 ASSIGNORS: dict[str, Literal["sticky", "range"]] = {"uniform": "sticky", "range": "range"}
 
+_WIDE_CLASS = re.compile(r"\\[pP]|\\x\{|[^\x00-\x7f]")
 _OPTIONS = re2.Options()
 _OPTIONS.log_errors, _OPTIONS.max_mem = False, 256 << 10
 
@@ -38,11 +45,17 @@ class Subscription(msgspec.Struct):
     heard_at: float = 0.0
     owned: list[TopicPartitions] | None = None
     """What it has last reported; None if it was told another assignment since."""
+    matches: dict[str, bool] = {}
+    """Whether the topics that were known last match the expression."""
+    size: int = 0
+    """About how many bytes it took in memory at its last heartbeat."""
 
-    def topics(self, known: Mapping[str, object]) -> list[str]:
+    async def topics(self, known: Mapping[str, object]) -> list[str]:
         """The subscribed topics, with those of the known ones that match. Raises `KafkaError`."""
-        matching = filter(_compile(self.regex).fullmatch, known) if self.regex else ()
-        return sorted({*self.names, *matching}) or [NO_TOPICS]
+        if self.regex:
+            before, match = self.matches, _compile(self.regex).fullmatch
+            self.matches = {name: before[name] if name in before else bool(match(name)) async for name in paced(known)}
+        return sorted({*self.names, *filter(self.matches.get, self.matches)}) or [NO_TOPICS]
 
 
 class Subscriptions:
@@ -50,10 +63,12 @@ class Subscriptions:
 
     def __init__(self) -> None:
         self._members: dict[tuple[str, str, str], Subscription] = {}
+        self._size = 0
 
     def update(self, key: tuple[str, str, str], beat: Message, now: float) -> Subscription:
         """A member's subscription after a heartbeat. Raises `KafkaError`."""
-        found = self._members.pop(key, None)
+        found = self._members.get(key)
+        self.forget(key)
         if found is None or beat.member_epoch == 0:
             if beat.member_epoch and beat.rebalance_timeout_ms < 0:  # only a heartbeat with all fields has the timeout
                 raise KafkaError(Code.FENCED_MEMBER_EPOCH, "the member is new to this gateway, and has to join again")
@@ -65,7 +80,9 @@ class Subscriptions:
             [*(names or ()), *filter(None, (beat.subscribed_topic_regex, beat.instance_id, beat.rack_id))]
         ):
             raise KafkaError(Code.INVALID_REQUEST, "the subscription is too large")
+        _check_regex(beat.subscribed_topic_regex or "")
         changes = {
+            "matches": None if beat.subscribed_topic_regex in (None, found.regex) else {},
             "names": names and [name for name in names if name and "*" not in name],  # no pattern to Kafka's clients
             "regex": beat.subscribed_topic_regex,
             "instance_id": beat.instance_id,
@@ -76,8 +93,12 @@ class Subscriptions:
         found = msgspec.structs.replace(
             found, heard_at=now, **{name: new for name, new in changes.items() if new is not None}
         )
-        self._members[key] = found
+        found.size = _size_of(key, found)
         self._expire(now)
+        if self._size + found.size > BYTES_MAX:
+            raise KafkaError(Code.GROUP_MAX_SIZE_REACHED, "the subscriptions of all members fill the gateway's limit")
+        self._members[key] = found
+        self._size += found.size
         return found
 
     def on_reply(
@@ -93,15 +114,34 @@ class Subscriptions:
 
     def forget(self, key: tuple[str, str, str]) -> None:
         """A member has left, or was refused."""
-        self._members.pop(key, None)
+        if (found := self._members.pop(key, None)) is not None:
+            self._size -= found.size
 
     def _expire(self, now: float) -> None:
-        while len(self._members) > MEMBERS_MAX or now - next(iter(self._members.values())).heard_at > SESSION_TIMEOUT:
-            del self._members[next(iter(self._members))]
+        while self._members:
+            key, oldest = next(iter(self._members.items()))
+            if len(self._members) < MEMBERS_MAX and now - oldest.heard_at <= SESSION_TIMEOUT:
+                return
+            self.forget(key)
+
+
+def _size_of(key: tuple[str, str, str], found: Subscription) -> int:
+    texts = (*key, found.regex, found.instance_id or "", found.rack or "", *found.names)
+    items = len(texts) + len(found.matches) + sum(2 + len(topic.partitions) for topic in found.owned or ())
+    return sum(map(len, texts)) + ITEM_BYTES * items
 
 
 def _flat(topics: list[TopicPartitions]) -> set[tuple[str, int]]:
     return {(topic.topic_id, number) for topic in topics for number in topic.partitions}
+
+
+def _check_regex(regex: str) -> None:
+    if len(regex) > REGEX_MAX or len(_WIDE_CLASS.findall(regex)) > WIDE_CLASSES_MAX:
+        raise KafkaError(
+            Code.INVALID_REGULAR_EXPRESSION,
+            f"an expression has at most {REGEX_MAX} characters, and {WIDE_CLASSES_MAX} characters or classes of "
+            "Unicode; the names of topics are ASCII",
+        )
 
 
 def _compile(regex: str) -> Any:

@@ -29,6 +29,8 @@ Fields = dict[str, Any]
 
 ELEMENTS_MAX = 50_000
 """Elements of all arrays of one message together, and its tagged fields."""
+FEW_ELEMENTS = 1000
+"""So many are decoded or encoded within a turn of the event loop."""
 STRING_MAX = 32_767
 
 INT16, INT32 = struct.Struct(">h"), struct.Struct(">i")
@@ -40,12 +42,17 @@ class Malformed(CloseConnection):
     """The bytes are not the message that they should be."""
 
 
+class TooManyElements(Malformed):
+    """A message has more elements than its reader takes."""
+
+
 class Reader:
     """A position in a message. It only moves forward, and never beyond the end."""
 
-    __slots__ = ("_at", "_data", "elements")
+    __slots__ = ("_at", "_data", "_elements_max", "elements")
 
-    def __init__(self, data: Buffer, at: int = 0) -> None:
+    def __init__(self, data: Buffer, at: int = 0, elements_max: int = ELEMENTS_MAX) -> None:
+        self._elements_max = elements_max
         self._data, self._at, self.elements = memoryview(data), at, 0
 
     def take(self, size: int) -> memoryview:
@@ -54,6 +61,9 @@ class Reader:
         if size < 0 or end > len(self._data):
             raise Malformed(f"a field at byte {start} claims {size} bytes, and the request has {len(self._data)}")
         return self._data[start:end]
+
+    def rest(self) -> memoryview:
+        return self._data[self._at :]
 
     def varint(self) -> int:
         value = 0
@@ -66,8 +76,8 @@ class Reader:
 
     def count(self, elements: int) -> range:
         self.elements += elements
-        if elements < 0 or self.elements > ELEMENTS_MAX:
-            raise Malformed(f"an array claims {elements} elements, and a request may have {ELEMENTS_MAX} in all")
+        if elements < 0 or self.elements > self._elements_max:
+            raise TooManyElements(f"an array claims {elements} elements, and a request may have {ELEMENTS_MAX} in all")
         return range(elements)
 
     def text(self, size: int) -> str:
@@ -145,6 +155,24 @@ def encode_response(api: str, version: int, correlation_id: int, fields: Fields)
     codec(name, version).write(parts, fields)
     parts[0] = INT32.pack(sum(map(len, parts)))
     return b"".join(parts)
+
+
+def is_long(fields: Fields) -> bool:
+    """Whether a response takes too long to encode for a turn of the event loop."""
+    pending, left = [fields], FEW_ELEMENTS
+    while pending:
+        for value in pending.pop().values():
+            if type(value) is dict:
+                pending.append(value)
+            elif type(value) is bytes:
+                left -= len(value) >> 12
+            elif type(value) is list and value:
+                left -= len(value)
+                if left >= 0 and type(value[0]) is dict:
+                    pending += value
+            if left < 0:
+                return True
+    return False
 
 
 class _Compiler:

@@ -9,6 +9,7 @@ from zbroker.errors import Forbidden, TopicExists, UnknownTopic, ZBrokerError
 from zbroker.kafka.brokers import Brokers
 from zbroker.kafka.errors import Code, KafkaError, failure
 from zbroker.kafka.gateway import Session
+from zbroker.kafka.pacing import paced
 from zbroker.kafka.wire import Fields, Message
 from zbroker.protocol import messages
 
@@ -26,28 +27,33 @@ async def metadata(session: Session, request: Message) -> Fields:
             await client.refresh()
         names = list(client.topics)
     else:
-        names, topics = _names_asked_for(session, request.topics)
+        names, topics = await _names_asked_for(session, request.topics)
         unknown = await client.look_up(names)
         if request.allow_auto_topic_creation and any(isinstance(error, UnknownTopic) for error in unknown.values()):
             await _auto_create(session, unknown)
     brokers = session.gateway.monitor.brokers
     down = {node.name for node in client.metadata.nodes if not node.alive}
-    for name in names:
+    async for name in paced(names):
         try:
             topic = client.find(name, unknown)
             partitions = [_describe_partition(partition, brokers, down) for partition in topic.partitions]
             topics.append({"name": name, "topic_id": topic.topic_id, "partitions": partitions})
         except ZBrokerError as error:
+            error.__traceback__ = None  # it is kept in `unknown`, and would keep frames until a long collection
             topics.append({"name": name, **failure(error, Code.LEADER_NOT_AVAILABLE)})
     return {**_describe_brokers(session), "topics": topics}
 
 
-def _names_asked_for(session: Session, wanted: list[Message]) -> tuple[list[str], list[Fields]]:
+async def _names_asked_for(session: Session, wanted: list[Message]) -> tuple[list[str], list[Fields]]:
     """The names, and the responses for ids that no topic has."""
     ids = {topic.topic_id: None for topic in wanted if topic.topic_id}
     by_id = {topic.topic_id: name for name, topic in session.client.topics.items() if topic.topic_id in ids}
-    names = [*(topic.name or "" for topic in wanted if not topic.topic_id), *by_id.values()]
-    missing = [{"error_code": Code.UNKNOWN_TOPIC_ID, "topic_id": topic_id} for topic_id in ids if topic_id not in by_id]
+    names = [topic.name or "" async for topic in paced(wanted) if not topic.topic_id] + list(by_id.values())
+    missing = [
+        {"error_code": Code.UNKNOWN_TOPIC_ID, "topic_id": topic_id}
+        async for topic_id in paced(ids)
+        if topic_id not in by_id
+    ]
     return list(dict.fromkeys(names)), missing
 
 

@@ -8,8 +8,10 @@ records as usual. Only a gap at the end of the response becomes a batch.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
 from time import monotonic
+from typing import TypeVar
 
 from zbroker.errors import CorruptBatch, ZBrokerError
 from zbroker.kafka import codecs, records
@@ -18,9 +20,10 @@ from zbroker.kafka.client.request_loop import Allowance
 from zbroker.kafka.client.tails import Tail
 from zbroker.kafka.errors import REFUSALS, Code, KafkaError, Refusal, code_of
 from zbroker.kafka.gateway import Session
+from zbroker.kafka.pacing import paced
 from zbroker.kafka.wire import Fields, Message
 from zbroker.protocol import messages
-from zbroker.protocol.batch import Buffer, iter_batches
+from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches
 
 RESPONSE_MAX, RESPONSE_SHORT = 8 << 20, 256 << 10
 """Bytes of records in a response, and while memory is short. The first batch always fits."""
@@ -32,12 +35,14 @@ RECHECK = 1.0
 WAVE_MIN, WAVE_MAX = 8, 64
 """Partitions that are read at a time. Reading all at once could bring far more than the response takes."""
 
+T = TypeVar("T")
+
 
 async def fetch(session: Session, request: Message) -> Fields:
     if request.session_id:
         return {"error_code": Code.FETCH_SESSION_ID_NOT_FOUND}
     unknown = await session.client.look_up(topic.topic for topic in request.topics)
-    return await _Fetch(session, request, unknown).run()
+    return await _Fetch(session, request).run(unknown)
 
 
 class _Part:
@@ -71,7 +76,7 @@ class _Part:
 class _Fetch:
     """One request, until it is answered."""
 
-    def __init__(self, session: Session, request: Message, unknown: dict[str, ZBrokerError]) -> None:
+    def __init__(self, session: Session, request: Message) -> None:
         self._session, self._client, self._request = session, session.client, request
         codec = codecs.BY_NAME[session.gateway.settings.fetch_compression]
         self._codec = codecs.NONE if codec == codecs.ZSTD and session.version < 10 else codec
@@ -81,9 +86,12 @@ class _Fetch:
         self._size = 0
         self._is_urgent = False
         """Whether there is an error, or more than the response takes."""
-        wanted = {(topic.topic, asked.partition): asked for topic in request.topics for asked in topic.partitions}
-        self._parts = [_Part(name, asked) for (name, _), asked in wanted.items()]
-        for part in self._parts:
+        self._parts: list[_Part] = []
+
+    async def _find_parts(self, unknown: dict[str, ZBrokerError]) -> None:
+        wanted = {(topic.topic, asked.partition): asked for topic in self._request.topics for asked in topic.partitions}
+        async for (name, _), asked in paced(wanted.items()):
+            self._parts.append(part := _Part(name, asked))
             try:
                 part.topic_id = self._client.find(part.name, unknown, part.number).topic_id
                 if part.offset < 0:
@@ -91,20 +99,23 @@ class _Fetch:
             except REFUSALS as error:
                 self._fail(part, error)
 
-    async def run(self) -> Fields:
+    async def run(self, unknown: dict[str, ZBrokerError]) -> Fields:
+        await self._find_parts(unknown)
         try:
             await self._collect()
         finally:
             self._session.gateway.fetched -= self._size
         by_topic: dict[str, list[Fields]] = {}
-        for part in self._parts:
+        async for part in paced(self._parts):
             by_topic.setdefault(part.name, []).append(part.response())
         return {"responses": [{"topic": name, "partitions": parts} for name, parts in by_topic.items()]}
 
     async def _collect(self) -> None:
         deadline = monotonic() + min(self._request.max_wait_ms / 1000, WAIT_MAX)
         while True:
-            await self._read_from_leaders([part for part in self._parts if not part.code and not self._read_tail(part)])
+            await self._read_from_leaders(
+                [part async for part in paced(self._parts) if not part.code and not await self._read_tail(part)]
+            )
             left = deadline - monotonic()
             if self._is_urgent or self._size >= self._request.min_bytes:
                 break
@@ -121,11 +132,20 @@ class _Fetch:
     def _room(self, part: _Part) -> int:
         return max(1, min(part.max_bytes, self._max_bytes - self._size))
 
-    def _read_tail(self, part: _Part) -> bool:
+    async def _transcode(self, work: Callable[[], T], header: BatchHeader) -> T:
+        return await self._session.gateway.turns.run(work, is_long=header.uncompressed_size > records.SHORT_BYTES)
+
+    async def _read_tail(self, part: _Part) -> bool:
         """Reads what was pushed. Returns False if the leader has to be asked."""
-        tail = self._tail(part) if self._uses_tails else None
-        found = None if tail is None else tail.read(part.offset, self._room(part), self._codec, monotonic())
-        if tail is None or found is None:
+        if not self._uses_tails or (tail := self._tail(part)) is None:
+            return False
+        try:
+            while pending := tail.not_transcoded(part.offset, self._room(part)):
+                for pushed in pending:
+                    await self._transcode(partial(pushed.transcode, self._codec), pushed.header)
+        except ZBrokerError:
+            return False
+        if (found := tail.read(part.offset, self._room(part), self._codec, monotonic())) is None:
             return False
         part.high_watermark, part.log_start_offset = tail.last.high_watermark, tail.last.log_start_offset
         for batch in found:
@@ -142,7 +162,7 @@ class _Fetch:
             allowance = Allowance(RESPONSE_MAX)
             async with self._session.gateway.readers:
                 for part, sent in [(part, self._send(part, min(share, self._room(part)), allowance)) for part in wave]:
-                    await self._session.gateway.turns.run(partial(self._on_reply, part, await sent))
+                    await self._on_reply(part, await sent)
                     if part.batches and len(wave) > 1:
                         await asyncio.sleep(0)  # transcoding took a while, and others wait
             width = min(2 * width, WAVE_MAX) if self._size - before < share else WAVE_MIN
@@ -153,7 +173,7 @@ class _Fetch:
         )
         return self._client.send(message, (part.name, part.number), allowance=allowance)
 
-    def _on_reply(self, part: _Part, outcome: Outcome) -> None:
+    async def _on_reply(self, part: _Part, outcome: Outcome) -> None:
         reply, chunk = outcome
         if isinstance(reply, ZBrokerError):
             self._fail(part, reply)
@@ -162,10 +182,11 @@ class _Fetch:
         part.high_watermark, part.log_start_offset = reply.high_watermark, reply.log_start_offset
         asked_for = part.offset
         try:
-            for at, header in iter_batches(chunk or b""):
+            async for at, header in paced(iter_batches(chunk or b"")):
                 if not self._has_room(part, header.uncompressed_size):
                     return
-                self._add(part, records.to_kafka(chunk or b"", at, header, self._codec), header.uncompressed_size)
+                batch = await self._transcode(partial(records.to_kafka, chunk or b"", at, header, self._codec), header)
+                self._add(part, batch, header.uncompressed_size)
         except ZBrokerError as error:
             self._fail(part, CorruptBatch(str(error)))
             return

@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from zbroker.errors import Forbidden, UnknownTopic
 from zbroker.kafka.apis.membership import describe, group_name
 from zbroker.kafka.classic_group import ClassicGroup
-from zbroker.kafka.consumer_protocol import CONSUMER, encode_assignment, encode_subscription
+from zbroker.kafka.consumer_protocol import (
+    CONSUMER,
+    SHORT_BYTES,
+    encode_assignment,
+    encode_subscription,
+    read_assignment,
+    read_subscription,
+)
 from zbroker.kafka.errors import REFUSALS, Code, KafkaError, group_failure
 from zbroker.kafka.gateway import Session
+from zbroker.kafka.pacing import paced
 from zbroker.kafka.wire import Fields, Message
 from zbroker.protocol import messages
 from zbroker.topics import GROUPS_TOPIC
@@ -23,7 +32,7 @@ async def _for_each(
     session: Session, names: list[str], step: Callable[[Session, str], Awaitable[Fields]]
 ) -> list[Fields]:
     results = []
-    for name in dict.fromkeys(names):
+    async for name in paced(dict.fromkeys(names)):
         try:
             results.append({"group_id": name, **await step(session, name)})
         except REFUSALS as error:
@@ -79,16 +88,19 @@ async def _describe_as_classic(session: Session, name: str) -> Fields:
     if group is None:
         return {"group_state": "Dead"}
     if (held := session.gateway.classic.groups.get(name)) and held.is_held:
-        return _describe_held(held.group)
+        described = _describe_held(held.group)
+        if session.gateway.settings.key and held.group.protocol_type == CONSUMER:
+            await _hide_unreadable(session, name, described["members"])
+        return described
     members = [
         {
             "member_id": member.member_id,
             "group_instance_id": member.instance_id,
             "client_id": member.client_id,
             "member_metadata": encode_subscription(_topics_of(member)),
-            "member_assignment": encode_assignment(member.assignment),
+            "member_assignment": encode_assignment({topic.topic: topic.partitions for topic in member.assignment}),
         }
-        for member in group.members
+        async for member in paced(group.members)
     ]
     return {
         "group_state": CLASSIC_STATES[group.state],
@@ -117,6 +129,24 @@ def _describe_held(group: ClassicGroup) -> Fields:
         "protocol_data": protocol,
         "members": members,
     }
+
+
+async def _hide_unreadable(session: Session, group: str, members: list[Fields]) -> None:
+    """Leaves only the topics that the user may read. What else the members' bytes hold may name topics too."""
+    hidden: set[str] = set()
+    checked: set[str] = set()
+    async for member in paced(members):
+        metadata, assignment = member["member_metadata"], member["member_assignment"]
+        run = partial(session.gateway.decoding.run, is_long=len(metadata) + len(assignment) > SHORT_BYTES)
+        topics = await run(partial(read_subscription, metadata)) or frozenset()
+        owned = await run(partial(read_assignment, assignment))
+        hidden |= await session.client.unreadable(group, (topics | owned.keys()) - checked)
+        checked.update(topics, owned)
+        if metadata:
+            member["member_metadata"] = await run(partial(encode_subscription, sorted(topics - hidden)))
+        if assignment:
+            shown = {name: numbers for name, numbers in owned.items() if name not in hidden}
+            member["member_assignment"] = await run(partial(encode_assignment, shown))
 
 
 async def consumer_group_describe(session: Session, request: Message) -> Fields:

@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import uuid
 from collections.abc import Callable
+from functools import partial
 from time import monotonic
 
 from zbroker.errors import UnknownGroup
 from zbroker.kafka.brokers import Broker
 from zbroker.kafka.classic_coordinator import HeldGroup
 from zbroker.kafka.classic_group import Join, Respond
-from zbroker.kafka.consumer_protocol import CONSUMER, read_subscription
+from zbroker.kafka.consumer_protocol import CONSUMER, SHORT_BYTES, read_subscription
 from zbroker.kafka.errors import NO_TRANSACTIONS, REFUSALS, Code, KafkaError, group_failure
 from zbroker.kafka.gateway import Session
+from zbroker.kafka.pacing import paced
 from zbroker.kafka.subscriptions import SESSION_TIMEOUT
 from zbroker.kafka.wire import Fields, Message
 from zbroker.protocol import messages
@@ -48,7 +50,7 @@ async def describe(session: Session, name: str) -> messages.DescribeGroupReply |
 
 async def find_coordinator(session: Session, request: Message) -> Fields:
     found = []
-    for key in dict.fromkeys(request.coordinator_keys if session.version >= 4 else [request.key]):
+    async for key in paced(dict.fromkeys(request.coordinator_keys if session.version >= 4 else [request.key])):
         try:
             found.append({"key": key, **(await _coordinator(session, request.key_type, key))._asdict()})
         except REFUSALS as error:
@@ -104,7 +106,7 @@ async def _answer(ask: Callable[[Respond], None]) -> Fields:
 async def join_group(session: Session, request: Message) -> Fields:
     classic = session.gateway.classic
     try:
-        join = _read_join(session, request)
+        join = await _read_join(session, request)
         await _check_right(session, group_name(request.group_id))
         held = await classic.acquire(request.group_id, session.client)
         classic.reserve(held, join.size)
@@ -118,7 +120,7 @@ async def join_group(session: Session, request: Message) -> Fields:
         return response
 
 
-def _read_join(session: Session, request: Message) -> Join:
+async def _read_join(session: Session, request: Message) -> Join:
     if request.session_timeout_ms not in SESSION_TIMEOUTS_MS:
         raise KafkaError(Code.INVALID_SESSION_TIMEOUT, "session.timeout.ms is from 1 second to 30 minutes")
     if (
@@ -126,12 +128,16 @@ def _read_join(session: Session, request: Message) -> Join:
         or len(request.protocols) > ASSIGNORS_MAX
     ):
         raise KafkaError(Code.INVALID_REQUEST, "group.instance.id is too long, or there are too many assignors")
-    is_consumer = request.protocol_type == CONSUMER and request.protocols
+    topics = None
+    if request.protocol_type == CONSUMER and request.protocols:
+        metadata = request.protocols[0].metadata
+        topics = await session.gateway.decoding.run(
+            partial(read_subscription, metadata), is_long=len(metadata) > SHORT_BYTES
+        )
     return Join(
         member_id=request.member_id, instance_id=request.group_instance_id, protocol_type=request.protocol_type,
         protocols={protocol.name: protocol.metadata for protocol in request.protocols},
-        topics=read_subscription(request.protocols[0].metadata) if is_consumer else None,
-        session_timeout=request.session_timeout_ms / 1000,
+        topics=topics, session_timeout=request.session_timeout_ms / 1000,
         rebalance_timeout=(request.rebalance_timeout_ms if session.version else request.session_timeout_ms) / 1000,
         client_id=session.client_id, host=session.host, version=session.version,
     )  # fmt: skip
@@ -170,7 +176,7 @@ async def leave_group(session: Session, request: Message) -> Fields:
     except REFUSALS as error:
         return group_failure(error)
     results = []
-    for member in (
+    async for member in paced(
         request.members if session.version >= 3 else [Message(member_id=request.member_id, group_instance_id=None)]
     ):
         try:
@@ -214,14 +220,14 @@ async def _native_heartbeat(session: Session, key: tuple[str, str, str], request
     if request.member_epoch == 0 and request.instance_id is not None:
         await _check_instance(session, beat, request.instance_id)
     found = session.gateway.subscriptions.update(key, request, monotonic())
-    beat.subscribed_topics = found.topics(session.client.topics)
+    beat.subscribed_topics = await found.topics(session.client.topics)
     beat.instance_id, beat.rack, beat.assignor = found.instance_id, found.rack, found.assignor
     beat.session_timeout = int(SESSION_TIMEOUT * 1000)
     # zbroker counts from its decision. The member needs one heartbeat to learn of that, and one to confirm.
     beat.rebalance_timeout = min(found.rebalance_timeout + 2 * HEARTBEAT_INTERVAL_MS, REBALANCE_TIMEOUT_MAX_MS)
     beat.client_id, beat.owned = session.client_id, found.owned
     if request.topic_partitions is not None:
-        beat.owned = [messages.TopicPartitions(**vars(topic)) for topic in request.topic_partitions]
+        beat.owned = [messages.TopicPartitions(**vars(topic)) async for topic in paced(request.topic_partitions)]
     return beat
 
 

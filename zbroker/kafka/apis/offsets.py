@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from time import monotonic
 
 from zbroker.client.network.request_size import LIST_BYTES_MAX
@@ -11,6 +11,7 @@ from zbroker.kafka.apis.membership import describe, group_name, held_group
 from zbroker.kafka.classic_coordinator import HeldGroup
 from zbroker.kafka.errors import CODES, REFUSALS, Code, KafkaError, group_failure
 from zbroker.kafka.gateway import Session
+from zbroker.kafka.pacing import paced
 from zbroker.kafka.wire import Fields, Message
 from zbroker.protocol.frames import encode
 from zbroker.protocol.messages import CommitOffsets, FetchOffsets, GroupOffset
@@ -27,8 +28,7 @@ async def offset_commit(session: Session, request: Message) -> Fields:
             topic=topic.name, partition=partition.partition_index, offset=max(-1, partition.committed_offset),
             metadata=partition.committed_metadata or "",
         )
-        for topic in request.topics
-        for partition in topic.partitions
+        async for topic, partition in _partitions_of(request)
     ]  # fmt: skip
     codes: Codes = {}
     member_id, epoch = request.member_id, request.generation_id_or_member_epoch
@@ -41,17 +41,17 @@ async def offset_commit(session: Session, request: Message) -> Fields:
             member.group.refuse_in("CompletingRebalance")
         await _commit(session, request.group_id, member, offsets, codes)
     except GroupNotEmpty:
-        return _respond(request, codes, Code.UNKNOWN_MEMBER_ID)
+        return await _respond(request, codes, Code.UNKNOWN_MEMBER_ID)
     except REFUSALS as error:
-        return _respond(request, codes, group_failure(error)["error_code"])
-    return _respond(request, codes)
+        return await _respond(request, codes, group_failure(error)["error_code"])
+    return await _respond(request, codes)
 
 
 async def _commit(
     session: Session, group: str, member: HeldGroup | tuple[str, int], offsets: list[GroupOffset], codes: Codes
 ) -> None:
     """Commits as the gateway that holds a group, or as a member with its epoch. Adds the results to `codes`."""
-    for offset in offsets:
+    async for offset in paced(offsets):
         if offset.partition < 0 or len(offset.topic) > NAME_MAX:
             codes[offset.topic, offset.partition] = Code.UNKNOWN_TOPIC_OR_PARTITION
         elif len(offset.metadata) > METADATA_MAX:
@@ -75,50 +75,64 @@ async def _commit(
             )
 
 
+def _partitions_of(request: Message) -> AsyncIterator[tuple[Message, Message]]:
+    return paced((topic, partition) for topic in request.topics for partition in topic.partitions)
+
+
 def _split(offsets: list[GroupOffset]) -> Iterator[list[GroupOffset]]:
     """Parts that each fit into a request."""
-    if len(encode(offsets)) > LIST_BYTES_MAX:
-        yield from _split(offsets[: len(offsets) // 2])
-        yield from _split(offsets[len(offsets) // 2 :])
-    elif offsets:
-        yield offsets
+    part: list[GroupOffset] = []
+    room = LIST_BYTES_MAX
+    for offset in offsets:
+        size = len(encode([offset]))
+        if part and size > room:
+            yield part
+            part, room = [], LIST_BYTES_MAX
+        part.append(offset)
+        room -= size
+    if part:
+        yield part
 
 
-def _respond(request: Message, codes: Codes, otherwise: Code = Code.NONE) -> Fields:
-    def partitions(topic: Message) -> list[Fields]:
-        numbers = (partition.partition_index for partition in topic.partitions)
+async def _respond(request: Message, codes: Codes, otherwise: Code = Code.NONE) -> Fields:
+    async def partitions(topic: Message) -> list[Fields]:
+        numbers = paced(partition.partition_index for partition in topic.partitions)
         return [
-            {"partition_index": number, "error_code": codes.get((topic.name, number), otherwise)} for number in numbers
+            {"partition_index": number, "error_code": codes.get((topic.name, number), otherwise)}
+            async for number in numbers
         ]
 
-    return {"topics": [{"name": topic.name, "partitions": partitions(topic)} for topic in request.topics]}
+    return {
+        "topics": [{"name": topic.name, "partitions": await partitions(topic)} async for topic in paced(request.topics)]
+    }
 
 
 async def offset_delete(session: Session, request: Message) -> Fields:
     offsets = [
         GroupOffset(topic=topic.name, partition=partition.partition_index)
-        for topic in request.topics
-        for partition in topic.partitions
+        async for topic, partition in _partitions_of(request)
     ]
     try:
         group = await describe(session, request.group_id)
         if group is None:
             raise KafkaError(Code.GROUP_ID_NOT_FOUND)
+        named = {topic.name for topic in request.topics}
         in_use = {name for member in group.members for name in member.subscribed_topics}
         held = await held_group(session, request.group_id) if group.gateway else None
-        for member in () if held is None else held.group.members.values():
+        async for member in paced([] if held is None else list(held.group.members.values())):
             if member.join.topics is None:
                 raise KafkaError(Code.NON_EMPTY_GROUP)
-            in_use |= member.join.topics
+            in_use |= member.join.topics & named
+        in_use -= await session.client.unreadable(request.group_id, in_use & named)  # the node refuses these
         codes = {
             (offset.topic, offset.partition): Code.GROUP_SUBSCRIBED_TO_TOPIC
-            for offset in offsets
+            async for offset in paced(offsets)
             if offset.topic in in_use
         }
         await _commit(session, request.group_id, held or ("", -1), offsets, codes)
     except REFUSALS as error:
         return group_failure(error)
-    return _respond(request, codes)
+    return await _respond(request, codes)
 
 
 async def offset_fetch(session: Session, request: Message) -> Fields:
@@ -126,7 +140,8 @@ async def offset_fetch(session: Session, request: Message) -> Fields:
         return await _committed(session, request)
     return {
         "groups": [
-            await _committed(session, group) for group in {asked.group_id: asked for asked in request.groups}.values()
+            await _committed(session, group)
+            async for group in paced({asked.group_id: asked for asked in request.groups}.values())
         ]
     }
 
@@ -140,7 +155,7 @@ async def _committed(session: Session, wanted: Message) -> Fields:
         code = group_failure(error)["error_code"]
     named = ((topic.name, number) for topic in wanted.topics or () for number in topic.partition_indexes)
     by_topic: dict[str, list[Fields]] = {}
-    for name, number in offsets if wanted.topics is None else dict.fromkeys(named):
+    async for name, number in paced(offsets if wanted.topics is None else dict.fromkeys(named)):
         found = offsets.get((name, number)) or GroupOffset()
         by_topic.setdefault(name, []).append(
             {

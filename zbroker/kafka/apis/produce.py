@@ -6,23 +6,26 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
+from typing import TypeVar
 
 from zbroker.errors import InvalidRecord, NotEnoughReplicas, ZBrokerError
 from zbroker.kafka import records
 from zbroker.kafka.client.cluster_client import Outcome
 from zbroker.kafka.errors import NO_TRANSACTIONS, REFUSALS, CloseConnection, Code, KafkaError, Refusal, failure
 from zbroker.kafka.gateway import Session
+from zbroker.kafka.pacing import paced
+from zbroker.kafka.records import SHORT_BYTES
 from zbroker.kafka.sequences import Writer
 from zbroker.kafka.wire import Fields, Message
 from zbroker.protocol import messages
 from zbroker.units import parse_size
 
 TIMEOUT_MIN_MS, TIMEOUT_MAX_MS = 1000, 30_000
-TURN = 0.005
-"""Seconds of transcoding after which other connections get their turn."""
 
 ACKS: dict[int, messages.Acks] = {-1: "all", 1: "leader", 0: "leader"}
 """The gateway waits for the leader even if the client does not: that slows a fast client down, and shows losses."""
+
+T = TypeVar("T")
 
 _parse_size = lru_cache(maxsize=64)(parse_size)
 
@@ -41,20 +44,18 @@ async def produce(session: Session, request: Message) -> Callable[[], Awaitable[
     """Sends the batches in order. The function that is returned waits for the response; the next request need not."""
     missing = [topic.name for topic in request.topic_data if topic.name not in session.client.topics]
     unknown = await session.client.look_up(missing) if missing else {}
-    appends, turn_ends = [], time.monotonic() + TURN
-    for topic in request.topic_data:
-        for partition in topic.partition_data:
-            appends.append(_Append(session, topic.name, partition))
-            await session.gateway.turns.run(partial(appends[-1].send, request, unknown))
-            if time.monotonic() > turn_ends:
-                await asyncio.sleep(0)
-                turn_ends = time.monotonic() + TURN
+    appends = []
+    async for name, partition in paced(
+        (topic.name, partition) for topic in request.topic_data for partition in topic.partition_data
+    ):
+        appends.append(_Append(session, name, partition))
+        await appends[-1].send(request, unknown)
     return partial(_respond, request.acks, appends)
 
 
 async def _respond(acks: int, appends: list[_Append]) -> Fields | None:
     by_topic: dict[str, list[Fields]] = {}
-    for append in appends:
+    async for append in paced(appends):
         result = await append.result()
         if not acks and result["error_code"]:  # as Kafka does: the client then asks for metadata
             raise CloseConnection(f"records with acks=0 for {append.name!r} are lost: {result.get('error_message')}")
@@ -79,7 +80,7 @@ class _Append:
         self._settings: dict[str, messages.SettingText] = {}
         self._sent: asyncio.Future[Outcome] | Fields = {}
 
-    def send(self, request: Message, unknown: dict[str, ZBrokerError]) -> None:
+    async def send(self, request: Message, unknown: dict[str, ZBrokerError]) -> None:
         client = self._session.client
         try:
             _check_request(request, self._session.version)
@@ -88,8 +89,10 @@ class _Append:
                 self._sequence = self._session.gateway.sequences.unwrap(self._writer(header), header.base_sequence)
             topic = client.find(self.name, unknown, self._number)
             self._settings = topic.settings
-            limit, wall = _parse_size(topic.settings["max_batch"]), time.time_ns() // 1_000_000
-            batch = records.from_kafka(self._data, header, sequence=self._sequence, limit=limit, wall=wall)
+            wall = time.time_ns() // 1_000_000
+            batch = await self._unpack(
+                partial(records.from_kafka, self._data, header, sequence=self._sequence, wall=wall)
+            )
         except REFUSALS as error:
             self._sent = self._failure(error)
             return
@@ -100,8 +103,19 @@ class _Append:
         )  # fmt: skip
         self._sent = client.send(message, (self.name, self._number), batch)
 
+    async def _unpack(self, work: Callable[..., T]) -> T:
+        """Does work on the records, up to the topic's `limit`. Only a try shows whether compressed ones are many."""
+        turns, limit = self._session.gateway.turns, _parse_size(self._settings["max_batch"])
+        if len(self._data) <= SHORT_BYTES:
+            try:
+                return await turns.run(partial(work, limit=min(limit, SHORT_BYTES)))
+            except KafkaError as error:
+                if error.code != Code.MESSAGE_TOO_LARGE:
+                    raise
+        return await turns.run(partial(work, limit=limit), is_long=True)
+
     async def result(self) -> Fields:
-        result = self._sent if isinstance(self._sent, dict) else self._result_of(await self._sent)
+        result = self._sent if isinstance(self._sent, dict) else await self._result_of(await self._sent)
         if self._header is not None and self._sequence >= 0:
             result["error_code"] = self._session.gateway.sequences.settle(
                 self._writer(self._header), self._sequence, self._header.record_count, result["error_code"],
@@ -114,8 +128,13 @@ class _Append:
     def _writer(self, header: records.KafkaHeader) -> Writer:
         return self._session.id, self.name[:255], self._number, header.producer_id, header.producer_epoch
 
-    def _result_of(self, outcome: Outcome) -> Fields:
+    async def _result_of(self, outcome: Outcome) -> Fields:
         reply, _ = outcome
+        if isinstance(reply, InvalidRecord) and not reply.outcome_unknown and self._header is not None:
+            indexes = await self._unpack(partial(records.without_keys, self._data, self._header))
+            sentence = "a record of a compacted topic needs a key"
+            errors = [{"batch_index": index, "batch_index_error_message": sentence} for index in indexes]
+            return self._failure(reply) | {"record_errors": errors}
         if isinstance(reply, ZBrokerError):
             return self._failure(reply)
         assert isinstance(reply, messages.ProduceReply)
@@ -137,11 +156,6 @@ class _Append:
             )
         elif error.outcome_unknown:
             result["error_code"] = Code.REQUEST_TIMED_OUT
-        elif isinstance(error, InvalidRecord) and self._header is not None:
-            result["record_errors"] = [
-                {"batch_index": index, "batch_index_error_message": "a record of a compacted topic needs a key"}
-                for index in records.without_keys(self._data, self._header, _parse_size(self._settings["max_batch"]))
-            ]
         return result | {"expected": error.details.get("expected")}
 
 

@@ -13,6 +13,7 @@ from zbroker.errors import ZBrokerError
 from zbroker.kafka.client.cluster_client import ClusterClient
 from zbroker.kafka.errors import REFUSALS, Code, KafkaError, failure
 from zbroker.kafka.gateway import Session
+from zbroker.kafka.pacing import paced
 from zbroker.kafka.topic_configs import CONFIGS, IGNORED, LIST, STRING, resolve, to_configs, to_settings
 from zbroker.kafka.wire import Fields, Message
 from zbroker.protocol import messages
@@ -83,13 +84,14 @@ async def _create(session: Session, wanted: Message, validate_only: bool) -> Fie
         _check_placement(session, wanted.assignments)
         counts = {"partitions": len(wanted.assignments), "replicas": len(wanted.assignments[0].broker_ids)}
     settings |= {setting: count for setting, count in counts.items() if count != -1}
-    if not validate_only:
-        topic = (await _change(client, messages.CreateTopic(name=name, settings=settings))).topic
-    elif name not in await client.look_up([name]):
-        raise KafkaError(Code.TOPIC_ALREADY_EXISTS, f"topic {name!r} exists")
-    else:
+    if validate_only:
+        await client.check_manage_right(name)
+        if name not in await client.look_up([name]):
+            raise KafkaError(Code.TOPIC_ALREADY_EXISTS, f"topic {name!r} exists")
         resolved = resolve(settings, client.topic_defaults, len(client.metadata.nodes))
         topic = messages.Topic(name=name, settings=resolved.to_strings())
+    else:
+        topic = (await _change(client, messages.CreateTopic(name=name, settings=settings))).topic
     return {
         "topic_id": topic.topic_id,
         "num_partitions": topic.settings["partitions"],
@@ -138,6 +140,8 @@ async def _alter(
     resolve(topic.settings | settings, {}, ANY_NODES)
     if settings and not validate_only:
         await _change(client, messages.AlterTopic(name=topic.name, topic_id=topic.topic_id, settings=settings))
+    else:
+        await client.check_manage_right(topic.name)
 
 
 async def delete_records(session: Session, request: Message) -> Fields:
@@ -148,7 +152,7 @@ async def delete_records(session: Session, request: Message) -> Fields:
     return {
         "topics": [
             {"name": topic.name, "partitions": [await one(topic.name, partition) for partition in topic.partitions]}
-            for topic in request.topics
+            async for topic in paced(request.topics)
         ]
     }
 
@@ -195,7 +199,7 @@ async def _describe(session: Session, resource: Message) -> Fields:
         configs = []  # what was changed for all brokers while they ran
     else:
         raise KafkaError(Code.INVALID_REQUEST, "only topics and this cluster's brokers have configs")
-    keys = resource.configuration_keys
+    keys = set(resource.configuration_keys or ())
     return {"configs": [config for config in configs if not keys or config["name"] in keys]}
 
 
@@ -251,9 +255,11 @@ async def incremental_alter_configs(session: Session, request: Message) -> Field
 async def alter_configs(session: Session, request: Message) -> Fields:
     """The older request: every config that it does not name goes back to its default."""
     resets = [Message(name=name, config_operation=DELETE) for name in CONFIGS]
-    for resource in request.resources:
+    async for resource in paced(request.resources):
         resource.configs = resets + [
-            Message(**vars(config), config_operation=SET) for config in resource.configs if config.value is not None
+            Message(**vars(config), config_operation=SET)
+            async for config in paced(resource.configs)
+            if config.value is not None
         ]
     return await incremental_alter_configs(session, request)
 
@@ -263,7 +269,7 @@ async def _alter_configs(session: Session, resource: Message, validate_only: boo
         raise KafkaError(Code.INVALID_REQUEST, "only topics' configs can be changed; a node's are in its file")
     topic = await session.client.topic(resource.resource_name)
     values, defaults = _values_and_defaults(session.client, topic)
-    configs = {config.name: _new_value(config, values, defaults) for config in resource.configs}
+    configs = {config.name: _new_value(config, values, defaults) async for config in paced(resource.configs)}
     await _alter(session.client, topic, _settings_for(session, topic.name, configs), validate_only)
 
 

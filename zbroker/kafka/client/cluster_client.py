@@ -9,6 +9,7 @@ from functools import partial
 from time import monotonic
 from typing import Any
 
+from zbroker.client.admin.right_probes import PROBE_PASSED, manage_probe, read_probes, refused_topics
 from zbroker.client.network.connection import Connection
 from zbroker.client.network.network_client import Body, ReplyOrError
 from zbroker.errors import (
@@ -22,9 +23,10 @@ from zbroker.errors import (
 )
 from zbroker.kafka.client.request_loop import Allowance, Call, Completed, Event, Partition, Pushed, RequestLoop
 from zbroker.kafka.client.tails import Tails
+from zbroker.kafka.pacing import paced
 from zbroker.protocol import messages
 from zbroker.security.keys import KeyFile
-from zbroker.topics import check_name
+from zbroker.topics import NAME_MAX, check_name
 from zbroker.units import Address
 
 TIMEOUT = 10.0
@@ -58,6 +60,8 @@ class ClusterClient:
         self._pending: set[asyncio.Future[Outcome]] = set()
         self._refreshing = asyncio.Lock()
         self._refreshed_at = 0.0
+        self._checking: asyncio.Task[None] | None = None
+        self._has_key = key is not None
         self._connection.start()
 
     @property
@@ -106,15 +110,42 @@ class ClusterClient:
                 await self.ask(messages.Metadata(), timeout=max(1.0, called_at + timeout - asked_at))
                 self._refreshed_at = asked_at
 
+    def check_for_changes(self) -> None:
+        """Asks a node whether the key and the metadata still hold. Nodes push nothing to a user who was removed."""
+        if self._checking is None or self._checking.done():
+            self._checking = asyncio.create_task(self._refresh_if_changed())
+
+    async def _refresh_if_changed(self) -> None:
+        with contextlib.suppress(ZBrokerError):  # a key that is refused ends the client
+            reply = await self.ask(messages.Metadata(topics=[]))
+            if reply.metadata_offset > self.metadata.metadata_offset:
+                await self.refresh()
+
+    async def check_manage_right(self, topic: str) -> None:
+        """Raises `Forbidden` if the user may not create or change a topic, or another `ZBrokerError`."""
+        if self._has_key:
+            with contextlib.suppress(*PROBE_PASSED):
+                await self.ask(manage_probe(topic))
+
+    async def unreadable(self, group: str, topics: Iterable[str]) -> set[str]:
+        """Those names that a user of a group may not read. Raises `ZBrokerError`."""
+        refused: set[str] = set()
+        if self._has_key:
+            names = set(topics)
+            refused = {name for name in names if not 0 < len(name) <= NAME_MAX or not name.isascii()}
+            for probe in read_probes(group, names - refused):
+                refused |= refused_topics(await self.ask(probe))
+        return refused
+
     async def look_up(self, names: Iterable[str]) -> dict[str, ZBrokerError]:
         """Asks for those topics that are not in `topics`. Returns the errors of the ones that stay unknown."""
         errors: dict[str, ZBrokerError] = {}
         missing = []
-        for name in dict.fromkeys(name for name in names if name not in self.topics):
+        async for name in paced(dict.fromkeys(name for name in names if name not in self.topics)):
             try:
                 missing.append(check_name(name))
             except InvalidTopic as error:
-                errors[name] = error
+                errors[name] = error.with_traceback(None)
         try:
             for at in range(0, len(missing), NAMES_PER_REQUEST):
                 reply = await self.ask(messages.Metadata(topics=missing[at : at + NAMES_PER_REQUEST]))

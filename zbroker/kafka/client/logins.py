@@ -57,11 +57,13 @@ class Logins:
             raise KafkaError(Code.SASL_AUTHENTICATION_FAILED, _REFUSED)
         return client
 
-    def close_unused(self, in_use: Collection[ClusterClient | None], now: float) -> None:
-        """Forgets the keys that nobody needs any more."""
+    def on_tick(self, in_use: Collection[ClusterClient | None], now: float) -> None:
+        """Forgets the keys that nobody needs any more, and has the others checked."""
         for public, client in list(self.clients.items()):
             if client.error is not None or (client not in in_use and now - client.used_at > UNUSED_MAX):
                 self.clients.pop(public).close()
+            elif client in in_use:
+                client.check_for_changes()
 
     def _known(self, pair: KeyPair) -> ClusterClient | None:
         client = self.clients.get(pair.public)

@@ -8,7 +8,7 @@ everything else is fetched from the node.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import msgspec
 
@@ -30,6 +30,11 @@ class _Batch(msgspec.Struct):
     data: Buffer
     is_transcoded: bool = False
 
+    def transcode(self, codec: int) -> None:
+        """Makes `data` Kafka's batch, once for all consumers. Raises `ZBrokerError`."""
+        if not self.is_transcoded:
+            self.data, self.is_transcoded = to_kafka(self.data, 0, self.header, codec), True
+
 
 class Tail:
     """The end of one partition. Each of `waiters` is called when it moves."""
@@ -50,18 +55,26 @@ class Tail:
             return None
         self.used_at = now
         found: list[Buffer] = []
+        for batch in self._from(offset, max_bytes):
+            try:
+                batch.transcode(codec)
+            except ZBrokerError:
+                return found or None
+            found.append(batch.data)
+        return found
+
+    def not_transcoded(self, offset: int, max_bytes: int) -> list[_Batch]:
+        """The batches that `read` would have to transcode. A caller who does that first can take turns with others."""
+        return [batch for batch in self._from(offset, max_bytes) if not batch.is_transcoded]
+
+    def _from(self, offset: int, max_bytes: int) -> Iterator[_Batch]:
+        first = offset
         while (batch := self.batches.get(offset)) is not None:
             max_bytes -= batch.header.uncompressed_size
-            if found and max_bytes < 0:
-                break
-            if not batch.is_transcoded:
-                try:
-                    batch.data, batch.is_transcoded = to_kafka(batch.data, 0, batch.header, codec), True
-                except ZBrokerError:
-                    return found or None
-            found.append(batch.data)
+            if offset > first and max_bytes < 0:
+                return
+            yield batch
             offset = batch.header.next_offset
-        return found
 
 
 class Tails:

@@ -1,0 +1,97 @@
+"""With keys, the gateway shows and allows what a node would, also from its own memory and in dry runs."""
+
+import pytest
+from gateway.kafka_clients import RawClient
+
+from zbroker import Admin
+from zbroker.errors import Forbidden
+from zbroker.kafka.consumer_protocol import encode_assignment, encode_subscription, read_assignment, read_subscription
+from zbroker.kafka.errors import Code
+from zbroker.security.keys import cluster_key
+from zbroker.testing.nodes import running_node, wait_for
+
+
+@pytest.fixture(scope="module")
+def shared_node(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("rights")
+    cluster_key(folder / "cluster.key").write()
+    with running_node(folder, key=folder / "cluster.key", kafka={}, topics={"fsync": "never"}) as node:
+        yield node
+
+
+@pytest.fixture
+def user(node, admin, name, tmp_path):
+    """Has the test's name, and may read its topic and use its group."""
+    admin.add_user(name, tmp_path / "user.key", read=name, group=name)
+    with RawClient(node.kafka, tmp_path / "user.key") as client:
+        yield client
+
+
+def test_a_classic_group_shows_only_topics_that_the_user_may_read(admin, raw, user, topic):
+    hidden = admin.create_topic(f"{topic}-hidden").name
+    admin.allow(topic, write=hidden)
+    join = {"group_id": topic, "session_timeout_ms": 300_000, "rebalance_timeout_ms": 300_000}
+    protocols = [{"name": "range", "metadata": encode_subscription([topic, hidden])}]
+    raw.send("JoinGroup", **join, member_id=raw.new_member_id(topic), protocol_type="consumer", protocols=protocols)
+    me, owned = raw.joined(topic), {topic: [0, 1], hidden: [0]}
+    raw.ask("SyncGroup", **me, assignments=[{"member_id": me["member_id"], "assignment": encode_assignment(owned)}])
+    for client, shown in ((raw, owned), (user, {topic: [0, 1]})):
+        (member,) = client.group(topic).members
+        assert (read_subscription(member.member_metadata), read_assignment(member.member_assignment)) == (
+            set(shown),
+            shown,
+        )
+    asked = [{"name": name, "partitions": [{}]} for name in (topic, hidden)]
+    found = user.ask("OffsetDelete", group_id=topic, topics=asked).topics
+    assert [answer.partitions[0].error_code for answer in found] == [
+        Code.GROUP_SUBSCRIBED_TO_TOPIC,
+        Code.TOPIC_AUTHORIZATION_FAILED,
+    ]
+
+
+def test_a_removed_user_is_closed_though_it_asks_only_what_the_gateway_knows(admin, topic, user):
+    def is_closed():
+        try:
+            user.ask("Metadata", topics=[{"name": topic}])
+        except (EOFError, ConnectionError):
+            return True
+
+    assert not is_closed()
+    admin.remove_user(topic)
+    assert wait_for(is_closed)
+
+
+def test_a_dry_reset_on_a_hidden_topic_is_forbidden_and_not_unknown(node, admin, topic, user, tmp_path):
+    hidden = admin.create_topic(f"{topic}-hidden").name
+    with Admin(node.servers, key=tmp_path / "user.key") as native, pytest.raises(Forbidden, match=f"--read {hidden}"):
+        native.reset_group(topic, "earliest", hidden, dry_run=True)
+
+
+def test_a_topic_is_hidden_once_its_right_is_taken(admin, topic, user):
+    def code():
+        return user.ask("Metadata", topics=[{"name": topic}]).topics[0].error_code
+
+    assert code() == 0
+    admin.deny(topic, read=topic)
+    assert wait_for(code) == Code.TOPIC_AUTHORIZATION_FAILED
+
+
+def test_a_dry_run_needs_the_right_of_the_real_change(admin, topic, user):
+    def codes():
+        new = [{"name": f"{topic}-new", "num_partitions": 1, "replication_factor": 1}]
+        resources = [
+            {"resource_type": 2, "resource_name": topic, "configs": [{"name": "retention.ms", "value": "3600000"}]}
+        ]
+        results = [
+            *user.ask("CreateTopics", topics=new, validate_only=True).topics,
+            *user.ask("CreatePartitions", topics=[{"name": topic, "count": 5}], validate_only=True).results,
+            *user.ask("AlterConfigs", resources=resources, validate_only=True).responses,
+            *user.ask("IncrementalAlterConfigs", resources=resources, validate_only=True).responses,
+        ]
+        return [result.error_code for result in results]
+
+    before = admin.topics()
+    assert codes() == [Code.TOPIC_AUTHORIZATION_FAILED] * 4
+    admin.allow(topic, manage=f"{topic}*")
+    assert codes() == [0] * 4
+    assert admin.topics() == before
