@@ -32,6 +32,8 @@ VARIABLE = "ZBROKER_KEY"
 FORMAT = 1
 """Of key files. The first ones did not say it."""
 FILE_SIZE_MAX = 1 << 16
+TOKENS_MAX = 200
+"""Of YAML. A key file has 20 to 50, and the scanner takes quadratic time for brackets."""
 
 
 class KeyPair:
@@ -201,15 +203,25 @@ def _parse(content: bytes, path: Path) -> KeyFile | None:
     import yaml
     import zmq
 
+    class Loader(yaml.SafeLoader):
+        tokens_left = TOKENS_MAX
+
+        def fetch_more_tokens(self) -> Any:
+            self.tokens_left -= 1
+            if self.tokens_left < 0:
+                raise ValueError
+            return super().fetch_more_tokens()
+
+        def fetch_alias(self) -> None:
+            raise ValueError  # a few lines of aliases can stand for gigabytes
+
     def pair_of(fields: Any) -> KeyPair:
         if not KEY.fullmatch(fields["secret"]) or (pair := KeyPair(fields["secret"])).public != fields["public"]:
             raise ValueError
         return pair
 
     try:
-        if any(isinstance(token, yaml.AliasToken) for token in yaml.scan(content, yaml.SafeLoader)):
-            return None  # a few lines of aliases can stand for gigabytes
-        fields = yaml.safe_load(content)
+        fields = yaml.load(content, Loader)
         if fields.get("format", 1) > FORMAT:
             raise ConfigError(
                 f"{path} has format {int(fields['format'])}, and this zbroker knows up to {FORMAT}; use the newer "
