@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 import msgspec
 
 from zbroker.client.admin.operations import VoterAction
 from zbroker.client.aio.producer import AsyncProducer
 from zbroker.console.client import CLIENT_ID, ConsoleClient
-from zbroker.console.forms import Encoding, to_bytes
+from zbroker.console.forms import STRUCTURE_BYTES_MAX, Encoding, to_bytes
 from zbroker.console.query import parse_number
 from zbroker.errors import InvalidRequest
 from zbroker.topics import check_name, parse_settings
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
+_Headers = Annotated[list[tuple[str, Encoding, str]], msgspec.Meta(max_length=1000)]
+_NO_HEADERS = msgspec.Raw(b"[]")
 
 
 class Action(msgspec.Struct, forbid_unknown_fields=True):
     """The body of a POST. `name` is the topic, the group or the node."""
+
+    BODY_BYTES_MAX: ClassVar[int] = STRUCTURE_BYTES_MAX
 
     name: Name
 
@@ -56,18 +60,30 @@ class DeleteTopic(Action):
 class Produce(Action):
     """Key and values are pairs of an encoding and a text."""
 
+    BODY_BYTES_MAX: ClassVar[int] = 8 << 20
+
     value: tuple[Encoding, str]
     key: tuple[Encoding, str] = ("null", "")
-    headers: list[tuple[str, Encoding, str]] = []
+    headers: msgspec.Raw = _NO_HEADERS
+    """Triples of a name, an encoding and a text. They are decoded once it is known that they are not millions."""
     partition: str = ""
 
     async def run(self, client: ConsoleClient) -> Any:
         key, value = to_bytes(self.key[1], self.key[0], "key"), to_bytes(self.value[1], self.value[0], "value")
-        headers = [(name, to_bytes(text, encoding, f"header {name}")) for name, encoding, text in self.headers]
+        headers = self._headers()
         partition = parse_number(self.partition, "partition") if self.partition else None
         options = {"key": client.key, "client_id": CLIENT_ID, "linger_ms": 0, "delivery_timeout": client.timeout}
         async with AsyncProducer(client.servers, **options) as producer:
             return await producer.send_and_wait(check_name(self.name), value, key, partition=partition, headers=headers)
+
+    def _headers(self) -> list[tuple[str, bytes | None]]:
+        if len(self.headers) > STRUCTURE_BYTES_MAX:
+            raise InvalidRequest(f"headers: the console takes {STRUCTURE_BYTES_MAX:,} bytes of them")
+        try:
+            typed = msgspec.json.decode(self.headers, type=_Headers)
+        except (msgspec.DecodeError, UnicodeError) as error:
+            raise InvalidRequest(f"the headers are malformed: {error}") from None
+        return [(name, to_bytes(text, encoding, f"header {name}")) for name, encoding, text in typed]
 
 
 class PlanReset(Action):
@@ -94,7 +110,9 @@ class PlanReset(Action):
 class ResetGroup(Action):
     """Takes only topics, partitions and offsets: "latest" would be another offset now than in the dry run."""
 
-    offsets: list[tuple[Name, str, str]]
+    BODY_BYTES_MAX: ClassVar[int] = 1 << 20
+
+    offsets: Annotated[list[tuple[Name, str, str]], msgspec.Meta(max_length=10_000)]
 
     async def run(self, client: ConsoleClient) -> Any:
         wanted = {

@@ -16,6 +16,7 @@ import contextlib
 import gzip
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from importlib.resources import files
 from time import monotonic
 from typing import Annotated, Any, Literal, TypeVar
@@ -52,7 +53,8 @@ T = TypeVar("T")
 Write = Callable[[bytes], Awaitable[None]]
 
 PROOF_HEADER = "x-zbroker-console"
-BODY_BYTES_MAX = 8 << 20
+PARAMETERS_MAX = 50
+COOKIE_BYTES_MAX = 32 << 10
 SIGN_IN_BYTES_MAX = 4 << 10
 INCOMPLETE = b"this export is incomplete: it was cut off here\n"
 """Behind a proxy that asks by HTTP/1.0, a cut connection looks like the file's end. This line is no JSON on purpose."""
@@ -152,6 +154,10 @@ class Console:
 
     def _why_refused(self, request: Request) -> str:
         headers = request.headers
+        if request.scope["query_string"].count(b"&") >= PARAMETERS_MAX:
+            return f"an address has at most {PARAMETERS_MAX} parameters"
+        if sum(map(len, headers.getlist("cookie"))) > COOKIE_BYTES_MAX:
+            return f"the browser has sent more than {COOKIE_BYTES_MAX:,} bytes of cookies; delete those of this host"
         host = headers.get("host", "")
         if not (is_this_machine(name := host_name(host)) or name in self._settings.hosts):
             return "the console does not know itself by this name; if it is its own, start it with --host NAME"
@@ -242,7 +248,7 @@ class Console:
         if at.download:
             name = f"{record.topic}-{record.partition}-{record.offset}-{at.download}.bin"
             return Response(record.key if at.download == "key" else record.value, headers=_attachment(name))
-        return _json(await asyncio.to_thread(forms.detail_of, record, whole=at.whole))
+        return _json(await reading.aside(partial(forms.detail_of, record, whole=at.whole)))
 
     async def _export(self, request: Request) -> Response:
         visit, query = self._visit(request), _parameters(request, Query)
@@ -260,7 +266,7 @@ class Console:
             raise HTTPException(404)
         if self._settings.read_only:
             raise Forbidden("this console was started with --read-only, and changes nothing")
-        action = await _body(request, kind, BODY_BYTES_MAX)
+        action = await _body(request, kind, kind.BODY_BYTES_MAX)
         async with self._clients.open(visit.key) as client:
             return _json(await action.run(client))
 

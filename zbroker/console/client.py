@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
+from functools import partial
+from typing import NamedTuple
 
 from zbroker.client.admin.operations import ask, find_topic
 from zbroker.client.aio.admin import AsyncAdmin
 from zbroker.client.network.network_client import Body
 from zbroker.client.records import NodeDescription, Record, TopicPartition
 from zbroker.console.search import Chunk
-from zbroker.errors import DataDamaged, InvalidRecord, NotReady, OffsetOutOfRange
+from zbroker.errors import DataDamaged, InvalidRecord, NotReady, OffsetOutOfRange, ZBrokerError
 from zbroker.protocol import messages
-from zbroker.protocol.batch import APPEND_TIME
-from zbroker.protocol.chunks import Batch, ChunkReader, offset_behind
+from zbroker.protocol.batch import APPEND_TIME, BatchHeader, PayloadRecord
+from zbroker.protocol.chunks import SLICE_BYTES, Batch, ChunkReader, offset_behind
 from zbroker.security.keys import KeyFile
 from zbroker.units import Address
 
@@ -22,7 +24,16 @@ CLIENT_ID = "zbroker-console"
 CLIENTS_MAX = 16
 """Pages and actions that one key may have at a time. Each has a thread and about 8 file descriptors for each node."""
 DECODED_BYTES_MAX = 4 << 20
-"""A fetch is decoded up to here, however well it was compressed. Other pages wait meanwhile."""
+"""A fetch is decoded up to about here, however well it was compressed. Other pages' records wait meanwhile."""
+ITEM_BYTES = 100
+"""What a record or a header counts as, beside its bytes."""
+
+
+class Fetched(NamedTuple):
+    """A fetch whose records are not decoded yet. A few bytes can hold a million, so `decode` is for a thread."""
+
+    has_offsets: bool
+    decode: Callable[[], Chunk]
 
 
 class ConsoleClient(AsyncAdmin):
@@ -46,7 +57,7 @@ class ConsoleClient(AsyncAdmin):
 
     async def fetch(
         self, topic: messages.Topic, partition: int, offset: int, size: int, *, wait: bool = False
-    ) -> Chunk:
+    ) -> Fetched:
         """About `size` bytes of records from an offset on. Steps over deleted and damaged offsets, and says so."""
         message = messages.Fetch(
             topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=offset, max_bytes=size,
@@ -61,43 +72,58 @@ class ConsoleClient(AsyncAdmin):
                     ask(message, messages.FetchReply, place, timeout=self.timeout, on_body=bodies.append)
                 )
                 batches = reader.take(bodies[0], reply.next_offset)
-            return _decode(place, batches, offset, reply)
         except (OffsetOutOfRange, DataDamaged, InvalidRecord) as error:
-            if (following := offset_behind(error, offset)) is None:
-                raise
-            why = "were deleted" if isinstance(error, OffsetOutOfRange) else "are damaged, and cannot be read"
-            return Chunk(
-                [], following, following, 0, f"partition {partition}: offsets {offset} to {following - 1} {why}"
-            )
+            gap = _gap(error, partition, offset)
+            return Fetched(True, lambda: gap)
+        return Fetched(reply.next_offset > offset, partial(_decode, place, batches, offset, reply))
+
+
+def _gap(error: ZBrokerError, partition: int, offset: int) -> Chunk:
+    """The offsets that an error names. Raises it if it names none."""
+    if (following := offset_behind(error, offset)) is None:
+        raise error
+    why = "were deleted" if isinstance(error, OffsetOutOfRange) else "are damaged, and cannot be read"
+    if isinstance(error, InvalidRecord):
+        why += f" ({error})"
+    return Chunk([], following, following, 0, f"partition {partition}: offsets {offset} to {following - 1} {why}")
 
 
 def _decode(place: TopicPartition, batches: list[Batch], offset: int, reply: messages.FetchReply) -> Chunk:
     records: list[Record] = []
-    size, end = 0, reply.next_offset
+    size = work = 0
     for batch in batches:
         header = batch.header
         if header.is_control:
             continue
-        if size > DECODED_BYTES_MAX:
-            end = header.base_offset
-            break
+        first = max(offset, header.base_offset)
         try:
-            records += _records(place, batch, offset)
-        except InvalidRecord:
-            if header.base_offset <= offset:
-                raise
-            end = header.base_offset  # the next fetch begins with this batch, and reports it
-            break
-        size += header.uncompressed_size
-    return Chunk(records, end, reply.high_watermark, size)
+            for offsets, rows in batch.slices(first):
+                if work > DECODED_BYTES_MAX and first > offset:
+                    return Chunk(records, first, reply.high_watermark, size)
+                records += _records(place, header, offsets, rows)
+                size += (weight := sum(map(_size_of, rows)))
+                work += max(weight, min(header.uncompressed_size, SLICE_BYTES))
+                first = offsets[-1] + 1 if offsets else first
+        except InvalidRecord as error:
+            if first == offset:
+                return _gap(error, place.partition, offset)
+            return Chunk(records, first, reply.high_watermark, size)  # the next fetch begins there, and reports it
+    return Chunk(records, reply.next_offset, reply.high_watermark, size)
 
 
-def _records(place: TopicPartition, batch: Batch, first: int) -> list[Record]:
-    (topic, partition), header = place, batch.header
-    base, stamp = header.base_timestamp, header.append_time if header.stamp_attributes & APPEND_TIME else None
+def _size_of(row: PayloadRecord) -> int:
+    size = ITEM_BYTES + len(row.key or b"") + len(row.value or b"")
+    return (
+        size + sum(ITEM_BYTES + len(name) + len(value or b"") for name, value in row.headers) if row.headers else size
+    )
+
+
+def _records(place: TopicPartition, header: BatchHeader, offsets: list[int], rows: list[PayloadRecord]) -> list[Record]:
+    (topic, partition), base = place, header.base_timestamp
+    stamp = header.append_time if header.stamp_attributes & APPEND_TIME else None
     return [
         Record(topic, partition, offset, stamp or base + row.timestamp_delta, row.key, row.value, row.headers)
-        for offset, row in zip(*batch.records(first), strict=True)
+        for offset, row in zip(offsets, rows, strict=True)
     ]
 
 

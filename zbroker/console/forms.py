@@ -8,8 +8,9 @@ from __future__ import annotations
 import codecs
 import json
 import re
-from collections.abc import Callable
-from typing import Any, Literal
+from collections.abc import Callable, Sized
+from itertools import accumulate
+from typing import Any, Literal, TypeVar
 
 import msgpack
 import msgspec
@@ -21,14 +22,21 @@ PREVIEW_BYTES = 4 << 10
 KEY_PREVIEW_BYTES = 256
 WHOLE_CHARACTERS = 1 << 20
 """The most that "show all" gives to a browser. A larger value is downloaded."""
-INDENT_BYTES_MAX = 32 << 10
-"""Larger values are not indented: deep nesting makes them hundreds of times as long."""
+INDENT_BYTES_MAX, INDENT_DEPTH_MAX = 32 << 10, 32
+"""Larger and deeper values are not indented: deep nesting makes them thousands of times as long."""
+ITEMS_MAX = 50_000
+"""MessagePack with more items is not shown as such: each of its bytes can become an object."""
+STRUCTURE_BYTES_MAX = 256 << 10
+"""Of typed JSON that becomes objects."""
 HEADERS_MAX = 100
 
 Encoding = Literal["text", "hex", "msgpack", "null"]
+T = TypeVar("T", bound=Sized)
 
 _BINARY = re.compile(r"[\x00-\x08\x0e-\x1a]")
 _INVISIBLE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u200b\u202a-\u202e\u2066-\u2069\ufeff]")
+_BRACKET_OR_STRING = re.compile(r'[][{}]|"(?:[^"\\]|\\.)*+"')
+_NESTING = {"[": 1, "{": 1, "]": -1, "}": -1}
 _NOT_THIS_FORM = (ValueError, TypeError, RecursionError, msgpack.UnpackException, msgspec.DecodeError)
 
 
@@ -70,7 +78,7 @@ def preview(data: bytes | None, limit: int) -> Shown | None:
     text = _attempt(lambda: codecs.getincrementaldecoder("utf-8")().decode(data[:limit], size <= limit))
     if text is not None and not _BINARY.search(text):
         return Shown("text", _visible(text), size, size > limit)
-    if 1 < size <= INDENT_BYTES_MAX and (text := _attempt(lambda: _from_msgpack(data, None))):
+    if 1 < size <= INDENT_BYTES_MAX and (text := _attempt(lambda: _from_msgpack(data, limit))):
         return Shown("MessagePack", _visible(text[:limit]), size, len(text) > limit)
     return Shown("hex", data[: limit // 3].hex(" "), size, size > limit // 3)
 
@@ -91,11 +99,11 @@ def all_forms(data: bytes | None, limit: int) -> list[Shown] | None:
     """Every form that some bytes have, the likeliest first, each up to `limit` characters."""
     if data is None:
         return None
-    indent = 2 if len(data) <= INDENT_BYTES_MAX else None
+    is_small = len(data) <= INDENT_BYTES_MAX
     texts = {
-        "JSON": _attempt(lambda: msgspec.json.format(data, indent=indent or 0).decode()),
+        "JSON": _attempt(lambda: _from_json(data, may_indent=is_small)),
         "text": _attempt(data.decode),
-        "MessagePack": _attempt(lambda: _from_msgpack(data, indent)),
+        "MessagePack": _attempt(lambda: _from_msgpack(data, limit, may_indent=is_small)),
         "hex": _hex_dump(data[: limit // 4]),
     }
     return [
@@ -107,6 +115,8 @@ def all_forms(data: bytes | None, limit: int) -> list[Shown] | None:
 
 def to_bytes(text: str, encoding: Encoding, what: str) -> bytes | None:
     """The bytes that somebody has typed. Raises `InvalidRequest`, whose sentence begins with `what`."""
+    if encoding == "msgpack" and len(text) > STRUCTURE_BYTES_MAX:
+        raise InvalidRequest(f"{what}: the console encodes at most {STRUCTURE_BYTES_MAX:,} characters of JSON")
     try:
         if encoding == "hex":
             return bytes.fromhex(text)
@@ -129,14 +139,48 @@ def _visible(text: str) -> str:
     return _INVISIBLE.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
-def _from_msgpack(data: bytes, indent: int | None) -> str:
+def _from_json(data: bytes, *, may_indent: bool) -> str:
+    text = msgspec.json.format(data, indent=0).decode()
+    return msgspec.json.format(text, indent=2) if may_indent and _is_shallow(text) else text
+
+
+def _from_msgpack(data: bytes, limit: int, *, may_indent: bool = False) -> str:
+    """Text of which the first `limit` characters are right."""
+    items = 0
+
+    def counted(container: T) -> T:
+        nonlocal items
+        items += len(container)
+        if items > ITEMS_MAX:
+            raise ValueError
+        return container
+
+    def as_text(other: object) -> str:
+        return repr(other[:limit] if isinstance(other, bytes) else other)
+
     # `unpackb` makes each array as long as it claims to be. This checks first that the items are there.
     msgspec.msgpack.decode(data, type=msgspec.Raw)
-    value = msgpack.unpackb(data, strict_map_key=False, use_list=False)
+    value = msgpack.unpackb(
+        data,
+        strict_map_key=False,
+        use_list=False,
+        list_hook=counted,
+        object_pairs_hook=lambda pairs: dict(counted(pairs)),
+        max_array_len=ITEMS_MAX,
+        max_map_len=ITEMS_MAX,
+    )
     try:
-        return json.dumps(value, indent=indent, ensure_ascii=False, default=repr)
+        text = json.dumps(value, ensure_ascii=False, default=as_text)
     except TypeError:  # keys that JSON cannot have
         return repr(value)
+    return (
+        json.dumps(value, indent=2, ensure_ascii=False, default=as_text) if may_indent and _is_shallow(text) else text
+    )
+
+
+def _is_shallow(json_text: str) -> bool:
+    steps = (_NESTING.get(token, 0) for token in _BRACKET_OR_STRING.findall(json_text))
+    return all(depth <= INDENT_DEPTH_MAX for depth in accumulate(steps))
 
 
 def _hex_dump(data: bytes) -> str:

@@ -12,6 +12,8 @@ from zbroker.client.records import Record
 from zbroker.console.forms import to_bytes
 from zbroker.errors import InvalidRequest, UnknownPartition
 
+POSITIONS_MAX = 4096
+
 Text = Annotated[str, msgspec.Meta(max_length=4096)]
 Positions = dict[int, int]
 """Offsets by partition."""
@@ -91,6 +93,8 @@ def parse_positions(text: str) -> Positions:
     >>> parse_positions(format_positions({0: 17, 3: 2**60 + 1}))
     {0: 17, 3: 1152921504606846977}
     """
+    if text.count("_") >= POSITIONS_MAX:
+        raise InvalidRequest(f"an address has at most {POSITIONS_MAX} positions, as a topic has partitions")
     pairs = [pair.partition("-") for pair in text.split("_") if pair]
     return {parse_number(number, "partition"): parse_number(offset, "offset") for number, _, offset in pairs}
 

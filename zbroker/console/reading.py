@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from time import monotonic
 from typing import Any, TypeVar
 
@@ -11,9 +13,9 @@ import msgspec
 
 from zbroker.client.record_json import record_to_json
 from zbroker.client.records import Record
-from zbroker.console.client import ConsoleClient
+from zbroker.console.client import ConsoleClient, Fetched
 from zbroker.console.query import Positions, Query, format_positions, parse_number, parse_positions
-from zbroker.console.search import FETCH_BYTES_MAX, FETCH_BYTES_MIN, Chunk, Scan, Search
+from zbroker.console.search import FETCH_BYTES_MAX, FETCH_BYTES_MIN, Scan, Search
 from zbroker.console.tail import Tail
 from zbroker.errors import DataDamaged, NotReady, OffsetOutOfRange
 from zbroker.protocol.messages import Topic
@@ -27,6 +29,14 @@ FETCHES_MAX = 8
 PROGRESS_S = 0.25
 GATHER_S = 0.1
 """How long before a tail's next update its partitions are fetched again."""
+
+
+_decoder = ThreadPoolExecutor(1, "zbroker-console-records")
+
+
+async def aside(work: Callable[[], T]) -> T:
+    """Does work on records beside the event loop. One piece at a time, so that only one is decoded in memory."""
+    return await asyncio.get_running_loop().run_in_executor(_decoder, work)
 
 
 async def together(coroutines: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
@@ -52,13 +62,13 @@ async def open_scans(client: ConsoleClient, topic: Topic, query: Query, partitio
     return await together(map(open_scan, partitions))
 
 
-async def _fetch_next(client: ConsoleClient, topic: Topic, partition: int, offset: int, size: int) -> Chunk:
+async def _fetch_next(client: ConsoleClient, topic: Topic, partition: int, offset: int, size: int) -> Fetched:
     """Fetches at an offset that is known to be committed. A new leader may not know that yet."""
     deadline = monotonic() + client.timeout
     while monotonic() < deadline:
-        chunk = await client.fetch(topic, partition, offset, size, wait=True)
-        if chunk.next_offset > offset:
-            return chunk
+        fetched = await client.fetch(topic, partition, offset, size, wait=True)
+        if fetched.has_offsets:
+            return fetched
     raise NotReady(f"the leader of partition {partition} does not serve offset {offset} yet")
 
 
@@ -66,11 +76,15 @@ async def read_page(client: ConsoleClient, topic: Topic, query: Query, scans: li
     """Sends a page of records, and now and then what there is of it so far."""
     search, report_at = Search(scans, backward=query.backward), monotonic() + PROGRESS_S
 
-    async def advance(scan: Scan) -> None:
-        chunk = await _fetch_next(client, topic, scan.partition, scan.offset, scan.fetch_bytes)
+    def take(scan: Scan, fetched: Fetched) -> str:
+        chunk = fetched.decode()
         scan.on_chunk(chunk, query.matching(chunk.records))
-        if chunk.problem:
-            await emit("note", chunk.problem)
+        return chunk.problem
+
+    async def advance(scan: Scan) -> None:
+        fetched = await _fetch_next(client, topic, scan.partition, scan.offset, scan.fetch_bytes)
+        if problem := await aside(partial(take, scan, fetched)):
+            await emit("note", problem)
 
     while unfinished := search.unfinished():
         if monotonic() >= report_at:
@@ -95,6 +109,8 @@ class TailReader:
         self._tail = Tail(positions)
         self._has_news = asyncio.Event()
         self._update_at = 0.0
+        self._lock = asyncio.Lock()
+        """Held while the tail is changed `aside`."""
 
     async def run(self) -> None:
         """Runs until it is cancelled."""
@@ -102,10 +118,11 @@ class TailReader:
 
     async def _send_updates(self) -> None:
         while await self._has_news.wait():
-            self._has_news.clear()
-            update = self._tail.take()
+            async with self._lock:
+                self._has_news.clear()
+                update, new_id = self._tail.take(), event_id(self._topic, self._tail.positions)
             self._update_at = monotonic() + update.pause
-            await self._emit("tail", update._asdict(), event_id(self._topic, self._tail.positions))
+            await self._emit("tail", update._asdict(), new_id)
             await asyncio.sleep(update.pause)
 
     async def _follow(self, number: int) -> None:
@@ -119,21 +136,33 @@ class TailReader:
         tail, query = self._tail, self._query
         size, end = FETCH_BYTES_MAX if query.filters else FETCH_BYTES_MIN, None
         while end is None or tail.positions[number] < end:
-            chunk = await self._client.fetch(self._topic, number, tail.positions[number], size, wait=True)
-            if chunk.problem:
-                await self._emit("note", chunk.problem)
-            if end is None:
-                end = chunk.high_watermark
-                if not query.filters and chunk.next_offset < end and tail.skip_to_end(number, end):
-                    continue
-            if chunk.next_offset > tail.positions[number]:
-                tail.on_chunk(number, chunk, query.matching(chunk.records))
+            fetched = await self._client.fetch(self._topic, number, tail.positions[number], size, wait=True)
+            if not fetched.has_offsets and end is None:
+                return
+            async with self._lock:
+                problem, high_watermark, is_new = await aside(
+                    partial(self._take, number, fetched, is_first=end is None)
+                )
+            end = high_watermark if end is None else end
+            if is_new:
                 self._has_news.set()
+            if problem:
+                await self._emit("note", problem)
+
+    def _take(self, number: int, fetched: Fetched, *, is_first: bool) -> tuple[str, int, bool]:
+        """Gives a fetch to the tail. Returns its problem, the high watermark, and whether the page has news."""
+        tail, query, chunk = self._tail, self._query, fetched.decode()
+        may_skip = is_first and not query.filters and chunk.next_offset < chunk.high_watermark
+        is_skipped = may_skip and tail.skip_to_end(number, chunk.high_watermark)
+        if is_new := not is_skipped and chunk.next_offset > tail.positions[number]:
+            tail.on_chunk(number, chunk, query.matching(chunk.records))
+        return chunk.problem, chunk.high_watermark, is_new
 
 
 async def read_one(client: ConsoleClient, name: str, partition: int, offset: int) -> Record:
     """The record at an offset. Raises `OffsetOutOfRange` if there is none."""
-    chunk = await client.fetch(await client.find(name), partition, offset, 1)
+    fetched = await client.fetch(await client.find(name), partition, offset, 1)
+    chunk = await aside(fetched.decode)
     if not chunk.records or chunk.records[0].offset != offset:
         raise OffsetOutOfRange(chunk.problem or f"partition {partition} has no record at offset {offset}")
     return chunk.records[0]
@@ -147,13 +176,17 @@ async def export(client: ConsoleClient, query: Query) -> AsyncIterator[bytes]:
     """
     query = msgspec.structs.replace(query, seek="oldest" if query.seek == "newest" else query.seek, before="", after="")
     topic, encode = await client.find(query.name), msgspec.json.Encoder().encode_lines
+
+    def to_lines(fetched: Fetched, end: int) -> tuple[bytes, int]:
+        chunk = fetched.decode()
+        if chunk.problem:
+            raise DataDamaged(chunk.problem)
+        wanted = [record_to_json(record) for record in query.matching(chunk.records) if record.offset < end]
+        return encode(wanted), chunk.next_offset
+
     for scan in await open_scans(client, topic, query, query.partitions(len(topic.partitions))):
         offset = scan.origin
         while offset < scan.end:
-            chunk = await _fetch_next(client, topic, scan.partition, offset, FETCH_BYTES_MAX)
-            if chunk.problem:
-                raise DataDamaged(chunk.problem)
-            yield encode(
-                [record_to_json(record) for record in query.matching(chunk.records) if record.offset < scan.end]
-            )
-            offset = chunk.next_offset
+            fetched = await _fetch_next(client, topic, scan.partition, offset, FETCH_BYTES_MAX)
+            lines, offset = await aside(partial(to_lines, fetched, scan.end))
+            yield lines

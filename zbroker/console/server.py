@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import math
 import os
 import socket
+import sys
 from collections.abc import Callable
 from time import monotonic
 
@@ -16,6 +18,7 @@ from zbroker.client.admin.admin import Admin
 from zbroker.console.access import Visits
 from zbroker.console.app import Console, ConsoleSettings
 from zbroker.console.client import CLIENT_ID, Clients
+from zbroker.console.connection import Connection
 from zbroker.errors import ConfigError, KeyRefused
 from zbroker.units import Address
 
@@ -23,6 +26,8 @@ REQUEST_HEAD_BYTES_MAX = 256 << 10
 """An address has an offset for each of up to 4096 partitions."""
 BACKLOG = 128
 STOP_S = 3
+SWITCH_INTERVAL_S = 0.001
+"""How long the thread that decodes records may keep the event loop waiting."""
 
 
 class _Server(uvicorn.Server):
@@ -58,7 +63,7 @@ def serve(
     address = _public_address(settings, listen, has_tls=bool(tls[0]))
     visits = Visits(lambda token: on_link(f"{address}#token={token}", False))
     config = uvicorn.Config(
-        Console(settings, _connect(settings), visits), http="h11", ws="none", lifespan="off",
+        Console(settings, _connect(settings), visits), http=Connection, ws="none", lifespan="off", loop="asyncio",
         log_config=None, log_level="error", access_log=False, server_header=False, proxy_headers=False,
         ssl_certfile=tls[0], ssl_keyfile=tls[1], timeout_graceful_shutdown=STOP_S,
         h11_max_incomplete_event_size=REQUEST_HEAD_BYTES_MAX,
@@ -69,6 +74,8 @@ def serve(
         config.load()
     except OSError as error:
         raise ConfigError(f"--tls-cert and --tls-key: expected a certificate and its key in PEM ({error})") from None
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    gc.freeze()  # a collection holds every thread up, and most of it would be spent on the modules
     with _listen(listen) as listener:
         on_link(address if settings.shared else f"{address}#token={visits.token}", True)
         _Server(config, visits, shared=settings.shared).run([listener])
