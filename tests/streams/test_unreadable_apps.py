@@ -9,7 +9,7 @@ from security.lab import Lab
 
 from zbroker import Producer
 from zbroker.cli.app import list_apps
-from zbroker.errors import Forbidden, InvalidApp
+from zbroker.errors import AppFailed, Forbidden, InvalidApp
 from zbroker.streams import AppAdmin
 from zbroker.streams.task import partition
 from zbroker.streams.task.progress import Progress, Skip
@@ -73,6 +73,16 @@ def test_the_command_lists_all_and_names_the_unreadable_app(lab, admin, monkeypa
     assert result.exit_code == 1
     assert {good, bad} <= set(result.output.splitlines())
     assert f"app {bad} cannot be read" in result.output
+
+
+def test_a_newer_registration_is_not_taken_for_damage_and_an_older_one_is_read(lab, admin):
+    fields = msgspec.json.decode(ENTRY)
+    newer = app_with(lab, (b"main", msgspec.json.encode({"format": fields.pop("format") + 1})))
+    older = app_with(lab, (b"main", msgspec.json.encode(fields)))
+    assert admin.describe_app(older).pipelines == ("main",)
+    with pytest.raises(AppFailed, match="format") as refused:
+        admin.describe_app(newer)
+    assert "app delete" not in str(refused.value)
 
 
 def test_a_malformed_commit_is_named_at_its_task(lab, admin):

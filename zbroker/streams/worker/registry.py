@@ -26,6 +26,7 @@ from zbroker.protocol import messages
 from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord, set_producer
 from zbroker.streams.task.commit_log import encode_records
 from zbroker.streams.task.partition import RemotePartition, describe
+from zbroker.streams.task.progress import FORMAT, StateFormat
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.task.task import Offsets, describe_change
 from zbroker.streams.topology import Pipeline, internal_topic
@@ -52,6 +53,7 @@ class PipelineEntry(msgspec.Struct):
     stages: dict[str, str]
     topics: dict[str, tuple[str, int]]
     starts: dict[str, dict[int, int]]
+    format: int = FORMAT
 
 
 def internal_topics(pipeline: Pipeline, partitions: Mapping[str, int], tasks: int | None) -> dict[str, dict[str, Any]]:
@@ -91,6 +93,7 @@ def read_registry(host: ClusterHost, app: str) -> dict[str, PipelineEntry]:
 
     Raises:
         UnknownTopic: the app has never run.
+        AppFailed: a newer version of zbroker has registered a pipeline.
         InvalidApp: the topic has something else than registrations, or too much.
     """
     latest: dict[bytes, bytes] = {}
@@ -111,6 +114,8 @@ def read_registry(host: ClusterHost, app: str) -> dict[str, PipelineEntry]:
 
     try:
         host.call(read)
+        for value in latest.values():
+            msgspec.json.decode(value, type=StateFormat).check(f"the registration of app {app}")
         return {key.decode(): msgspec.json.decode(value, type=PipelineEntry) for key, value in latest.items()}
     except (InvalidApp, InvalidRecord, *DECODE_ERRORS) as error:
         raise InvalidApp(
