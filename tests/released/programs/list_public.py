@@ -148,9 +148,17 @@ def list_http():
         say("metrics of a worker", worker.METRICS)
 
 
+def list_codes():
+    log = find("zbroker.node.monitoring.event_log", "zbroker.node.event_log", "zbroker.node.logs")
+    say("events of the log", getattr(log, "EVENTS", None) or log.SENTENCES)
+    if checks := find("zbroker.metadata.health.checks"):
+        say("findings", [check.code for check in (*checks.CLUSTER_CHECKS, *checks.NODE_CHECKS)])
+
+
 list_python()
 list_command("zbroker", cli)
 list_yaml()
 list_http()
+list_codes()
 sources = "".join(path.read_text() for path in PACKAGE.rglob("*.py"))
 say("variables", sorted(set(re.findall(r'"(ZBROKER_[A-Z_]+)"', sources))))

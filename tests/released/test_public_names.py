@@ -1,0 +1,54 @@
+"""Nothing disappears that a released commit has offered: names, arguments, flags, YAML keys, routes and metrics."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+from released.releases import COMMITS, FIRST, HERE
+
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
+
+REORDERED = ("zbroker.NodeDescription()", "zbroker.PartitionDescription()", "zbroker.UnhealthyPartition()")
+"""Results into whose middle the second release has put a field. Only its order can hold, and the names of both."""
+
+
+def parse(listing):
+    return {
+        thing: set(words.split()) for thing, _, words in (f"{line} ".partition(": ") for line in listing.splitlines())
+    }
+
+
+def lost(released, today):
+    return [
+        f"{thing}: {' '.join(sorted(words - today[thing]))}" if thing in today else thing
+        for thing, words in released.items()
+        if thing not in today or words - today[thing]
+    ]
+
+
+@pytest.fixture(scope="module")
+def today():
+    done = subprocess.run([sys.executable, HERE / "programs/list_public.py"], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    return parse(done.stdout)
+
+
+@pytest.mark.parametrize("commit", COMMITS)
+def test_everything_of_a_release_is_still_there(commit, today):
+    released = parse((HERE / f"data/public-{commit}.txt").read_text())
+    if commit == FIRST:
+        for thing in REORDERED:
+            released[thing] = {word for word in released[thing] if ":" not in word}
+        released["zbroker.AsyncProducer.send_many()"] -= {"**"}  # the options that it took have names now
+        released["zbroker.AsyncProducer.send_many()"] |= {"partition=", "timestamp=", "headers=", "on_delivery="}
+    assert lost(released, today) == []
+
+
+def test_a_loss_is_noticed(today):
+    released = parse(
+        "$ zbroker run: --gone\nzbroker.Gone:\nzbroker.Admin.delete_topic(): 1:name name\n$ zbroker topic:"
+    )
+    assert lost(released, today) == ["$ zbroker run: --gone", "zbroker.Gone", "zbroker.Admin.delete_topic(): 1:name"]
