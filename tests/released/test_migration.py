@@ -7,10 +7,11 @@ import shutil
 import tracemalloc
 from collections import Counter
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 from msgspec import msgpack
-from released.releases import FIRST
+from released.releases import FIRST, SECOND
 from released.stored import files_of, snapshot_of, unpack
 
 from zbroker.errors import DataFolderError, UnsupportedVersion
@@ -29,6 +30,7 @@ from zbroker.node.disk.migration import records
 from zbroker.node.disk.migration.segments import STAGED
 from zbroker.protocol import first_batch
 from zbroker.protocol.batch import encode_batch, stamp
+from zbroker.testing.nodes import NodeProcess, wait_for
 from zbroker.testing.simulator.disk import PowerLost, SimulatedDisk
 
 LOG = "topics/t/0"
@@ -118,6 +120,7 @@ def test_a_start_finishes_a_migration_that_ended_while_files_were_swapped(folder
         with pytest.raises(DataFolderError, match=r"migrating it failed .* no record is lost"):
             DataFolder(folder, "node1")
     assert json.loads((folder / "node.json").read_text())["format"] == 2, "the first release refuses it"
+    assert data_folder_info.summarize(folder, "node1") == "of the first release"
     events = []
     opened = DataFolder(folder, "node1", lambda event, **_: events.append(event))
     opened.close()
@@ -150,6 +153,42 @@ def test_a_folder_on_which_the_second_release_failed_to_start_is_migrated(folder
     cluster = (folder / "metadata/cluster").read_bytes()
     DataFolder(folder, "node1").close()
     assert (folder / "metadata/cluster-id").read_bytes() == cluster
+
+
+@pytest.mark.keyless("the first release had none")
+@pytest.mark.parametrize("was_killed", [False, True])
+def test_metadata_that_the_second_release_has_cut_are_refused(tmp_path, install, monkeypatch, was_killed):
+    def spawn(commit):
+        with monkeypatch.context() as patch:
+            for name, value in install(commit).variables.items():
+                patch.setenv(name, value)
+            return node.spawn()
+
+    def log_size():
+        return sum(path.stat().st_size for path in node.data.glob("metadata/*.log"))
+
+    node = NodeProcess(tmp_path)
+    settings = json.loads(node.config.read_text())
+    del settings["cluster"]["open"]
+    node.config.write_text(json.dumps(settings))
+    try:
+        spawn(FIRST).wait_until_serving().stop()
+        spawn(FIRST).wait_until_serving()
+        node.kill() if was_killed else node.stop()
+        whole = log_size()
+        spawn(SECOND)
+        wait_for(lambda: not node.running, 40, "the second release to give up")
+    finally:
+        node.kill()
+    assert (0 < log_size() < whole) == was_killed
+    if was_killed:
+        before = snapshot_of(node.data) | {Path("lock"): ANY}
+        with pytest.raises(DataFolderError, match=r"450fbdc. was started on it, .* remove .*/cluster-id"):
+            DataFolder(node.data, "node1")
+        assert snapshot_of(node.data) == before
+        (node.data / "metadata/cluster-id").unlink()
+    DataFolder(node.data, "node1").close()
+    assert json.loads((node.data / "node.json").read_text())["format"] == 2
 
 
 def test_topics_on_another_disk_stay_there_and_other_files_are_left_alone(folder, tmp_path):

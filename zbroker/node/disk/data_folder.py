@@ -137,7 +137,7 @@ class DataFolder:
             return Identity(FORMAT, node, secrets.token_hex(16))
         files = RealFiles(self.path)
         try:
-            if data_folder_info.is_of_first_release(self.path, known):
+            if not known.migrating and data_folder_info.is_of_first_release(self.path, known):
                 known = self._stage_migration(files, known, report)
             if known.migrating:
                 migration.swap(files)

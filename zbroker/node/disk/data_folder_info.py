@@ -13,13 +13,13 @@ import msgspec
 from zbroker._util.folder_check import describe_contents
 from zbroker.broker.partitions.partition import TOPICS_FOLDER
 from zbroker.errors import DataFolderError, ZBrokerError
-from zbroker.log import file_names
+from zbroker.log import checkpoint, durable_file, file_names
 from zbroker.metadata.bootstrap import FOLDER as METADATA_FOLDER
 from zbroker.metadata.bootstrap import NAME as CLUSTER_ID
 from zbroker.metadata.bootstrap import LoadClusterIdentity
 from zbroker.node.disk.disk_reserve import NAME as RESERVE
 from zbroker.node.disk.files import RealFiles
-from zbroker.protocol import first_batch
+from zbroker.protocol import batch
 from zbroker.version import written_by
 
 FORMAT = 2
@@ -106,18 +106,40 @@ def _check_format(folder: Path, found: _Format) -> None:
 
 
 def is_of_first_release(folder: Path, identity: Identity | None) -> bool:
-    """Whether the folder has to be migrated. The second release may have replaced `node.json` before it gave up."""
+    """Whether the folder has to be migrated, or its migration finished.
+
+    Raises:
+        DataFolderError: the second release has cut its metadata.
+    """
     if identity is None or identity.format != 1:
-        return False
+        return identity is not None and identity.migrating
+    if identity.starts is not None:
+        return True
+    # The second release replaces `node.json` before it gives up on such a folder.
     metadata = folder / METADATA_FOLDER
-    had_cluster = (metadata / FIRST_CLUSTER_ID).exists()
-    if not (metadata / CLUSTER_ID).exists():
-        return had_cluster or identity.starts is not None
-    for segment in sorted(metadata.glob(f"*{file_names.LOG}"))[:1] if had_cluster else ():
+    if not (metadata / FIRST_CLUSTER_ID).exists():
+        return False
+    for segment in sorted(metadata.glob(f"*{file_names.LOG}"))[:1]:
         with segment.open("rb") as file, contextlib.suppress(ZBrokerError):
-            head = file.read(first_batch.HEADER_SIZE)
-            return first_batch.header_intact(head, 0, first_batch.read_header(head))
-    return False
+            head = file.read(batch.HEADER_SIZE)
+            if batch.header_intact(head, 0, batch.read_header(head)):
+                return False
+    if (metadata / CLUSTER_ID).exists():
+        _check_metadata_is_whole(folder)
+    return True
+
+
+def _check_metadata_is_whole(folder: Path) -> None:
+    """If a log was not closed, the second release cuts it at its checkpoint, and saves that with one field less."""
+    with contextlib.closing(RealFiles(folder, descriptors=1)) as files:
+        body = durable_file.load(files, f"{METADATA_FOLDER}/{file_names.CHECKPOINT}", checkpoint.MAGIC)
+    if body is not None and len(msgspec.msgpack.decode(body)) == len(checkpoint.Checkpoint.__struct_fields__):
+        raise DataFolderError(
+            f"the data folder {folder} is of the first release (8316e9e), and the second (450fbdc) was started on it, "
+            "which cuts the metadata of a node that was killed. Put the folder back from a copy; or, if other voters "
+            "are whole, start this node on an empty folder. To go on with the metadata that are left, perhaps without "
+            f"some topics, remove {folder / METADATA_FOLDER / CLUSTER_ID}"
+        )
 
 
 def stays_open(folder: Path, node: str) -> bool:
