@@ -25,6 +25,9 @@ settings.load_profile("zbroker")
 
 check_transitions()
 
+# One test names this module as a plugin, and pytest would object if another had imported it before.
+pytest.register_assert_rewrite("zbroker.testing.pytest_plugin")
+
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # A shell has its background jobs ignore Ctrl-C, and so would every process that a test starts.
