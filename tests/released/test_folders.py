@@ -49,6 +49,33 @@ def test_a_folder_opens_whole_and_goes_on(tmp_path, commit, case):
 
 
 @pytest.mark.keyless("the first release had none")
+def test_a_node_that_was_left_on_the_first_release_is_named(tmp_path, install, monkeypatch):
+    cluster = ClusterProcesses(unpack(FIRST, "3-stopped", tmp_path), 3, session_timeout="5s")
+    first, second, left = cluster.nodes.values()
+    settings = json.loads(left.config.read_text())
+    del settings["cluster"]["open"]
+    left.config.write_text(json.dumps(settings))
+
+    def findings():
+        return [(finding.code, finding.subject) for finding in cluster.admin.cluster().findings]
+
+    try:
+        with monkeypatch.context() as patch:
+            for name, value in install(FIRST).variables.items():
+                patch.setenv(name, value)
+            left.spawn()
+        first.spawn()
+        wait_for(lambda: "node3 runs the first release" in first.said(), 40, "the reason in the log")
+        second.start(40)
+        wait_for(lambda: ("not_upgraded", "node3") in findings(), 40, "the finding")
+        left.stop()
+        left.start(40)
+        wait_for(lambda: ("not_upgraded", "node3") not in findings(), 40, "the finding to end")
+    finally:
+        cluster.close()
+
+
+@pytest.mark.keyless("the first release had none")
 def test_a_cluster_that_was_open_stays_open_and_says_so(tmp_path):
     cluster = ClusterProcesses(unpack(FIRST, "1-stopped", tmp_path), 1, session_timeout="5s")
     node = cluster.nodes["node1"]

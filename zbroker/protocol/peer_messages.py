@@ -504,6 +504,14 @@ def decode_envelope(frame: Frame) -> Envelope:
         raise MalformedMessage(f"a peer's envelope does not decode: {error}") from None
 
 
+def is_first_greeting(frame: Frame) -> bool:
+    """Whether a head is the handshake of the first release, with which today's nodes cannot talk."""
+    try:
+        return msgspec.msgpack.decode(frame, type=dict[str, msgspec.Raw]).get("op") == msgspec.Raw(encode("greeting"))
+    except DECODE_ERRORS:
+        return False
+
+
 def decode(frame: Frame) -> Peer:
     """Decodes the head of a message.
 

@@ -198,6 +198,9 @@ class PeerConnections:
             envelope = peer_messages.decode_envelope(frames[0])
             if envelope.version != peer_messages.PEER_VERSION:
                 return self._drop("other_version")
+            if not envelope.to and envelope.sender in self.by_name and peer_messages.is_first_greeting(frames[1]):
+                self.identity_conflicts.first_release[envelope.sender] = now
+                return self._drop("other_version")
             message = peer_messages.decode(frames[1])
         except (ZBrokerError, IndexError):
             return self._drop("malformed")

@@ -137,6 +137,7 @@ class HealthMonitor:
         }
         self.facts.topics = self._peers.topic_count
         self.facts.misdirected = {node: sorted(seekers) for node, seekers in conflicts.misdirected.items()}
+        self.facts.first_release = sorted(conflicts.first_release)
         self.facts.never_joined = {
             name: self._peer_transport.connection_problem(name)
             for name in self._settings.peers

@@ -91,6 +91,8 @@ class Readiness:
 
     def _connection_problem(self, node: str) -> str:
         """Why a node cannot be reached."""
+        if node in self._peers.identity_conflicts.first_release:
+            return "it runs the first release"
         of_peers = (finding for handshake in self._peers.handshakes.values() for finding in handshake.findings)
         for finding in (*self._peers.findings, *of_peers):
             if (finding.code, finding.subject) == (WRONG_ADDRESS, node):
@@ -143,6 +145,8 @@ class Readiness:
     def quorum_loss_advice(self) -> tuple[str, str]:
         """What to do if a majority of the voters does not answer, and the command if there is one."""
         settings = self._settings
+        if self._peers.identity_conflicts.first_release:
+            return "upgrade the other nodes too", ""
         if any(self._peer_transport.connection_problem(node).endswith(KEY_ADVICE) for node in settings.peers):
             return "give all nodes the same key file, and restart those that had another", ""
         if settings.node not in self._quorum.voter_set.reachable(()):

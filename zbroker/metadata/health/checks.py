@@ -34,6 +34,7 @@ from zbroker.metadata.health.node_checks import (
     never_there,
     no_keys,
     not_serving,
+    not_upgraded,
     two_of_one_name,
     wrong_address,
 )
@@ -84,6 +85,7 @@ NODE_CHECKS = (
     Check("limit_reached", True, "a limit of its system keeps a node from writing", limit_reached),
     Check("disk_stalled", True, "a node's disk does not answer", disk_stalled),
     Check("disk_filling", False, "a node's disk will be full at the present rate", disk_filling),
+    Check("not_upgraded", True, "a node still runs the first release", not_upgraded),
     Check("no_keys", False, "a node of the first release still lets everybody in", no_keys),
 )
 

@@ -44,6 +44,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         never_joined: nodes in this node's file that never joined the cluster, each with the result of connecting to its
             address.
         misdirected: nodes that other nodes look for at this node's address, each with those other nodes.
+        first_release: nodes that still run the first release.
         limit_reached: another system limit that keeps a log from being written; empty if there is none.
         disk_stalled: whether writes do not finish.
         disk_free: free bytes on the disk; None if that is not known.
@@ -60,6 +61,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     topics: int = -1
     never_joined: dict[str, str] = {}
     misdirected: dict[str, list[str]] = {}
+    first_release: list[str] = []
     limit_reached: str = ""
     disk_stalled: bool = False
     disk_free: int | None = None
@@ -98,6 +100,14 @@ def no_keys(facts: NodeFacts) -> Iterator[Problem]:
             f"{facts.node} lets everybody in, as it did before it was upgraded. Write 'open: true' beside the "
             "cluster's name to keep it so, or 'key: cluster.key' with a new key",
             "zbroker key new cluster.key",
+        )
+
+
+def not_upgraded(facts: NodeFacts) -> Iterator[Problem]:
+    """Nodes of the first release. They run, and count as down."""
+    for node in facts.first_release:
+        yield Problem(
+            node, f"{node} runs the first release of zbroker, which cannot talk to this one. Stop it, and upgrade it"
         )
 
 
