@@ -25,7 +25,7 @@ from zbroker.log import (
 from zbroker.log.storage import Completion, execute
 from zbroker.log.write_requests import Maintenance, Write
 from zbroker.protocol import batch as batches
-from zbroker.protocol.batch import decode_records
+from zbroker.protocol.compacted_batch import iter_records
 
 
 def settings(**changes: object) -> LogSettings:
@@ -325,7 +325,7 @@ def test_a_batch_that_claims_a_time_that_none_of_its_records_has_is_looked_into_
     world.append(1, timestamps=[500])
     world.run()
     decoded = []
-    monkeypatch.setattr(read_requests, "decode_records", lambda *args: decoded.append(args) or decode_records(*args))
+    monkeypatch.setattr(read_requests, "iter_records", lambda *args: decoded.append(args) or iter_records(*args))
     assert world.find(400).offset == 0
     assert len(decoded) == 1
 
