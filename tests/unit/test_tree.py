@@ -10,7 +10,8 @@ from support.tree import ROOT, files
 BYTES_MAX = 1_000_000
 BUILD_OUTPUT = re.compile(
     r"(^|/)(target|build|dist|node_modules|__pycache__|\.installed|\.tox|\.venv|[^/]+\.egg-info)/"
-    r"|\.(jar|class|pyc|o|a|so|dylib|dll|exe|whl|zip|tar|tgz|gz)$"
+    r"|\.(jar|class|pyc|o|a|so|dylib|dll|exe|whl)$"
+    r"|^(?!tests/released/).*\.(zip|tar|tgz|gz)$"  # there, archives hold what released commits have stored
 )
 FROM_AN_INDEX = re.compile(
     r"""\b(pip3?|pipx|uv tool) +install +(--?[\w-]+ +)*\\?["']?zbroker(?![\w/-])(?!(\[[\w,]*\])? ?@)"""
@@ -48,6 +49,8 @@ def test_no_page_or_message_installs_zbroker_from_an_index():
         ("examples/node/node_modules/zeromq/package.json", True),
         ("bench/peers/kafka-clients.jar", True),
         ("zbroker.egg-info/PKG-INFO", True),
+        ("zbroker-0.1.0.tar.gz", True),
+        ("tests/released/folder.tar.gz", False),
         ("zbroker/streams/builder.py", False),
         ("tests/gateway/connect/pom.xml", False),
     ],
