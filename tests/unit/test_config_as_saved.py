@@ -119,3 +119,7 @@ def test_an_error_quotes_only_a_part_of_a_long_value():
     with pytest.raises(ConfigError, match="unknown key") as caught:
         config.loads("x" * 1000 + ": 1")
     assert len(str(caught.value)) < 500
+
+
+def test_http_may_name_a_host(tmp_path):
+    assert load(tmp_path, "d\nhttp: node1.local:5554").http == ("node1.local", 5554)

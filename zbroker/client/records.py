@@ -114,7 +114,7 @@ class Finding(msgspec.Struct, frozen=True):
     """A problem of the cluster that an operator should solve."""
 
     code: str
-    """The kind of problem, such as `"node_down"`; `docs/operations.md` lists them."""
+    """The kind of problem, such as `"node_down"`; `docs/monitoring.md` lists them."""
     subject: str
     """The node or topic with the problem; empty if it concerns the whole cluster."""
     sentence: str

@@ -13,7 +13,7 @@ from __future__ import annotations
 import importlib.resources
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -181,7 +181,8 @@ def _config(root: YamlValue) -> Config:
     data, warning = paths.data_folder(fields["data"])
     config = Config(node=node, data=data, cluster=cluster, http_hosts=hosts, limits=limits, warning=warning)
     if "http" in fields:
-        config = msgspec.structs.replace(config, http=_listen_address(fields["http"], config, "127.0.0.1:5554"))
+        http = _listen_address(fields["http"], config, "127.0.0.1:5554", addresses.http_address_or_name)
+        config = msgspec.structs.replace(config, http=http)
     return msgspec.structs.replace(config, kafka=_kafka(fields["kafka"], config)) if "kafka" in fields else config
 
 
@@ -189,9 +190,11 @@ def _path(item: YamlValue, expected: str) -> Path:
     return paths.absolute(paths.file_path(item, expected))
 
 
-def _listen_address(item: YamlValue, config: Config, example: str) -> Address:
+def _listen_address(
+    item: YamlValue, config: Config, example: str, parse: Callable[[str], Address] = addresses.http_address
+) -> Address:
     """The address for HTTP or Kafka. Its port must not be one of the ports of a node on this machine."""
-    listen = item.parsed(addresses.http_address, f"HOST:PORT, such as {example}")
+    listen = item.parsed(parse, f"HOST:PORT, such as {example}")
     here = addresses.machine_of(config.this_node.address.host)
     for node in config.cluster.nodes:
         base = node.address.port

@@ -53,6 +53,12 @@ def http_address(text: str) -> Address:
     return Address("127.0.0.1" if host.lower() == "localhost" else listen_host(host), port)
 
 
+def http_address_or_name(text: str) -> Address:
+    """What to bind for HTTP. A host name is looked up when the port is bound."""
+    address = parse_address(text)
+    return http_address(text) if address.host.lower() == LOCALHOST else address
+
+
 def listen_host(text: str) -> str:
     host = parse_host(text)
     if _numeric(host) is None:
