@@ -1,5 +1,6 @@
 """A client's SUB against the limits of libzmq."""
 
+import socket
 import time
 
 import pytest
@@ -87,3 +88,24 @@ def test_what_was_queued_while_the_process_stood_still_is_never_read(pair, monke
     push(3)
     wait_for(lambda: len(subscriber.read()) > 1)
     assert subscriber.pushed == [1, 3]
+
+
+@pytest.mark.slow
+def test_a_node_sends_a_subscriber_no_pings(node):
+    """libzmq aborts a subscriber that finds one behind a full queue. It hides them, so this test speaks ZMTP itself."""
+    greeting = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(52, b"\0")
+    ready, subscribe = b"\x05READY\x0bSocket-Type\0\0\0\x03SUB", b"\x09SUBSCRIBE" + frames.CLUSTER_SUBJECT
+    steps = [
+        (greeting, b"NULL", 1),
+        (bytes([4, len(ready)]) + ready, b"READY", 1),
+        (bytes([4, len(subscribe)]) + subscribe, frames.CLUSTER_SUBJECT, 14),  # 7 s; the other port pings every 5 s
+    ]
+    heard = b""
+    with socket.create_connection(("127.0.0.1", node.port + 1), timeout=20) as connection:
+        for said, awaited, times in steps:
+            connection.sendall(said)
+            while heard.count(awaited) < times:
+                more = connection.recv(4096)
+                assert more, heard
+                heard += more
+    assert b"\x04PING" not in heard
