@@ -17,12 +17,11 @@ _EVENT = struct.Struct("=HI")
 _NOBLOCK = int(zmq.NOBLOCK)
 ACCEPTED, DISCONNECTED = int(zmq.EVENT_ACCEPTED), int(zmq.EVENT_DISCONNECTED)
 HANDSHAKE_ENDED = int(
-    zmq.EVENT_HANDSHAKE_SUCCEEDED
-    | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
-    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
-    | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+    zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_AUTH
 )
-_OTHER_MECHANISM = (int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL), int(zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH))
+PROTOCOL_ERROR = int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL)
+"""Not asked for with CURVE: if libzmq (4.3.5) reports a forged message, it leaves the connection open and stuck."""
+_OTHER_MECHANISM = (PROTOCOL_ERROR, int(zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH))
 
 
 class ConnectionCounter:
@@ -32,15 +31,17 @@ class ConnectionCounter:
     their connection, so a connection counts as of a wrong type if no handshake at all has ended while it was open.
 
     Attributes:
-        wrong_types: connections of such sockets, since its reader last reset it.
-        wrong_mechanisms: the same for those without CURVE where there are keys, or the other way round.
+        wrong_types: connections of such sockets, since its reader last reset it. With CURVE: those without it too.
+        wrong_mechanisms: the same for those that use CURVE where this socket does not.
     """
 
-    def __init__(self, socket: zmq.Socket[bytes], on_accepted: Callable[[int], None] = lambda _: None) -> None:
+    def __init__(
+        self, socket: zmq.Socket[bytes], on_accepted: Callable[[int], None] = lambda _: None, *, curve: bool = False
+    ) -> None:
         """`on_accepted` gets the descriptor of each new connection, from `count`."""
         self._on_accepted = on_accepted
         endpoint = f"inproc://connected-{uuid.uuid4().hex}"
-        socket.monitor(endpoint, ACCEPTED | DISCONNECTED | HANDSHAKE_ENDED)
+        socket.monitor(endpoint, ACCEPTED | DISCONNECTED | HANDSHAKE_ENDED | (0 if curve else PROTOCOL_ERROR))
         self._watched = socket
         self._socket = socket.context.socket(zmq.PAIR)
         self._socket.set(zmq.LINGER, 0)

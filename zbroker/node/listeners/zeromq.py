@@ -220,8 +220,9 @@ class ZmqListener:
             expected = "DEALER or REQ" if domain == REQUESTS else "SUB"
             peer, fault = f"a program at {address}", f"with a socket such as PUSH or PUB, where it takes {expected}"
         elif mechanisms:  # such a peer notices it too, and does not try again
-            plain = "without a key, as a plain PUSH or PUB does"
-            peer, fault = "a program", "with a key, and this cluster has none" if self._key is None else plain
+            peer, fault = "a program", "with a key, and this cluster has none"
+        elif types and self._key is not None:
+            peer, fault = "a program", "without this cluster's key, as a plain PUSH or PUB does"
         else:
             return {}
         return {"peer": peer, "fault": fault}
@@ -426,7 +427,7 @@ class ZmqListener:
             router.set(zmq.ROUTER_MANDATORY, 1)
             router.set(zmq.SNDHWM, REPLIES_MAX)
             ids = RoutingIds(router, self.zap)
-            counter = ConnectionCounter(router)
+            counter = ConnectionCounter(router, curve=self._key is not None)
             self._bind(router, self._server_sockets[0])
         except BaseException:
             if counter is not None:
@@ -441,7 +442,7 @@ class ZmqListener:
         try:
             subscriptions = Subscriptions(xpub, manual=self._key is not None)
             xpub.set(zmq.SNDHWM, PUSHES_MAX)
-            counter = ConnectionCounter(xpub, self._flood_guard.watch)
+            counter = ConnectionCounter(xpub, self._flood_guard.watch, curve=self._key is not None)
             self._bind(xpub, self._server_sockets[1])
         except BaseException:
             if counter is not None:
