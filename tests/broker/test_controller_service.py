@@ -36,7 +36,7 @@ class ControllerHarness:
         self.appointed: list[list[LeaderChanged]] = []
         settings = BrokerSettings(node="c", cluster_name="x", disk_id="disk-c", host="h", port=1, voters=("c",))
         self.service = ControllerService(
-            settings, cast("Any", self), cast("Any", SimpleNamespace(by_name={}, handshakes={})),
+            settings, cast("Any", self), cast("Any", SimpleNamespace(by_name={}, handshakes={}, feature_levels=dict)),
             identity=lambda: None, new_id=str, report=lambda *_, **__: None,
         )  # fmt: skip
         self.service.decisions = defaultdict(lambda: lambda *_: ())

@@ -235,7 +235,7 @@ class StreamWorkload:
         async def read() -> None:
             records = []
             for partition in await partitions_of(worker.reader, [topic]):
-                records += await partition.records(0, (await partition.offsets()).offset)
+                await partition.scan(0, (await partition.offsets()).offset, records.extend)
             done.append(records)
 
         worker.reader.spawn(read())
