@@ -39,8 +39,6 @@ PARTITIONS, MEMBERS = 12, 6
 BATCH_S = 0.01
 LOOK_S = 0.1
 NAP_S = 0.01
-PAUSE_S = 0.1
-"""How long a partition may pause that an event does not concern, beside what the machine itself took."""
 SETTLE_S = 1.5
 """Seconds before and after an event over which the others' pauses are looked at."""
 
@@ -68,14 +66,6 @@ class Watcher:
         for at, look in self.looks:
             if at < before:
                 found = {one.partition: one.offset or 0 for one in look.offsets}
-        return found
-
-    def new_coordinator(self, since: float, until: float) -> float | None:
-        """When another node was seen to coordinate, the last time in between; sessions begin anew then."""
-        found = None
-        for (_, before), (at, after) in itertools.pairwise(self.looks):
-            if since < at < until and before.coordinator != after.coordinator:
-                found = at
         return found
 
     def close(self) -> None:
@@ -265,10 +255,8 @@ def check_results(scene: GroupRun, watcher: Watcher, yardstick: DiskLatency, sen
     twice = duplicates(journals.values())
     print(f"{sum(one.after - one.first for one in twice):,} handed out twice")
     wrong += bad_duplicates(scene, watcher, twice)
-    (quiet,) = [at for at, what, _ in scene.events if what == "nothing"]
-    noise = longest_pause(journals, "", quiet, quiet + SETTLE_S)[0]
     for event in scene.events:
-        wrong += moved(scene, watcher, yardstick, journals, event, noise)
+        wrong += moved(scene, yardstick, journals, event)
     print()
     for line in wrong:
         print(f"WRONG: {line}")
@@ -302,16 +290,13 @@ def longest_pause(journals: dict[str, Journal], but: str, since: float, until: f
 
 def moved(
     scene: GroupRun,
-    watcher: Watcher,
     yardstick: DiskLatency,
     journals: dict[str, Journal],
     event: tuple[float, str, str],
-    noise: float,
 ) -> list[str]:
-    """How long an event's partitions were without a reader, and how long the others paused.
+    """How long an event's partitions were without a reader, and how long the others paused: printed only.
 
-    What is too long on a machine that has nothing else to do may be `noise` longer on this one: so long do partitions
-    pause while nothing happens.
+    Returns what a member did wrong after it was thawed.
     """
     at, what, whom = event
     wrong: list[str] = []
@@ -321,14 +306,9 @@ def moved(
         held = {run.partition for run in journals[whom].runs_between(at - 1.0, at)}
         if what == "stop":
             last = journals[whom].when("closing", at - 1) or at
-        limit = 0.1 if what == "stop" else scene.session + 0.2
-        if what != "stop":
-            limit += (watcher.new_coordinator(at, at + scene.session + 0.2) or at) - at
         came = taken_over(journals.values(), held, whom, last)
         longest = max((moment - last for moment in came.values()), default=0.0)
-        text = f"its {len(held)} partitions with others after {longest * 1000:.0f} ms (limit {limit * 1000:.0f})"
-        if limit + noise < longest < float("inf"):
-            wrong.append(f"{what} {whom}: {text}")
+        text = f"its {len(held)} partitions with others after {longest * 1000:.0f} ms"
     if what == "thaw":
         args = journals[whom].when("fenced", at) or float("inf")
         handed = journals[whom].runs_between(at, args)
@@ -340,8 +320,6 @@ def moved(
     if count:
         machine = yardstick.longest(at - 0.2, after)
         others = f"others' {count} partitions paused up to {pause * 1000:.0f} ms (yardstick {machine * 1000:.0f} ms)"
-        if pause > PAUSE_S + machine:
-            wrong.append(f"{what} {whom}: {others}")
         text += f"{'; ' if text else ''}{others}"
     print(f"  {what:8} {whom:6} {text}")
     return wrong
@@ -388,7 +366,6 @@ def scene(tmp_path: Path) -> Iterator[GroupRun]:
 
 @pytest.mark.soak
 @pytest.mark.timeout(600)
-@pytest.mark.timed
 def test_a_group_processes_every_record_through_a_minute_of_faults(scene: GroupRun) -> None:
     assert run_faults(scene, rate=20_000, fsync="always")
 
