@@ -94,7 +94,9 @@ def test_no_way_to_a_node_that_is_up_is_an_error_that_says_whose_address_it_is(
     lose(cluster, TOLD, 1.0 + UNREACHABLE_GRACE)
     assert cluster.node_addresses.unreachable_error(TOLD) is None, "without a controller nobody knows who is up"
     cluster.node_addresses.on_metadata("node1", 1.0 + UNREACHABLE_GRACE)
-    lose(cluster, TOLD, 1.0 + UNREACHABLE_GRACE)
+    assert cluster.node_addresses.unreachable_error(TOLD) is None, "it may have come back just now"
+    cluster.node_addresses.on_metadata("node1", 1.0 + 2 * UNREACHABLE_GRACE)
+    lose(cluster, TOLD, 1.0 + 2 * UNREACHABLE_GRACE)
     error = cluster.node_addresses.unreachable_error(TOLD)
     assert error is not None
     assert error.details == {"node": "node1", "address": "172.17.0.2:5550"}

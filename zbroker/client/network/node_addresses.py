@@ -78,6 +78,9 @@ class NodeAddresses:
         """Metadata have arrived. They only count if there is a controller, which knows the nodes that are down."""
         if controller is not None:
             self._described_at = now
+        for entry in self._nodes.values():
+            if entry.unreachable_since is not None and (controller is None or not entry.node.alive):
+                entry.unreachable_since = now  # it may have been down so far: its grace begins when it is back
 
     def address_of(self, advertised: Address) -> Address:
         """The address in use for the node with this advertised address."""
