@@ -345,7 +345,7 @@ def test_secrets_are_nowhere_but_in_key_files(lab: Lab, tmp_path: Path) -> None:
     file = lab.user(read="*")
     keys = [read_key(file), read_key(lab.key)]
     secrets, shown = [key.pair._secret for key in keys], [repr(keys), repr(lab.admin.users()), lab.node.said()]
-    (tmp_path / "cut.key").write_text(file.read_text().rstrip('"\n'))
+    (tmp_path / "cut.key").write_text(file.read_text().rpartition('"')[0])
     for mistake in (tmp_path / "cut.key", secrets[0].decode(), secrets[0], file.read_text()):
         with pytest.raises(ConfigError) as raised:
             Admin(key=mistake)
