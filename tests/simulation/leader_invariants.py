@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from zbroker.broker.cluster.controller_channel import READ_INDEX_MS
 from zbroker.broker.interfaces import RequestContext
 from zbroker.broker.partitions.partition import partition_folder
 from zbroker.errors import (
@@ -48,6 +49,8 @@ LOG_ERRORS = frozenset(
 )  # fmt: skip
 """Errors that say that a log lacks something."""
 
+CONTROLLER_WAIT_US = (READ_INDEX_MS - 1) * 1000
+
 
 class _PendingRequest(msgspec.Struct, frozen=True):
     """A request, as it arrived.
@@ -55,12 +58,14 @@ class _PendingRequest(msgspec.Struct, frozen=True):
     Attributes:
         end: all below it was committed by then.
         epoch: the newest epoch in which a leader had told what is committed.
+        clock: of its node, in µs.
     """
 
     folder: str
     request: Fetch | ListOffsets | Produce | DeleteRecords
     end: int
     epoch: int
+    clock: int
 
 
 class LeaderObserver(Observer):
@@ -95,7 +100,7 @@ class LeaderObserver(Observer):
             ledger = self._ledger(folder)
             epoch = max((epoch for _, _, epoch in ledger.exposed), default=-1)
             key = (process.name, process.incarnation, route, request.id)
-            self._asked[key] = _PendingRequest(folder, request, ledger.end, epoch)
+            self._asked[key] = _PendingRequest(folder, request, ledger.end, epoch, process.clock)
 
     def on_reply(self, process: Any, to: RequestContext, message: Reply, body: Any) -> None:
         """See `Observer`."""
@@ -107,6 +112,8 @@ class LeaderObserver(Observer):
             return
         self.checks["leader-answers answers"] += 1
         leader = self._leader_at(process, asked.folder)
+        if leader is not None and leader.elr and process.clock - asked.clock >= CONTROLLER_WAIT_US:
+            return  # only a controller could have told it, and none has answered
         if leader is None or leader.epoch < asked.epoch:
             raise InvariantViolated(
                 f"leader-answers: {process.name} answers {asked.request!r} with {message!r}, and another node had led "

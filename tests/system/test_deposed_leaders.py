@@ -198,3 +198,41 @@ def test_damage_is_told_by_a_leader_that_nobody_can_replace_alone() -> None:
     assert answers[0].code == "not_ready"
     assert scenario.values() == [sent.value]
     assert scenario.leader is not leader
+
+
+# A leader that is alone in its ISR ---
+
+
+def left_alone() -> tuple[Scenario, Machine, Machine]:
+    """A leader, and its only follower, which was killed and is eligible to lead."""
+    scenario = Scenario(nodes=5, replicas=2, min_insync=2)
+    scenario.takes()
+    leader, (follower,) = scenario.leader, scenario.followers
+    follower.kill()
+    scenario.cluster.run_until(lambda: follower.name in scenario.state.elr, 10, "an eligible replica")
+    scenario.cluster.run(0.5)
+    return scenario, leader, follower
+
+
+def test_a_leader_alone_in_its_isr_asks_the_controller_whether_an_eligible_replica_leads() -> None:
+    scenario, old, follower = left_alone()
+    old.freeze()
+    follower.start()
+    scenario.another_leads(old)
+    answers = scenario.ask(old.name, ListOffsets(topic_id=scenario.topic_id))
+    scenario.cut_off(old)
+    old.thaw()
+    scenario.cluster.run(0.2)
+    scenario.cluster.heal()
+    scenario.cluster.run_until(lambda: answers, 10, "an answer")
+    assert answers[0].code == "not_leader"
+
+
+def test_the_last_node_that_is_left_still_says_where_its_log_ends() -> None:
+    scenario, leader, _ = left_alone()
+    for machine in scenario.cluster.up:
+        if machine is not leader:
+            machine.kill()
+    answers = scenario.ask(leader.name, ListOffsets(topic_id=scenario.topic_id, at="latest"))
+    scenario.cluster.run_until(lambda: answers, 3, "an answer")
+    assert answers[0].offset == 1

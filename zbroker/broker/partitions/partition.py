@@ -27,6 +27,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Literal, Protocol
 
+from zbroker.broker.cluster.controller_channel import READ_INDEX_MS
 from zbroker.broker.interfaces import ClientTransport, ReportEvent, Respond
 from zbroker.broker.linearizable_reads import CONFIRM_TIMEOUT_MS, LinearizableReads, OnConfirmed
 from zbroker.broker.partitions.ingest_meter import IngestMeter
@@ -170,16 +171,19 @@ class Partition:
         cluster_clock: ClusterClock,
         clock: Callable[[], int],
         on_woken: Callable[[Partition], None],
+        when_caught_up: Callable[[OnConfirmed, int], None],
     ) -> None:
         """
         Args:
             on_woken: told when the partition was at rest and is so no more.
+            when_caught_up: see `ControllerChannel`.
         """
         self.topic_id = topic_id
         self.topic = topic
         self.number = number
         self.name = f"partition {number} of topic {topic!r}"
         self.cluster_clock = cluster_clock
+        self._when_caught_up = when_caught_up
         self.clock = clock
         self.watermarks = WatermarkHistory()
         self.settings = settings
@@ -377,13 +381,27 @@ class Partition:
     def when_leadership_confirmed(self, on_confirmed: OnConfirmed, timeout: int = CONFIRM_TIMEOUT_MS) -> None:
         """Calls `on_confirmed` once it is known whether this node leads the partition, later than now.
 
+        An eligible replica outside the ISR may have been elected too, and only the controller knows. If there is none
+        to ask, the node answers all the same: the last node that is left of a cluster can still be read.
+
         Args:
             timeout: ms after which it is told that this cannot be known.
         """
-        if self.leader is None:
+        leader = self.leader
+        if leader is None:
             on_confirmed(self.not_leader_error())
-        else:
-            self._linearizable_reads.add(self.leader, on_confirmed, self.now, timeout)
+            return
+
+        def on_caught_up(_: ZBrokerError | None) -> None:
+            on_confirmed(None if self.leader is leader else self.not_leader_error())
+
+        def on_isr_confirmed(error: ZBrokerError | None) -> None:
+            if error is None and leader.elr and timeout > READ_INDEX_MS:
+                self._when_caught_up(on_caught_up, self.now)
+            else:
+                on_confirmed(error)
+
+        self._linearizable_reads.add(leader, on_isr_confirmed, self.now, timeout)
 
     def respond_as_leader(self, respond: Respond, answer: Callable[[], None], *, is_done: bool = False) -> None:
         """Calls `answer` once it is known that this node leads, or refuses the request.

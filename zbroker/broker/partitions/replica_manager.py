@@ -77,6 +77,7 @@ class ReplicaManager:
         """
         self.partitions: dict[str, dict[int, Partition]] = {}
         self.retries = ChangedPartitions()
+        self._controller_channel = controller_channel
         self._postponed = ChangedPartitions()
         """Those that are tried again once another partition has changed."""
         self.leaderless: dict[Partition, None] = {}
@@ -191,6 +192,7 @@ class ReplicaManager:
             storage=self._storage, transport=self._transport, send=send, answer=send,
             catch_up_throttles=self._catch_up_throttle, report=self._report, memory_quota=self.memory_quota,
             cluster_clock=self._quorum.cluster_clock, clock=self._clock, on_woken=self._scheduler.wake,
+            when_caught_up=self._controller_channel.when_caught_up,
         )  # fmt: skip
         if topic.name == GROUPS_TOPIC:
             self._attach(partition)
