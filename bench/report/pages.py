@@ -159,7 +159,9 @@ def agreement(results: Results, repeat: Results) -> str:
     text = f"The same command on the same commit gave {len(pairs) - len(outside)} of {len(pairs)} medians within the "
     text += "spread above. "
     text += f"Who is ahead changed in: {'; '.join(turned)}." if turned else "No win became a loss, and no loss a win."
-    return text + (f" These lay outside, so far from the median above:\n\n{''.join(outside)}" if outside else "\n")
+    return text + (
+        f" These lay outside it, and differed from the median above by:\n\n{''.join(outside)}" if outside else "\n"
+    )
 
 
 WRITERS: dict[str, Callable[[Results], str]] = {
