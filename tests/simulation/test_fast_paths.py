@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from simulation.run import simulate
 
+from zbroker.client.consumer import fast_path
 from zbroker.client.consumer.fetch_collector import FetchCollector
 from zbroker.client.consumer.fetcher import Fetcher
 from zbroker.client.consumer.partition_fetcher import PartitionFetcher
@@ -84,9 +85,9 @@ class Recording:
         self._wrap(DirectSender, "send", self._fast_path)
         self._wrap(ProducerLoop, "_is_calm", self._fast_path)
         self._wrap(PartitionFetcher, "take_next_batch", self._fast_path)
-        self._wrap(FetchCollector, "_collect_only_batch", self._fast_path)
+        self._wrap(fast_path, "collect_only_batch", self._fast_path)
 
-    def _wrap(self, owner: type, name: str, around: Callable[..., Any]) -> None:
+    def _wrap(self, owner: object, name: str, around: Callable[..., Any]) -> None:
         real = getattr(owner, name)
         self._patch.setattr(owner, name, lambda *args: around(real, *args))
 
@@ -178,7 +179,7 @@ def compare(seed: int, profile: str, nodes: int | None = None, seconds: float | 
 @pytest.mark.parametrize(("nodes", "of_the_leader"), [(1, "commit_ahead"), (3, "send_ahead")])
 def test_fast_and_usual_paths_agree(nodes: int, of_the_leader: str) -> None:
     taken = compare(0, "dark", nodes, seconds=3)
-    assert taken.keys() >= {"write_now", of_the_leader, "send", "_is_calm", "take_next_batch", "_collect_only_batch"}
+    assert taken.keys() >= {"write_now", of_the_leader, "send", "_is_calm", "take_next_batch", "collect_only_batch"}
 
 
 @pytest.mark.soak

@@ -30,6 +30,7 @@ from typing import Literal, Protocol
 from zbroker.broker.cluster.controller_channel import READ_INDEX_MS
 from zbroker.broker.interfaces import ClientTransport, ReportEvent, Respond
 from zbroker.broker.linearizable_reads import CONFIRM_TIMEOUT_MS, LinearizableReads, OnConfirmed
+from zbroker.broker.partitions import fast_path
 from zbroker.broker.partitions.ingest_meter import IngestMeter
 from zbroker.broker.partitions.log_reporter import LogReporter
 from zbroker.broker.partitions.purgatory import FetchPurgatory, ProducePurgatory
@@ -450,17 +451,8 @@ class Partition:
         return header
 
     def append_stamped(self, batch: bytearray | memoryview, header: BatchHeader, *, write_now: bool = False) -> None:
-        """Appends a stamped batch, and counts it. Followers and subscribers get it before the log's bookkeeping."""
-        leader = self.replica.leader
-        assert leader is not None
-        if leader.followers:
-            leader.send_ahead(batch, header)
-        is_written = write_now and self.log.write_ahead(batch, header)
-        if is_written and leader.commit_ahead(header):
-            self.publisher.publish(self.replica, (batch,))
-            self.log.append(batch, header, is_written=True)
-        else:
-            leader.append(batch, header, is_written=is_written)
+        """Appends a stamped batch, and counts it."""
+        if not fast_path.append(self.replica, self.publisher, batch, header, write_now):
             self._count_uncommitted(len(batch))
         self.ingest_meter.records += header.span
         self.ingest_meter.size += len(batch)

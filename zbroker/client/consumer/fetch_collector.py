@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import islice
-from typing import Any, NoReturn
+from typing import NoReturn
 
+from zbroker.client.consumer import fast_path
+from zbroker.client.consumer.batch_decoder import decode_batch
 from zbroker.client.consumer.fetch_merger import BatchSlice
 from zbroker.client.consumer.offset_committer import OffsetAndEpoch
 from zbroker.client.consumer.prefetch_buffer import CompletedFetch, PrefetchBuffer
@@ -17,7 +19,6 @@ from zbroker.client.consumer.subscription import BatchInHand, SubscriptionState
 from zbroker.client.records import Record, TopicPartition
 from zbroker.client.serializers import Deserializer, deserializer
 from zbroker.errors import Diverged, OffsetOutOfRange, SerializationError, ZBrokerError, clone_error
-from zbroker.protocol.batch import APPEND_TIME, decode_payload_records
 
 MAX_UNPACKED_BYTES = 8 << 20
 """Bytes, decompressed, after which a call unpacks no further batch: records may take a thousand times what their topic
@@ -82,13 +83,17 @@ class FetchCollector:
 
         Raises an error that is at the front of the buffer.
         """
-        if self._subscription.batch is None and len(self._buffer.ready) <= 1:
-            whole = self._collect_only_batch(max_records) if self._buffer.ready else []
+        subscription, ready = self._subscription, self._buffer.ready
+        if subscription.batch is None and not ready:
+            return []
+        if subscription.batch is None and len(ready) == 1 and not (self._value_of or self._key_of):
+            whole = fast_path.collect_only_batch(ready[0], subscription, max_records, self._clock)
             if whole is not None:
+                self._remove_first()
                 return whole
         found: list[Record] = []
         self._unpacked_bytes = 0
-        batch = self._subscription.rest_in_hand(self._clock())
+        batch = subscription.rest_in_hand(self._clock())
         if batch is not None:
             found += islice(batch.cursor, max_records)
         try:
@@ -101,23 +106,6 @@ class FetchCollector:
                 raise
             # The next call raises it again: its cause is still at the front of the buffer.
         return found
-
-    def _collect_only_batch(self, max_records: int) -> list[Record] | None:
-        """The fast path of `collect`: one batch waits, and all of it fits. If it returns None, nothing has changed."""
-        fetch = self._buffer.ready[0]
-        part = fetch.batch
-        if part is None or part.header.span >= max_records or self._value_of or self._key_of:
-            return None
-        try:
-            records = _decode_batch(fetch, part)
-        except ZBrokerError:
-            return None
-        end = OffsetAndEpoch(fetch.position, part.header.leader_epoch)
-        subscription = self._subscription
-        if records and subscription.hand_out_whole(fetch.tp, fetch.fetched_for, records[0].offset, end, self._clock()):
-            self._remove_first()
-            return records
-        return None
 
     def next_batch(self) -> BatchInHand | None:
         """The batch that an iteration goes on with; None while there is none."""
@@ -229,7 +217,7 @@ class FetchCollector:
         """
         first = batch.first_offset
         try:
-            records = _decode_batch(fetch, batch)
+            records = decode_batch(fetch, batch)
             if self._value_of is None and self._key_of is None:
                 return records
             found = self._deserialize(records)
@@ -267,42 +255,3 @@ class FetchCollector:
                 ) from problem  # fmt: skip
             found.append(Record(topic, partition, offset, record.timestamp, key, value, record.headers))
         return found
-
-
-def _decode_batch(fetch: CompletedFetch, batch: BatchSlice) -> list[Record]:
-    """The records of a batch that count: from its first offset that does to the position behind it."""
-    header = batch.header
-    topic, partition = fetch.tp
-    base = header.base_offset
-    try:
-        rows: list[Any] = decode_payload_records(batch.data, batch.byte_offset, header)
-    except ZBrokerError as error:
-        error.details.update(topic=topic, partition=partition)
-        error.details.setdefault("first", base)
-        error.details.setdefault("next", header.next_offset)
-        raise
-    end = fetch.position
-    if batch.first_offset > base or end < base + header.span:
-        rows = rows[batch.first_offset - base : end - base]
-        base = batch.first_offset
-    stamp = header.append_time if header.stamp_attributes & APPEND_TIME else None
-    start = header.base_timestamp
-    try:
-        if stamp is None:
-            return [
-                Record(topic, partition, offset, start + row.timestamp_delta, row.key, row.value, row.headers)
-                for offset, row in enumerate(rows, base)
-            ]
-        return [
-            Record(topic, partition, offset, stamp, row.key, row.value, row.headers)
-            for offset, row in enumerate(rows, base)
-        ]
-    except AttributeError:  # records that compaction removed
-        return [
-            Record(
-                topic, partition, offset, start + row.timestamp_delta if stamp is None else stamp,
-                row.key, row.value, row.headers,
-            )
-            for offset, row in enumerate(rows, base)
-            if row is not None
-        ]  # fmt: skip

@@ -1,0 +1,27 @@
+"""A leader's fast path for a lone record: followers, the disk and subscribers get it before the log's bookkeeping.
+
+Each step checks that the case is the simple one, and otherwise leaves the batch to the usual path.
+"""
+
+from __future__ import annotations
+
+from zbroker.broker.partitions.push_publisher import PushPublisher
+from zbroker.protocol.batch import BatchHeader
+from zbroker.replication.replica import Replica
+
+
+def append(
+    replica: Replica, publisher: PushPublisher, batch: bytearray | memoryview, header: BatchHeader, write_now: bool
+) -> bool:
+    """Appends a stamped batch to the log of a leader. Returns whether it is committed and pushed already."""
+    leader, log = replica.leader, replica.log
+    assert leader is not None
+    if leader.followers:
+        leader.send_ahead(batch, header)
+    is_written = write_now and log.write_ahead(batch, header)
+    if is_written and leader.commit_ahead(header):
+        publisher.publish(replica, (batch,))
+        log.append(batch, header, is_written=True)
+        return True
+    leader.append(batch, header, is_written=is_written)
+    return False

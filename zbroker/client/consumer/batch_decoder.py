@@ -1,0 +1,50 @@
+"""Makes the application's records of a fetched batch."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from zbroker.client.consumer.fetch_merger import BatchSlice
+from zbroker.client.consumer.prefetch_buffer import CompletedFetch
+from zbroker.client.records import Record
+from zbroker.errors import ZBrokerError
+from zbroker.protocol.batch import APPEND_TIME, decode_payload_records
+
+
+def decode_batch(fetch: CompletedFetch, batch: BatchSlice) -> list[Record]:
+    """The records of a batch that count: from its first offset that does to the position behind it."""
+    header = batch.header
+    topic, partition = fetch.tp
+    base = header.base_offset
+    try:
+        rows: list[Any] = decode_payload_records(batch.data, batch.byte_offset, header)
+    except ZBrokerError as error:
+        error.details.update(topic=topic, partition=partition)
+        error.details.setdefault("first", base)
+        error.details.setdefault("next", header.next_offset)
+        raise
+    end = fetch.position
+    if batch.first_offset > base or end < base + header.span:
+        rows = rows[batch.first_offset - base : end - base]
+        base = batch.first_offset
+    stamp = header.append_time if header.stamp_attributes & APPEND_TIME else None
+    start = header.base_timestamp
+    try:
+        if stamp is None:
+            return [
+                Record(topic, partition, offset, start + row.timestamp_delta, row.key, row.value, row.headers)
+                for offset, row in enumerate(rows, base)
+            ]
+        return [
+            Record(topic, partition, offset, stamp, row.key, row.value, row.headers)
+            for offset, row in enumerate(rows, base)
+        ]
+    except AttributeError:  # records that compaction removed
+        return [
+            Record(
+                topic, partition, offset, start + row.timestamp_delta if stamp is None else stamp,
+                row.key, row.value, row.headers,
+            )
+            for offset, row in enumerate(rows, base)
+            if row is not None
+        ]  # fmt: skip
