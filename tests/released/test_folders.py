@@ -8,7 +8,7 @@ from released.releases import FIRST, SECOND
 from released.stored import snapshot_of, unpack
 
 from zbroker import Admin, Consumer, Producer
-from zbroker.testing.nodes import ClusterProcesses, wait_for
+from zbroker.testing.nodes import ClusterProcesses, NodeProcess, wait_for
 
 
 def newest_of_each_key(rows):
@@ -73,6 +73,23 @@ def test_a_node_that_was_left_on_the_first_release_is_named(tmp_path, install, m
         wait_for(lambda: ("not_upgraded", "node3") not in findings(), 40, "the finding to end")
     finally:
         cluster.close()
+
+
+@pytest.mark.tools
+@pytest.mark.keyless("the first release had none")
+def test_a_client_names_a_node_of_the_first_release(tmp_path, install, monkeypatch, caplog):
+    node = NodeProcess(tmp_path)
+    settings = json.loads(node.config.read_text())
+    del settings["cluster"]["open"]
+    node.config.write_text(json.dumps(settings))
+    for name, value in install(FIRST).variables.items():
+        monkeypatch.setenv(name, value)
+    try:
+        with Admin(node.start().servers) as admin:
+            admin.topics()
+            wait_for(lambda: "runs zbroker's first release" in caplog.text, 40, "the warning")
+    finally:
+        node.kill()
 
 
 @pytest.mark.keyless("the first release had none")
