@@ -22,6 +22,10 @@ ROUTING_FRAMES_MAX, ROUTING_FRAME_MAX = 4, 255
 """Most frames before the delimiter, and the bytes of each: a REQ socket's request id, and the ids that proxies add."""
 CLUSTER_SUBJECT = b"!cluster/"
 """Subject of pushed cluster changes; no topic's subject begins with `!`."""
+SUBSCRIBER_BYTES_MAX = 512 << 10
+"""Bytes of one connection's subjects: enough for 10,000 partitions of topics with names of 30 characters."""
+SUBJECT_EXTRA = 16
+"""What a subject counts beyond its bytes: short ones cost too."""
 
 Frame = bytes | memoryview
 

@@ -68,6 +68,20 @@ def test_a_new_connection_gets_thousands_of_subscriptions(pair):
     await_subscriptions(pub, subjects)
 
 
+def test_a_client_subscribes_to_no_more_than_a_node_takes(pair):
+    pub, subscriber = pair
+    subjects = [frames.subject("t" * 249, number) for number in range(1000, 3000)]
+    subscriber.ask("add", subjects[:1])
+    await_subscriptions(pub, subjects[:1])
+    subscriber.ask("add", [*subjects, frames.CLUSTER_SUBJECT])
+    taken = [subjects[0], *(message[1:] for message in iter(pub.recv, b"\x01" + frames.CLUSTER_SUBJECT))]
+    assert taken == subjects[: (512 << 10) // (255 + 16)]
+    subscriber.ask("drop", [subjects[-1], subjects[0]])
+    subscriber.ask("add", subjects[-2:])
+    subscriber.ask("drop", subjects[1:2])
+    assert [pub.recv() for _ in range(3)] == [b"\x00" + subjects[0], b"\x01" + subjects[-2], b"\x00" + subjects[1]]
+
+
 def test_what_was_queued_while_the_process_stood_still_is_never_read(pair, monkeypatch):
     pub, subscriber = pair
     subject = frames.subject("t", 0)

@@ -53,6 +53,9 @@ STALL_MAX = 10.0
 a connection after 15 s without an answer. If the queue was full then, libzmq 4.3 aborts the process at a later read."""
 HELD_MIN = 2.5
 """A handshake that fails after so many seconds has timed out, as at a node that does not know its users yet."""
+SUBJECT_BYTES_MAX = frames.SUBSCRIBER_BYTES_MAX - len(frames.CLUSTER_SUBJECT) - frames.SUBJECT_EXTRA
+"""Of the partitions that are subscribed to at one node. Further ones get no pushes, and so are fetched: the node would
+close the SUB each time it connects, and bar its key."""
 SEND_HWM = 1000
 CONNECT_TIMEOUT = 2000
 """Milliseconds that a node has to accept a connection before the name's next address is tried."""
@@ -82,7 +85,9 @@ class ServerSockets:
         """Messages that the DEALER has not taken yet."""
         self.blocked = False
         """Whether the DEALER is full; its descriptor tells when it takes more."""
-        self.subjects: dict[bytes, None] = {}
+        self.subjects: dict[bytes, int] = {}
+        """Each with its share of `subject_bytes`."""
+        self.subject_bytes = 0
         self.heard_at = 0.0
         self.opened_at = 0.0
         """When the DEALER was opened, for telling a refused connection from a slow one."""
@@ -428,15 +433,19 @@ class ClientSockets:
         if server.sub is not None:
             self.used[server.sub] = None
         if effect.action == "add":
-            if effect.subject not in server.subjects:
-                server.subjects[effect.subject] = None
+            size = 0 if effect.subject == frames.CLUSTER_SUBJECT else len(effect.subject) + frames.SUBJECT_EXTRA
+            if effect.subject not in server.subjects and server.subject_bytes + size <= SUBJECT_BYTES_MAX:
+                server.subjects[effect.subject] = size
+                server.subject_bytes += size
                 if server.sub is not None:
                     server.sub.subscribe(effect.subject)
             if server.sub is None and self._is_resolved(server):
                 self._open_sub(server, now)
         elif effect.action == "drop":
-            if server.subjects.pop(effect.subject, 0) is None and server.sub is not None:
-                server.sub.unsubscribe(effect.subject)
+            if effect.subject in server.subjects:
+                server.subject_bytes -= server.subjects.pop(effect.subject)
+                if server.sub is not None:
+                    server.sub.unsubscribe(effect.subject)
             if not server.subjects:
                 self._close_sub(server)
         else:

@@ -25,17 +25,15 @@ import msgspec
 import zmq
 
 from zbroker.node.listeners.zap import KEY_SIZE
-from zbroker.protocol.frames import CLUSTER_SUBJECT
+from zbroker.protocol.frames import CLUSTER_SUBJECT, SUBJECT_EXTRA, SUBSCRIBER_BYTES_MAX
 
 SUBSCRIBE, CANCEL = b"\x01", b"\x00"
 SUBJECT_MAX = 300
 """No subject is so long."""
-SUBSCRIBER_BYTES_MAX = 512 << 10
-"""Bytes of one connection's subjects: enough for 10,000 partitions of topics with names of 30 characters."""
 SUBJECT_BYTES_MAX = 3 << 20
 """Bytes of all different subjects. Beyond it, the subscriber with the most is closed."""
-SUBJECT_EXTRA, SUBSCRIPTION_EXTRA = 16, 4
-"""What a subject counts beyond its bytes, and what each subscription to it adds to the total: short ones cost too."""
+SUBSCRIPTION_EXTRA = 4
+"""What each subscription to a subject adds to that total."""
 
 
 class Subscriber(msgspec.Struct):

@@ -25,7 +25,7 @@ from zbroker.node.listeners import acceptor, bind_address, routing_ids
 from zbroker.node.listeners.acceptor import BACKLOG
 from zbroker.node.listeners.connection_counter import ConnectionCounter
 from zbroker.node.listeners.routing_ids import RANDOM_ID_MIN, RoutingIds
-from zbroker.node.listeners.subscriptions import SUBSCRIBER_BYTES_MAX, Subscriber, Subscriptions
+from zbroker.node.listeners.subscriptions import Subscriber, Subscriptions
 from zbroker.node.listeners.zap import HANDSHAKE_MS, KEY_SIZE, PUSHES, REQUESTS, ZapHandler
 from zbroker.protocol import frames as wire
 from zbroker.protocol.batch import Buffer
@@ -351,7 +351,7 @@ class ZmqListener:
     # Within ---
 
     def _close_subscriber(self, subscriber: Subscriber, reason: str) -> None:
-        if self._key is not None and subscriber.size > SUBSCRIBER_BYTES_MAX:
+        if self._key is not None and subscriber.size > wire.SUBSCRIBER_BYTES_MAX:
             self.zap.bar_from_pushes(subscriber.user_id[:KEY_SIZE])
         connection = inspect_connection(subscriber.fd, self._ports[1:])
         if connection is None or 0 < connection.received < subscriber.size // 8:
