@@ -352,6 +352,7 @@ SLIPS = ("AttributeError", "TypeError", "NameError")
 """What a mistake says that no longer fits the code: it would be noticed whatever it does."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mistake", "profile", "first"),
     [*MISTAKES, *(pytest.param(*rare, marks=pytest.mark.soak) for rare in RARE)],

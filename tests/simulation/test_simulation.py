@@ -22,7 +22,9 @@ SEEDS = 2
 
 
 @pytest.mark.parametrize("seed", seeds(SEEDS, first=1000))
-@pytest.mark.parametrize("profile", PROFILES)
+@pytest.mark.parametrize(
+    "profile", [pytest.param(name, marks=[] if name == "mixed" else [pytest.mark.slow]) for name in PROFILES]
+)
 def test_a_cluster_keeps_its_promises_whatever_happens(profile: str, seed: int, pytestconfig: pytest.Config) -> None:
     result = simulate(seed, profile)
     again = f"PYTHONPATH=tests python -m simulation --profile {profile} --replay {seed}"
