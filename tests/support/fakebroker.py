@@ -185,7 +185,7 @@ class FakeBroker:
             if self._pub in ready:
                 self._pub.recv()
             if self._router in ready:
-                while True:
+                while not self.frozen:  # it may have been frozen during the poll
                     try:
                         identity, head, *bodies = self._router.recv_multipart(zmq.NOBLOCK)
                     except zmq.Again:
