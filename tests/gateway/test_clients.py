@@ -197,6 +197,14 @@ def test_a_fetch_waits_for_min_bytes_and_keeps_to_max_bytes(connect, raw, topic)
         assert values_in(raw.fetch(topic, max_bytes=1, max_wait_ms=wait)) == [b"small"]
 
 
+def test_a_fetch_reads_on_below_min_bytes_if_the_leader_has_more(raw, topic):
+    values = [bytes([number]) * 450 for number in range(3)]
+    for value in values:
+        raw.produce(topic, batch(value))
+    raw.send_fetch(topic, 0, 0, min_bytes=1500, max_bytes=2000, max_wait_ms=30_000)  # 1,000 bytes a partition at first
+    assert values_in(raw.fetched()) == values
+
+
 def test_what_was_sent_with_acks_0_before_a_close_is_written(node, connect, topic):
     with connect() as client:
         for number in range(300):

@@ -119,11 +119,10 @@ class _Fetch:
             left = deadline - monotonic()
             if self._is_urgent or self._size >= self._request.min_bytes:
                 break
-            gaps = [part for part in self._parts if part.ends_with_gap]
-            left += GAP_DELAY if gaps else 0
+            left += GAP_DELAY if any(part.ends_with_gap for part in self._parts) else 0
             if left <= 0:
                 break
-            if not any(part.offset < part.high_watermark for part in gaps):
+            if not any(part.offset < part.high_watermark for part in self._parts):
                 await self._wait(min(left, RECHECK))
 
     def _tail(self, part: _Part) -> Tail | None:
@@ -192,7 +191,9 @@ class _Fetch:
             return
         part.offset = max(part.offset, reply.next_offset)
         if part.offset < reply.high_watermark:
-            self._is_urgent |= bool(part.batches) or part.offset == asked_for
+            # Below `min_bytes` the leader is asked again: the rest may fit, or was committed while it read.
+            has_enough = bool(part.batches) and self._size >= self._request.min_bytes
+            self._is_urgent |= has_enough or part.offset == asked_for
         elif self._request.max_wait_ms > 0:
             self._client.tails.follow(part.name, part.topic_id, part.number, monotonic())
 
