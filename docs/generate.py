@@ -38,6 +38,7 @@ REPLIES = {kind.__struct_config__.tag: kind for kind in get_args(Reply) if kind 
 SHARED = (
     messages.Topic, messages.Partition, messages.Node, messages.Finding, messages.ClusterEvent, messages.PartitionStats,
     messages.TopicPartitions, messages.GroupOffset, messages.GroupMember, messages.GroupListing, messages.User,
+    messages.Client,
 )  # fmt: skip
 
 # Tables ---

@@ -56,6 +56,9 @@ class StubClientTransport:
     def client_count(self) -> int:
         return 1
 
+    def client_addresses(self) -> dict[bytes, str]:
+        return {}
+
 
 class NoPeers:
     """A cluster of one."""

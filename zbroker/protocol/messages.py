@@ -72,6 +72,7 @@ class Hello(Message, tag_field="op", tag="hello"):
     cluster_id: Annotated[str | None, Meta(description="cluster id expected; another is refused")] = None
     features: Annotated[list[str], Meta(description="optional features that the client knows")] = []
     credentials: Annotated[dict[str, Any] | None, Meta(description="reserved for authentication")] = None
+    client_id: Annotated[str, Meta(description="for people: the client's name")] = ""
 
 
 class HelloReply(Message, tag_field="op", tag="hello"):
@@ -776,6 +777,18 @@ class Status(Message, tag_field="op", tag="status"):
     """Asks for a node's state."""
 
     include_logs: Annotated[bool, Meta(description="asks for the logs of the partitions that it leads, too")] = False
+    include_clients: Annotated[bool, Meta(description="asks for `client_list`, too")] = False
+
+
+class Client(msgspec.Struct, omit_defaults=True, kw_only=True):
+    """The connections to a node that have one user, address and name. One that has written is listed when gone, too."""
+
+    user: Annotated[str, Meta(description="the user's name")] = ""
+    address: Annotated[str, Meta(description="the IP address that it connects from")] = ""
+    name: Annotated[str, Meta(description="the `client_id` of its `hello`, or else the `software`")] = ""
+    connections: Annotated[int, Meta(description="how many are open")] = 0
+    wrote_ago: Annotated[int | None, Meta(description="ms since the node last took a batch of it")] = None
+    topic: Annotated[str, Meta(description="the topic of that batch")] = ""
 
 
 class StatusReply(Message, tag_field="op", tag="status"):
@@ -799,6 +812,9 @@ class StatusReply(Message, tag_field="op", tag="status"):
     ] = {}
     feature_level: Annotated[int, Meta(description="the newest feature level that the node knows")] = BASE_LEVEL
     cluster_feature_level: Annotated[int, Meta(description="the feature level that the cluster uses")] = BASE_LEVEL
+    client_list: Annotated[
+        list[Client] | None, Meta(description="all for an administrator, else the user's own; nil from an older node")
+    ] = None
 
 
 # Users ---

@@ -391,7 +391,7 @@ class ClientSockets:
         self._register(dealer, server)
         self._register(server.monitor, server)
         dealer.connect(self._endpoint(server, 0))
-        hello = messages.Hello(software=f"zbroker-python {__version__}")
+        hello = messages.Hello(software=f"zbroker-python {__version__}", client_id=self._name[:255])
         _send(dealer, frames.encode(hello), None)  # fails only if the node has refused already, which the monitor tells
 
     @staticmethod

@@ -31,6 +31,7 @@ class ConnectionCounter:
     their connection, so a connection counts as of a wrong type if no handshake at all has ended while it was open.
 
     Attributes:
+        addresses: those of the connections that `identify` was told of, by routing id.
         wrong_types: connections of such sockets, since its reader last reset it. With CURVE: those without it too.
         wrong_mechanisms: the same for those that use CURVE where this socket does not.
     """
@@ -51,9 +52,32 @@ class ConnectionCounter:
         self.wrong_types = self.wrong_mechanisms = self._handshakes = 0
         self._open: dict[int, int] = {}
         """By descriptor: how many handshakes had ended when it was accepted."""
+        self.addresses: dict[bytes, str] = {}
+        self._routing_ids: dict[int, bytes] = {}
+        self._gone: bytes | None = None
+
+    def identify(self, routing_id: bytes, frame: zmq.Frame) -> None:
+        """Notes a frame's connection in `addresses`. If that has ended already, only until the next `count`."""
+        self.count()
+        try:
+            descriptor, address = frame.get(zmq.SRCFD), str(frame.get("Peer-Address"))
+        except zmq.ZMQError:  # from within the process
+            return
+        self.addresses[routing_id] = address.removeprefix("::ffff:")
+        if descriptor in self._open:
+            self._forget(descriptor)  # a frame that had waited took it, of an earlier connection
+            self._routing_ids[descriptor] = routing_id
+        else:
+            self._gone = routing_id
+
+    def _forget(self, descriptor: int) -> None:
+        self.addresses.pop(self._routing_ids.pop(descriptor, b""), None)
 
     def count(self) -> int:
         """How many there are."""
+        if self._gone is not None:
+            del self.addresses[self._gone]
+            self._gone = None
         while True:
             try:
                 frames = self._socket.recv_multipart(_NOBLOCK)
@@ -65,6 +89,7 @@ class ConnectionCounter:
                 self._on_accepted(value)
             elif event == DISCONNECTED:
                 self.wrong_types += self._open.pop(value, None) == self._handshakes
+                self._forget(value)
             else:
                 self._handshakes += 1
                 self.wrong_mechanisms += (event, value) == _OTHER_MECHANISM

@@ -622,6 +622,10 @@ class Process:
         """`Transport.client_count`."""
         return len(self.cluster.clients)
 
+    def client_addresses(self) -> dict[bytes, str]:
+        """`Transport.client_addresses`: simulated clients have none."""
+        return {}
+
     def report(self, event: str, /, **facts: Any) -> None:
         """Writes an event into the trace."""
         told = " ".join(f"{name}={value}" for name, value in facts.items())

@@ -1,0 +1,79 @@
+"""Who is connected to this node, and who has written when: by this a device that has gone silent is found.
+
+A client is known by its user, its address and its name, so it is the same after it has connected again. One that has
+written is remembered when it is gone, until the node stops.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from zbroker.protocol.messages import Client, Hello, User
+
+WRITERS_MAX = 2000
+"""Past this, the user with the most clients loses the one that wrote longest ago."""
+NAME_MAX = 100
+
+
+class _Identity(NamedTuple):
+    user: str
+    address: str
+    name: str
+
+
+class _Write(NamedTuple):
+    at: int
+    topic: str
+
+
+class ClientActivity:
+    """The clients of one node. Times are monotonic ms.
+
+    Attributes:
+        known: the connections that have sent a request, by route. Some may have ended.
+    """
+
+    def __init__(self, addresses: Callable[[], Mapping[bytes, str]]) -> None:
+        """`addresses`: see `ClientTransport.client_addresses`."""
+        self.known: dict[bytes, _Identity] = {}
+        self._addresses = addresses
+        self._writes: dict[str, OrderedDict[_Identity, _Write]] = {}
+        self._writers = 0
+
+    def on_first_request(self, client: bytes, user: str, request: object) -> None:
+        """A connection that is not `known` has spoken."""
+        addresses = self._addresses()
+        if len(self.known) > 2 * len(addresses) + 100:
+            self.known = {route: one for route, one in self.known.items() if route in addresses}
+        name = (request.client_id or request.software) if isinstance(request, Hello) else ""
+        self.known[client] = _Identity(user, addresses.get(client, ""), name[:NAME_MAX])
+
+    def on_write(self, client: bytes, topic: str, now: int) -> None:
+        """A connection's batch was taken."""
+        if (identity := self.known.get(client)) is None:
+            return
+        if (writes := self._writes.get(identity.user)) is None:
+            writes = self._writes[identity.user] = OrderedDict()
+        self._writers += identity not in writes
+        writes[identity] = _Write(now, topic)
+        writes.move_to_end(identity)
+        if self._writers > WRITERS_MAX:
+            max(self._writes.values(), key=len).popitem(last=False)
+            self._writers -= 1
+
+    def describe(self, asker: User, now: int) -> list[Client]:
+        """All clients for an administrator; for another user, its own."""
+        connections = Counter(self.known[route] for route in self._addresses() if route in self.known)
+        writes = {identity: write for own in self._writes.values() for identity, write in own.items()}
+        found = []
+        for identity in {**connections, **writes}:
+            if asker.admin or identity.user == asker.name:
+                one = Client(
+                    user=identity.user, address=identity.address, name=identity.name, connections=connections[identity]
+                )
+                if write := writes.get(identity):
+                    one.wrote_ago, one.topic = now - write.at, write.topic
+                found.append(one)
+        return found
