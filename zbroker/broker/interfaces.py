@@ -65,6 +65,9 @@ class ClientTransport(Protocol):
     def client_count(self) -> int:
         """How many clients are connected."""
 
+    def client_addresses(self) -> Mapping[bytes, str]:
+        """The IP address of each client that has sent a request, by route. `client_count` drops those that are gone."""
+
 
 class PeerTransport(Protocol):
     """How a broker reaches the other nodes. No call blocks; a message may be lost or delayed without notice."""

@@ -13,6 +13,7 @@ from typing import Annotated, TypeVar
 import msgspec
 
 from zbroker.broker.backlog import ITEM_US, Backlog
+from zbroker.broker.client_activity import ClientActivity
 from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.cluster.controller_service import ControllerResult
 from zbroker.broker.health.disk_space import DiskSpace
@@ -110,6 +111,7 @@ class AdminHandler:
         backlog: Backlog,
     ) -> None:
         self.started_at = 0
+        self.clients = ClientActivity(transport.client_addresses)
         self._settings = settings
         self._quorum = quorum
         self._controller_channel = controller_channel
@@ -161,6 +163,8 @@ class AdminHandler:
             disk_free=self._disk_space.free, disk_full_in=self._disk_space.full_in,
             size=replica_manager.total_size() + self._quorum.replica.log.size,
         )  # fmt: skip
+        if request.include_clients:
+            reply.client_list = self.clients.describe(to.principal, now)
         for each in partitions if request.include_logs else ():
             if each.leader is not None and each.leader.knows_end and may(to.principal, "read", each.topic):
                 reply.logs.setdefault(each.topic_id, []).append(log_stats(each, now))

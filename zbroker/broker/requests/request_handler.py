@@ -122,6 +122,7 @@ class RequestHandler:
         self._authorizer = authorizer
         self._why_closed = why_closed
         self._controller = controller
+        self._clients = admin.clients
         self.apis: dict[type[Any], Api] = {
             # Records ---
             Produce: Api("write", self._produce),
@@ -198,6 +199,8 @@ class RequestHandler:
                     raise CorruptBatch("the frame behind the head is not the one that was sent with it (body_crc)")
                 to = self._authorize(to, key, request, now)
             if to:
+                if client not in self._clients.known:
+                    self._clients.on_first_request(client, to.principal.name, request)
                 self._handle(to, request, bodies, now, wall)
         except ZBrokerError as error:
             self._request_channel.send(RequestContext(client, wire.envelope_of(frames), number), error)
@@ -292,6 +295,7 @@ class RequestHandler:
             partition, batch, acks=request.acks, deadline=now + request.timeout,
             respond=partial(self._request_channel.reply, to), wall=wall,
         )  # fmt: skip
+        self._clients.on_write(to.client, partition.topic, now)
 
     def _produce_in_steps(
         self, to: RequestContext, request: Produce, partition: Partition, batch: Frame, deadline: int
@@ -302,6 +306,7 @@ class RequestHandler:
         respond, wall = partial(self._request_channel.reply, to), self._backlog.wall
         yield unpacking_cost(batch)
         produce(partition, batch, acks=request.acks, deadline=deadline, respond=respond, wall=wall, has_keys=compacts)
+        self._clients.on_write(to.client, partition.topic, self._backlog.now)
 
     def _add_job(
         self, to: RequestContext, partition: Partition, size: int, steps: Job, now: int, wall: int, *, wants_reply: bool

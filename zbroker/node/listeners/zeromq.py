@@ -265,6 +265,8 @@ class ZmqListener:
             counts = self._key is None or (key not in self._key.cluster and self.zap.knows(key))
             refusal = self._check_client(client, now) if counts else self._check_routing_id(client)
             if refusal is None:
+                if (counter := self._connection_counter) is not None and client not in counter.addresses:
+                    counter.identify(client, frame)
                 yield client, frames, key
             else:
                 self._reject(client, frames, refusal)
@@ -343,6 +345,10 @@ class ZmqListener:
     def client_count(self) -> int:
         """How many clients are connected."""
         return 0 if self._connection_counter is None else self._connection_counter.count()
+
+    def client_addresses(self) -> dict[bytes, str]:
+        """The IP address of each client that has sent a request."""
+        return {} if self._connection_counter is None else self._connection_counter.addresses
 
     def subscription_count(self) -> int:
         """How many subscriptions there are."""
