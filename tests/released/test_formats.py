@@ -17,6 +17,7 @@ from zbroker.metadata.raft import snapshot_file
 from zbroker.node.disk.data_folder import DataFolder
 from zbroker.protocol.features import ADDED, BASE_LEVEL
 from zbroker.security.keys import cluster_key, read_key
+from zbroker.streams.task.progress import FORMAT
 from zbroker.streams.worker.sqlite_store import SqliteStore
 
 SENT_ONLY_TO_NODES_THAT_KNOW_IT = {"RaiseFeatureLevel", "RaiseFeatureLevel.level"}
@@ -63,9 +64,9 @@ def test_a_newer_key_file_is_not_called_damaged(tmp_path):
 
 def test_newer_local_state_is_not_deleted_as_damaged(tmp_path):
     database = sqlite3.connect(tmp_path / "task.sqlite")
-    database.executescript("PRAGMA user_version = 2; CREATE TABLE state (other BLOB);")
+    database.executescript(f"PRAGMA user_version = {FORMAT + 1}; CREATE TABLE state (other BLOB);")
     database.close()
     before = snapshot_of(tmp_path)
-    with pytest.raises(AppFailed, match="has format 2, and this zbroker knows up to 1"):
+    with pytest.raises(AppFailed, match=f"has format {FORMAT + 1}, and this zbroker knows up to {FORMAT}"):
         SqliteStore(tmp_path / "task.sqlite")
     assert snapshot_of(tmp_path) == before

@@ -14,6 +14,7 @@ import msgspec
 
 from zbroker.errors import InvalidApp
 from zbroker.streams.codec import pack, snapshot, unpack
+from zbroker.streams.functions import FIELD
 
 Field = str | Callable[[Any], Any] | None
 
@@ -44,10 +45,23 @@ class Aggregate(msgspec.Struct, frozen=True):
 def getter(field: Field) -> Callable[[Any], Any]:
     """The function that reads a field."""
     if isinstance(field, str):
-        return lambda value: value[field] if isinstance(value, dict) else getattr(value, field)
+        return _field_reader(field)
     if field is not None and not callable(field):
         raise InvalidApp(f"found {field!r}, expected a field's name or a function")
     return field or _same
+
+
+def _field_reader(field: str) -> Callable[[Any], Any]:
+    def read(value: Any) -> Any:
+        try:
+            return value[field] if isinstance(value, dict) else getattr(value, field)
+        except (KeyError, AttributeError) as error:
+            if hasattr(type(value), field) and not isinstance(value, dict):  # a property has raised it
+                raise
+            raise type(error)(f"the value has no field {field!r}: {value!r:.200}") from None
+
+    setattr(read, FIELD, field)
+    return read
 
 
 def field_name(field: Field) -> str:

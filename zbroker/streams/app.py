@@ -26,6 +26,7 @@ from zbroker.streams.state_view import StateReader, StateView
 from zbroker.streams.stream import Builder, Stream, Table
 from zbroker.streams.task.progress import TaskSettings
 from zbroker.streams.topology import Pipeline, Source, Step, check_app_name
+from zbroker.streams.values import decoder
 from zbroker.streams.windows import Duration, milliseconds
 from zbroker.streams.worker.host import log
 from zbroker.streams.worker.worker import INTERRUPT_AFTER, Worker, WorkerSettings, stopped_by_signals
@@ -121,7 +122,7 @@ class App:
             http=None if http is None else _parse("http", parse_address, http),
         )  # fmt: skip
         self._builder = Builder(name, on_error, late)
-        self._decoder = cache(_decoder)  # a stage tells by the decoder that two streams read a topic alike
+        self._decoder = cache(decoder)  # a stage tells by the decoder that two streams read a topic alike
         self._state_reader = cache(StateReader)
         self._last_servers = self.settings.servers
         self._workers: weakref.WeakSet[Worker] = weakref.WeakSet()
@@ -322,18 +323,3 @@ def _parse(option: str, parse: Callable[[Any], Any], given: Any) -> Any:
         return parse(given if isinstance(given, str) else str(given))
     except UnitError as error:
         raise InvalidApp(f"{option}: {error}") from None
-
-
-def _decoder(value_type: Any, deserializer: Deserializer) -> Callable[[bytes], Any]:
-    if callable(deserializer):
-        return deserializer
-    if deserializer not in ("json", "msgpack", None):
-        raise InvalidApp(f'deserializer: found {deserializer!r}, expected "json", "msgpack" or a function')
-    if deserializer != "msgpack" and value_type in (str, str | None):
-        return bytes.decode
-    if deserializer is None or value_type in (bytes, bytes | None):
-        return bytes
-    try:
-        return (msgspec.json if deserializer == "json" else msgspec.msgpack).Decoder(value_type).decode  # type: ignore[no-any-return]
-    except (TypeError, NameError) as error:
-        raise InvalidApp(f"values cannot be decoded as {value_type!r}: {error}") from None

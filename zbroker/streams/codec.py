@@ -1,7 +1,7 @@
 """Python values as bytes and back, with their types: for state, and for values on their way between stages.
 
 The format is MessagePack. A type that MessagePack lacks is an extension `[name, content]`. Unlike pickle, decoding
-imports nothing and calls no function that the data name: it only builds data classes that the program has defined.
+imports and calls nothing that the data name: it only builds data classes that the program has defined.
 
 >>> unpack(pack({"seen": {(1, "a")}, "sum": Decimal("1.10")}))
 {'seen': {(1, 'a')}, 'sum': Decimal('1.10')}
@@ -12,10 +12,13 @@ from __future__ import annotations
 import contextlib
 import copy
 import dataclasses
+import hashlib
+import importlib
 import numbers
+import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
-from datetime import date, datetime, time, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cache, partial
@@ -27,13 +30,21 @@ import msgpack
 import msgspec
 
 from zbroker.errors import SerializationError
+from zbroker.streams.values import from_numpy, is_model, is_numpy
 
-_STANDARD, _PROGRAM = 1, 2
-"""Extension codes: a type of the standard library, and a class of the program."""
+_STANDARD, _PROGRAM, _PARTIAL = 1, 2, 3
+"""Extension codes: a type of the standard library or of NumPy, a class of the program, and a `Partial`."""
 
 DEPTH_MAX = 32
 """The most extensions within each other. Each level takes much of the C stack."""
 _FACTORIES = (None, int, float, str, list, set, dict, Counter, deque)
+
+
+class Partial(msgspec.Struct, gc=False):
+    """The accumulators of several records with one key and the same windows, on their way to the key's task."""
+
+    records: int
+    accumulators: list[Any]
 
 
 def _from_defaultdict(value: defaultdict[Any, Any]) -> list[Any]:
@@ -46,6 +57,22 @@ def _to_datetime(content: list[Any]) -> datetime:
     text, zone, fold = content
     value = datetime.fromisoformat(text)
     return value.replace(tzinfo=ZoneInfo(zone) if zone else value.tzinfo, fold=fold)
+
+
+def _from_array(value: Any) -> list[Any]:
+    numpy = sys.modules["numpy"]
+    is_scalar = isinstance(value, numpy.generic)
+    if value.dtype.hasobject or value.dtype.names or not (is_scalar or type(value) is numpy.ndarray):
+        raise SerializationError(
+            f"a {type(value).__name__} of {value.dtype} cannot be stored; use a plain array of numbers, times or text"
+        )
+    return [value.dtype.str, None if is_scalar else list(value.shape), value.tobytes()]
+
+
+def _to_array(content: list[Any]) -> Any:
+    dtype, shape, data = content
+    array = importlib.import_module("numpy").frombuffer(bytearray(data), dtype)
+    return array[0] if shape is None else array.reshape(shape)
 
 
 _CONVERSIONS: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
@@ -63,7 +90,7 @@ _CONVERSIONS: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
         for kind in (date, time, timedelta, Decimal, UUID)
     },
 }
-_BUILDERS = {kind.__name__: build for kind, (_, build) in _CONVERSIONS.items()}
+_BUILDERS = {kind.__name__: build for kind, (_, build) in _CONVERSIONS.items()} | {"ndarray": _to_array}
 IMMUTABLE = frozenset((type(None), bool, int, float, str, bytes))
 _classes: dict[str, type] = {}
 
@@ -76,6 +103,56 @@ def new_packer(depth: int = 0) -> Callable[[Any], bytes]:
 def pack(value: Any) -> bytes:
     """Encodes a value. Raises `SerializationError` for a type that cannot be restored."""
     return new_packer()(value)
+
+
+def as_partial(pack: Callable[[Any], bytes], records: int, accumulators: list[Any]) -> Any:
+    """A value that is unpacked as a `Partial`. A version without partial aggregates stops at it."""
+    return tuple.__new__(msgpack.ExtType, (_PARTIAL, pack(["zbroker:Partial of format 2", [records, accumulators]])))
+
+
+def identity(value: Any) -> bytes:
+    """At most 33 bytes that are equal for values which are equal in a set, as 1 and 1.0 are."""
+    packed = b"\xc1" + value.encode() if type(value) is str else pack(_canonical(value))
+    return packed if len(packed) <= 32 else b"\xc0" + hashlib.blake2b(packed, digest_size=32).digest()
+
+
+def _canonical(value: Any) -> Any:
+    kind = type(value)
+    if isinstance(value, Enum):
+        is_plain = isinstance(value, int | float | str)
+        return _canonical(value.value) if is_plain else {kind.__qualname__: value.name}
+    if isinstance(value, int | float | Decimal):
+        if abs(value) != float("inf") and value == int(value):
+            return int(value)
+        return float(value) if float(value) == value else {"Decimal": list(value.as_integer_ratio())}
+    if isinstance(value, datetime) and value.tzinfo is not None:
+        return value.astimezone(UTC)
+    if isinstance(value, tuple):
+        return list(map(identity, value))
+    if isinstance(value, frozenset):
+        return {"frozenset": sorted(map(identity, value))}
+    if dataclasses.is_dataclass(kind):
+        return {
+            kind.__qualname__: [identity(getattr(value, one.name)) for one in dataclasses.fields(kind) if one.compare]
+        }
+    if (fields := _fields_of(kind)) is not None:
+        return {kind.__qualname__: [identity(getattr(value, field)) for field in fields]}
+    return value
+
+
+def forget_classes(*, only_replaced: bool = False) -> None:
+    """Has stored values come back as the classes that the program has now. A notebook defines them again and again."""
+    for name, kind in list(_classes.items()):
+        if not only_replaced or _in_module(kind) not in (kind, None):
+            _classes.pop(name, None)
+
+
+def _in_module(kind: type) -> Any:
+    """What a class's module has under the class's name."""
+    found: Any = sys.modules.get(kind.__module__)
+    for name in kind.__qualname__.split("."):
+        found = getattr(found, name, None)
+    return found
 
 
 def snapshot(value: Any) -> Any:
@@ -94,23 +171,31 @@ def _deeper(depth: int) -> int:
 
 
 def _to_extension(depth: int, value: Any) -> Any:
-    kind, pack = type(value), new_packer(_deeper(depth))
+    kind: Any = type(value)
+    pack = new_packer(_deeper(depth))
     if kind in _CONVERSIONS:
         return msgpack.ExtType(_STANDARD, pack([kind.__name__, _CONVERSIONS[kind][0](value)]))
     if isinstance(value, Enum):
         content = value.value
+    elif is_numpy(kind):
+        if value.shape == () and value.dtype.kind in "biufSU" and not isinstance(value, sys.modules["numpy"].ndarray):
+            return from_numpy(value)
+        return msgpack.ExtType(_STANDARD, pack(["ndarray", _from_array(value)]))
+    elif is_model(kind):
+        fields_given = {name: item for name, item in value.__dict__.items() if name in kind.model_fields}
+        content = [fields_given | (value.model_extra or {}), sorted(value.model_fields_set), value.__pydantic_private__]
     elif (fields := _fields_of(kind)) is not None:
         content = {field: getattr(value, field) for field in fields} | getattr(value, "__dict__", {})
         if isinstance(value, msgspec.Struct) and hasattr(kind, "__post_init__"):
             _build(kind, copy.deepcopy(content))  # fails now, and not once the value is committed
-    elif isinstance(value, numbers.Integral):  # NumPy's numbers
+    elif isinstance(value, numbers.Integral):
         return int(value)
     elif isinstance(value, float):
         return float(value)
     else:
         raise SerializationError(
             f"a {kind.__name__} cannot be stored or sent to another task; use numbers, text, bytes, times, lists, "
-            "tuples, sets, dicts, enums, Structs or dataclasses"
+            "tuples, sets, dicts, enums, Structs, dataclasses, pydantic models or NumPy's arrays"
         )
     name = f"{kind.__module__}:{kind.__qualname__}"
     _classes[name] = kind
@@ -120,6 +205,8 @@ def _to_extension(depth: int, value: Any) -> Any:
 def _fields_of(kind: type) -> tuple[str, ...] | None:
     if issubclass(kind, msgspec.Struct):
         return kind.__struct_fields__
+    if is_model(kind):
+        return tuple(kind.model_fields)  # type: ignore[attr-defined]
     if dataclasses.is_dataclass(kind):
         return tuple(field.name for field in dataclasses.fields(kind))
     return getattr(kind, "_fields", None) if issubclass(kind, tuple) else None
@@ -127,6 +214,8 @@ def _fields_of(kind: type) -> tuple[str, ...] | None:
 
 def _from_extension(depth: int, code: int, data: bytes) -> Any:
     name, content = _unpacker(_deeper(depth))(data)
+    if code == _PARTIAL:
+        return Partial(*content)
     if code == _STANDARD:
         return _BUILDERS[name](content)
     kind = _classes.get(name) or _find_class(name)
@@ -138,6 +227,10 @@ def _build(kind: type, content: Any) -> Any:
     try:
         if issubclass(kind, Enum):
             return kind(content)
+        if is_model(kind):
+            return _build_model(kind, content)
+        if isinstance(content, list):  # the class was a pydantic model
+            content = content[0]
         if dataclasses.is_dataclass(kind):
             return _build_dataclass(kind, content)
         stored = {field: content[field] for field in _fields_of(kind) or () if field in content}
@@ -152,6 +245,19 @@ def _build(kind: type, content: Any) -> Any:
             f"a {kind.__name__} cannot be made from its stored fields ({error}); new fields need a default, and a "
             "Struct's __post_init__ must accept its own results"
         ) from error
+
+
+def _build_model(kind: Any, content: Any) -> Any:
+    """Runs no validator: the fields have passed them once. A dict is from when the class was no model."""
+    fields, given, private = (content, content, None) if isinstance(content, dict) else content
+    for name, field in kind.model_fields.items():
+        if name not in fields and field.is_required():
+            raise TypeError(f"{name} is missing")
+    value = kind.model_construct(set(given), **fields)
+    value.__dict__.update({name: item for name, item in fields.items() if name in kind.model_fields})
+    if private and value.__pydantic_private__ is not None:
+        value.__pydantic_private__.update(private)
+    return value
 
 
 def _build_dataclass(kind: Any, content: dict[str, Any]) -> Any:
@@ -183,7 +289,8 @@ def _find_class(name: str) -> type:
         if kind.__qualname__ == qualified and (issubclass(kind, Enum) or _fields_of(kind) is not None)
     ]
     for wanted in (module, "__main__"):
-        named = [kind for kind in named if kind.__module__ == wanted][-1:] or named
+        there = [kind for kind in named if kind.__module__ == wanted]
+        named = [kind for kind in there if _in_module(kind) is kind] or there[-1:] or named
     named = [kind for kind in named if not kind.__module__.startswith("zbroker.")] or named
     if len(named) != 1:
         raise SerializationError(

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from zbroker.client.records import Headers, Record
+from zbroker.streams.values import key_bytes as key_bytes
 
 NO_TIME = -(1 << 62)
 """The watermark before the first record."""
@@ -124,20 +125,3 @@ def apply(
                 raise EventsFailed({origins[len(results)]: error}) from error
             results.append(None)
     return results
-
-
-def key_bytes(key: Any) -> bytes | None:
-    """A key as it is stored: text as UTF-8, and anything else but bytes as JSON.
-
-    >>> key_bytes("ann"), key_bytes(17), key_bytes(("ann", 17))
-    (b'ann', b'17', b'["ann",17]')
-    """
-    if isinstance(key, str):
-        return key.encode()
-    if key is None or isinstance(key, bytes):
-        return key
-    if isinstance(key, float) and key.is_integer():  # equal to the int in Python, and in JSON
-        key = int(key)
-    encoded = msgspec.json.encode(key, order="deterministic")
-    # A UUID, a date or an enum is the same key as its text.
-    return key_bytes(msgspec.json.decode(encoded)) if encoded.startswith(b'"') else encoded

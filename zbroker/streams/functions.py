@@ -7,6 +7,7 @@ import inspect
 import re
 from collections.abc import Callable
 from datetime import datetime
+from operator import attrgetter, itemgetter
 from typing import Any, Generic, TypeVar, get_origin
 
 import msgspec
@@ -15,9 +16,12 @@ from zbroker.client.records import Record
 from zbroker.errors import InvalidApp, InvalidTimestamp
 from zbroker.protocol.timestamps import check_timestamp
 from zbroker.streams.events import Events
+from zbroker.streams.values import from_numpy
 from zbroker.streams.windows import Duration, milliseconds
 
 T = TypeVar("T")
+FIELD = "__zbroker_field__"
+"""The attribute by which a function says that it only reads this field."""
 
 
 class State(msgspec.Struct, Generic[T]):
@@ -73,6 +77,7 @@ class Out(msgspec.Struct, frozen=True):
 
 def event_time(time: Any) -> int:
     """A time that the application gives, in ms since the epoch. Raises `InvalidTimestamp` for other units."""
+    time = from_numpy(time)
     if isinstance(time, str):
         with contextlib.suppress(ValueError):
             time = datetime.fromisoformat(time)
@@ -105,6 +110,7 @@ class Function:
             for candidate in (call, type(call).__call__)
         )
         self.takes_record = False
+        self._field: str | None = getattr(call, FIELD, None)
         self.state = self.timer = self.state_type = ""
         try:
             self._signature: inspect.Signature | None = inspect.signature(call)
@@ -136,6 +142,17 @@ class Function:
     def arguments(self, events: Events) -> list[Any]:
         """The function's first argument for each event."""
         return events.records() if self.takes_record else events.values
+
+    def read_field(self, events: Events) -> list[Any] | None:
+        """The result for each event without a call for each, if the function only reads a field that they all have."""
+        if self._field is None or "." in self._field or len(kinds := set(map(type, events.values))) != 1:
+            return None
+        read = itemgetter if issubclass(kinds.pop(), dict) else attrgetter
+        try:
+            found = list(map(read(self._field), events.values))
+        except Exception:  # the calls will tell whose error it is
+            return None
+        return found if len(found) == len(events) else None  # `map` takes a property's StopIteration for the end
 
     def _class_of(self, annotation: Any) -> Any:
         """An annotation's class. Text is not evaluated as a whole, since it may name local classes."""

@@ -12,13 +12,13 @@ from typing import Any
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.errors import InvalidApp
 from zbroker.security.keys import KeyOption
-from zbroker.streams.events import key_bytes
 from zbroker.streams.operators.base import KeyedOperator
 from zbroker.streams.state_store import LocalStore
 from zbroker.streams.task.commit_log import CommitLog, TaskMigrated
 from zbroker.streams.task.partition import RemotePartition, partitions_of
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import Pipeline, Stage
+from zbroker.streams.values import key_bytes
 from zbroker.streams.worker.host import ClusterHost
 
 OpenStores = Callable[[Stage], contextlib.AbstractContextManager[list[LocalStore]]]
@@ -47,10 +47,15 @@ class StateView(Mapping[Any, Any]):
             return {key_text(found): value for store in stores for found, value in operator.entries(store, prefix, key)}
 
     def __getitem__(self, key: Any) -> Any:
-        found = {} if key is None else self._read(key_bytes(key))
+        found = {} if key_bytes(key) is None else self._read(key_bytes(key)) or self._read_former(key)
         if not found:
             raise KeyError(key)
         return found.popitem()[1]
+
+    def _read_former(self, key: Any) -> dict[Any, Any]:
+        """A key as state of the first format has it."""
+        former = key_bytes(key, keeps_floats=True)
+        return {} if former == key_bytes(key) else self._read(former)
 
     def __iter__(self) -> Iterator[Any]:
         return iter(self._read())

@@ -8,17 +8,18 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
-from zbroker.client.serializers import Serializer, ToBytes, make_serializer, to_bytes
+from zbroker.client.serializers import Serializer
 from zbroker.errors import InvalidApp
 from zbroker.streams.aggregates import Aggregate, Field, field_name, getter
+from zbroker.streams.codec import forget_classes
 from zbroker.streams.functions import Function
 from zbroker.streams.operators.aggregation import RunningAggregation, SessionAggregation, TimeWindowAggregation
 from zbroker.streams.operators.base import Operator
 from zbroker.streams.operators.join import JoinWindow, StreamJoin, TableJoin
 from zbroker.streams.operators.process import ProcessFunction, ProcessWithTimer
 from zbroker.streams.operators.stateless import Filter, FlatMap, FunctionOperator, Map, SelectKey
-from zbroker.streams.task.sink import to_json
 from zbroker.streams.topology import Node, Pipeline, Repartition, Source, Step, plan
+from zbroker.streams.values import result_serializer
 from zbroker.streams.windows import GRACE, Duration, SessionWindows, Windows, describe, describe_windows, milliseconds
 from zbroker.topics import check_name
 
@@ -51,7 +52,7 @@ class Builder:
 
     def finish(self, root: Node, name: str, topic: str | None, serializer: Serializer, on_error: str | None) -> None:
         """Adds a pipeline."""
-        serialize: ToBytes = to_json if serializer == "json" else make_serializer(serializer, "result") or to_bytes
+        serialize = result_serializer(serializer)
         pipeline = Pipeline(
             self._app, name, optional_topic(topic), serialize, optional_topic(on_error) or self._on_error, self._late
         )
@@ -63,6 +64,7 @@ class Builder:
             if source.topic in (pipeline.on_error, pipeline.late):
                 raise InvalidApp(f"{name} reads {source.topic}, so a record set aside there would come back for ever")
         self.pipelines.append(pipeline)
+        forget_classes()
 
     def check(self) -> list[Pipeline]:
         """The pipelines of an app that can run. Raises `InvalidApp` otherwise."""
@@ -73,6 +75,7 @@ class Builder:
             )
         if not self.pipelines:
             raise InvalidApp(f"app {self._app} does nothing; begin with app.stream(topic), and end with .to(topic)")
+        forget_classes(only_replaced=True)
         return self.pipelines
 
 

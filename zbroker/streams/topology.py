@@ -47,6 +47,9 @@ class Step(msgspec.Struct, frozen=True, eq=False):
         state_name: the name for `App.state`. None: the state is not shown; empty: the pipeline's name.
         timed: whether the operator needs a watermark.
         late: the topic for late records.
+        combine: makes an operator that does part of the work in front of a repartition topic.
+        updates: whether a result may replace an earlier one.
+        whole_side: the input that is read from its start, wherever the app begins.
     """
 
     inputs: tuple[Node, ...]
@@ -57,6 +60,9 @@ class Step(msgspec.Struct, frozen=True, eq=False):
     is_window: bool = False
     is_async: bool = False
     late: str | None = None
+    combine: Callable[[], Operator] | None = None
+    updates: bool = False
+    whole_side: int | None = None
 
 
 class Repartition(msgspec.Struct, frozen=True, eq=False):
@@ -88,6 +94,7 @@ class StageInput(msgspec.Struct):
     source: Source | None = None
     sender: Stage | None = None
     description: str = ""
+    from_start: bool = False
 
     @property
     def is_table(self) -> bool:
@@ -134,12 +141,14 @@ class Stage(msgspec.Struct, eq=False):
     Attributes:
         repartitions: whether the output is a repartition topic.
         sends_watermarks: whether a later stage needs a watermark.
+        combines: whether the output has partial aggregates.
     """
 
     pipeline: Pipeline
     name: str
     repartitions: bool = False
     sends_watermarks: bool = False
+    combines: bool = False
     inputs: list[StageInput] = []
     steps: list[PlannedStep] = []
 
@@ -230,13 +239,19 @@ def plan(pipeline: Pipeline, root: Node) -> None:
                 planned.sender.sends_watermarks = stage.timed
 
 
-def _add(stage: Stage, node: Node, target: int, side: int, numbers: Iterator[int], *, feeds_window: bool) -> None:
+def _add(
+    stage: Stage, node: Node, target: int, side: int, numbers: Iterator[int], *, feeds_window: bool, whole: bool = False
+) -> None:
     if isinstance(node, Source):
         description = f"{node.topic} with time {node.time_field}" if node.time else node.topic
-        stage.inputs.append(StageInput(node.topic, target, side, source=node, description=description))
+        stage.inputs.append(
+            StageInput(
+                node.topic, target, side, source=node, description=description, from_start=whole or node.is_table
+            )
+        )
     elif isinstance(node, Repartition):
         sender = Stage(stage.pipeline, f"{stage.pipeline.name}.key{next(numbers)}", repartitions=True)
-        _add(sender, node.input, SINK, 0, numbers, feeds_window=feeds_window)
+        _add(sender, node.input, SINK, 0, numbers, feeds_window=feeds_window, whole=whole)
         stage.pipeline.stages.append(sender)
         stage.inputs.append(
             StageInput(str(sender.output), target, side, sender=sender, description=f"{sender.name} by {node.key}")
@@ -247,4 +262,12 @@ def _add(stage: Stage, node: Node, target: int, side: int, numbers: Iterator[int
         index = len(stage.steps)
         stage.steps.append(PlannedStep(node, target, side, feeds_window, prefix))
         for number, child in enumerate(node.inputs):
-            _add(stage, child, index, number, numbers, feeds_window=feeds_window or node.is_window)
+            _add(
+                stage,
+                child,
+                index,
+                number,
+                numbers,
+                feeds_window=feeds_window or node.is_window,
+                whole=whole or number == node.whole_side,
+            )

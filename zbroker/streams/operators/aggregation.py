@@ -44,7 +44,11 @@ class Aggregation(KeyedOperator):
         """For each aggregate, the item of each event."""
         columns = []
         for aggregate, get in zip(self._aggregates, self._getters, strict=True):
-            items = apply(get.call, get.arguments(events), events.origins) if get else [1] * len(events)
+            items = (
+                get.read_field(events) or apply(get.call, get.arguments(events), events.origins)
+                if get
+                else [1] * len(events)
+            )
             if aggregate.timed:
                 items = [None if item is None else [time, item] for time, item in zip(events.times, items, strict=True)]
             columns.append(items)

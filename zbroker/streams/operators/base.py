@@ -13,6 +13,7 @@ from zbroker.errors import InvalidRecord
 from zbroker.streams.codec import unpack
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin, apply
 from zbroker.streams.state_store import LocalStore, StateStore, TimeIndex
+from zbroker.streams.values import key_bytes
 
 Job = Callable[[], Awaitable[None]]
 
@@ -21,6 +22,11 @@ class Context(Protocol):
     """What a task offers its operators."""
 
     store: StateStore
+    first_format: int
+    """The format with which the task's state began."""
+
+    def warn(self, sentence: str) -> None:
+        """Logs a sentence, unless the task has done so before."""
 
     def report_late(self, events: Events, topic: str | None) -> None:
         """Counts late events, and writes them to a topic if one is set."""
@@ -73,6 +79,17 @@ class Operator:
     def is_behind(self, until: int) -> bool:
         """Whether `advance` has left work that is due by a time."""
         return self.index is not None and self.index.earliest <= until
+
+    def _key_bytes(self, key: Any) -> bytes | None:
+        """A key that the application gives. State stays under the keys with which it began."""
+        encoded = key_bytes(key)
+        if self.context.first_format > 1 or encoded == (former := key_bytes(key, keeps_floats=True)):
+            return encoded
+        self.context.warn(
+            "a key has a float such as 1.0 among its parts, and in this pipeline's state that is another key than 1; "
+            "if both occur, reset the pipeline with `zbroker app reset`"
+        )
+        return former
 
     def _call_each(
         self, call: Callable[[Any], Any], arguments: Sequence[Any], events: Events, *, is_async: bool = False,

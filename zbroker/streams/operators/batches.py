@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import importlib
-from datetime import date, datetime, time, timedelta
-from decimal import Decimal
 from typing import Any, Literal
 
-import msgspec
-
 from zbroker.errors import InvalidApp
-from zbroker.streams.events import Events, EventsFailed, Origin, key_bytes
+from zbroker.streams.events import Events, EventsFailed, Origin
+from zbroker.streams.frames import to_frame
 from zbroker.streams.functions import Function
 from zbroker.streams.operators.base import Operator
 
 FrameFormat = Literal["polars", "arrow"]
 
 _LIBRARIES = {"polars": "polars", "arrow": "pyarrow"}
-_COLUMN_TYPES = (bytes, datetime, date, time, timedelta, Decimal)
 
 
 def load_library(frames: FrameFormat) -> Any:
@@ -50,16 +46,11 @@ class Batches(Operator):
         self.emit(results.take([index for index, row in enumerate(rows) if self.context.admit(origins[index], row)]))
 
     def _compute(self, events: Events) -> tuple[list[bytes | None], list[dict[str, Any]]]:
-        rows = msgspec.to_builtins(events.values, builtin_types=_COLUMN_TYPES)
-        if self._library.__name__ == "polars":
-            frame = self._library.from_dicts(rows, infer_schema_length=None)
-        else:
-            frame = self._library.Table.from_struct_array(self._library.array(rows))
-        result = self._function.call(frame)
+        result = self._function.call(to_frame(self._library, events.values))
         if result is None:
             return [], []
         rows = result.to_dicts() if hasattr(result, "to_dicts") else result.to_pylist()
-        return [None if self._key is None else key_bytes(row[self._key]) for row in rows], rows
+        return [None if self._key is None else self._key_bytes(row[self._key]) for row in rows], rows
 
     def _blame(self, events: Events, error: Exception) -> dict[Origin, Exception]:
         """The smallest part of a batch that fails by itself, found by halving."""

@@ -23,7 +23,7 @@ from zlib import crc32
 import msgspec
 
 from zbroker.streams.codec import IMMUTABLE, new_packer, snapshot, unpack
-from zbroker.streams.events import END_OF_TIME, Events, Origin, apply, key_bytes
+from zbroker.streams.events import END_OF_TIME, Events, Origin, apply
 from zbroker.streams.functions import Function, Out, State, Timer
 from zbroker.streams.operators.base import KeyedOperator, require_keys
 from zbroker.streams.operators.stateless import flatten
@@ -79,7 +79,7 @@ class ProcessFunction(KeyedOperator):
             if type(result) is Out:
                 out.values[index] = result.value
                 if result.key is not msgspec.UNSET:
-                    (out.keys[index],) = apply(key_bytes, [result.key], [out.origins[index]])
+                    (out.keys[index],) = apply(self._key_bytes, [result.key], [out.origins[index]])
         self.emit(out)
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from zbroker.streams.events import Events, key_bytes
+from zbroker.streams.events import Events
 from zbroker.streams.functions import Function
 from zbroker.streams.operators.base import Operator
 
@@ -52,8 +52,13 @@ class SelectKey(FunctionOperator):
     """Replaces each key by the function's result."""
 
     def process(self, events: Events, _side: int) -> None:
-        events, results = self._call(events)
-        events, keys = self._call_each(key_bytes, results, events)
+        results = self.function.read_field(events)
+        if results is None:
+            events, results = self._call(events)
+        try:
+            keys: list[Any] = list(map(str.encode, results))
+        except (TypeError, ValueError):  # not all of them are text
+            events, keys = self._call_each(self._key_bytes, results, events)
         self.emit(msgspec.structs.replace(events, keys=keys))
 
 

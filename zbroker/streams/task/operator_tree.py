@@ -27,8 +27,8 @@ class OperatorTree:
         self._sink = sink
         self._operators = [planned.step.make() for planned in stage.steps]
         for planned, operator in zip(stage.steps, self._operators, strict=True):
-            operator.open(context, planned.prefix, partial(self.process, planned.target, planned.side))
             operator.feeds_window, operator.watermark = planned.feeds_window, watermarks.get(planned.prefix, NO_TIME)
+            operator.open(context, planned.prefix, partial(self.process, planned.target, planned.side))
 
     def process(self, target: int, side: int, events: Events) -> None:
         """Gives events to a step."""

@@ -79,7 +79,8 @@ class Processor:
         self, stage: Stage, task: int, host: Host, settings: TaskSettings, *, progress: Progress, inputs: list[Input],
         store: StateStore, sink: Sink, commit_bytes: int,
     ) -> None:  # fmt: skip
-        self.store = store
+        self.store, self.first_format = store, progress.first_format
+        self._warned: set[str] = set()
         self.watermarks = Watermarks(progress.clocks, settings)
         self.error: AppFailed | None = None
         self.clock_moved = True
@@ -335,16 +336,17 @@ class Processor:
         if not events.values:
             return
         self._progress.counts.late += len(events)
-        behind = max([self._progress.watermark, *(events.watermarks or [])[-1:]]) - events.times[-1]
-        if behind > END_OF_TIME // 2:
-            why = "is too far in the future; check the clock of its producer"
-        elif behind > 0:
-            why = f"is {behind / 1000:.3f} s behind event time; check grace=, and the clocks of all producers"
-        else:
-            why = "belongs to a window that a run with until_end has closed"
+        why = _why_late(
+            events.times[-1], max([events.times[-1], *(events.watermarks or [])[-1:]]), self._progress.watermark
+        )
         self.last_late = f"{events.origins[-1]}, key {events.keys[-1]!r}, whose time {events.times[-1]} {why}"
         if topic := topic or self._stage.pipeline.late:
             self._sink.write_late(topic, events)
+
+    def warn(self, sentence: str) -> None:
+        if sentence not in self._warned:
+            self._warned.add(sentence)
+            self._host.warn(f"task {self._stage.name}/{self._task}: {sentence}")
 
     def admit(self, origin: Origin, value: Any) -> bool:
         self._last_origin = origin
@@ -366,6 +368,24 @@ class Processor:
 
     def run_jobs(self, jobs: Sequence[Job]) -> None:
         self._host.run_jobs(jobs)
+
+
+def _why_late(time: int, highest: int, watermark: int) -> str:
+    """The cause of a late record. `highest` is the time that its partition had reached with it."""
+    if highest == END_OF_TIME:
+        return "is too far in the future; check the clock of its producer"
+    behind = f"is {(max(highest, watermark) - time) / 1000:.3f} s behind event time"
+    if watermark - highest > highest - time:
+        return (
+            f"{behind}, which went on while its partition was silent for longer than idle=; raise idle= above the "
+            "pause between uploads, or have windows corrected with allowed_lateness="
+        )
+    if highest > time:
+        return (
+            f"{behind}, as newer records came before it in its partition; check the clocks of all producers, and "
+            "raise grace=, or have windows corrected with allowed_lateness="
+        )
+    return "belongs to a window that a run with until_end has closed"
 
 
 def _describe(origin: Origin, error: Exception) -> str:

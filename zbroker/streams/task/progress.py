@@ -10,7 +10,7 @@ from zbroker.errors import AppFailed
 from zbroker.streams.events import NO_TIME
 from zbroker.version import written_by
 
-FORMAT = 1
+FORMAT = 2
 """The format of all that an app stores. A later one names the `software` that it needs, too."""
 
 
@@ -156,6 +156,7 @@ class Progress(msgspec.Struct):
         finished: whether the task has reached its goal, and has closed all windows.
         waiting: what holds the task up, for people.
         error: the latest error, and `stopped` whether it has stopped the task.
+        first_format: the format with which the task began. It decides how keys are encoded.
     """
 
     fingerprint: str = ""
@@ -175,6 +176,7 @@ class Progress(msgspec.Struct):
     stopped: bool = False
     skip: Skip | None = None
     format: int = FORMAT
+    first_format: int = 1
 
 
 class StateFormat(msgspec.Struct):

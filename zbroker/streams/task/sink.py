@@ -25,6 +25,7 @@ from zbroker.streams.task.partition import max_batch
 from zbroker.streams.task.progress import Progress
 from zbroker.streams.task.watermarks import Marker
 from zbroker.streams.topology import Stage
+from zbroker.streams.values import to_json as to_json
 
 RECORD_OVERHEAD = 32
 DEAD_LETTER_MAX = 6 << 20
@@ -33,13 +34,7 @@ ERROR_TEXT_MAX = 500
 SERIAL_HEADER = "serial"
 """The header of the last record of each batch in a repartition topic: the sender, and the batch's number."""
 
-_encode_json = msgspec.json.Encoder().encode
 _encode = msgspec.msgpack.Encoder().encode
-
-
-def to_json(value: Any) -> bytes | None:
-    """The default serializer of results. Bytes stay as they are, and None is a tombstone."""
-    return value if value is None or type(value) is bytes else _encode_json(value)
 
 
 class Sink:

@@ -28,7 +28,17 @@ from zbroker.streams.task.input import Input
 from zbroker.streams.task.outbox import Outbox, Outputs
 from zbroker.streams.task.partition import RemotePartition, describe, max_batch
 from zbroker.streams.task.processor import Processor
-from zbroker.streams.task.progress import NO_GOAL, Goal, InputClock, Position, Progress, Skip, TaskSettings, failure
+from zbroker.streams.task.progress import (
+    FORMAT,
+    NO_GOAL,
+    Goal,
+    InputClock,
+    Position,
+    Progress,
+    Skip,
+    TaskSettings,
+    failure,
+)
 from zbroker.streams.task.scheduler import TOPIC_GONE, Host, Scheduler
 from zbroker.streams.task.sink import Sink
 from zbroker.streams.topology import Stage, is_internal
@@ -189,8 +199,13 @@ class Task:
                 self._host.warn(f"task {self.name} waits for {self.progress.waiting}")
             await self.scheduler.sleep(1.0)
 
+    def _stored_progress(self) -> Progress:
+        progress = self._log.get(PROGRESS, Progress) or Progress(self.stage.fingerprint, first_format=FORMAT)
+        progress.format = FORMAT  # earlier versions would misread what this one stores
+        return progress
+
     def _load_progress(self) -> None:
-        self.progress = self._log.get(PROGRESS, Progress) or Progress(self.stage.fingerprint)
+        self.progress = self._stored_progress()
         if self.progress.fingerprint != self.stage.fingerprint:
             raise failure(describe_change(self.stage, self.progress.fingerprint, self.progress.owner))
         self.progress.owner = self._host.name
@@ -238,7 +253,7 @@ class Task:
             for number in range(self.number, len(topic.partitions), tasks):
                 partition = RemotePartition(self.scheduler, topic, number)
                 name = input_name(partition.name, index)
-                position = await self._find_position(name, partition, skip, {} if planned.is_table else self._starts)
+                position = await self._find_position(name, partition, skip, {} if planned.from_start else self._starts)
                 self.inputs.append(Input(name, planned, partition, position, self.stage.pipeline.decoders()))
                 if planned.sender is not None:
                     senders = range(len(topics[planned.sender.commit_log].partitions))
@@ -337,7 +352,7 @@ class Task:
         scheduler.spawn(self._warn_of_dropped(progress.counts.late, progress.counts.failed))
 
     async def _transact(self) -> None:
-        if self.stage.has_state and self._is_filling():
+        if (self.stage.has_state or self.stage.combines) and self._is_filling():
             await self.scheduler.until(lambda: not self._is_filling(), self._host.clock() + FILL_TIMEOUT)
         changes, outputs = self.processor.compute()
         if outputs and not self._commits_outputs:
@@ -391,7 +406,7 @@ class Task:
 
     async def _commit_error(self, error: ZBrokerError) -> None:
         """Adds an error to the last committed progress. A former owner learns here that it is fenced."""
-        progress = self._log.get(PROGRESS, Progress) or Progress(self.stage.fingerprint)
+        progress = self._stored_progress()
         progress.owner, progress.error, progress.stopped = self._host.name, str(error)[:2000], True
         progress.skip = error.details.get("skip")
         with contextlib.suppress(ZBrokerError):  # the first error tells more

@@ -1,0 +1,182 @@
+"""Keys and values at an app's borders: from a topic's bytes, and into them.
+
+NumPy's and pydantic's types are known by their modules, if the program has imported those. zbroker needs neither.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from zbroker.client.serializers import Deserializer, Serializer, ToBytes, make_serializer, to_bytes
+from zbroker.errors import InvalidApp
+
+# NumPy and pydantic ---
+
+
+def is_numpy(kind: type) -> bool:
+    """Whether a type is one of NumPy's scalars or arrays."""
+    numpy = sys.modules.get("numpy")
+    return numpy is not None and issubclass(kind, (numpy.generic, numpy.ndarray))
+
+
+def is_model(kind: Any) -> bool:
+    """Whether a type is a pydantic model."""
+    pydantic = sys.modules.get("pydantic.main")
+    return pydantic is not None and type(kind) is not type and isinstance(kind, type(pydantic.BaseModel))
+
+
+def from_numpy(value: Any) -> Any:
+    """A scalar of NumPy as Python's own, and an array as a list. Any other value stays as it is."""
+    if not is_numpy(type(value)):
+        return value
+    if value.dtype.kind in "Mm":  # nanoseconds would become bare numbers
+        value = value.astype(f"{value.dtype.kind}8[us]")
+    elif value.dtype.kind == "f":
+        value = value.astype(float)
+    return value.tolist()
+
+
+def to_plain(value: Any, mode: str = "json") -> Any:
+    """msgspec's `enc_hook`: a value of NumPy or pydantic in types that msgspec knows."""
+    if is_numpy(type(value)):
+        return from_numpy(value)
+    if is_model(type(value)):
+        return value.model_dump(mode=mode, by_alias=True)  # the names by which the model reads it again
+    raise TypeError(
+        f"a {type(value).__name__} cannot be written; use numbers, text, times, lists, dicts, Structs, dataclasses, "
+        "NumPy's values or pydantic models"
+    )
+
+
+def _from_plain(is_json: bool, kind: Any, value: Any) -> Any:
+    """msgspec's `dec_hook`."""
+    if is_model(kind):  # a strict model takes a time as text only from JSON
+        return kind.model_validate_json(json.dumps(value)) if is_json else kind.model_validate(value)
+    origin = getattr(kind, "__origin__", kind)
+    if not isinstance(origin, type) or not is_numpy(origin):
+        return value  # msgspec says what it has expected
+    numpy = sys.modules["numpy"]
+    is_array = issubclass(origin, numpy.ndarray)
+    found = numpy.asarray(value)
+    if (found.ndim > 0) != is_array or found.dtype.kind not in "biuf":
+        raise TypeError(f"Expected {'an array of numbers' if is_array else 'a number'}, got {value!r:.80}")
+    wanted = _item_type(kind) if is_array else kind
+    if wanted is not None:
+        found, given = found.astype(wanted), found
+        if found.dtype.kind != "f" and (found != given).any():
+            raise ValueError(f"{value!r:.80} does not fit into {found.dtype}")
+    return found if is_array else found[()]
+
+
+def _item_type(array: Any) -> type | None:
+    """The `float32` of `NDArray[float32]`."""
+    for argument in getattr(array, "__args__", ())[-1:]:
+        item = getattr(argument, "__args__", (argument,))[0]
+        if isinstance(item, type) and is_numpy(item):
+            return item
+    return None
+
+
+# Reading ---
+
+
+def decoder(value_type: Any, deserializer: Deserializer) -> Callable[[bytes], Any]:
+    """The function that decodes a topic's values. Raises `InvalidApp` if there is none for the arguments."""
+    if callable(deserializer):
+        return deserializer
+    if deserializer not in ("json", "msgpack", None):
+        raise InvalidApp(f'deserializer: found {deserializer!r}, expected "json", "msgpack" or a function')
+    if deserializer != "msgpack" and value_type in (str, str | None):
+        return bytes.decode
+    if deserializer is None or value_type in (bytes, bytes | None):
+        return bytes
+    if deserializer == "json" and is_model(value_type):
+        return value_type.model_validate_json  # type: ignore[no-any-return]
+    try:
+        if deserializer == "msgpack":
+            return msgspec.msgpack.Decoder(value_type, dec_hook=partial(_from_plain, False)).decode
+        return _json_decoder(value_type)
+    except (TypeError, NameError) as error:
+        raise InvalidApp(f"values cannot be decoded as {value_type!r}: {error}") from None
+
+
+def _json_decoder(value_type: Any) -> Callable[[bytes], Any]:
+    """Also takes NaN and Infinity, which are no JSON, and which Python's `json.dumps` writes all the same."""
+    hook = partial(_from_plain, True)
+    strict = msgspec.json.Decoder(value_type, dec_hook=hook).decode
+
+    def decode(raw: bytes) -> Any:
+        try:
+            return strict(raw)
+        except msgspec.DecodeError as error:
+            if b"NaN" not in raw and b"Infinity" not in raw:
+                raise
+            try:
+                found = json.loads(raw)
+            except ValueError:
+                raise error from None
+        return msgspec.convert(found, value_type, dec_hook=hook, str_keys=True)
+
+    return decode
+
+
+# Writing ---
+
+_encode_json = msgspec.json.Encoder(enc_hook=to_plain).encode
+_encode_key = msgspec.json.Encoder(enc_hook=to_plain, order="deterministic").encode
+
+
+def to_json(value: Any) -> bytes | None:
+    """The default serializer of results. Bytes stay as they are, and None is a tombstone."""
+    return value if value is None or type(value) is bytes else _encode_json(value)
+
+
+def result_serializer(choice: Serializer) -> ToBytes:
+    """The function behind the `serializer` of `Stream.to`."""
+    if choice == "json":
+        return to_json
+    if choice == "msgpack":
+        choice = msgspec.msgpack.Encoder(enc_hook=to_plain).encode
+    return make_serializer(choice, "result") or to_bytes
+
+
+def key_bytes(key: Any, *, keeps_floats: bool = False) -> bytes | None:
+    """A key as it is stored: text as UTF-8, and anything else but bytes as JSON. Equal numbers are the same key.
+
+    >>> key_bytes("ann"), key_bytes(17), key_bytes(("ann", 17.0)), key_bytes(float("nan"))
+    (b'ann', b'17', b'["ann",17]', None)
+
+    Args:
+        keeps_floats: as in state of the first format, where 17.0 within a tuple is not 17.
+    """
+    if isinstance(key, str):
+        return key.encode()
+    if key is None or isinstance(key, bytes):
+        return key
+    if type(key) is int:
+        return b"%d" % key
+    key = from_numpy(key)
+    if isinstance(key, float) and key != key:
+        return None
+    encoded = _encode_key(_without_fractions(key) if isinstance(key, float) else key)
+    if encoded.startswith(b'"'):  # a UUID, a date or an enum is the same key as its text
+        return key_bytes(msgspec.json.decode(encoded))
+    if keeps_floats or (b".0" not in encoded and b"e" not in encoded):
+        return encoded
+    return _encode_json(_without_fractions(msgspec.json.decode(encoded)))
+
+
+def _without_fractions(value: Any) -> Any:
+    if isinstance(value, float):
+        return int(value) if value.is_integer() else value
+    if isinstance(value, list):
+        return list(map(_without_fractions, value))
+    if isinstance(value, dict):
+        return {name: _without_fractions(item) for name, item in value.items()}
+    return value
