@@ -39,6 +39,7 @@ SHARED = (
     messages.Topic, messages.Partition, messages.Node, messages.Finding, messages.ClusterEvent, messages.PartitionStats,
     messages.TopicPartitions, messages.GroupOffset, messages.GroupMember, messages.GroupListing, messages.User,
     messages.Client,
+    messages.Slowed,
 )  # fmt: skip
 
 # Tables ---

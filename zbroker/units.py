@@ -9,6 +9,7 @@ expected. Each `parse_` function reads the text of its `format_` function back t
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import re
 from collections.abc import Iterable
@@ -89,6 +90,32 @@ def format_size(size: int) -> str:
         if size and size % _SIZES[unit] == 0:
             return f"{size // _SIZES[unit]}{unit}"
     return f"{size}B"
+
+
+def parse_rate(text: str | int) -> int:
+    """Bytes a second, from text such as `1MiB/s`, or from a number; 0 for `unlimited`.
+
+    >>> parse_rate("1MiB/s"), parse_rate("1.5 kB/s"), parse_rate(2048), parse_rate("unlimited")
+    (1048576, 1500, 2048, 0)
+    """
+    size, _, per = str(text).strip().partition("/")
+    if size.lower() == "unlimited" and not per:
+        return 0
+    with contextlib.suppress(UnitError):
+        # Mb/s are bits, and a rate of 0 would read as a ban.
+        is_clear = type(text) is int or (per.strip() == "s" and not size.rstrip().endswith("b"))
+        if is_clear and (rate := parse_size(size)) > 0:
+            return rate
+    raise UnitError(f"found {_quoted(text)}, expected bytes a second, such as 100KiB/s or 1MiB/s, or unlimited")
+
+
+def format_rate(rate: int) -> str:
+    """Bytes a second as the shortest exact text.
+
+    >>> format_rate(1048576), format_rate(0)
+    ('1MiB/s', 'unlimited')
+    """
+    return f"{format_size(rate)}/s" if rate else "unlimited"
 
 
 def parse_duration(text: str | int) -> int:

@@ -1,5 +1,7 @@
 """Rolling upgrades in simulated time. Some of today's requests, records and fields stand in for those of a level 3."""
 
+from functools import partial
+
 import msgspec
 import pytest
 from simulation.scenario import Scenario
@@ -10,6 +12,7 @@ from zbroker.metadata import state as state_module
 from zbroker.metadata.raft import snapshot_file
 from zbroker.metadata.records import FeatureLevelRaised, NodeDrained, TopicCreated
 from zbroker.protocol import features, messages
+from zbroker.testing.simulator.cluster import SimulatedCluster
 from zbroker.topics import TopicSettings
 
 DRAIN = messages.DrainNode(node="n3")
@@ -21,6 +24,7 @@ def level_3(monkeypatch):
         monkeypatch.setitem(features.ADDED, name, 3)
     for module in (state_module, snapshot_file):
         monkeypatch.setattr(module, "FEATURE_LEVEL", 3)
+    monkeypatch.setattr("simulation.scenario.SimulatedCluster", partial(SimulatedCluster, feature_level=2))
 
 
 def restart(scenario, name, level):
@@ -123,3 +127,9 @@ def test_a_new_field_counts_at_any_depth_unless_it_has_its_default(monkeypatch):
     monkeypatch.setitem(features.ADDED, "TopicSettings.min_dirty", 4)
     assert features.level_of([TopicCreated("id", "t", TopicSettings(), [])]) == 0
     assert features.level_of([TopicCreated("id", "t", TopicSettings(min_dirty=1), [])]) == 4
+
+
+def test_a_message_that_can_hold_nothing_new_is_not_looked_into(monkeypatch):
+    assert features.level_of(messages.AlterUsers(users=[messages.User(name="a", rate=2048)])) == 3
+    monkeypatch.setattr(msgspec.structs, "astuple", None)
+    assert features.level_of(messages.Produce()) == features.level_of(messages.Fetch()) == 0

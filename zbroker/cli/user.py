@@ -30,6 +30,9 @@ _user_argument = click.argument("name", metavar="USER")
 _out_option = click.option(
     "--out", metavar="FILE", type=click.Path(path_type=Path), help="The new key file; ./USER.key by default."
 )
+_rate_option = click.option(
+    "--rate", metavar="RATE", help="Slow its writing, and its reading, at each node to this: 1MiB/s, or unlimited."
+)
 
 
 def _rights_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -75,13 +78,14 @@ def user() -> None:
 @_user_argument
 @_out_option
 @_rights_options
+@_rate_option
 @with_admin
-def add(admin: Admin, name: str, out: Path | None, rights: dict[str, Any]) -> None:
+def add(admin: Admin, name: str, out: Path | None, rate: str | None, rights: dict[str, Any]) -> None:
     """Add a user, and write its key file.
 
     The secret key is made here. The cluster gets only the public key.
     """
-    admin.add_user(name, file := out or Path(f"{name}.key"), **rights)
+    admin.add_user(name, file := out or Path(f"{name}.key"), rate=rate, **rights)
     print_info(f"wrote {file}; give it to {name} and to nobody else")
 
 
@@ -91,13 +95,16 @@ def _check_any(rights: dict[str, Any]) -> dict[str, Any]:
     return rights
 
 
-@user.command(epilog=epilog("zbroker user allow robot7 --read 'maps.*'"))
+@user.command(epilog=epilog("zbroker user allow robot7 --read 'maps.*'", "zbroker user allow robot7 --rate 1MiB/s"))
 @_user_argument
 @_rights_options
+@_rate_option
 @with_admin
-def allow(admin: Admin, name: str, rights: dict[str, Any]) -> None:
-    """Give a user more rights."""
-    print_info(f"rights of {name}: {_describe(admin.allow(name, **_check_any(rights)))}")
+def allow(admin: Admin, name: str, rate: str | None, rights: dict[str, Any]) -> None:
+    """Give a user more rights, or another rate."""
+    if rate is None:
+        _check_any(rights)
+    print_info(f"rights of {name}: {_describe(admin.allow(name, rate=rate, **rights))}")
 
 
 @user.command(epilog=epilog("zbroker user deny robot7 --read 'maps.*'"))
@@ -199,13 +206,14 @@ def _read_users(file: Path) -> list[User]:
 
     users = []
     for name, (place, entry) in yaml.read(file).entries("a mapping of user names to their rights").items():
-        fields = entry.fields((*_OPTIONS, "admin"), expected="rights, such as {read: [orders]}")
+        fields = entry.fields((*_OPTIONS, "admin", "rate"), expected="rights, such as {read: [orders]}")
         is_admin = "admin" in fields and fields.pop("admin").flag()
+        rate = fields.pop("rate").text("a rate such as 1MiB/s") if "rate" in fields else None
         names: dict[str, Iterable[str]] = {
             right: [one.text("a name") for one in items.elements("a list of names")] for right, items in fields.items()
         }
         try:
-            users.append(new_user(name, is_admin, _expand_apps(names)))
+            users.append(new_user(name, is_admin, _expand_apps(names), rate))
         except ZBrokerError as error:
             place.fail(str(error))
     return users

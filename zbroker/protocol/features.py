@@ -12,13 +12,18 @@ themselves has to look at `ClusterState.feature_level` first.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import cache
+from typing import Annotated, Any, get_args, get_origin
 
 import msgspec
 
 BASE_LEVEL = 2
 """What every release knows."""
 
-ADDED: dict[str, int] = {}
+ADDED: dict[str, int] = {
+    "User.rate": 3,
+    "AlterUsers.with_rates": 3,
+}
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 
 FEATURE_LEVEL = max(ADDED.values(), default=BASE_LEVEL)
@@ -27,23 +32,42 @@ FEATURE_LEVEL = max(ADDED.values(), default=BASE_LEVEL)
 
 def level_of(value: object) -> int:
     """The feature level that a value needs, with all that is inside it; 0 if there is nothing of `ADDED` in it."""
-    if not ADDED:
-        return 0
     inner: Iterable[object] = ()
     level = 0
     if isinstance(value, msgspec.Struct):
-        name = type(value).__name__
+        names, fields = _layout(type(value))
+        if names is not None and names.isdisjoint(ADDED):  # nodes ask this of every message
+            return 0
         inner = msgspec.structs.astuple(value)
-        level = ADDED.get(name, 0)
-        for field in msgspec.structs.fields(value):
-            added = ADDED.get(f"{name}.{field.name}", 0)
-            if added > level and getattr(value, field.name) != _default(field):
-                level = added
+        level = ADDED.get(type(value).__name__, 0)
+        for (name, default), found in zip(fields, inner, strict=True):
+            if ADDED.get(name, 0) > level and found != default:
+                level = ADDED[name]
     elif isinstance(value, dict):
         inner = value.values()
     elif isinstance(value, list | tuple):
         inner = value
+    else:
+        return 0
     return max((level, *map(level_of, inner)))
+
+
+@cache
+def _layout(struct: type[msgspec.Struct]) -> tuple[frozenset[str] | None, list[tuple[str, object]]]:
+    """The names of all that can be inside a struct (None if that is anything), and its fields with their defaults."""
+    names: set[str] = set()
+    kinds: list[object] = [struct]
+    while kinds:
+        kind = kinds.pop()
+        if not (isinstance(kind, type) and issubclass(kind, msgspec.Struct)):
+            names.add("*" if kind in (Any, object, dict, list, tuple) else "")
+            kinds += get_args(kind)[: 1 if get_origin(kind) is Annotated else None]
+        elif kind.__name__ not in names:
+            inside = msgspec.structs.fields(kind)
+            names |= {kind.__name__, *(f"{kind.__name__}.{field.name}" for field in inside)}
+            kinds += [field.type for field in inside]
+    fields = [(f"{struct.__name__}.{field.name}", _default(field)) for field in msgspec.structs.fields(struct)]
+    return None if "*" in names else frozenset(names), fields
 
 
 def _default(field: msgspec.structs.FieldInfo) -> object:

@@ -791,6 +791,14 @@ class Client(msgspec.Struct, omit_defaults=True, kw_only=True):
     topic: Annotated[str, Meta(description="the topic of that batch")] = ""
 
 
+class Slowed(msgspec.Struct, kw_only=True):
+    """A user that a node has held back because of its rate."""
+
+    user: Annotated[str, Meta(description="the user's name")] = ""
+    direction: Annotated[str, Meta(description="write or read")] = ""
+    ago: Annotated[int, Meta(description="ms since it was last held back")] = 0
+
+
 class StatusReply(Message, tag_field="op", tag="status"):
     """The state of the node that answers."""
 
@@ -815,6 +823,7 @@ class StatusReply(Message, tag_field="op", tag="status"):
     client_list: Annotated[
         list[Client] | None, Meta(description="all for an administrator, else the user's own; nil from an older node")
     ] = None
+    slowed: Annotated[list[Slowed], Meta(description="in the last minute; others only for an administrator")] = []
 
 
 # Users ---
@@ -830,6 +839,7 @@ class User(msgspec.Struct, omit_defaults=True, frozen=True, kw_only=True):
     manage: Annotated[tuple[str, ...], Meta(description="topics that it may create, change and delete")] = ()
     group: Annotated[tuple[str, ...], Meta(description="groups that it may use")] = ()
     admin: Annotated[bool, Meta(description="it may do everything")] = False
+    rate: Annotated[Uint, Meta(description="bytes a second that it may write, and read, at each node; 0: any")] = 0
 
 
 class DescribeUsers(Message, tag_field="op", tag="describe_users"):
@@ -850,6 +860,7 @@ class AlterUsers(Message, tag_field="op", tag="alter_users"):
     removed: Annotated[list[str], Meta(description="names of users to remove")] = []
     version: Annotated[Uint, Meta(description="as `describe_users` gave it; refused if it is another by now")] = 0
     request_id: RequestId = ""
+    with_rates: Annotated[bool, Meta(description="a user without a `rate` loses the one that it has")] = False
 
 
 class AlterUsersReply(Message, tag_field="op", tag="alter_users"):

@@ -16,6 +16,7 @@ from zbroker.errors import Forbidden, InvalidRequest
 from zbroker.protocol.frames import CLUSTER_SUBJECT
 from zbroker.protocol.messages import User
 from zbroker.topics import GROUPS_TOPIC, is_internal
+from zbroker.units import format_rate
 
 Right = Literal["read", "write", "manage", "group"]
 RIGHTS: tuple[Right, ...] = get_args(Right)
@@ -27,6 +28,8 @@ ANONYMOUS = User(name="anonymous", admin=True)
 
 KEYS_MAX = 4
 GRANTS_MAX = 200
+RATE_MIN = 1024
+"""Bytes a second: one request."""
 KEY = re.compile(r"[0-9a-zA-Z.\-:+=^!/*?&<>()\[\]{}@%$#]{40}")
 """32 bytes in Z85 (ZeroMQ's RFC 32)."""
 _USER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
@@ -125,11 +128,12 @@ def forbidden(user: str, right: Right | Literal["admin"], name: str) -> Forbidde
 
 def grants_of(user: User) -> list[str]:
     """A user's rights for people, such as `read orders`."""
-    return ["admin"] * user.admin + [f"{right} {name}" for right in RIGHTS for name in getattr(user, right)]
+    grants = [f"{right} {name}" for right in RIGHTS for name in getattr(user, right)]
+    return ["admin"] * user.admin + grants + [f"rate {format_rate(user.rate)}"] * bool(user.rate)
 
 
 def check_user(user: User) -> None:
-    """Raises `InvalidRequest` if a user's name, keys or rights are malformed."""
+    """Raises `InvalidRequest` if a user's name, keys, rights or rate are malformed."""
     if not _USER.fullmatch(user.name) or user.name.lower() in (ADMIN.name, ANONYMOUS.name):
         raise InvalidRequest(
             f"found the user name {user.name[:70]!r}, expected up to 63 letters, digits, dots, underscores and "
@@ -139,6 +143,8 @@ def check_user(user: User) -> None:
         raise InvalidRequest(f"a user has at most {KEYS_MAX} keys; run `zbroker user retire {user.name}` first")
     if not all(map(KEY.fullmatch, user.keys)):
         raise InvalidRequest(f"user {user.name}: a public key has 40 characters of Z85")
+    if 0 < user.rate < RATE_MIN:
+        raise InvalidRequest(f"rate: found {format_rate(user.rate)}, expected at least {format_rate(RATE_MIN)}")
     if sum(len(getattr(user, right)) for right in RIGHTS) > GRANTS_MAX:
         raise InvalidRequest(f"a user has at most {GRANTS_MAX} rights; use prefixes such as 'sensors.*'")
     for right in RIGHTS:

@@ -163,6 +163,7 @@ class AdminHandler:
             disk_free=self._disk_space.free, disk_full_in=self._disk_space.full_in,
             size=replica_manager.total_size() + self._quorum.replica.log.size,
         )  # fmt: skip
+        reply.slowed = self._authorizer.throttle.slowed(to.principal, now)
         if request.include_clients:
             reply.client_list = self.clients.describe(to.principal, now)
         for each in partitions if request.include_logs else ():

@@ -26,6 +26,7 @@ from typing import Any, Literal
 from msgspec.structs import replace
 
 from zbroker.broker.interfaces import BrokerSettings, ReportEvent, Response, Screen
+from zbroker.broker.throttle import Throttle
 from zbroker.errors import Forbidden, InvalidRequest, KeyRefused, ZBrokerError
 from zbroker.metadata.state import ClusterState
 from zbroker.protocol import messages
@@ -47,11 +48,13 @@ class Authorizer:
     Attributes:
         revisions: how often the keys or rights of an existing user have changed. Subscriptions are checked again then.
         counts: audit events by name, including those that were not logged.
+        throttle: slows the users that have a rate.
     """
 
     def __init__(self, settings: BrokerSettings, metadata: Callable[[], ClusterState], report: ReportEvent) -> None:
         self.revisions = 0
         self.counts: Counter[str] = Counter(refused=0, forbidden=0, changed=0)
+        self.throttle = Throttle(settings.memory_max // 4)
         self._metadata, self._report = metadata, report
         self._administrators = dict.fromkeys(settings.cluster_keys, ADMIN)
         self._by_key = self._administrators
@@ -64,6 +67,7 @@ class Authorizer:
         if self._users is before:
             return False
         self._by_key = {key: user for user in self._users.values() for key in user.keys} | self._administrators
+        self.throttle.on_users(self._users)
         has_changed = any(self._users.get(name) != user for name, user in before.items())
         self.revisions += has_changed
         return has_changed

@@ -367,23 +367,26 @@ class Admin(BaseAdmin):
         """All users, by name. This and the other calls for users take the right `admin`, and a cluster with keys."""
         return self._run(user_operations.users())
 
-    def add_user(self, /, name: str, file: str | Path, *, admin: bool = False, **rights: Grants) -> User:
+    def add_user(
+        self, /, name: str, file: str | Path, *, admin: bool = False, rate: str | int | None = None, **rights: Grants
+    ) -> User:
         """Adds a user, and writes its key file, which must not exist.
 
             admin.add_user("robot7", "robot7.key", write="sensors.*", read=["commands.robot7", "maps"])
 
         Args:
+            rate: how fast it may write, and read, at each node: such as `"1MiB/s"`, or bytes a second.
             rights: `read`, `write` and `manage` with topics, `group` with groups: names, or prefixes that end in `*`.
 
         Raises:
             InvalidRequest: the user exists, or a name is malformed.
             ConfigError: the file cannot be written.
         """
-        return self._run(user_operations.add_key(name, Path(file), new_user(name, admin, rights)))
+        return self._run(user_operations.add_key(name, Path(file), new_user(name, admin, rights, rate)))
 
-    def allow(self, /, name: str, *, admin: bool = False, **rights: Grants) -> User:
-        """Gives a user more rights; see `add_user`."""
-        return self._run(user_operations.allow(new_user(name, admin, rights)))
+    def allow(self, /, name: str, *, admin: bool = False, rate: str | int | None = None, **rights: Grants) -> User:
+        """Gives a user more rights, or another rate; see `add_user`. `rate="unlimited"` ends its rate."""
+        return self._run(user_operations.allow(new_user(name, admin, rights, rate), with_rate=rate is not None))
 
     def deny(self, /, name: str, *, admin: bool = False, **rights: Grants) -> User:
         """Takes rights from a user. Raises `InvalidRequest` if a wider right would still grant them."""

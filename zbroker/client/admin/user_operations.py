@@ -16,20 +16,24 @@ from zbroker.protocol.messages import User
 from zbroker.security.keys import KeyFile, KeyPair
 from zbroker.security.rights import RIGHTS, check_user, may
 from zbroker.topics import did_you_mean
-from zbroker.units import Address
+from zbroker.units import Address, UnitError, parse_rate
 
 Users = dict[str, User]
 Grants = str | Iterable[str]
 
 
-def new_user(name: str, admin: bool, rights: Mapping[str, Grants]) -> User:
+def new_user(name: str, admin: bool, rights: Mapping[str, Grants], rate: str | int | None = None) -> User:
     """A user without keys. Raises `InvalidRequest` if a right is unknown or malformed."""
     for right in rights.keys() - set(RIGHTS):
         raise InvalidRequest(f"there is no right {right!r}{did_you_mean(right, RIGHTS)}")
     grants = {
         right: (names,) if isinstance(names, str) else tuple(sorted(set(names))) for right, names in rights.items()
     }
-    check_user(user := User(name=name, admin=admin, **grants))
+    try:
+        bytes_a_second = 0 if rate is None else parse_rate(rate)
+    except UnitError as error:
+        raise InvalidRequest(f"rate: {error}") from None
+    check_user(user := User(name=name, admin=admin, rate=bytes_a_second, **grants))
     return user
 
 
@@ -56,6 +60,7 @@ def alter(change: Callable[[Users], Users]) -> Operation[Users]:
                 request.removed.append(item)
             else:
                 request.users.append(item)
+        request.with_rates = any(one.name in before and before[one.name].rate for one in request.users)
         try:
             yield from ask(request, messages.AlterUsersReply)
         except UsersChanged:
@@ -116,12 +121,12 @@ def retire_keys(name: str) -> Operation[User]:
     return _update(name, lambda user: replace(user, keys=user.keys[-1:]))
 
 
-def allow(more: User) -> Operation[User]:
+def allow(more: User, *, with_rate: bool = False) -> Operation[User]:
     """See `Admin.allow`."""
 
     def change(user: User) -> User:
         grants = {right: tuple(sorted({*getattr(user, right), *getattr(more, right)})) for right in RIGHTS}
-        return replace(user, admin=user.admin or more.admin, **grants)
+        return replace(user, admin=user.admin or more.admin, rate=more.rate if with_rate else user.rate, **grants)
 
     return _update(more.name, change)
 

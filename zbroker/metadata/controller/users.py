@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from zbroker.errors import InvalidRequest, UsersChanged
 from zbroker.metadata.records import UsersAltered
 from zbroker.metadata.state import ClusterState
@@ -23,7 +25,10 @@ def alter_users(state: ClusterState, request: AlterUsers) -> list[UsersAltered]:
     """
     for user in request.users:
         check_user(user)
-    record = UsersAltered(tuple(request.users), tuple(request.removed))
+    # An older client drops the rate of each user that it reads and writes back.
+    rates = {} if request.with_rates else {name: user.rate for name, user in state.users.items()}
+    altered = (replace(user, rate=user.rate or rates.get(user.name, 0)) for user in request.users)
+    record = UsersAltered(tuple(altered), tuple(request.removed))
     users = record.applied_to(state.users)
     if users == state.users:
         return []

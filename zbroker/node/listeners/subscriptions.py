@@ -24,6 +24,7 @@ from math import inf
 import msgspec
 import zmq
 
+from zbroker.node.listeners.push_meter import PushMeter
 from zbroker.node.listeners.zap import KEY_SIZE
 from zbroker.protocol.frames import CLUSTER_SUBJECT, SUBJECT_EXTRA, SUBSCRIBER_BYTES_MAX
 
@@ -62,11 +63,11 @@ class Subscriptions:
         surplus: subscribers that are to be closed, each with the reason. The owner takes them out.
     """
 
-    def __init__(self, xpub: zmq.Socket[bytes], *, manual: bool) -> None:
+    def __init__(self, xpub: zmq.Socket[bytes], *, manual: bool, meter: PushMeter | None = None) -> None:
         xpub.set(zmq.XPUB_MANUAL if manual else zmq.XPUB_VERBOSER, 1)
         self.counts: Counter[bytes] = Counter()
         self.must_end = self.has_more = False
-        self._xpub, self._manual = xpub, manual
+        self._xpub, self._manual, self._meter = xpub, manual, meter
         self._matches: dict[bytes, bool] = {}
         self._total = 0
         self.unconfirmed: dict[bytes, str] = {}
@@ -127,6 +128,8 @@ class Subscriptions:
                 return subject
             if allows(connection[:KEY_SIZE], subject):
                 self._xpub.set(zmq.SUBSCRIBE, subject)
+                if self._meter is not None:
+                    self._meter.on_subscribe(connection, int(frame.get(zmq.SRCFD)), subject)
                 self.unconfirmed[subject] = "" if subject in self.unconfirmed else connection
         return None
 
@@ -175,6 +178,8 @@ class Subscriptions:
         return True
 
     def _cancel(self, connection: str, subject: bytes) -> None:
+        if self._meter is not None:
+            self._meter.on_cancel(connection, subject)
         if self._manual and connection:
             self._xpub.set(zmq.UNSUBSCRIBE, subject)
         elif subject in self.unconfirmed and subject != CLUSTER_SUBJECT:

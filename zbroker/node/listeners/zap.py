@@ -106,7 +106,8 @@ class ZapHandler:
             if self._admit(question):
                 continue
             if self.users is not None and now >= since + UNKNOWN_MS:
-                self.users.on_refused(question.address, question.key, now)
+                if question.domain != PUSHES or not self.knows(question.key):
+                    self.users.on_refused(question.address, question.key, now)
                 self._answer(question, b"300" if question.domain == PEERS or self.knows(question.key) else b"400", b"")
             elif now < since + HANDSHAKE_MS:
                 self._waiting.append((since, question))
@@ -116,9 +117,9 @@ class ZapHandler:
         """Whether a user has a public key."""
         return self.users is not None and self.users.knows(key)
 
-    def bar_from_pushes(self, key: str) -> None:
+    def bar_from_pushes(self, key: str, duration_ms: int = BARRED_MS) -> None:
         """Keeps a user's key off the port for pushes for a while. Its consumers still fetch."""
-        self._barred_until[key] = self._now + BARRED_MS
+        self._barred_until[key] = max(self._barred_until.get(key, 0), self._now + duration_ms)
 
     def _admit(self, question: _Question) -> bool:
         is_barred = question.domain == PUSHES and self._now < self._barred_until.get(question.key, 0)

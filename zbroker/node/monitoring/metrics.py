@@ -70,6 +70,9 @@ class NodeMetrics(msgspec.Struct, frozen=True):
     """How long no write has finished, in seconds; 0 while the disk works."""
     disk_free: int | None = None
     disk_full_in: int | None = None
+    rates: tuple[tuple[str, int], ...] = ()
+    slowed: tuple[tuple[str, str, float], ...] = ()
+    """Each user with a rate, a direction, and the seconds for which it was held back."""
 
     @property
     def healthy(self) -> bool:
@@ -127,6 +130,16 @@ LABELLED_METRICS: dict[str, tuple[str, tuple[str, ...], Callable[[NodeMetrics], 
         ("event",),
         lambda node: sorted(node.audit_events.items()),
     ),
+    "user_rate_bytes": (
+        "bytes a second that a user may write, and read",
+        ("user",),
+        lambda node: node.rates,
+    ),
+    "user_slowed_seconds_total": (
+        "time for which a user was held back because of its rate",
+        ("user", "direction"),
+        lambda node: node.slowed,
+    ),
 }
 """Help text, labels and samples."""
 
@@ -156,6 +169,7 @@ def collect(broker: Broker, sockets: ZmqListener, links: ZmqPeerTransport) -> No
         for number, partition in by_number.items()
     ]  # fmt: skip
     metadata, own_findings = broker.metadata, broker.health.facts
+    throttle = broker.authorizer.throttle
     groups, members, rebalances = broker.groups.count()
     return NodeMetrics(
         node=broker.settings.node, state=broker.state, clients=sockets.client_count(),
@@ -173,6 +187,8 @@ def collect(broker: Broker, sockets: ZmqListener, links: ZmqPeerTransport) -> No
         group_commits=broker.groups.commits, lags=tuple(broker.groups.lags()),
         findings=tuple(broker.health.findings()), can_lose=broker.health.tolerance().machines,
         limited_by=broker.health.tolerance().reason, waiting_for=broker.health.facts.waiting_for,
+        rates=tuple((name, limits.user.rate) for name, limits in throttle.users.items()),
+        slowed=tuple((name, direction, bucket.slowed_ms / 1000) for name, direction, bucket in throttle.buckets()),
     )  # fmt: skip
 
 
