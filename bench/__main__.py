@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import resource
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -21,8 +22,9 @@ from bench import peers, scenarios
 from bench.harness import interpreter, keys, results
 from bench.harness.session import Plan, Session
 from bench.peers.base import System
+from bench.peers.zb import Checkout
 from bench.probes import gateway
-from bench.report import table
+from bench.report import pages, table
 from bench.streams import command as streams
 from zbroker.units import parse_size
 
@@ -38,21 +40,27 @@ def main(argv: Sequence[str] | None = None) -> int:
         return gateway.main(argv[1:])
     args = arguments(argv)
     keys.choose(args.keys)
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))  # servers inherit it; a fleet needs thousands
     plan = Plan(
         quick=args.quick,
         all_clients=args.clients == "all",
         read_all=args.read_all,
         runs=args.runs or (1 if args.quick else 3),
-        seconds=args.seconds or (0.6 if args.quick else 10.0),
+        seconds=args.seconds or (0.6 if args.quick else Plan.seconds),
         size=args.size or (128 << 20 if args.quick else 10 << 30),
     )
     found = results.Results()
     systems = choose(args.peers, found)
+    if args.against:
+        systems.insert(1, Checkout(args.against.absolute()))
     if not args.scenarios:
         systems = [system for system in systems if system.name != "limit"]
     versions = {system.name: system.version() for system in systems if system.name != "limit"}
     command = ["python -m bench", *argv]
     found.head = results.head(command, versions, quick=plan.quick, runs=plan.runs, seconds=plan.seconds, keys=args.keys)
+    if not args.new_trials:
+        found.reuse_trials(results.Results.read(pages.PUBLISHED))
     named = scenarios.names() if "all" in args.scenarios else args.scenarios
     cases = [case for scenario in named for case in scenarios.cases(scenario, plan)]
     if not named:
@@ -61,6 +69,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if args.case and not todo:
         names = "; ".join(dict.fromkeys(case.name for case in cases))
         raise SystemExit(f"no case has {args.case!r} in its name; there are: {names}")
+    found.head["scenarios"] = list(dict.fromkeys(case.scenario for case in todo))
     session = Session(
         plan, systems, todo, found, lambda line: print(line, flush=True),
         keep=lambda: found.write(args.json) if args.json else None,
@@ -88,11 +97,13 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
         "--quick", action="store_true", help="for development: few cases, short and cold; never published"
     )
     parser.add_argument("--clients", choices=["all"], help="of peers; otherwise only the winner of a short trial")
+    parser.add_argument("--new-trials", action="store_true", help="hold them even if the published ones still apply")
+    parser.add_argument("--against", type=Path, metavar="CHECKOUT", help="its nodes take turns too, in `fleet`")
     parser.add_argument("--read-all", action="store_true", help="check every record, not only the last million")
     parser.add_argument("--keys", action="store_true", help=keys.HELP)
     parser.add_argument("--json", type=Path, help="where every value goes")
     parser.add_argument("--case", default="", help="only cases whose name has this in it")
-    parser.add_argument("--seconds", type=float, help="how long a rate or a latency is measured: 10; 0.6 with --quick")
+    parser.add_argument("--seconds", type=float, help="how long a rate or a latency is measured: 5; 0.6 with --quick")
     parser.add_argument("--size", type=parse_size, help="of the log that is restarted: 10GiB; 128MiB")
     args = parser.parse_args(argv)
     unknown = set(args.scenarios) - {"all", *scenarios.names()}

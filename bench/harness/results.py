@@ -72,6 +72,12 @@ class Results:
         """A row for each client that was tried."""
         return [row for row in self.trials if (row.scenario, row.case, row.system) == (scenario, case, system)]
 
+    def reuse_trials(self, earlier: Results) -> None:
+        """Takes over the trials of peers that have not changed, on the same kind of machine."""
+        if all(self.head["machine"][fact] == earlier.head["machine"][fact] for fact in ("cpu", "cores")):
+            now, then = self.head["versions"], earlier.head["versions"]
+            self.trials = [row for row in earlier.trials if now.get(row.system) == then[row.system]]
+
     def find(self, scenario: str, case: str, system: str, client: str, metric: str) -> Row | None:
         """The row, where there is one."""
         key = (scenario, case, system, client, metric)
@@ -163,9 +169,9 @@ def head(command: Sequence[str], versions: Mapping[str, str], **more: Any) -> di
     }
 
 
-def commit() -> str | None:
+def commit(root: Path = ROOT) -> str | None:
     """The commit that is measured; None outside a repository, and where tracked files differ from it."""
-    command = ["git", "-C", str(ROOT), "describe", "--always", "--dirty", "--exclude=*"]
+    command = ["git", "-C", str(root), "describe", "--always", "--dirty", "--exclude=*"]
     try:
         said = subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
     except (OSError, subprocess.CalledProcessError):

@@ -20,7 +20,7 @@ from typing import Any
 from bench.harness.results import Results, best
 from bench.harness.worker import Worker, ring_file
 from bench.peers import known
-from bench.peers.base import Client, Deployment, RunningServers, System, Unsupported
+from bench.peers.base import Client, Deployment, RunningServers, System, Unsupported, wait_until_quiet
 
 Figures = Mapping[str, float]
 RING = 4096
@@ -44,7 +44,7 @@ class Plan:
     all_clients: bool = False
     read_all: bool = False
     runs: int = 3
-    seconds: float = 10.0
+    seconds: float = 5.0
     size: int = 10 << 30
 
 
@@ -62,6 +62,7 @@ class Case:
         ends_servers: its servers are of no use to others afterwards.
         skipped: systems that do not take part, with the sentence that says why.
         trial: a short measurement with one figure, which finds a peer's best client; without it, all take part.
+        at_once: systems whose cluster takes so long to start and warm up that the middle turn has all their runs.
     """
 
     scenario: str
@@ -73,6 +74,7 @@ class Case:
     ends_servers: bool = False
     skipped: Mapping[str, str] = field(default_factory=dict, hash=False, compare=False)
     trial: Callable[[Environment, Client], Figures] | None = None
+    at_once: frozenset[str] = frozenset()
 
 
 @dataclass
@@ -118,6 +120,8 @@ class Environment:
             yield name
         finally:
             self.servers.delete(name, topics=topics)
+            if topics > 1:  # Kafka makes and removes their files after it has answered
+                wait_until_quiet(self.servers.pids)
             os.sync()  # or the next measurement would share the disk with this one's records
 
     def ring(self, size: int, lanes: int = 1) -> Path:
@@ -198,10 +202,16 @@ class Session:
                 environments = [stack.enter_context(self._environment(system)) for system in self.systems]
                 for run, environment in itertools.product(range(self.plan.runs), environments):
                     for case in cases:
-                        self._take_part(run, environment, case)
+                        for number in self._runs_in_turn(run, environment.system, case):
+                            self._take_part(number, environment, case)
                     if nodes > 1:  # an idle cluster takes too much of the cores
                         _stop(environment)
                     self.keep()
+
+    def _runs_in_turn(self, turn: int, system: System, case: Case) -> Sequence[int]:
+        if system.name not in case.at_once:
+            return [turn]
+        return range(self.plan.runs) if turn == self.plan.runs // 2 else []
 
     @contextlib.contextmanager
     def _environment(self, system: System) -> Iterator[Environment]:

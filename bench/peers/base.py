@@ -263,3 +263,11 @@ def cpu_seconds(pid: int) -> float:
     """What a process's threads have used, user and kernel."""
     fields = Path(f"/proc/{pid}/stat").read_text(encoding="ascii").rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def wait_until_quiet(pids: Sequence[int], timeout: float = 20.0) -> None:
+    """Waits until processes use less than a fifth of a core, or time is up."""
+    deadline, before = time.monotonic() + timeout, -1.0
+    while (now := sum(map(cpu_seconds, pids))) - before > 0.04 and time.monotonic() < deadline:
+        before = now
+        time.sleep(0.2)

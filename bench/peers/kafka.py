@@ -11,6 +11,7 @@ from pathlib import Path
 
 from bench.peers.base import FSYNC, AdminProcess, Client, Deployment, Servers, load_command, retry
 from bench.peers.facts import footprint, missing, package
+from bench.peers.fleet import devices
 from bench.peers.installer import HOME, python_of
 from zbroker.testing.nodes import free_ports
 
@@ -41,6 +42,7 @@ class Kafka:
     title = "Kafka"
     by_topic: frozenset[str] = frozenset(FSYNC)
     clients = (
+        devices("kafka"),
         Client(
             "java",
             java("KafkaLoad", jvm=("-Xmx1g",)),

@@ -19,6 +19,7 @@ from bench.peers.base import (
     wait_port,
 )
 from bench.peers.facts import footprint, missing, package
+from bench.peers.fleet import devices
 from bench.peers.installer import HOME, python_of
 from zbroker.testing.nodes import free_ports
 
@@ -34,6 +35,7 @@ class Nats:
     title = "NATS JetStream"
     by_topic: frozenset[str] = frozenset()
     clients = (
+        devices("nats"),
         Client(
             "go, fast batches", GO,
             frozenset(
@@ -128,8 +130,10 @@ class NatsServers(Servers):
         """Made, led, and all replicas current. Clients speak to its leader."""
         names, nodes = self._names(topic, topics), self.deployment.nodes
         retry(lambda: self._ask("create", topics=names, replicas=nodes), 60, 0.2)
+        if nodes == 1:  # its answer says that the stream is served
+            return
         found = retry(lambda: self._led(names), 60)
-        if topics == 1 and nodes > 1:
+        if topics == 1:
             first = int(found[0][1:])
             ports = [first, *(n for n in range(nodes) if n != first)]
             self.servers = ",".join(f"127.0.0.1:{self._base + n}" for n in ports)

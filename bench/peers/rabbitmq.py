@@ -20,6 +20,7 @@ from bench.peers.base import (
     wait_port,
 )
 from bench.peers.facts import debian_version, footprint, missing, package
+from bench.peers.fleet import devices
 from bench.peers.installer import HOME, python_of
 from zbroker.testing.nodes import free_ports
 
@@ -39,6 +40,7 @@ class RabbitMQ:
     title = "RabbitMQ Streams"
     by_topic: frozenset[str] = frozenset(("never", "interval"))
     clients = (
+        devices("rabbitmq"),
         Client("java", JAVA, PRODUCES | READS, args=WARM, jvm=True),
         Client("java, sub-entries of 100", JAVA, PRODUCES, args={**WARM, "sub": 100}, jvm=True),
         Client(

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from bench.peers.base import Client, Deployment, Servers, load_command, wait_port
 from bench.peers.facts import debian_version, footprint, missing, package
+from bench.peers.fleet import devices
 from bench.peers.installer import python_of
 from zbroker.testing.nodes import free_ports
 
@@ -28,6 +29,7 @@ class Redis:
     title = "Redis Streams"
     by_topic: frozenset[str] = frozenset()
     clients = (
+        devices("redis"),
         Client(
             "redis-benchmark -c 50 -P 64", LOAD, frozenset({"produce"}), args={"client": "benchmark"}
         ),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib.metadata
 import subprocess
 import sys
@@ -11,8 +12,10 @@ from pathlib import Path
 
 import zbroker
 from bench.harness import keys
+from bench.harness.results import commit
 from bench.harness.worker import ROOT
 from bench.peers.base import FSYNC, Client, Deployment, Servers, load_command
+from bench.peers.fleet import devices
 from zbroker.testing.nodes import ClusterProcesses
 
 LOAD = load_command("zb", sys.executable)
@@ -32,7 +35,8 @@ class ZBroker:
     name = "zbroker"
     title = "zbroker"
     by_topic: frozenset[str] = frozenset(FSYNC)
-    clients = (
+    clients: tuple[Client, ...] = (
+        devices("zbroker"),
         Client("send", LOAD, ACTIONS | PRODUCE, python=True, args={"client": "send"}),
         Client("send_many", LOAD, PRODUCE | {"live"}, python=True, args={"client": "send_many"}),
         Client(
@@ -79,6 +83,27 @@ class ZBroker:
             }
 
 
+class Checkout(ZBroker):
+    """The nodes of another checkout, on this Python and these libraries. Only the fleet needs none of its clients."""
+
+    name = "checkout"
+    clients = (devices("zbroker"),)
+
+    def __init__(self, root: Path) -> None:
+        if not (root / "zbroker" / "__main__.py").exists():
+            raise SystemExit(f"{root} is no checkout of zbroker")
+        self._root = root
+        self.title = f"zbroker in {root}"
+
+    def version(self) -> str:
+        """Its commit."""
+        return commit(self._root) or "changed files"
+
+    def start(self, folder: Path, deployment: Deployment, *, wait: bool = True) -> ZBrokerServers:
+        """Nodes with everything else at its default."""
+        return ZBrokerServers(folder, deployment, wait, root=self._root)
+
+
 def _size(folder: Path) -> int:
     return sum(path.lstat().st_size for path in folder.rglob("*") if path.is_file())
 
@@ -86,16 +111,20 @@ def _size(folder: Path) -> int:
 class ZBrokerServers(Servers):
     """One node or several."""
 
-    def __init__(self, folder: Path, deployment: Deployment, wait: bool, kafka: dict[str, str] | None = None) -> None:
+    def __init__(
+        self, folder: Path, deployment: Deployment, wait: bool, kafka: dict[str, str] | None = None, root: Path = ROOT
+    ) -> None:
         super().__init__(folder, deployment)
         self._cluster = ClusterProcesses(folder, deployment.nodes, kafka=kafka)
         self.servers = self._cluster.servers
         self.addresses = [node.servers for node in self._cluster.nodes.values()]
         self._wait = wait
+        self._root = root
 
     def __enter__(self) -> ZBrokerServers:
         if self._wait:
-            self._cluster.start()
+            with contextlib.chdir(self._root):  # `python -m zbroker` runs the package that it finds there
+                self._cluster.start()
             keys.become_user(self._cluster)
         else:
             for node in self._cluster.nodes.values():

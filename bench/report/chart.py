@@ -10,7 +10,7 @@ from xml.sax.saxutils import escape
 
 from bench.harness.results import Results, Row, better
 from bench.report import figures
-from bench.report.figures import FIGURES, TITLES, Figure
+from bench.report.figures import TITLES, Figure
 
 THEMES = {
     "light": {"text": "#1f2328", "soft": "#59636e", "mine": "#0969da", "other": "#c8ced5", "line": "#d1d9e0"},
@@ -18,7 +18,13 @@ THEMES = {
 }  # fmt: skip
 WIDTH, COLUMNS, MARGIN = 880, 2, 16
 LABEL, VALUE, ROW, HEADING = 192, 70, 22, 46
-PANELS = [figure for figure in FIGURES if figure is not figures.TAIL]
+FLEET_PANELS = [figures.FLEET_RATES[name] for name in ("200 devices", "three nodes, fsync always")]
+
+
+def panels_of(results: Results) -> list[Figure]:
+    """The figures that are drawn."""
+    left_out = {figures.TAIL, *figures.FLEET} - {*FLEET_PANELS}
+    return [figure for figure in figures.of(results) if figure not in left_out]
 
 
 def bars_of(results: Results, panel: Figure) -> list[Row]:
@@ -38,13 +44,13 @@ def label_of(row: Row) -> str:
 
 def value_of(row: Row) -> str:
     """As people read it."""
-    return f"{row.median / 1e6:.2f} M" if better(row.metric) > 0 else figures.said(row)
+    return f"{row.median / 1e6:.2f} M" if row.scenario == figures.THROUGHPUT.scenario else figures.said(row)
 
 
 def svg(results: Results, theme: str) -> str:
     """The whole picture."""
     colours = THEMES[theme]
-    panels = [(panel, bars) for panel in PANELS if (bars := bars_of(results, panel))]
+    panels = [(panel, bars) for panel in panels_of(results) if (bars := bars_of(results, panel))]
     width = (WIDTH - MARGIN * (COLUMNS + 1)) // COLUMNS
     parts: list[str] = []
     top = MARGIN

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from bench.harness.results import Results, Row, best, better
-from bench.scenarios import PUBLISHED
+from bench.scenarios import PUBLISHED, fleet
 
 TITLES = {
     "zbroker": "zbroker",
@@ -14,7 +14,9 @@ TITLES = {
     "rabbitmq": "RabbitMQ Streams",
     "redis": "Redis Streams",
 }
-SECONDS_MIN, RUNS_MIN = 10, 3
+SECONDS_MIN, RUNS_MIN = 5, 3
+GENERATOR_MAX = 0.9
+"""Of a core. A load generator that is busier may have set the rate."""
 
 
 class Figure(NamedTuple):
@@ -22,17 +24,23 @@ class Figure(NamedTuple):
 
     Attributes:
         note: what a reader of the chart has to know about it.
+        variant: its case, where the scenario has several that are published.
     """
 
     title: str
     scenario: str
     metric: str
     note: str
+    variant: str = ""
 
     @property
     def case(self) -> tuple[str, str]:
         """Its scenario, and the case of it that is published."""
-        return self.scenario, dict(PUBLISHED)[self.scenario]
+        return self.scenario, self.variant or dict(PUBLISHED)[self.scenario]
+
+    def rows(self, results: Results, system: str) -> list[Row]:
+        """A row for each of a system's clients."""
+        return results.of(*self.case, self.metric, system)
 
 
 THROUGHPUT = Figure("Throughput", "produce", "records/s", "records of 100 B a second, one node, no fsync")
@@ -41,18 +49,52 @@ MEDIAN = Figure("Lone record, median", "latency", "p50 ms", "producer to consume
 TAIL = Figure("Lone record, 99th percentile", "latency", "p99 ms", MEDIAN.note)
 START = Figure("Start", "startup", "s", "until an empty node acknowledges a record")
 MEMORY = Figure("Idle memory", "startup", "MiB", "one node with one topic")
-TOPICS = Figure("Creating 200 topics", "create_topics", "create s", "until all have a leader, one node")
-FIGURES = (THROUGHPUT, FAILOVER, MEDIAN, TAIL, START, MEMORY, TOPICS)
+TOPICS = Figure("Creating 1,000 topics", "create_topics", "create s", "until all have a leader, one node")
+FLEET_NOTE = "records a second, each sent alone and awaited"
+FLEET_RATES = {
+    name: Figure(f"Fleet, {name}", "fleet", "records/s", FLEET_NOTE, name)
+    for name in fleet.NAMES
+    if name != fleet.PACED
+}
+FLEET = (
+    *FLEET_RATES.values(),
+    *(Figure(f"Fleet, {name}, CPU time a record", "fleet", fleet.CPU, "", name) for name in FLEET_RATES),
+    Figure(f"Fleet, {fleet.PACED}, median", "fleet", "p50 ms", "", fleet.PACED),
+    Figure(f"Fleet, {fleet.PACED}, 99th percentile", "fleet", "p99 ms", "", fleet.PACED),
+    Figure(f"Fleet, {fleet.CROWD}, a node's memory", "fleet", fleet.MEMORY, "", fleet.CROWD),
+)
+FIGURES = (THROUGHPUT, FAILOVER, MEDIAN, TAIL, START, MEMORY, TOPICS, *FLEET)
+
+
+def of(results: Results) -> tuple[Figure, ...]:
+    """The figures that results must have. Those from before the fleet was measured have 200 topics."""
+    if "fleet" in results.head.get("scenarios", ()):
+        return FIGURES
+    return (
+        THROUGHPUT,
+        FAILOVER,
+        MEDIAN,
+        TAIL,
+        START,
+        MEMORY,
+        TOPICS._replace(title="Creating 200 topics", variant="200 topics"),
+    )
+
+
+def is_lower_bound(results: Results, row: Row) -> bool:
+    """Whether the load generator may have set this rate."""
+    busy = results.of(row.scenario, row.case, fleet.GENERATOR, row.system)
+    return better(row.metric) > 0 and any(each.median > GENERATOR_MAX for each in busy)
 
 
 def mine(results: Results, figure: Figure) -> list[Row]:
     """A row for each of zbroker's clients."""
-    return results.of(*figure.case, figure.metric, "zbroker")
+    return figure.rows(results, "zbroker")
 
 
 def peers(results: Results, figure: Figure) -> list[Row]:
     """A row for each peer that took part, of its best client; the best peer first."""
-    rows = (results.of(*figure.case, figure.metric, name) for name in TITLES if name != "zbroker")
+    rows = (figure.rows(results, name) for name in TITLES if name != "zbroker")
     return ranked([best(clients) for clients in rows if clients])
 
 
@@ -81,7 +123,7 @@ def objections(results: Results) -> list[str]:
         "the files differed from their commit": not head["commit"],
         "a measurement failed": results.failed,
         "a peer is missing": TITLES.keys() - head["versions"].keys(),
-        "a figure is missing": not all(mine(results, each) and peers(results, each) for each in FIGURES),
+        "a figure is missing": not all(mine(results, each) and peers(results, each) for each in of(results)),
         f"a figure has fewer than {RUNS_MIN} runs": any(len(row.values) < RUNS_MIN for row in results.rows),
     }
     return [reason for reason, applies in faults.items() if applies]

@@ -12,11 +12,13 @@ from pathlib import Path
 from bench.harness.results import Results, Row, better
 from bench.harness.worker import ROOT
 from bench.report import chart, figures
-from bench.report.figures import FIGURES, TITLES, Figure, mine, number, peers, said
+from bench.report.figures import TITLES, Figure, mine, number, peers, said
+from bench.scenarios import fleet
 
 RESULTS = ROOT / "bench" / "results"
 PUBLISHED, REPEAT = RESULTS / "published.json", RESULTS / "repeat.json"
 """The figures; and the same command once more, which only says how well they can be repeated."""
+MEASURED_ONCE = "The command was run once, so the spread of its runs is all that is known of this.\n"
 PAGES = (ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "docs" / "benchmarks.md")
 PICTURES = {theme: ROOT / "docs" / f"comparison-{theme}.svg" for theme in chart.THEMES}
 PART = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -45,7 +47,7 @@ def times_better(own: Row, other: Row) -> float:
 
 def comparisons(results: Results) -> Iterator[tuple[str, Figure, Row]]:
     """A title and zbroker's row, for each figure and each of zbroker's clients."""
-    for figure in FIGURES:
+    for figure in figures.of(results):
         rows = mine(results, figure)
         for row in rows:
             yield figure.title + f", `{row.client}`" * (len(rows) > 1), figure, row
@@ -90,11 +92,12 @@ def slower(results: Results) -> str:
 def conditions(results: Results) -> str:
     """What was run, where, and what ran."""
     head, machine = results.head, results.head["machine"]
+    of_fleet = f"; each of the fleet's for {head['seconds'] * fleet.SHARE:g} s" * ("fleet" in head.get("scenarios", ()))
     return (
         f"`python -m bench` measured commit `{head['commit']}` on {head['date'].split()[0]}: {machine['cores']} cores "
         f"({machine['cpu']}), {machine['memory_gib']} GiB, {machine['system'].partition('-')[0]}, "
         f"Python {machine['python']}. Each rate and latency was measured for {head['seconds']:g} s after its warm-up, "
-        f"in {head['runs']} runs.\n\n"
+        f"in {head['runs']} runs{of_fleet}.\n\n"
     ) + table(("system", "server; libraries"), ([TITLES[name], text] for name, text in head["versions"].items()))
 
 
@@ -102,7 +105,8 @@ def medians(results: Results) -> str:
     """A row for each case, a column for each system."""
 
     def cell(row: Row) -> str:
-        return f"**{number(row.median)}** ({' to '.join(map(number, row.spread))})"
+        at_least = "at least " * figures.is_lower_bound(results, row)
+        return f"{at_least}**{number(row.median)}** ({' to '.join(map(number, row.spread))})"
 
     rows = [
         [f"{title}, {figure.metric.split()[-1]}", cell(own), *by_peer(results, figure, cell)]
@@ -140,7 +144,7 @@ def agreement(results: Results, repeat: Results) -> str:
         repeat.head["commit"],
         repeat.head["machine"]["cpu"],
     ):
-        raise SystemExit(f"{REPEAT} is of another commit or machine than {PUBLISHED}. Measure both anew.")
+        raise SystemExit(f"{REPEAT} is of another commit or machine than {PUBLISHED}. Measure it anew, or delete it.")
     pairs, turned = [], []
     for title, figure, own in comparisons(results):
         (own_again,) = (row for row in mine(repeat, figure) if row.client == own.client)
@@ -166,7 +170,7 @@ def agreement(results: Results, repeat: Results) -> str:
 
 WRITERS: dict[str, Callable[[Results], str]] = {
     **{writer.__name__: writer for writer in (headline, slower, conditions, medians, ratios, clients)},
-    "agreement": lambda results: agreement(results, publishable(REPEAT)),
+    "agreement": lambda results: agreement(results, publishable(REPEAT)) if REPEAT.exists() else MEASURED_ONCE,
 }
 
 

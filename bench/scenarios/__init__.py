@@ -6,13 +6,15 @@ import importlib
 import pkgutil
 
 from bench.harness.session import Case, Plan
+from bench.scenarios import fleet
 
 PUBLISHED = (
     ("produce", "100 B, fsync never"),
     ("latency", "1,000/s, one node, fsync never"),
-    ("create_topics", "200 topics"),
+    ("create_topics", "1,000 topics"),
     ("startup", "one node"),
     ("leader_goes", "kill -9"),
+    *(("fleet", name) for name in fleet.NAMES),
 )
 """The cases whose figures the docs give."""
 

@@ -10,7 +10,7 @@ import time
 from bench.harness.session import Case, Environment, Figures, Plan
 from bench.peers.base import Client, Deployment
 
-TOPICS = 200
+TOPICS = 1000
 
 
 def measure(environment: Environment, client: Client) -> Figures:
@@ -26,4 +26,6 @@ def cases(plan: Plan) -> list[Case]:
         "rabbitmq": "creating and deleting so many streams would add minutes to the command",
         "redis": "a stream comes into being with its first record",
     }
-    return [Case("create_topics", f"{TOPICS} topics", Deployment(1, "never"), "first", measure, True, skipped=skipped)]
+    return [
+        Case("create_topics", f"{TOPICS:,} topics", Deployment(1, "never"), "first", measure, True, skipped=skipped)
+    ]

@@ -97,6 +97,30 @@ def test_a_cluster_ends_with_its_turn() -> None:
     assert log == ["zbroker 3 starts", "zbroker", "zbroker 3 ends"] * 2
 
 
+def test_a_cluster_that_starts_slowly_does_its_runs_in_the_middle_turn() -> None:
+    log: list[str] = []
+
+    def measure(environment: Environment, _client: Client) -> dict[str, float]:
+        log.append(environment.system.name)
+        return {"records/s": 1.0}
+
+    systems: Any = [System("zbroker", []), System("slow", starts := [])]
+    case = Case("work", "some", THREE, "work", measure, at_once=frozenset({"slow"}))
+    Session(Plan(), systems, [case], Results(), lambda _line: None).run()
+    assert log == ["zbroker", "zbroker", "slow", "slow", "slow", "zbroker"]
+    assert starts == ["slow 3 starts", "slow 3 ends"]
+
+
+def test_a_trial_counts_until_the_peer_or_the_machine_changes() -> None:
+    earlier = Results({"machine": {"cpu": "x", "cores": 2}, "versions": {"same": "1", "newer": "1"}})
+    for name in ("same", "newer"):
+        earlier.add_trial("work", "some", name, Client("c", (), frozenset()), "s", 2.0)
+    for cores, kept in ((2, ["same"]), (4, [])):
+        now = Results({"machine": {"cpu": "x", "cores": cores}, "versions": {"same": "1", "newer": "2"}})
+        now.reuse_trials(earlier)
+        assert [row.system for row in now.trials] == kept
+
+
 @pytest.mark.parametrize(("metric", "winner"), [("records/s", "high"), ("p50 ms", "low")])
 def test_a_peer_is_measured_with_the_client_that_wins_the_trial(metric: str, winner: str) -> None:
     systems: Any = [System("zbroker", []), System("other", [])]

@@ -11,7 +11,9 @@ from xml.etree import ElementTree
 import pytest
 
 from bench.harness.results import Results
+from bench.peers.fleet import devices
 from bench.report import chart, figures, pages
+from bench.scenarios import fleet
 
 FIGURE = re.compile(
     r"\d[\d.,]*\s*(?:k|M|thousand|million)?\s*(?:records/s|records a second|MiB/s|MB/s|ns a record|µs a batch|ms at)"
@@ -43,7 +45,7 @@ def test_a_page_that_says_something_else_is_noticed(results: Results) -> None:
     ("spoil", "reason"),
     [
         (lambda results: results.head.update(quick=True), "--quick"),
-        (lambda results: results.head.update(seconds=2), "less than 10 s"),
+        (lambda results: results.head.update(seconds=2), "less than 5 s"),
         (lambda results: results.head.update(keys=True), "--keys"),
         (lambda results: results.head.update(commit=None), "differed from their commit"),
         (lambda results: results.head["versions"].pop("kafka"), "a peer is missing"),
@@ -60,10 +62,28 @@ def test_what_was_not_measured_by_the_method_is_not_published(results, tmp_path,
 
 
 def test_taking_longer_to_create_topics_is_a_loss(results: Results) -> None:
-    for row in results.of(*figures.TOPICS.case, figures.TOPICS.metric):
+    (topics,) = (figure for figure in figures.of(results) if figure.scenario == "create_topics")
+    for row in results.of(*topics.case, topics.metric):
         row.values = [{"zbroker": 5.0, "kafka": 2.0}.get(row.system, 10.0)] * 3
-    assert "| Creating 200 topics | Kafka (2.5) |" in pages.slower(results)
-    assert "| Creating 200 topics | 0.4 | 2 |  |  |" in pages.ratios(results)
+    assert f"| {topics.title} | Kafka (2.5) |" in pages.slower(results)
+    assert f"| {topics.title} | 0.4 | 2 |  |  |" in pages.ratios(results)
+
+
+def test_the_fleet_is_in_table_and_picture_and_a_busy_generator_is_owned_up_to(results: Results) -> None:
+    results.head["scenarios"] = ["fleet"]
+    results.rows = [row for row in results.rows if row.scenario not in ("fleet", "create_topics")]
+    assert "a figure is missing" in figures.objections(results)
+    for system, value, busy in [("zbroker", 10, 0.3), ("redis", 20, 0.95)] * 3:
+        for figure in (figures.TOPICS, *figures.FLEET):
+            results.add(*figure.case, system, devices(system), figure.metric, value)
+        for name in fleet.NAMES:
+            results.add("fleet", name, system, devices(system), fleet.GENERATOR, busy)
+    assert figures.objections(results) == []
+    row = "| Fleet, 200 devices, records/s | **10** (10 to 10) |  |  |  | at least **20** (20 to 20) |"
+    assert row in pages.medians(results)
+    assert "| Fleet, 200 devices | Redis Streams (2.0) |" in pages.slower(results)
+    assert "CPU time" not in pages.slower(results)
+    assert "Fleet, three nodes, fsync always: Redis Streams 20, zbroker 10" in chart.svg(results, "light")
 
 
 def test_a_repeat_that_lies_outside_the_spread_is_named(results: Results) -> None:
@@ -83,7 +103,7 @@ def test_a_repeat_that_lies_outside_the_spread_is_named(results: Results) -> Non
 def test_the_picture_has_a_bar_for_each_figure(results: Results, theme: str) -> None:
     picture = ElementTree.fromstring(chart.svg(results, theme))
     space = "{http://www.w3.org/2000/svg}"
-    bars = [bar for panel in chart.PANELS for bar in chart.bars_of(results, panel)]
+    bars = [bar for panel in chart.panels_of(results) for bar in chart.bars_of(results, panel)]
     assert len(picture.findall(f"{space}rect")) == len(bars) > 0
     texts = [element.text for element in picture.findall(f"{space}text")]
     assert all(chart.value_of(bar) in texts for bar in bars)
