@@ -7,8 +7,10 @@ replicated state.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from copy import copy
+from typing import NamedTuple
 
 import msgspec
 
@@ -58,6 +60,13 @@ class ReplicaLogEnd(msgspec.Struct, frozen=True):
     last_epoch: int
 
 
+class Placement(NamedTuple):
+    """The nodes with a partition's replicas, now and after a move that is under way; the preferred leader first."""
+
+    present: tuple[str, ...]
+    final: tuple[str, ...]
+
+
 class PartitionState(msgspec.Struct):
     """One partition's replicas and leader.
 
@@ -91,6 +100,11 @@ class PartitionState(msgspec.Struct):
     in_unclean_recovery: bool = False
     log_ends: dict[str, ReplicaLogEnd] = {}
     lost_from: int = -1
+
+    @property
+    def placement(self) -> Placement:
+        """Where the partition is, and where it is to be."""
+        return Placement(tuple(self.replicas), tuple(self.target or self.replicas))
 
 
 class TopicState(msgspec.Struct):
@@ -157,6 +171,7 @@ class ClusterState:
         """What has changed of topics, those that are deleted too, since a reader cleared this."""
         self.nodes_changed = False
         """Whether nodes were added, removed or changed since a reader cleared this."""
+        self._placements: Counter[Placement] | None = None
 
     def copy(self) -> ClusterState:
         """The same state, without notes for a reader; nothing is shared that changes (lists are never changed)."""
@@ -167,8 +182,15 @@ class ClusterState:
             topic_id: msgspec.structs.replace(topic, partitions=list(map(copy, topic.partitions)))
             for topic_id, topic in self.topics.items()
         }
-        copied.changed_partitions, copied.nodes_changed = ChangedPartitions(), False
+        copied.changed_partitions, copied.nodes_changed, copied._placements = ChangedPartitions(), False, None
         return copied
+
+    @property
+    def placements(self) -> Mapping[Placement, int]:
+        """How many partitions have each placement. Kept up while topics are created, which asks for it each time."""
+        if self._placements is None:
+            self._placements = Counter(each.placement for topic in self.topics.values() for each in topic.partitions)
+        return self._placements
 
     def is_up(self, node: str) -> bool:
         """Whether a node is registered and not fenced."""
@@ -190,6 +212,8 @@ class ClusterState:
     def apply(self, record: MetadataRecord) -> None:
         """Applies one record."""
         self.records_applied += 1
+        if isinstance(record, TopicAltered | TopicDeleted | ReplicasChanged):
+            self._placements = None
         match record:
             case TopicCreated():
                 self._topic_created(record)
@@ -290,6 +314,8 @@ class ClusterState:
             restored_from=record.restored_from,
             restoring=bool(record.restored_from),
         )
+        if self._placements is not None:
+            self._placements.update(each.placement for each in self.topics[record.topic_id].partitions)
         self.topic_ids[record.name] = record.topic_id
         self.lowercase_names[record.name.lower()] = record.name
         self.changed_partitions.add(record.topic_id)

@@ -55,7 +55,7 @@ def state() -> ClusterState:
 
 
 def content(metadata: ClusterState) -> dict[str, object]:
-    notes = ("records_applied", "changed_partitions", "nodes_changed")
+    notes = ("records_applied", "changed_partitions", "nodes_changed", "_placements")
     return {name: value for name, value in vars(metadata).items() if name not in notes}
 
 

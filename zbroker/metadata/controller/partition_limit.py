@@ -41,9 +41,9 @@ def check_partition_limit(state: ClusterState, records: Sequence[MetadataRecord]
     if not added:
         return
     limit = partition_limit(len(state.nodes), session_timeout)
-    present = Counter(
-        node for topic in state.topics.values() for partition in topic.partitions for node in partition.replicas
-    )
+    present: Counter[str] = Counter()
+    for placement, count in state.placements.items():
+        present.update(dict.fromkeys(placement.present, count))
     node = max(sorted(added), key=lambda each: present[each] + added[each])
     if present[node] + added[node] <= limit:
         return

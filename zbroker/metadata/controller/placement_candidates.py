@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 from zbroker.errors import NotEnoughReplicas
 from zbroker.metadata.controller.placement import NodeLoad
 from zbroker.metadata.records import LeaderChanged, MetadataRecord
-from zbroker.metadata.state import ClusterState, PartitionState
+from zbroker.metadata.state import ClusterState, Placement
 
 
 def placement_candidates(
@@ -59,20 +59,21 @@ def _too_few(state: ClusterState, replicas: int, min_insync: int) -> NotEnoughRe
 
 def _loads(state: ClusterState, without: str | None) -> dict[str, NodeLoad]:
     loads = {name: NodeLoad(node.rack) for name, node in state.nodes.items()}
-    for topic in state.topics.values():
-        for partition in topic.partitions if topic.topic_id != without else ():
-            add_load(loads, partition)
+    for placement, count in state.placements.items():
+        add_load(loads, placement, count)
+    for partition in () if without is None else state.topics[without].partitions:
+        add_load(loads, partition.placement, -1)
     return loads
 
 
-def add_load(loads: Mapping[str, NodeLoad], partition: PartitionState) -> None:
-    """Adds one partition to the loads of its nodes."""
-    replicas = partition.target or partition.replicas
+def add_load(loads: Mapping[str, NodeLoad], placement: Placement, count: int = 1) -> None:
+    """Adds partitions to the loads of their nodes."""
+    replicas = placement.final
     for node in replicas:
         if node in loads:
-            loads[node].replicas += 1
+            loads[node].replicas += count
     if replicas[0] in loads:
-        loads[replicas[0]].leaderships += 1
+        loads[replicas[0]].leaderships += count
 
 
 def first_leaders(

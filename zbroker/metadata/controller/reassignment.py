@@ -83,7 +83,7 @@ def _spread(
         )
     loads = placement_candidates(state, replicas, among=to, without=topic.topic_id)
     for each in staying:
-        add_load(loads, each)
+        add_load(loads, each.placement)
     current = [each.target or each.replicas for each in moving]
     return place_replicas(loads, len(moving), replicas, current=current)
 
