@@ -36,7 +36,7 @@ from zbroker.cli.parsing import (
     yes_option,
 )
 from zbroker.cli.terminal import Interrupted, confirm, print_info, print_json, print_list, print_table, progress_bar
-from zbroker.errors import InvalidRequest, InvalidSetting, TopicExists, UnknownTopic
+from zbroker.errors import InvalidRequest, InvalidSetting, UnknownTopic
 
 if TYPE_CHECKING:
     from zbroker import Admin
@@ -89,49 +89,41 @@ def topic() -> None:
         "zbroker topic create sales --partitions 4",
         "zbroker topic create clicks --set fsync=interval --set retention_size=10GiB",
         "zbroker topic create prices --set cleanup=compact",
+        "zbroker topic create oven-1 oven-2 oven-3 --if-not-exists",
     )
 )
-@click.argument("name", type=TopicName(new=True))
+@click.argument("names", metavar="NAME...", type=TopicName(new=True), nargs=-1, required=True)
 @click.option("--partitions", type=WholeNumber(1), help="Number of partitions.")
 @click.option("--replicas", type=WholeNumber(1), help="Number of replicas of each partition.")
 @_set_option
-@click.option("--if-not-exists", is_flag=True, help="Do nothing if the topic exists.")
+@click.option("--if-not-exists", is_flag=True, help="Leave a topic that exists as it is.")
 @with_admin
 def create(
     admin: Admin,
-    name: str,
+    names: tuple[str, ...],
     partitions: int | None,
     replicas: int | None,
     pairs: tuple[tuple[str, str], ...],
     if_not_exists: bool,
 ) -> None:
-    """Create a topic.
+    """Create a topic, or several with the same settings.
 
     The cluster's configuration has the defaults of all settings.
     """
     settings = _merge_settings(pairs, partitions=partitions, replicas=replicas)
-    try:
-        made = admin.create_topic(name, **settings)
-    except TopicExists:
-        # The topic in the way may be another one, whose name differs only in case.
-        if if_not_exists and _exists(admin, name):
-            print_info(f"topic {name} exists")
-            return
-        raise
+    created = {made.name: made for made in admin.create_topics(names, exist_ok=if_not_exists, **settings)}
+    for name in dict.fromkeys(names):
+        print_info(_creation_sentence(created[name]) if name in created else f"topic {name} exists")
+    if created:
+        _print_setting_hints(next(iter(created.values())), settings)
+
+
+def _creation_sentence(made: TopicDescription) -> str:
     parts = format_count(len(made.partitions), "partition")
     copies = format_count(max((len(part.replicas) for part in made.partitions), default=0), "replica")
     late = _missing_nodes(made)
     rest = f"; nodes that are down get their replicas later: {', '.join(late)}" if late else ""
-    print_info(f"created topic {name}: {parts}, {copies} each{rest}")
-    _print_setting_hints(made, settings)
-
-
-def _exists(admin: Admin, name: str) -> bool:
-    try:
-        admin.describe_topic(name)
-    except UnknownTopic:
-        return False
-    return True
+    return f"created topic {made.name}: {parts}, {copies} each{rest}"
 
 
 def _missing_nodes(found: TopicDescription) -> list[str]:

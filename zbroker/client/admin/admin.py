@@ -68,7 +68,7 @@ class BaseAdmin(BaseClient):
         self._requests = AdminRequests(network, metadata, random_float)
         super().__init__(Connection(self._requests, client_id, key=key_file))
 
-    async def _call(self, operation: Operation[Result]) -> Result:
+    async def _call(self, operation: Operation[Result], timeout_each_step: bool = False) -> Result:
         """Runs an operation: the client's thread sends its requests, and this one waits for the outcomes."""
         self._check_open()
         waiter, deadline = self._new_waiter(), monotonic() + self._timeout
@@ -76,6 +76,8 @@ class BaseAdmin(BaseClient):
             requests = next(operation)
             while True:
                 outcomes: list[ReplyOrError | None] = []
+                if timeout_each_step:
+                    deadline = monotonic() + self._timeout
                 if requests:
                     event, on_complete = waiter.new_event()
                     outcomes = self._submit(requests, on_complete, deadline)
@@ -148,9 +150,32 @@ class Admin(BaseAdmin):
         Raises:
             TopicExists, InvalidTopic, InvalidSetting
         """
-        counts = {"partitions": partitions, "replicas": replicas}
-        settings |= {setting: count for setting, count in counts.items() if count is not None}
-        return self._run(operations.create_topic(name, settings))
+        return self._run(operations.create_topic(name, settings | _counts(partitions, replicas)))
+
+    def create_topics(
+        self,
+        /,
+        names: Iterable[str],
+        partitions: int | None = None,
+        replicas: int | None = None,
+        *,
+        exist_ok: bool = False,
+        **settings: Any,
+    ) -> list[TopicDescription]:
+        """Creates many topics with the same settings, much faster than one by one. Returns the new ones.
+
+            admin.create_topics([f"sensor-{n}" for n in range(1000)], retention="30d", exist_ok=True)
+
+        A name that is refused does not keep the others from being created. The timeout counts for each 100 topics.
+
+        Args:
+            exist_ok: leave a topic that exists as it is, whatever its settings.
+
+        Raises:
+            TopicExists, InvalidTopic, InvalidSetting: the first refusal; it says how many topics were created.
+        """
+        settings |= _counts(partitions, replicas)
+        return self._run(operations.create_topics(names, settings, exist_ok), timeout_each_step=True)
 
     def alter_topic(self, /, name: str, **settings: Any) -> TopicDescription:
         """Changes a topic's settings, adds partitions (`partitions=`), or changes the number of `replicas=`.
@@ -412,8 +437,8 @@ class Admin(BaseAdmin):
         """Writes the cluster's present public keys and addresses into a user's key file. Any user may do so."""
         return self._run(user_operations.refresh_key(read_key(Path(file))))
 
-    def _run(self, operation: Operation[Result]) -> Result:
-        return run(self._call, operation)
+    def _run(self, operation: Operation[Result], timeout_each_step: bool = False) -> Result:
+        return run(self._call, operation, timeout_each_step)
 
     def close(self) -> None:
         """Closes the client. A call that is waiting in another thread raises `ClientClosed`."""
@@ -473,3 +498,9 @@ def _check_partitions(partitions: Iterable[int] | None) -> list[int] | None:
     numbers = list(partitions)
     require(all(isinstance(one, int) and one >= 0 for one in numbers), "partitions are numbers from 0 on")
     return numbers
+
+
+def _counts(partitions: int | None, replicas: int | None) -> dict[str, int]:
+    """Those that are given, as settings."""
+    counts = {"partitions": partitions, "replicas": replicas}
+    return {setting: count for setting, count in counts.items() if count is not None}

@@ -6,7 +6,7 @@ The application gets what an operation returns or raises.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from typing import Any, Literal, TypeVar, get_args
 
 import msgspec
@@ -23,7 +23,16 @@ from zbroker.client.records import (
     TopicPartition,
     UnhealthyPartition,
 )
-from zbroker.errors import Forbidden, InvalidRequest, NotReady, UnknownTopic, ZBrokerError, error_from_code
+from zbroker.errors import (
+    Forbidden,
+    InvalidRequest,
+    InvalidTopic,
+    NotReady,
+    TopicExists,
+    UnknownTopic,
+    ZBrokerError,
+    error_from_code,
+)
 from zbroker.protocol import messages
 from zbroker.security.rights import Right, forbidden
 from zbroker.topics import is_internal
@@ -35,6 +44,8 @@ Kind = TypeVar("Kind", bound=messages.Message)
 OffsetSpec = Literal["earliest", "latest"] | tuple[Literal["time"], int]
 VoterAction = Literal["add", "remove", "replace"]
 
+CREATED_TOGETHER = 100
+"""Requests of `create_topics` that are on their way at a time."""
 OPTIONAL_TIMEOUT = 1.0
 """Seconds that a node has to answer a question that a description can do without."""
 OPTIONAL_TIMEOUT_DEAD = 0.25
@@ -111,6 +122,43 @@ def create_topic(name: str, settings: dict[str, Any]) -> Operation[TopicDescript
     message = messages.CreateTopic(name=name, request_id=new_request_id(), settings=encode_settings(settings))
     reply = yield from ask(message, messages.CreateTopicReply)
     return describe(reply.topic, {})
+
+
+def create_topics(names: Iterable[str], settings: dict[str, Any], exist_ok: bool) -> Operation[list[TopicDescription]]:
+    """See `Admin.create_topics`. Ordinary requests travel together, so that the controller flushes many at a time."""
+    if isinstance(names, str):
+        raise InvalidRequest(f"names is a list, such as [{names[:260]!r}]; create_topic takes a single name")
+    wanted, encoded = list(dict.fromkeys(names)), encode_settings(settings)
+    created: list[TopicDescription] = []
+    refusals: dict[str, ZBrokerError] = {}
+    for first in range(0, len(wanted), CREATED_TOGETHER):
+        step = wanted[first : first + CREATED_TOGETHER]
+        requests = [messages.CreateTopic(name=name, request_id=new_request_id(), settings=encoded) for name in step]
+        outcomes = dict(zip(step, (yield [AdminRequest(request) for request in requests]), strict=True))
+        if exist_ok and (taken := [name for name in step if isinstance(outcomes[name], TopicExists)]):
+            # The topic in the way may be another one, whose name differs only in case.
+            found = {topic.name for topic in (yield from metadata(taken)).topics if topic.error is None}
+            outcomes = {name: each for name, each in outcomes.items() if name not in found.intersection(taken)}
+        for name, outcome in outcomes.items():
+            if isinstance(outcome, ZBrokerError):
+                refusals[name] = outcome
+            else:
+                created.append(describe(expect_reply(outcome, messages.CreateTopicReply).topic, {}))
+        if not all(isinstance(each, TopicExists | InvalidTopic) for each in refusals.values()):
+            break  # it is not the name's fault, so the others would fare no better
+    if refusals:
+        raise _first_refusal(refusals, len(created), len(wanted))
+    return created
+
+
+def _first_refusal(refusals: Mapping[str, ZBrokerError], created: int, wanted: int) -> ZBrokerError:
+    name, error = next(iter(refusals.items()))
+    if wanted == 1:
+        return error
+    others = f" and {len(refusals) - 1:,} more" if len(refusals) > 1 else ""
+    sentence = f"{created:,} of {wanted:,} topics were created, but not {name[:260]!r}{others}: {error}"
+    is_unknown = any(each.outcome_unknown for each in refusals.values())
+    return type(error)(sentence, outcome_unknown=is_unknown, **error.details)
 
 
 def alter_topic(name: str, settings: dict[str, Any]) -> Operation[TopicDescription]:

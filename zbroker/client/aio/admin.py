@@ -31,6 +31,7 @@ class AsyncAdmin(BaseAdmin):
     """`Admin` for asyncio: the same calls, awaited."""
 
     create_topic = _awaited(Admin.create_topic)
+    create_topics = _awaited(Admin.create_topics)
     alter_topic = _awaited(Admin.alter_topic)
     delete_topic = _awaited(Admin.delete_topic)
     topics = _awaited(Admin.topics)
