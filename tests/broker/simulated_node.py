@@ -184,6 +184,9 @@ class SimulatedNode:
         """A request's reply, once everything is done."""
         number = self.send(request, *bodies, client=client)
         self.run()
+        while self.broker.replica_manager.pacer.deferred:
+            self.tick(1)
+            self.run()
         return self.answer(number, client)
 
     def create(self, name: str = "t", **settings: int | str) -> str:

@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 from broker.simulated_node import SimulatedNode
 
-from zbroker.broker.partitions.partition import Partition
+from zbroker.broker.partitions.pacer import STEPS_A_TICK
+from zbroker.broker.partitions.partition import TOPICS_FOLDER, Partition
 from zbroker.broker.partitions.tick_scheduler import IDLE_CHECKED_MAX
-from zbroker.protocol.messages import AlterTopic, DeleteTopic, Fetch
+from zbroker.protocol.messages import AlterTopic, CreateTopic, DeleteTopic, Fetch
 
 MANY = IDLE_CHECKED_MAX + 100
 
@@ -99,3 +100,51 @@ def test_a_change_of_one_partition_is_followed_in_that_one(simulated: SimulatedN
     simulated.ask(DeleteTopic(name="other"))
     assert sum(appointed.values()) <= 4
     assert simulated.broker.metadata.topic_by_name("other") is None
+
+
+@pytest.fixture
+def fresh():
+    node = SimulatedNode()
+    node.start()
+    return node
+
+
+def test_a_large_topic_is_opened_and_deleted_in_steps(fresh, calls):
+    opened, deleted = calls.of("open"), calls.of("delete")
+    created = fresh.send(CreateTopic(name="big", settings={"partitions": 3 * STEPS_A_TICK}))
+    fresh.run()
+    assert len(opened) == STEPS_A_TICK
+    assert fresh.answer(created) is None, "it is answered once all take records"
+    assert fresh.broker.due <= fresh.now + 1
+    live(fresh, 0.2)
+    assert len(opened) == len(fresh.answer(created).topic.partitions) == 3 * STEPS_A_TICK
+
+    live(fresh, 0.1)
+    fresh.send(DeleteTopic(name="big"))
+    fresh.run()
+    assert len(deleted) == STEPS_A_TICK
+    live(fresh, 0.2)
+    assert len(deleted) == 3 * STEPS_A_TICK
+    assert not fresh.disk.list(TOPICS_FOLDER)
+
+
+@pytest.mark.parametrize("then", ["delete", "stop", "delete and stop"])
+def test_steps_that_wait_leave_nothing_behind(fresh, then):
+    fresh.send(CreateTopic(name="big", settings={"partitions": 4 * STEPS_A_TICK}))
+    fresh.run()
+    if "delete" in then:
+        fresh.send(DeleteTopic(name="big"))
+        fresh.run()
+    assert fresh.broker.replica_manager.pacer.deferred
+    if "stop" in then:
+        fresh.stop()
+        assert fresh.broker.state == "stopped"
+    else:
+        live(fresh, 1)
+    assert bool(fresh.disk.list(TOPICS_FOLDER)) == (then == "stop")
+
+
+def test_which_subjects_are_known(simulated):
+    known = [b"t/0/", b"t/%d/" % (MANY - 1), b"t/", b"t", b"!cluster/"]
+    unknown = [b"t/%d/" % MANY, b"t/00/", b"t/0///", b"t//", b"u/0/", b"\xff/0/"]
+    assert [each for each in known + unknown if simulated.broker.knows_subject(each)] == known

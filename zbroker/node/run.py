@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import os
 import random
-import secrets
 import stat
 import sys
 import threading
@@ -31,7 +31,6 @@ from zbroker.node.limits.memory import MemoryGuard
 from zbroker.node.listeners import address_check, bind_address
 from zbroker.node.listeners.zeromq import ZmqListener
 from zbroker.node.monitoring import event_log, metrics
-from zbroker.node.monitoring.http import HttpServer
 from zbroker.node.peers.peer_transport import ZmqPeerTransport
 from zbroker.node.reactor import Reactor, monotonic_ms
 from zbroker.node.signals import Signals
@@ -109,16 +108,19 @@ def run_node(config: Config, *, log_format: event_log.LogFormat = "human", log_l
             storage=storage,
             transport=listener,
             peer_transport=peer_transport,
-            new_id=lambda: secrets.token_hex(16),
+            new_id=lambda: os.urandom(16).hex(),
             random=random.random,
             clock=lambda: time.monotonic_ns() // 1000,
             report=report,
         )
+        listener.is_known = broker.knows_subject
         broker.health.facts.is_exposed = is_exposed
         disk_monitor = DiskMonitor(folder)
         stack.callback(disk_monitor.close)
         metrics_cache = _MetricsCache(broker, listener, peer_transport, disk_monitor)
         if config.http is not None:
+            from zbroker.node.monitoring.http import HttpServer  # it brings ssl and email, which are slow to load
+
             server = HttpServer(
                 config.http.host,
                 config.http.port,

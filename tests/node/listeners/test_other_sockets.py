@@ -160,6 +160,20 @@ def test_only_the_subscriber_with_too_many_subjects_is_closed(served, monkeypatc
     assert not listener.must_reopen_pushes
 
 
+@pytest.mark.slow
+def test_made_up_subjects_count_more_than_those_of_partitions(served):
+    listener = served.listener
+    listener.is_known = lambda subject: subject.startswith(b"known")
+    wide, made_up = served.connect(zmq.XSUB, 1), served.connect(zmq.XSUB, 1, reconnect_ivl=-1)
+    for number in range(100):
+        wide.send(b"\x01known%0245d" % number)
+    served.until(lambda: listener.subscription_count() == 100)
+    for number in range(100):
+        made_up.send(b"\x01%0250d" % number)
+    served.until(lambda: "subscriber_closed" in served.events and listener.subscription_count() == 100)
+    assert listener.has_subscribers(b"known%0245d" % 99)
+
+
 def test_subjects_that_are_cancelled_do_not_count(served, monkeypatch):
     monkeypatch.setattr(subscriptions, "SUBSCRIBER_BYTES_MAX", 2000)
     socket = served.connect(zmq.XSUB, 1)

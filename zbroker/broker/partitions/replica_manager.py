@@ -7,6 +7,7 @@ they show this incarnation as up; before that they describe an earlier one. The 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 
 import msgspec
 
@@ -15,6 +16,7 @@ from zbroker.broker.cluster.peer_connections import PeerConnections
 from zbroker.broker.interfaces import BrokerSettings, ClientTransport, ReportEvent
 from zbroker.broker.partitions.cleaner_scheduler import CleanerScheduler
 from zbroker.broker.partitions.isr_manager import IsrManager
+from zbroker.broker.partitions.pacer import Pacer
 from zbroker.broker.partitions.partition import TOPICS_FOLDER, Partition, partition_folder
 from zbroker.broker.partitions.tick_scheduler import TickScheduler
 from zbroker.broker.quotas import FetchQuota, MemoryQuota
@@ -98,7 +100,9 @@ class ReplicaManager:
         self._deleting_folders: set[str] = set()
         """Folders that are being deleted: nothing is opened there before they are gone."""
         self._catch_up_throttles: dict[str, CatchUpThrottle] = {}
-        self._awaited: list[_AwaitedTopic] = []
+        self._awaited: dict[str, list[_AwaitedTopic]] = {}
+        """By topic id."""
+        self.pacer = Pacer()
         self._settings = settings
         self._quorum = quorum
         self._peers = peers
@@ -150,7 +154,7 @@ class ReplicaManager:
                 continue
             for number in range(len(topic.partitions)) if numbers is None else sorted(numbers):
                 self._apply_partition(metadata, topic, number, now)
-        self._complete_awaited()
+        self._complete_awaited(changed)
 
     def _apply_partition(self, metadata: ClusterState, topic: TopicState, number: int, now: int) -> None:
         partitions, state = self.partitions.setdefault(topic.topic_id, {}), topic.partitions[number]
@@ -164,6 +168,8 @@ class ReplicaManager:
             if partition_folder(topic.topic_id, number) in self._deleting_folders:
                 self._postponed.add(topic.topic_id, number)
                 return
+            if self.pacer.defers(partial(self._open_deferred, topic.topic_id, number)):
+                return
             partition = self._open(topic, number, now)
             partitions[number] = partition
         if (partition.settings, partition.restoring) != (topic.settings, topic.restoring):
@@ -175,6 +181,10 @@ class ReplicaManager:
         partition.isr_unconfirmed = unclean_recovery.needs_isr_confirmation(metadata, topic, state)
         leadership = _leader_and_isr(metadata, state, self._quorum.applied_offset)
         partition.apply_leadership(leadership, state.version, now)
+
+    def _open_deferred(self, topic_id: str, number: int, now: int) -> None:
+        if topic_id in self._quorum.cluster_state.topics:
+            self.apply_metadata({topic_id: {number}}, now)
 
     def close_unknown(self, now: int) -> None:
         """Closes what the metadata do not mention, and leaves its files: only a deletion that is applied deletes."""
@@ -206,7 +216,8 @@ class ReplicaManager:
 
     def _delete(self, topic_id: str, now: int) -> None:
         for partition in self.partitions.pop(topic_id, {}).values():
-            self._delete_partition(partition, now)
+            if not self.pacer.defers(partial(self._delete_partition, partition)):
+                self._delete_partition(partition, now)
         if not any(partition.topic_id == topic_id for partition in self._by_folder.values()):
             self._delete_folder(f"{TOPICS_FOLDER}/{topic_id}")
 
@@ -272,7 +283,7 @@ class ReplicaManager:
             self._deleting_folders.discard(owner)
             if completion.error is not None:
                 self._report("storage_request_failed", folder=owner, error=str(completion.error))
-            self._on_change()
+            self._retry_postponed()
             return True
         before = (partition.state, partition.replica.state)
         partition.on_event(completion, now)
@@ -295,7 +306,7 @@ class ReplicaManager:
             self._isr_manager.on_tick(partition, eligible, now)
             if partition.is_idle:
                 self._scheduler.suspend(partition)
-        self._complete_awaited(now)
+        self._complete_awaited(list(self._awaited), now)
 
     @property
     def refused_logs(self) -> list[Log]:
@@ -342,13 +353,13 @@ class ReplicaManager:
             others = any(other.topic_id == topic_id for other in self._by_folder.values())
             if not others and topic_id not in self.partitions:
                 self._delete_folder(f"{TOPICS_FOLDER}/{topic_id}")
-        self._on_change()
+        self._retry_postponed()
+        self._complete_awaited([partition.topic_id])
 
-    def _on_change(self) -> None:
+    def _retry_postponed(self) -> None:
         """A partition changed, or its files are gone: those that could not be opened may be able to."""
         self.retries.merge(self._postponed)
         self._postponed.clear()
-        self._complete_awaited()
 
     # Topics that are awaited ---
 
@@ -359,18 +370,17 @@ class ReplicaManager:
             on_leading: is given the topic, None if it was deleted meanwhile.
             deadline: when it is called at the latest; ms, monotonic.
         """
-        self._awaited.append(_AwaitedTopic(topic_id, on_leading, deadline))
-        self._complete_awaited()
+        self._awaited.setdefault(topic_id, []).append(_AwaitedTopic(topic_id, on_leading, deadline))
+        self._complete_awaited([topic_id])
 
-    def _complete_awaited(self, now: int = 0) -> None:
-        """Partitions or metadata changed, or time passed."""
-        awaited, self._awaited = self._awaited, []
-        for each in awaited:
+    def _complete_awaited(self, topic_ids: Iterable[str], now: int = 0) -> None:
+        """Partitions or metadata of these topics changed, or time passed."""
+        for each in [each for topic_id in topic_ids for each in self._awaited.pop(topic_id, ())]:
             topic = self._quorum.cluster_state.topics.get(each.topic_id)
             if topic is None or now >= each.deadline or self._is_leading(each, topic):
                 each.on_leading(topic)
             else:
-                self._awaited.append(each)
+                self._awaited.setdefault(each.topic_id, []).append(each)
 
     def _is_leading(self, awaited: _AwaitedTopic, topic: TopicState) -> bool:
         """Whether the wait is over. Each partition is looked at until it takes records, and then no more."""

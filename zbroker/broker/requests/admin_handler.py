@@ -12,7 +12,7 @@ from typing import Annotated, TypeVar
 
 import msgspec
 
-from zbroker.broker.backlog import ITEM_US, Backlog
+from zbroker.broker.backlog import BATCH_US, ITEM_US, Backlog, Job
 from zbroker.broker.client_activity import ClientActivity
 from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.cluster.controller_service import ControllerResult
@@ -171,7 +171,7 @@ class AdminHandler:
                 reply.logs.setdefault(each.topic_id, []).append(log_stats(each, now))
         self._reply(to, reply)
 
-    def stats(self, to: RequestContext, request: messages.Stats, now: int, _wall: int) -> None:
+    def stats(self, to: RequestContext, request: messages.Stats, now: int, wall: int) -> None:
         """Describes the logs of a topic's partitions that this node leads."""
         topic_id = find_topic(self._quorum.cluster_state, request.topic, request.topic_id).topic_id
         led = [each for _, each in sorted(self._replica_manager.partitions.get(topic_id, {}).items()) if each.leads]
@@ -183,10 +183,18 @@ class AdminHandler:
                 known = sorted((each for each in found if each), key=lambda each: each.partition)
                 self._reply(to, messages.StatsReply(topic_id=topic_id, partitions=known))
 
-        for partition in led:
-            partition.wake(now)
-            partition_stats(partition, collect)
-        if not led:
+        def measure() -> Job:
+            for partition in led:
+                if partition.leads:
+                    partition.wake(self._backlog.now)
+                    partition_stats(partition, collect)
+                else:
+                    collect(None)
+                yield BATCH_US
+
+        if led:
+            self._backlog.add(to.client, measure(), now, wall)
+        else:
             self._reply(to, messages.StatsReply(topic_id=topic_id))
 
     # The cluster ---

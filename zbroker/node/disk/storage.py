@@ -35,6 +35,8 @@ THREADS_MAX: dict[Lane, int] = {"write": 16, "flush": 16}
 """The most threads of a lane while requests wait."""
 QUEUED_A_THREAD = 4
 """A lane gets another thread when more than so many requests wait per thread."""
+COMPLETIONS_A_TURN = 128
+"""Thousands of logs may be opened or closed together, and clients are served in between."""
 INLINE_MAX_S = 0.01
 """The most seconds that the reactor spends on quick requests in one turn. An occasional task switch takes less."""
 INLINE_PAUSE_S, INLINE_PAUSE_MAX_S = 1.0, 60.0
@@ -118,7 +120,7 @@ class ThreadedStorage:
         return done
 
     def completions(self) -> deque[Completion]:
-        """The completions of the threads since the last call, oldest first. Call this when `fileno()` is readable."""
+        """The threads' oldest completions, in order. Call this when `fileno()` is readable."""
         done: deque[Completion] = deque()
         try:
             os.read(self._pipe_reader, 64)
@@ -126,10 +128,12 @@ class ThreadedStorage:
             return done
         # Reset the flag before reading the completions: a thread that adds one now then signals again.
         self._is_signalled = False
-        while self._completions:
+        for _ in range(min(COMPLETIONS_A_TURN, len(self._completions))):
             completion = self._completions.popleft()
             self._on_threads -= completion.request.lane != "read"
             done.append(completion)
+        if self._completions:
+            self._signal()
         return done
 
     def close(self) -> None:
@@ -175,7 +179,10 @@ class ThreadedStorage:
         queue = self._lanes[lane]
         while (request := queue.get()) is not None:
             self._completions.append(execute(self._files, request))
-            if not self._is_signalled:
-                self._is_signalled = True
-                with contextlib.suppress(BlockingIOError):
-                    os.write(self._pipe_writer, b"\0")
+            self._signal()
+
+    def _signal(self) -> None:
+        if not self._is_signalled:
+            self._is_signalled = True
+            with contextlib.suppress(BlockingIOError):
+                os.write(self._pipe_writer, b"\0")

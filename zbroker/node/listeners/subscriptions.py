@@ -10,8 +10,9 @@ after either the socket is replaced:
   address by then. The end of the subscription is in the queue too in that case. So after a grant, nothing is pushed
   until the queue has been read to its end.
 
-libzmq keeps every subject that it receives, granted or not, at 70 bytes for a byte, until its connection ends. So a
-subscriber with too many is named to the socket's owner, which closes its connection.
+libzmq keeps every subject that it receives, granted or not, in a tree with a node of 70 bytes for each byte, and walks
+the whole tree whenever a subscriber leaves. So a subscriber with too many is named to the socket's owner, which closes
+its connection. The subjects of a topic's partitions share most of their nodes; made-up ones need not, and count more.
 """
 
 from __future__ import annotations
@@ -33,6 +34,8 @@ SUBJECT_MAX = 300
 """No subject is so long."""
 SUBJECT_BYTES_MAX = 3 << 20
 """Bytes of all different subjects. Beyond it, the subscriber with the most is closed."""
+UNKNOWN_WEIGHT = 24
+"""How many times a byte counts if the node knows no such partition. The tree then has 128 KiB of them at most."""
 SUBSCRIPTION_EXTRA = 4
 """What each subscription to a subject adds to that total."""
 
@@ -43,12 +46,14 @@ class Subscriber(msgspec.Struct):
     Attributes:
         user_id: its `User-Id`.
         fd: its descriptor, which may be another connection's once it has ended.
-        size: bytes of its subjects.
+        size: what its subjects count, in bytes.
+        sent: bytes of all subjects that it has had.
     """
 
     user_id: str
     fd: int
     size: int = 0
+    sent: int = 0
 
 
 class Subscriptions:
@@ -63,17 +68,28 @@ class Subscriptions:
         surplus: subscribers that are to be closed, each with the reason. The owner takes them out.
     """
 
-    def __init__(self, xpub: zmq.Socket[bytes], *, manual: bool, meter: PushMeter | None = None) -> None:
+    def __init__(
+        self,
+        xpub: zmq.Socket[bytes],
+        *,
+        manual: bool,
+        meter: PushMeter | None = None,
+        is_known: Callable[[bytes], bool] = bool,
+    ) -> None:
+        """`is_known` says whether a subject is that of a partition or the cluster."""
         xpub.set(zmq.XPUB_MANUAL if manual else zmq.XPUB_VERBOSER, 1)
         self.counts: Counter[bytes] = Counter()
         self.must_end = self.has_more = False
         self._xpub, self._manual, self._meter = xpub, manual, meter
         self._matches: dict[bytes, bool] = {}
+        self._is_known = is_known
+        self._sizes: dict[bytes, int] = {}
+        """What each subject counts, as of its first subscription."""
         self._total = 0
         self.unconfirmed: dict[bytes, str] = {}
         self.offender = ""
-        self._held: dict[tuple[str, bytes], None] = {}
-        """Connections with their subjects, the oldest first. Nobody can cancel the subscription of another."""
+        self._held: dict[tuple[str, bytes], int] = {}
+        """Connections with their subjects and sizes, the oldest first. Nobody can cancel another's subscription."""
         self.surplus: list[tuple[Subscriber, str]] = []
         self._subscribers: dict[str, Subscriber] = {}
         self._closed: deque[str] = deque(maxlen=100)
@@ -140,17 +156,18 @@ class Subscriptions:
         self._count(subject, 1)  # of a closed one too, for its end will be reported
         if connection in self._closed:
             return False
-        self._held[connection, subject] = None
+        size = self._held[connection, subject] = self._sizes[subject]
         if (subscriber := self._subscribers.get(connection)) is None:
             subscriber = self._subscribers[connection] = Subscriber(
                 connection, int(frame.get(zmq.SRCFD)) if connection else -1
             )
-        subscriber.size += len(subject) + SUBJECT_EXTRA
+        subscriber.size += size
+        subscriber.sent += len(subject)
         if subscriber.size > SUBSCRIBER_BYTES_MAX:
-            self._close(subscriber, f"its subjects have more than {SUBSCRIBER_BYTES_MAX >> 10} KiB")
+            self._close(subscriber, f"its subjects count as more than {SUBSCRIBER_BYTES_MAX >> 10} KiB")
         elif self._subject_bytes > SUBJECT_BYTES_MAX and self._subject_bytes >= self._close_next_at:
             largest = max(self._subscribers.values(), key=lambda each: each.size)
-            self._close(largest, f"all subjects have more than {SUBJECT_BYTES_MAX >> 20} MiB, and it has the most")
+            self._close(largest, f"all subjects count as more than {SUBJECT_BYTES_MAX >> 20} MiB, and it has the most")
         # Entries of connections that are gone cannot be told from others. Forgetting a live one only costs idle pushes.
         if len(self._held) > 2 * self._total + 1000:
             for oldest in list(self._held)[: len(self._held) // 4]:
@@ -169,10 +186,10 @@ class Subscriptions:
 
     def _release(self, connection: str, subject: bytes) -> bool:
         """Returns whether the connection had the subject."""
-        if self._held.pop((connection, subject), False) is not None:
+        if (size := self._held.pop((connection, subject), None)) is None:
             return False
         if (subscriber := self._subscribers.get(connection)) is not None:
-            subscriber.size -= len(subject) + SUBJECT_EXTRA
+            subscriber.size -= size
             if subscriber.size <= 0:
                 del self._subscribers[connection]
         return True
@@ -193,10 +210,12 @@ class Subscriptions:
             self._subject_bytes += change * SUBSCRIPTION_EXTRA
             self.counts[subject] += change
             if self.counts[subject] == change:
-                self._subject_bytes += len(subject) + SUBJECT_EXTRA
+                weight = 1 if self._is_known(subject) else UNKNOWN_WEIGHT
+                self._sizes[subject] = weight * len(subject) + SUBJECT_EXTRA
+                self._subject_bytes += self._sizes[subject]
             elif not self.counts[subject]:
                 del self.counts[subject]
-                self._subject_bytes -= len(subject) + SUBJECT_EXTRA
+                self._subject_bytes -= self._sizes.pop(subject)
             if self._subject_bytes <= SUBJECT_BYTES_MAX:
                 self._close_next_at = 0
             self._matches.clear()

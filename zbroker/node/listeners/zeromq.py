@@ -102,6 +102,8 @@ class ZmqListener:
         """Sockets that were sent through or not read to the end, until a poller has looked at them."""
         self.counters: Counter[str] = Counter()
         """What was dropped and refused, by reason."""
+        self.is_known: Callable[[bytes], bool] = bool
+        """Whether the node knows what a subject names; set once there is a broker."""
         routing_ids.randomize()
         self._server_sockets: list[socket.socket] = []
         self._connection_counter: ConnectionCounter | None = None
@@ -360,7 +362,7 @@ class ZmqListener:
         if self._key is not None and subscriber.size > wire.SUBSCRIBER_BYTES_MAX:
             self.zap.bar_from_pushes(subscriber.user_id[:KEY_SIZE])
         connection = inspect_connection(subscriber.fd, self._ports[1:])
-        if connection is None or 0 < connection.received < subscriber.size // 8:
+        if connection is None or 0 < connection.received < subscriber.sent // 8:
             return  # it has ended already, and the descriptor may be another's
         close_connection(connection)
         if connection.received:  # else the system has no such count, and it may have been another
@@ -446,7 +448,7 @@ class ZmqListener:
         xpub = self._context.socket(zmq.XPUB)
         counter: ConnectionCounter | None = None
         try:
-            subscriptions = Subscriptions(xpub, manual=self._key is not None)
+            subscriptions = Subscriptions(xpub, manual=self._key is not None, is_known=lambda one: self.is_known(one))
             xpub.set(zmq.SNDHWM, PUSHES_MAX)
             counter = ConnectionCounter(xpub, self._flood_guard.watch, curve=self._key is not None)
             self._bind(xpub, self._server_sockets[1])
