@@ -18,6 +18,7 @@ stopping    a signal, or 40 s       the children that are left are killed; exit 
 from __future__ import annotations
 
 import contextlib
+import gc
 import json
 import logging
 import os
@@ -88,6 +89,7 @@ def run(config: Path, log_format: LogFormat, log_level: str, stop_with_stdin: bo
     CONFIG is the node's YAML file; `zbroker config init` writes one. The node runs in the foreground, and logs when it
     is ready for clients. Ctrl-C or SIGTERM stops it in order, and a second signal stops it at once.
     """
+    gc.set_threshold(0)  # while modules are loaded there is nothing to collect; the node sets its own thresholds
     from zbroker.config import load
 
     check_system()

@@ -53,9 +53,9 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from typing import Annotated, TypeVar
 
-import crc32c as _crc32c
 import msgspec
 
+from zbroker._util import checksum
 from zbroker.errors import CorruptBatch, InvalidBatch, InvalidRecord, MessageTooLarge, UnsupportedAttribute
 from zbroker.protocol import compression
 
@@ -97,7 +97,7 @@ _NO_HEADER = bytes(HEADER_SIZE)
 DECODE_ERRORS = (msgspec.MsgspecError, RecursionError, UnicodeDecodeError, MemoryError, TypeError)
 """Everything that decoding hostile MessagePack may raise."""
 
-crc32c = _crc32c.crc32c
+crc32c = checksum.crc32c
 
 _encode_payload_into = msgspec.msgpack.Encoder().encode_into
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import secrets
 import time
 from pathlib import Path
+from random import SystemRandom
 
 import msgspec
 
@@ -71,7 +71,7 @@ class DataFolder:
             ) from None
         try:
             self._take_lock()
-            self._random = secrets.randbits(RANDOM_BITS)
+            self._random = SystemRandom().getrandbits(RANDOM_BITS)
             last = self._load_identity(node, report)
             self.disk_id, self.clean_shutdown_token = last.disk_id, int(last.clean)
             self.start = max(last.start + 1, min(int(time.time()), START_MAX))
@@ -134,7 +134,7 @@ class DataFolder:
         known = data_folder_info.read_identity(self.path, node)
         if known is None:
             self._flush_parents()
-            return Identity(FORMAT, node, secrets.token_hex(16))
+            return Identity(FORMAT, node, os.urandom(16).hex())
         files = RealFiles(self.path)
         try:
             if not known.migrating and data_folder_info.is_of_first_release(self.path, known):
@@ -153,7 +153,7 @@ class DataFolder:
 
     def _stage_migration(self, files: RealFiles, old: Identity, report: ReportEvent) -> Identity:
         """Writes the new files, and then the identity with which they count."""
-        token = next_token((), secrets.randbits(32)) if old.clean is True else 0
+        token = next_token((), SystemRandom().getrandbits(32)) if old.clean is True else 0
         migration.discard(files)
         migration.check_room(files, self.path)
         try:

@@ -17,7 +17,7 @@ of the ROUTER's and cannot be guessed, so a cluster without keys takes it. A clu
 from __future__ import annotations
 
 import ctypes
-import secrets
+from random import SystemRandom
 
 import zmq
 
@@ -52,7 +52,7 @@ class RoutingIds:
 
 def randomize() -> None:
     """Has the numbers of all ROUTERs that are made from now on start at random."""
-    ctypes.CDLL(None).srand(ctypes.c_uint(secrets.randbits(32)))
+    ctypes.CDLL(None).srand(ctypes.c_uint(SystemRandom().getrandbits(32)))
 
 
 def _next_id(router: zmq.Socket[bytes]) -> bytes:
