@@ -133,6 +133,7 @@ def run_node(config: Config, *, log_format: event_log.LogFormat = "human", log_l
         if config.kafka is not None:
             stack.callback(GatewayProcess(config.kafka, log_format, log_level, report).close)
         signals = stack.enter_context(Signals(report))
+        listener.push_meter.throttle = broker.authorizer.throttle
         reactor = Reactor(
             broker,
             listener,

@@ -46,7 +46,7 @@ class PendingFetch:
         if not self._is_position_valid():
             return
         if request.offset < partition.high_watermark:
-            self._quota.acquire(self._client, request.max_bytes, self._read)
+            self._acquire()
         elif request.max_wait and partition.state == "open":
             partition.fetch_purgatory.add(request.offset, now + request.max_wait, self._resume)
         else:
@@ -62,7 +62,7 @@ class PendingFetch:
         else:
             try:
                 if self._is_position_valid():  # the log may have moved on from under it
-                    self._quota.acquire(self._client, request.max_bytes, self._read)
+                    self._acquire()
             except ZBrokerError as refused:
                 self._respond(refused)
 
@@ -77,6 +77,9 @@ class PendingFetch:
             self._partition.refuse_as_leader(self._respond, error)
             return False
         return True
+
+    def _acquire(self) -> None:
+        self._quota.acquire(self._client, self._request.max_bytes, self._read)
 
     def _read(self) -> None:
         """There is room for the chunk."""

@@ -36,6 +36,7 @@ from zbroker.broker.requests.produce_handler import (
     restore,
     unpacking_cost,
 )
+from zbroker.broker.requests.throttled import ThrottledFetch, add_write
 from zbroker.errors import (
     CorruptBatch,
     Forbidden,
@@ -120,6 +121,7 @@ class RequestHandler:
         self._backlog = request_channel.backlog
         self._releases = request_channel.releases
         self._authorizer = authorizer
+        self._limits = authorizer.throttle.users
         self._why_closed = why_closed
         self._controller = controller
         self._clients = admin.clients
@@ -253,10 +255,39 @@ class RequestHandler:
             level = self._quorum.cluster_state.feature_level
             if level < self._settings.feature_level and (needed := level_of(request)) > level:
                 self._raise_feature_level(needed, now)
-            handle(to, request, *bodies, now, wall)
+            if self._limits and isinstance(request, WITH_BATCH) and to.principal.name in self._limits:
+                self._write_in_turn(handle, to, request, bodies[0], now, wall, wants_reply=wants_reply)
+            else:
+                handle(to, request, *bodies, now, wall)
         except ZBrokerError as error:
             if wants_reply:
                 self._refuse(to, error, now)
+
+    def _write_in_turn(
+        self,
+        handle: Callable[..., None],
+        to: RequestContext,
+        request: Produce | RestoreRecords,
+        batch: Frame,
+        now: int,
+        wall: int,
+        *,
+        wants_reply: bool,
+    ) -> None:
+        """Handles a write of a user with a rate, when its bucket allows."""
+        bucket = self._limits[to.principal.name].write
+
+        def start() -> None:
+            waited = bucket.now - now
+            request.timeout = max(0, request.timeout - waited)
+            try:
+                handle(to, request, batch, bucket.now, wall + waited)
+            except ZBrokerError as error:
+                if wants_reply:
+                    self._refuse(to, error, bucket.now)
+
+        respond = partial(self._request_channel.reply, to) if wants_reply else None
+        add_write(bucket, to, request, batch, now, start=start, respond=respond)
 
     def _raise_feature_level(self, level: int, now: int) -> NoReturn:
         """Has the level raised for a request that needs it. The client's next attempt is served."""
@@ -347,7 +378,11 @@ class RequestHandler:
         request.max_bytes = max(1, min(request.max_bytes, self._settings.fetch_max))
         partition, quota = self._find_to_read(to, request, now), self._replica_manager.fetch_quota
         respond = partial(self._request_channel.reply, to)
-        PendingFetch(partition, request, client=to.client, quota=quota, respond=respond).start(now)
+        if to.principal.rate:
+            bucket = self._limits[to.principal.name].read
+            ThrottledFetch(bucket, partition, request, client=to.client, quota=quota, respond=respond).start(now)
+        else:
+            PendingFetch(partition, request, client=to.client, quota=quota, respond=respond).start(now)
 
     def _list_offsets(self, to: RequestContext, request: ListOffsets, now: int, wall: int) -> None:
         respond, quota = partial(self._request_channel.reply, to), self._replica_manager.fetch_quota

@@ -24,6 +24,7 @@ from zbroker.node.limits.flood_guard import FloodGuard
 from zbroker.node.listeners import acceptor, bind_address, routing_ids
 from zbroker.node.listeners.acceptor import BACKLOG
 from zbroker.node.listeners.connection_counter import ConnectionCounter
+from zbroker.node.listeners.push_meter import PushMeter
 from zbroker.node.listeners.routing_ids import RANDOM_ID_MIN, RoutingIds
 from zbroker.node.listeners.subscriptions import Subscriber, Subscriptions
 from zbroker.node.listeners.zap import HANDSHAKE_MS, KEY_SIZE, PUSHES, REQUESTS, ZapHandler
@@ -118,6 +119,7 @@ class ZmqListener:
         try:
             self.zap = ZapHandler(self._context, key)
             """Asked about each connection to any socket of the context."""
+            self.push_meter = PushMeter(port + 1, self.zap.bar_from_pushes)
             self._server_sockets += [bind_address.open_server_socket(host, each, backlog) for each in (port, port + 1)]
             self._server_sockets[1].setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SUBSCRIBER_WINDOW)
             self.router, self._routing_ids, self._connection_counter = self._open_router()
@@ -166,6 +168,7 @@ class ZmqListener:
         if self._subscriptions.offender:
             self.zap.bar_from_pushes(self._subscriptions.offender)
         self._subscriptions.must_end = True
+        self.push_meter.clear()
         self.xpub, self._subscriptions, self._subscriber_counter = self._open_xpub()
         if old_counter is not None:
             old_counter.close()
@@ -196,6 +199,7 @@ class ZmqListener:
         if now < self._check_at:
             return
         self._check_at = now + CHECK_MS
+        self.push_meter.on_tick()
         events: list[tuple[str, dict[str, object]]] = []
         while self._closed_subscribers:
             connection, reason = self._closed_subscribers.popleft()
@@ -326,6 +330,8 @@ class ZmqListener:
         if batch is None or len(batch) > PUSHED_BATCH_MAX:
             send(xpub, wire.encode(head), NOBLOCK)
             return
+        if self.push_meter.subscribers:
+            self.push_meter.on_push(subject, len(batch))
         send(xpub, wire.encode(head), MORE)
         received: object = getattr(batch, "obj", None)
         if isinstance(received, zmq.Frame):
@@ -448,7 +454,9 @@ class ZmqListener:
         xpub = self._context.socket(zmq.XPUB)
         counter: ConnectionCounter | None = None
         try:
-            subscriptions = Subscriptions(xpub, manual=self._key is not None, is_known=lambda one: self.is_known(one))
+            subscriptions = Subscriptions(
+                xpub, manual=self._key is not None, is_known=lambda one: self.is_known(one), meter=self.push_meter
+            )
             xpub.set(zmq.SNDHWM, PUSHES_MAX)
             counter = ConnectionCounter(xpub, self._flood_guard.watch, curve=self._key is not None)
             self._bind(xpub, self._server_sockets[1])

@@ -1,0 +1,97 @@
+"""The writes and fetches of a user with a rate, as requests for its buckets.
+
+============================ =================================== ===============================================
+request                      waits at most                       and then
+============================ =================================== ===============================================
+a write                      half of its timeout, and 5 s        is refused with `Overloaded`, so it comes again
+a write with `acks` none     the same                            is appended: its client would never know
+a fetch that has records     1 s                                 is answered without records, so it comes again
+============================ =================================== ===============================================
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from zbroker.broker.interfaces import RequestContext, Respond
+from zbroker.broker.partitions.partition import Partition
+from zbroker.broker.quotas import FetchQuota
+from zbroker.broker.requests.fetch_handler import PendingFetch
+from zbroker.broker.throttle import REQUEST_BYTES, Bucket, Request
+from zbroker.errors import Overloaded, ZBrokerError
+from zbroker.log.events import ReadDone
+from zbroker.protocol.batch import HEADER_SIZE, read_header
+from zbroker.protocol.frames import Frame
+from zbroker.protocol.messages import Fetch, Produce, RestoreRecords
+from zbroker.units import format_rate
+
+WRITE_WAIT_MS, FETCH_WAIT_MS = 5000, 1000
+CHUNKS_A_SECOND = 4
+"""A chunk has at most this part of a second's bytes, so that records come steadily."""
+COST_MAX = 64 << 20
+"""What a batch counts as at most. Its header may claim any size, and is checked only later."""
+
+
+def add_write(
+    bucket: Bucket,
+    to: RequestContext,
+    request: Produce | RestoreRecords,
+    batch: Frame,
+    now: int,
+    *,
+    start: Callable[[], None],
+    respond: Respond | None,
+) -> None:
+    """Has a write started in its turn. It counts uncompressed, since the node unpacks it for its checks.
+
+    Args:
+        respond: None if the client wants no reply.
+    """
+    size = max(len(batch), REQUEST_BYTES)
+    unpacked = read_header(batch).uncompressed_size if len(batch) >= HEADER_SIZE else 0
+    deadline = now + min(request.timeout // 2, WRITE_WAIT_MS)
+    give_up = None if respond is None else partial(_refuse, respond, to.principal.name, bucket.rate)
+    lane = to.client, request.topic_id or request.topic, request.partition
+    bucket.add(lane, Request(max(size, min(unpacked, COST_MAX)), size, deadline, start, give_up), now)
+
+
+def _refuse(respond: Respond, user: str, rate: int) -> None:
+    respond(Overloaded(f"user {user} writes faster than its rate of {format_rate(rate)}", user=user, rate=rate))
+
+
+class ThrottledFetch(PendingFetch):
+    """A fetch that waits for its user's bucket once there are records. It pays for a full chunk until it has read."""
+
+    __slots__ = ("_bucket",)
+
+    def __init__(
+        self,
+        bucket: Bucket,
+        partition: Partition,
+        request: Fetch,
+        *,
+        client: bytes,
+        quota: FetchQuota,
+        respond: Respond,
+    ) -> None:
+        request.max_bytes = min(request.max_bytes, max(bucket.rate // CHUNKS_A_SECOND, REQUEST_BYTES))
+        super().__init__(partition, request, client=client, quota=quota, respond=respond)
+        self._bucket = bucket
+
+    def _acquire(self) -> None:
+        partition = self._partition
+        request = Request(self._request.max_bytes, 0, partition.now + FETCH_WAIT_MS, super()._acquire, self._give_up)
+        self._bucket.add((self._client, partition.topic_id, partition.number), request, partition.now)
+
+    def _give_up(self) -> None:
+        try:
+            self._partition.check_readable()
+            if self._is_position_valid():
+                self._reply(self._request.offset, self._request.offset, b"")
+        except ZBrokerError as error:
+            self._respond(error)
+
+    def _on_read(self, event: ReadDone) -> None:
+        self._bucket.take(max(len(event.chunk), REQUEST_BYTES) - self._request.max_bytes)
+        super()._on_read(event)
