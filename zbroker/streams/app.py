@@ -154,12 +154,20 @@ class App:
             ),
         )
 
-    def table(self, topic: str, value_type: Any = Any, *, deserializer: Deserializer = "json") -> Table:
+    def table(
+        self, topic: str, value_type: Any = Any, *, deserializer: Deserializer = "json", broadcast: bool = False
+    ) -> Table:
         """The newest value of each key of a topic, for `Stream.join`. A null value deletes its key.
 
-        A table is read to its end before the stream that is joined with it. The arguments are those of `stream`.
+        A table is read to its end before the stream that is joined with it. The other arguments are those of
+        `stream`.
+
+        Args:
+            broadcast: each task keeps the whole table. So records need not move to the task of their key, and it does
+                not matter in which partitions the table's keys are. For small tables.
         """
-        return Table(Source(check_name(topic), self._decoder(value_type, deserializer), nullable=True, is_table=True))
+        decode = self._decoder(value_type, deserializer)
+        return Table(Source(check_name(topic), decode, nullable=True, is_table=True, broadcast=broadcast))
 
     def each(
         self,

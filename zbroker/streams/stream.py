@@ -8,6 +8,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
+import msgspec
+
 from zbroker.client.serializers import Serializer
 from zbroker.errors import InvalidApp
 from zbroker.streams.aggregates import Aggregate, Field, field_name, getter
@@ -126,12 +128,16 @@ class Stream:
         """A record for each value that the function yields, or returns in a list: `lines.flat_map(str.split)`."""
         return Stream(self._builder, self._step(FlatMap, function), rekeyed=self._rekeyed)
 
-    def key(self, field: Field) -> Stream:
+    def key(self, field: Field | msgspec.UnsetType = msgspec.UNSET) -> Stream:
         """Each record with a new key: `.key("user")`, or `.key(lambda order: order.user)`.
 
         Text becomes UTF-8, and numbers and tuples become JSON. The records move through an internal topic to the task
         of their key. Leave `.key()` out if the producer has set the right key: that is about twice as fast.
+
+        Without an argument, each record keeps its key. That is for a topic that has a key in several partitions.
         """
+        if field is msgspec.UNSET:
+            return Stream(self._builder, Repartition(self._builder.use(self), "its own key"))
         step = self._step(SelectKey, getter(field))
         return Stream(self._builder, Repartition(step, field_name(field)))
 
@@ -198,9 +204,12 @@ class Stream:
             raise InvalidApp("a join with a stream needs a time, such as within='10m'; a join with a table takes none")
         left = self._builder.use(self, by_key=True)
         if isinstance(other, Table):
-            source = other._source
+            source, rekeyed = other._source, False
+            if source.broadcast and isinstance(left, Repartition):  # each task has all keys
+                left, rekeyed = left.input, True
             make = partial(TableJoin, source.decode, how == "left")
-            return Stream(self._builder, Step((left, source), make, state="table join", state_name=source.topic))
+            step = Step((left, source), make, state="table join", state_name=source.topic)
+            return Stream(self._builder, step, rekeyed=rekeyed)
         both = milliseconds("within", within or "0")
         window = JoinWindow(
             both if before is None else milliseconds("before", before),

@@ -37,6 +37,7 @@ class Source(msgspec.Struct, frozen=True, eq=False):
     time: Function | None = None
     is_table: bool = False
     time_field: str = ""
+    broadcast: bool = False
 
 
 class Step(msgspec.Struct, frozen=True, eq=False):
@@ -63,6 +64,18 @@ class Step(msgspec.Struct, frozen=True, eq=False):
     combine: Callable[[], Operator] | None = None
     updates: bool = False
     whole_side: int | None = None
+
+    @property
+    def is_keyed(self) -> bool:
+        """Whether all records of a key must reach the same task."""
+        return bool(self.state) and not any(isinstance(node, Source) and node.broadcast for node in self.inputs)
+
+    @property
+    def follows_no_state(self) -> bool:
+        """Whether a record has changed no state in its stage when it comes here. A lookup in a table changes none."""
+        return all(
+            node.follows_no_state and node.state in ("", "table join") for node in self.inputs if isinstance(node, Step)
+        )
 
 
 class Repartition(msgspec.Struct, frozen=True, eq=False):
@@ -100,6 +113,11 @@ class StageInput(msgspec.Struct):
     def is_table(self) -> bool:
         """Whether the input is read before all others, and has no part in the watermark."""
         return self.source is not None and self.source.is_table
+
+    @property
+    def is_broadcast(self) -> bool:
+        """Whether each task reads all partitions."""
+        return self.source is not None and self.source.broadcast
 
 
 class Pipeline(msgspec.Struct, eq=False):
@@ -172,8 +190,13 @@ class Stage(msgspec.Struct, eq=False):
 
     @property
     def has_state(self) -> bool:
-        """Whether all records of a key must reach the same task."""
+        """Whether the stage stores more than its progress."""
         return any(planned.step.state for planned in self.steps)
+
+    @property
+    def is_keyed(self) -> bool:
+        """Whether all records of a key must reach the same task."""
+        return any(planned.step.is_keyed for planned in self.steps)
 
     @property
     def timed(self) -> bool:
@@ -194,9 +217,9 @@ class Stage(msgspec.Struct, eq=False):
         Task i reads the partitions p with p mod tasks = i. A key's partition is its hash modulo the number of
         partitions. So a key has the same task in all inputs if the number of tasks divides each input's partitions.
         """
-        counts = [partitions[planned.topic] for planned in self.inputs if planned.source]
+        counts = [partitions[planned.topic] for planned in self.inputs if planned.source and not planned.is_broadcast]
         if counts:
-            return math.gcd(*counts) if self.has_state else max(counts)
+            return math.gcd(*counts) if self.is_keyed else max(counts)
         senders = max(planned.sender.task_count(partitions, wanted) for planned in self.inputs if planned.sender)
         return wanted or min(senders, REPARTITIONED_TASKS_MAX)
 
@@ -244,6 +267,7 @@ def _add(
 ) -> None:
     if isinstance(node, Source):
         description = f"{node.topic} with time {node.time_field}" if node.time else node.topic
+        description += " as a whole" if node.broadcast else ""
         stage.inputs.append(
             StageInput(
                 node.topic, target, side, source=node, description=description, from_start=whole or node.is_table

@@ -348,7 +348,7 @@ def test_a_hundred_tasks_share_one_limit_of_memory() -> None:
     """kafka PR #12925"""
     with hoarder(memory="2MiB").simulate(partitions=100) as test:
         for partition in range(100):
-            send_many(test, range(100), value=bytes(1000), partition=partition)
+            send_many(test, range(100 * partition, 100 * partition + 100), value=bytes(1000), partition=partition)
         test.run()
         tasks = test.manager.tasks.values()
         assert sum(task.progress.counts.state_bytes for task in tasks) > 10_000_000

@@ -6,16 +6,24 @@ A stage is a tree of operators, with the inputs as its leaves. In each transacti
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from typing import Any, Protocol
 
 from zbroker.errors import InvalidRecord
 from zbroker.streams.codec import unpack
-from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin, apply
+from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
 from zbroker.streams.state_store import LocalStore, StateStore, TimeIndex
 from zbroker.streams.values import key_bytes
 
 Job = Callable[[], Awaitable[None]]
+HALT_AFTER = 0.2
+"""Seconds that a function may spend on one slice before a worker that is to stop ends the slice early."""
+
+
+class Halt:
+    """Tells functions that run that the worker is to stop. Any thread may set it, and so may a signal handler."""
+
+    is_set = False
 
 
 class Context(Protocol):
@@ -24,6 +32,14 @@ class Context(Protocol):
     store: StateStore
     first_format: int
     """The format with which the task's state began."""
+
+    halt: Halt
+
+    def clock(self) -> float:
+        """Monotonic seconds."""
+
+    def cut(self, origin: Origin, error: Exception | None = None) -> bool:
+        """Ends the slice before a record, which may have failed. False if work for later records cannot be dropped."""
 
     def warn(self, sentence: str) -> None:
         """Logs a sentence, unless the task has done so before."""
@@ -51,12 +67,13 @@ class Operator:
         watermark: the event time up to which the operator's input is complete.
         delay: ms by which the times of future results may be behind `watermark`.
         index: the operator's work that waits for the watermark, if it has such work.
+        may_cut: whether the records that come here have changed no state yet, so that they can be put back.
     """
 
     context: Context
     prefix: bytes
     emit: Callable[[Events], None]
-    feeds_window = False
+    feeds_window = may_cut = False
     watermark = NO_TIME
     delay = 0
     index: TimeIndex | None = None
@@ -91,34 +108,74 @@ class Operator:
         )
         return former
 
+    def _cut(self, events: Events, index: int, error: Exception | None = None) -> bool:
+        """Puts the events from an index on back into their input, if that can be done."""
+        is_first = not index or events.origins[index] is not events.origins[index - 1]
+        return self.may_cut and is_first and self.context.cut(events.origins[index], error)
+
+    def _set_aside(self, events: Events, index: int, error: Exception) -> bool:
+        """Sets a failed event aside at once, if its record has caused nothing else."""
+        origin = events.origins[index]
+        value = events.values[index] if origin.value is None else None
+        return events.isolated and self.context.set_aside(origin, value, error)
+
     def _call_each(
         self, call: Callable[[Any], Any], arguments: Sequence[Any], events: Events, *, is_async: bool = False,
         left_no_trace: Callable[[int], bool] = lambda _index: True,
     ) -> tuple[Events, list[Any]]:  # fmt: skip
         """Makes a call for each event. Returns the events that have not failed, and their results.
 
-        A failed event that has left no trace is set aside at once. That saves making the other calls again.
+        A failed event that has left no trace is set aside at once. That saves making the other calls again. Slow
+        calls end early when the worker is to stop.
         """
         failed: set[int] = set()
+        began = self.context.clock()
 
         def tolerate(index: int, error: Exception) -> bool:
-            origin = events.origins[index]
-            value = events.values[index] if origin.value is None else None
-            if events.isolated and left_no_trace(index) and self.context.set_aside(origin, value, error):
+            if left_no_trace(index) and self._set_aside(events, index, error):
                 failed.add(index)
             return index in failed
 
+        def ends_at(index: int) -> bool:
+            return self.context.clock() > began + HALT_AFTER and self._cut(events, index)
+
         if is_async:
-            results = self._call_async(lambda index: _resolve(call(arguments[index])), events, tolerate)
+            results = self._call_async(lambda index: _resolve(call(arguments[index])), events, tolerate, ends_at)
         else:
-            results = apply(call, arguments, events.origins, tolerate)
+            results = self._call_plain(call, arguments, events, tolerate, ends_at)
+        events = events.slice(0, len(results))
         if not failed:
             return events, results
         kept = [index for index in range(len(events)) if index not in failed]
         return events.take(kept), [results[index] for index in kept]
 
+    def _call_plain(
+        self,
+        call: Callable[[Any], Any],
+        arguments: Sequence[Any],
+        events: Events,
+        tolerate: Callable[[int, Exception], bool],
+        ends_at: Callable[[int], bool],
+    ) -> list[Any]:
+        results: list[Any] = []
+        halt = self.context.halt
+        for argument in arguments:  # not `map`, which would take a function's StopIteration for the end
+            if halt.is_set and ends_at(len(results)):
+                break
+            try:
+                results.append(call(argument))
+            except Exception as error:
+                if not tolerate(len(results), error):
+                    raise EventsFailed({events.origins[len(results)]: error}) from error
+                results.append(None)
+        return results
+
     def _call_async(
-        self, call: Callable[[int], Awaitable[Any]], events: Events, tolerate: Callable[[int, Exception], bool]
+        self,
+        call: Callable[[int], Awaitable[Any]],
+        events: Events,
+        tolerate: Callable[[int, Exception], bool],
+        ends_at: Callable[[int], bool],
     ) -> list[Any]:
         """The results of a call for each event's index: side by side for different keys, in order within a key."""
         results: list[Any] = [None] * len(events)
@@ -126,12 +183,17 @@ class Operator:
         by_key: dict[bytes | int, list[int]] = {}
         for index, key in enumerate(events.keys):
             by_key.setdefault(index if key is None else key, []).append(index)
+        halt, unbegun = self.context.halt, 0
 
         def job(indexes: list[int]) -> Job:
             async def run() -> None:
+                nonlocal unbegun
                 for index in indexes:
-                    if errors:
+                    if halt.is_set and unbegun < len(results) and ends_at(unbegun):
+                        del results[unbegun:]  # the calls before it are all made, so that no gap is left
+                    if errors or index >= len(results):
                         return
+                    unbegun = max(unbegun, index + 1)
                     try:
                         results[index] = await call(index)
                     except (GeneratorExit, KeyboardInterrupt, SystemExit):
@@ -222,6 +284,13 @@ def require_keys(events: Events) -> None:
         )
 
 
+def is_pending(kind: type) -> bool:
+    """Whether a function's result of this type has yet to be awaited."""
+    return issubclass(kind, (Awaitable, AsyncIterator))
+
+
 async def _resolve(called: Any) -> Any:
     """The result of an async function, or the items of an async generator."""
-    return [item async for item in called] if hasattr(called, "__aiter__") else await called
+    while is_pending(type(called)):
+        called = [item async for item in called] if isinstance(called, AsyncIterator) else await called
+    return called

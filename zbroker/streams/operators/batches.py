@@ -36,28 +36,42 @@ class Batches(Operator):
         self._key = key
 
     def process(self, events: Events, _side: int) -> None:
+        self._call(events, 0, len(events))
+
+    def _call(self, events: Events, first: int, end: int) -> bool:
+        """Calls the function for a part of the events. Returns whether to go on behind it.
+
+        A part that fails is halved. The results of a call that succeeds are kept, since it may have had effects.
+        """
+        part = events.slice(first, end)
         try:
-            keys, rows = self._compute(events)
+            keys, rows = self._compute(part)
         except Exception as error:
-            raise EventsFailed(self._blame(events, error)) from error
-        latest = max(events.times)
-        origins = [Origin(self._function.name, -1, -1, latest, key, number=row) for row, key in enumerate(keys)]
-        results = Events(keys, rows, [latest] * len(rows), origins)
+            if len(part) == 1:
+                return self._fail(events, first, error)
+        else:
+            self._emit_rows(keys, rows, max(part.times))
+            return True
+        middle = (first + end) // 2
+        return self._call(events, first, middle) and self._call(events, middle, end)
+
+    def _fail(self, events: Events, index: int, error: Exception) -> bool:
+        if self._set_aside(events, index, error):
+            return True
+        if self._cut(events, index, error):
+            return False
+        raise EventsFailed({events.origins[index]: error}) from error
+
+    def _emit_rows(self, keys: list[bytes | None], rows: list[dict[str, Any]], time: int) -> None:
+        origins = [Origin(self._function.name, -1, -1, time, key, number=row) for row, key in enumerate(keys)]
+        results = Events(keys, rows, [time] * len(rows), origins)
         self.emit(results.take([index for index, row in enumerate(rows) if self.context.admit(origins[index], row)]))
 
     def _compute(self, events: Events) -> tuple[list[bytes | None], list[dict[str, Any]]]:
         result = self._function.call(to_frame(self._library, events.values))
         if result is None:
             return [], []
+        if not hasattr(result, "to_dicts") and not hasattr(result, "to_pylist"):
+            raise TypeError(f"{self._function.name} has returned a {type(result).__name__}, expected a frame or None")
         rows = result.to_dicts() if hasattr(result, "to_dicts") else result.to_pylist()
         return [None if self._key is None else self._key_bytes(row[self._key]) for row in rows], rows
-
-    def _blame(self, events: Events, error: Exception) -> dict[Origin, Exception]:
-        """The smallest part of a batch that fails by itself, found by halving."""
-        if middle := len(events) // 2:
-            for half in (events.slice(0, middle), events.slice(middle, len(events))):
-                try:
-                    self._compute(half)
-                except Exception as half_error:
-                    return self._blame(half, half_error)
-        return dict.fromkeys(events.origins, error)

@@ -3,32 +3,52 @@
 from __future__ import annotations
 
 from itertools import chain, compress
+from types import CoroutineType, GeneratorType
 from typing import Any
 
 import msgspec
 
-from zbroker.streams.events import Events
+from zbroker.streams.events import Events, EventsFailed
 from zbroker.streams.functions import Function
-from zbroker.streams.operators.base import Operator
+from zbroker.streams.operators.base import Operator, is_pending
 
 
 class FunctionOperator(Operator):
     """An operator around one function of the application."""
+
+    refuses_generators = False
 
     def __init__(self, function: Function) -> None:
         self.function = function
 
     def _call(self, events: Events) -> tuple[Events, list[Any]]:
         function = self.function
-        return self._call_each(function.call, function.arguments(events), events, is_async=function.is_async)
+        events, results = self._call_each(function.call, function.arguments(events), events, is_async=function.is_async)
+        kinds = set(map(type, results))
+        if GeneratorType in kinds and self.refuses_generators:
+            error = TypeError(
+                f"{function.name} has returned a generator; return True or False, as any(…) and all(…) do"
+            )
+            raise EventsFailed({events.origins[list(map(type, results)).index(GeneratorType)]: error})
+        if not any(map(is_pending, kinds)):
+            return events, results
+        try:  # a lambda or a decorator around an async function
+            return self._call_each(lambda result: result, results, events, is_async=True)
+        finally:
+            for result in results:
+                if isinstance(result, CoroutineType):
+                    result.close()  # those that an error has left, of which Python would warn
 
 
 class Filter(FunctionOperator):
     """Keeps the events for which the function is true."""
 
+    refuses_generators = True  # each one is true
+
     def process(self, events: Events, _side: int) -> None:
-        events, results = self._call(events)
-        events, keep = self._call_each(bool, results, events)
+        events, keep = self._call(events)
+        if not {bool}.issuperset(map(type, keep)):
+            events, keep = self._call_each(bool, keep, events)
         self.emit(events if all(keep) else events.select(lambda column: list(compress(column, keep))))
 
 

@@ -148,6 +148,11 @@ class Input:
         return self.fetched + BACKLOG_MIN < self.end and self._buffered < self.buffer_limit
 
     @property
+    def has_backlog(self) -> bool:
+        """Whether so much is buffered that a transaction is worth it."""
+        return self.offset + BACKLOG_MIN <= min(self.fetched, self.limit)
+
+    @property
     def has_moved(self) -> bool:
         """Whether the position lags, as it does behind offsets without records."""
         return self.position.offset != self.offset
@@ -276,22 +281,29 @@ class Input:
                 else:
                     values.append((decode or (unpack if origin.packed else decoders[origin.topic]))(raw))
             except Exception as error:
-                errors[origin] = error
+                if source is None or not _is_blank(origin, error):
+                    errors[origin] = error
                 values.append(NO_VALUE)
         rows.values, rows.unchanged, rows.isolated = values, True, True
         if source is None:
             rows.watermarks = [origin.watermark for origin in rows.origins]
         elif source.time is not None:
-            _read_times(source.time, rows, errors)
+            _read_times(source.time, source.time_field, rows, errors)
         return rows
 
 
-def _read_times(function: Function, events: Events, errors: dict[Origin, Exception]) -> None:
+def _is_blank(origin: Origin, error: Exception) -> bool:
+    """Whether a record is a blank line where JSON was expected. It is skipped, as a null value is."""
+    return not (origin.value or b"").strip() and isinstance(error, ValueError | msgspec.DecodeError)
+
+
+def _read_times(function: Function, field: str, events: Events, errors: dict[Origin, Exception]) -> None:
     call, times, plausible = function.call, events.times, LIKELY_SECONDS.stop
     for index, argument in enumerate(function.arguments(events)):
         try:
             time = 0 if events.values[index] is NO_VALUE else call(argument)
             times[index] = time if type(time) is int and plausible < time < TIMESTAMP_MAX else event_time(time)
         except Exception as error:
+            error.add_note(f"while reading the record's time ({field})")
             errors[events.origins[index]] = error
             events.values[index] = NO_VALUE

@@ -7,6 +7,7 @@ from functools import partial
 
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
 from zbroker.streams.operators.base import FLUSH, Context
+from zbroker.streams.task.placement import Placement
 from zbroker.streams.topology import SINK, Stage
 
 
@@ -19,15 +20,21 @@ class OperatorTree:
     """
 
     def __init__(
-        self, stage: Stage, context: Context, sink: Callable[[Events], None], watermarks: Mapping[bytes, int]
+        self,
+        stage: Stage,
+        context: Context,
+        sink: Callable[[Events], None],
+        watermarks: Mapping[bytes, int],
+        placement: Placement,
     ) -> None:
         self.output_watermark = NO_TIME
         self.is_behind = False
         self._stage = stage
-        self._sink = sink
+        self._sink, self._placement = sink, placement
         self._operators = [planned.step.make() for planned in stage.steps]
         for planned, operator in zip(stage.steps, self._operators, strict=True):
             operator.feeds_window, operator.watermark = planned.feeds_window, watermarks.get(planned.prefix, NO_TIME)
+            operator.may_cut = planned.step.follows_no_state
             operator.open(context, planned.prefix, partial(self.process, planned.target, planned.side))
 
     def process(self, target: int, side: int, events: Events) -> None:
@@ -37,6 +44,7 @@ class OperatorTree:
         if target == SINK:
             self._sink(events)
         else:
+            self._placement.on_events(target, events)
             self._operators[target].process(events, side)
 
     def advance(self, watermark: int, limit: int, *, flush: bool) -> int:
@@ -56,9 +64,20 @@ class OperatorTree:
         return done
 
     @property
+    def due(self) -> int:
+        """No result comes without further input before the watermark has reached this time."""
+        times = (operator.index.earliest for operator in self._operators if operator.index is not None)
+        return min(times, default=END_OF_TIME)
+
+    @property
     def holds_results(self) -> bool:
         """Whether results may come without further input."""
-        return any(operator.index is not None and operator.index.earliest < END_OF_TIME for operator in self._operators)
+        return self.due < END_OF_TIME
+
+    @property
+    def delay(self) -> int:
+        """The most ms by which the output's watermark is behind that of the inputs."""
+        return sum(operator.delay for operator in self._operators)
 
     def watermarks(self) -> dict[bytes, int]:
         """The watermarks to store."""

@@ -81,6 +81,11 @@ class Outbox:
         """Whether everything is delivered."""
         return not self.size
 
+    @property
+    def has_news(self) -> bool:
+        """Whether outputs were delivered since the last commit."""
+        return bool(self._delivered_keys)
+
     def has_room(self, limit: int) -> bool:
         """Whether the outputs of another commit fit."""
         return self.size <= limit and all(len(self._outputs[name].queue) < SLOTS for name in self._sending)

@@ -14,19 +14,21 @@ is too large for one batch           takes fewer records and windows; a single o
 from __future__ import annotations
 
 import copy
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from math import inf
 from typing import Any, NamedTuple
 
 from zbroker.errors import AppFailed, MessageTooLarge, SerializationError
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
-from zbroker.streams.operators.base import Job
+from zbroker.streams.operators.base import Halt, Job
 from zbroker.streams.state_store import Changes, StateStore
+from zbroker.streams.task.causes import describe_failure
 from zbroker.streams.task.clock_names import sender_name
 from zbroker.streams.task.input import NO_VALUE, Input
 from zbroker.streams.task.operator_tree import OperatorTree
 from zbroker.streams.task.outbox import Outputs
-from zbroker.streams.task.progress import NO_GOAL, Progress, Skip, TaskSettings, failure
+from zbroker.streams.task.placement import Placement
+from zbroker.streams.task.progress import NO_GOAL, PartitionEnd, Progress, Rest, Skip, TaskSettings, failure
 from zbroker.streams.task.scheduler import Host
 from zbroker.streams.task.sink import Sink
 from zbroker.streams.task.watermarks import Marker, Watermarks
@@ -37,6 +39,8 @@ TRANSACTION_SECONDS = 0.2
 RECORDS_MAX = 100_000
 SLICE_MAX = 2000
 """The most records that pass through the operators at a time. More would not fit into the processor's cache."""
+ASYNC_ROUNDS = 8
+"""A slice has about so many async calls in turn. It cannot end early where calls for later records have run ahead."""
 CHANGE_OVERHEAD = 13
 ATTEMPTS_MAX = 20
 """After so many failed attempts no event gets another chance, so that a transaction surely ends."""
@@ -73,11 +77,13 @@ class Processor:
         clock_moved: whether silence has moved a clock since the last transaction.
         idle_at: for each clock, a moment at which its input is known to have been idle.
         announced_at: when the last idle marker was delivered; infinite while it is on its way.
+        heard_at: for each sender's clock, when its last marker was processed.
+        rests: the promises of the senders that are known to rest.
     """
 
     def __init__(
         self, stage: Stage, task: int, host: Host, settings: TaskSettings, *, progress: Progress, inputs: list[Input],
-        store: StateStore, sink: Sink, commit_bytes: int,
+        store: StateStore, sink: Sink, commit_bytes: int, placement: Placement, halt: Halt,
     ) -> None:  # fmt: skip
         self.store, self.first_format = store, progress.first_format
         self._warned: set[str] = set()
@@ -86,15 +92,23 @@ class Processor:
         self.clock_moved = True
         self.idle_at: dict[str, float] = {}
         self.announced_at = inf
+        self.halt = halt
+        self.heard_at = dict.fromkeys(progress.clocks, host.clock())
+        self.rests: dict[str, Rest] = {}
+        self._moved_at = host.clock()
+        self._placement = placement
+        self._in_slice = Events()
+        """The records that are passing through the operators. A cut leaves those before it."""
         self._stage, self._task, self._host, self._settings = stage, task, host, settings
         self._progress, self._inputs, self._sink, self._commit_bytes = progress, inputs, sink, commit_bytes
         self._timed = stage.timed
         self._tables = [source for source in inputs if source.planned.is_table]
         self._streams = [source for source in inputs if not source.planned.is_table]
-        self.tree = OperatorTree(stage, self, sink.write, progress.operator_watermarks)
+        self.tree = OperatorTree(stage, self, sink.write, progress.operator_watermarks, placement)
         self._is_async = any(planned.step.is_async for planned in stage.steps)
         least = settings.concurrency if self._is_async else 1
-        self._slice = BatchSizer(TRANSACTION_SECONDS / 2, least, SLICE_MAX)
+        most = min(SLICE_MAX, max(256, least * ASYNC_ROUNDS)) if self._is_async else SLICE_MAX
+        self._slice = BatchSizer(TRANSACTION_SECONDS / 2, least, most)
         self._due = BatchSizer(TRANSACTION_SECONDS * 2, max(least, 16), RECORDS_MAX)
         self._limit = RECORDS_MAX
         """The most records, and the most windows, of one transaction."""
@@ -128,6 +142,7 @@ class Processor:
                 self._sent_at,
                 self.announced_at,
             )
+            rest = progress.rest
             try:
                 if transaction := self._attempt(reads=not was_behind):
                     return transaction
@@ -135,6 +150,7 @@ class Processor:
                 self._learn(failed.errors)
             progress.clocks.update(clocks)
             progress.counts, progress.watermark, self._sent_watermark, self._sent_at, self.announced_at = saved
+            progress.rest, self._in_slice = rest, Events()
             self._undo()
 
     def _learn(self, errors: dict[Origin, Exception]) -> None:
@@ -154,7 +170,9 @@ class Processor:
         self._idle_marker_at.clear()
         for source in self._inputs:
             source.rewind()
-        self.tree = OperatorTree(self._stage, self, self._sink.write, self._progress.operator_watermarks)
+        self.tree = OperatorTree(
+            self._stage, self, self._sink.write, self._progress.operator_watermarks, self._placement
+        )
 
     def _attempt(self, *, reads: bool) -> Transaction | None:
         self._ends_here = False
@@ -195,7 +213,7 @@ class Processor:
         progress.operator_watermarks, progress.finished = self.tree.watermarks(), finished
         if self._set_aside:
             progress.skipped = [name for name in progress.skipped if name not in map(str, self._set_aside)]
-            progress.error = _describe(*self._set_aside.popitem())
+            progress.error = describe_failure(*self._set_aside.popitem())
         self._errors, self._set_aside, self._attempts = {}, {}, 0
         self.clock_moved = False
         for source in self._inputs:
@@ -205,9 +223,10 @@ class Processor:
 
     def _readable(self) -> list[Input]:
         """The inputs from which the next record may come. Tables go first."""
-        for table in self._tables:
-            if table.is_ready or table.is_starved:
-                return [table] if table.is_ready else []
+        if any(table.is_starved for table in self._tables):
+            return []
+        if tables := [table for table in self._tables if table.is_ready]:
+            return tables
         if any(stream.is_starved and stream.planned.source for stream in self._streams):
             return []  # its next record may be the oldest
         return [stream for stream in self._streams if stream.is_ready]
@@ -222,7 +241,7 @@ class Processor:
             before, now = now, clock()
             self._slice.measured(count, now - before)
             is_full = taken >= self._limit or self._sink.size > self._commit_bytes // 2
-            if is_full or self._ends_here or now - began > TRANSACTION_SECONDS:
+            if is_full or self._ends_here or self.halt.is_set or now - began > TRANSACTION_SECONDS:
                 break
         return taken
 
@@ -231,12 +250,14 @@ class Processor:
         heads = []
         for number, stream in enumerate(readable):
             events, first = stream.peek(max(most, min(self._limit, 100)), self._errors)
-            heads.append((events.times[first] if first < len(events) else NO_TIME, number, events, first))
+            heads.append((_order(stream, events)(first) if first < len(events) else NO_TIME, number, events, first))
         (_, number, events, first), *others = sorted(heads)
         end = min(len(events), first + most)
         # A repartition topic is not in the order of time anyway, and async calls overlap only within a slice.
-        if others and readable[number].planned.source and not self._is_async:
-            end = next((index for index in range(first, end) if events.times[index] > others[0][0]), end)
+        planned = readable[number].planned
+        if others and planned.source and (planned.is_table or not self._is_async):
+            order = _order(readable[number], events)
+            end = next((index for index in range(first, end) if order(index) > others[0][0]), end)
         return readable[number], events.slice(first, end)
 
     def _process(self, source: Input, events: Events) -> int:
@@ -247,16 +268,31 @@ class Processor:
             count = next((index for index, origin in enumerate(events.origins) if origin in errors), count)
         if events.values and not count:
             return self._pass_failed(source, events.origins[0], decoded=events.values[0] is not NO_VALUE)
-        source.take(count)
-        events = events.slice(0, count)
+        self._in_slice = events = events.slice(0, count)
+        clock = self._progress.clocks.get(source.name) if self._timed else None
+        last_origin = self._last_origin
+        if present := self._stamped(source, events):
+            self._last_origin = present.origins[-1]
+            self.tree.process(source.planned.target, source.planned.side, present)
+        kept, self._in_slice = self._in_slice, Events()
+        source.take(len(kept))
+        if len(kept) == count:
+            return count
+        if clock is not None:  # the records behind the cut have not come yet
+            self._progress.clocks[source.name] = clock
+            self._stamped(source, kept)
+        self._ends_here, self._last_origin = True, kept.origins[-1] if kept else last_origin
+        origin = events.origins[len(kept)]
+        return len(kept) + (self._pass_failed(source, origin, decoded=True) if origin in self._errors else 0)
+
+    def _stamped(self, source: Input, events: Events) -> Events:
+        """The events that have a value. They move their partition's clock."""
         if source.has_gaps:
             events = events.take([index for index, value in enumerate(events.values) if value is not NO_VALUE])
-        if events.values:
-            self._last_origin = events.origins[-1]
-            if self._timed and source.name in self._progress.clocks and self.watermarks.on_events(source.name, events):
-                source.active_at = self._host.clock()
-            self.tree.process(source.planned.target, source.planned.side, events)
-        return count
+        has_clock = self._timed and source.name in self._progress.clocks
+        if events.values and has_clock and self.watermarks.on_events(source.name, events):
+            source.active_at = self._host.clock()
+        return events
 
     def _pass_failed(self, source: Input, origin: Origin, *, decoded: bool) -> int:
         """Sets the next record aside, or stops before it. Returns how many records it has taken."""
@@ -272,7 +308,7 @@ class Processor:
         advice = '; correct the program, or have it set such records aside with on_error="TOPIC"'
         advice = "" if self._stage.pipeline.on_error else advice
         place = {"topic": origin.topic, "partition": origin.partition, "offset": origin.offset}
-        return failure(_describe(origin, error) + advice, skip, error, **place)
+        return failure(describe_failure(origin, error) + advice, skip, error, **place)
 
     # Time ---
 
@@ -283,6 +319,8 @@ class Processor:
             for marker in stream.markers():
                 name = sender_name(stream.name, marker.task)
                 self.watermarks.on_marker(stream.name, marker, stream.known_time)
+                self.heard_at[name] = now
+                self.rests.pop(name, None)
                 if marker.idle:  # the sender has looked at its input after its previous marker
                     self.idle_at[name], self._idle_marker_at[name] = self._idle_marker_at.get(name, -inf), now
                 else:
@@ -305,7 +343,14 @@ class Processor:
         return senders | {stream.name for stream in self._streams if stream.offset >= stream.limit}
 
     def _write_marker(self, finished: bool, now: float) -> None:
-        to_all = self.marker_due() <= now or finished > self._progress.finished
+        progress = self._progress
+        if self._sink.written or any(stream.has_moved for stream in self._streams):
+            progress.rest, self._moved_at = None, now
+        elif progress.rest is not None and progress.rest.due != self.tree.due:
+            progress.rest = None
+        to_all = self.marker_due() <= now or finished > progress.finished
+        if to_all and self._may_rest():
+            progress.rest = self._new_rest()
         if to_all or self._stage.sends_watermarks:
             idle = to_all and self._is_idle()
             marker = Marker(self._task, self.tree.output_watermark, idle, self._progress.goal if finished else NO_GOAL)
@@ -317,10 +362,38 @@ class Processor:
 
     def marker_due(self) -> float:
         """When all tasks of the next stage are to hear from this one."""
-        has_news = self._stage.sends_watermarks and (
-            self.tree.output_watermark > self._sent_watermark or self._is_idle()
-        )
+        if not self._stage.sends_watermarks or self._progress.rest is not None:
+            return inf
+        has_news = self.tree.output_watermark > self._sent_watermark or self._is_idle() or self._may_rest()
         return self._sent_at + self._settings.tick * 0.8 if has_news else inf
+
+    def _may_rest(self) -> bool:
+        """Whether only time moves the task. It waits a little, since receivers need a tick to follow a rest."""
+        clocks = self._progress.clocks
+        direct = {stream.name for stream in self._streams}
+        return (
+            self._host.clock() >= self._moved_at + 2 * self._settings.tick
+            and all(clock.idle if name in direct else name in self.rests for name, clock in clocks.items())
+            and all(stream.offset >= stream.end >= 0 for stream in self._streams)
+            and not (self.tree.is_behind or self._settings.until_end)
+        )
+
+    def _new_rest(self) -> Rest:
+        ends = {end for rest in self.rests.values() for end in rest.ends}
+        for stream in self._streams:
+            if stream.planned.source is not None:
+                topic, number = stream.partition.topic, stream.partition.number
+                ends.add(PartitionEnd(topic.name, topic.topic_id, len(topic.partitions), number, stream.offset))
+        due, delay = self.tree.due, self.tree.delay
+        until = min([due - 1, *(rest.until for rest in self.rests.values())]) - delay
+        return Rest(self._progress.serial, max(NO_TIME, self.watermarks.newest() - delay), until, due, sorted(ends))
+
+    def on_rest(self, name: str, rest: Rest, seconds: float, newest: int, asked: float) -> None:
+        """A sender has kept to its promise for so much longer, as was found at the time `asked`."""
+        self.watermarks.on_rest(name, rest, seconds, newest)
+        self.rests[name], self.clock_moved = rest, True
+        if rest.until > END_OF_TIME // 2:  # it holds no results
+            self.idle_at[name] = asked
 
     def _is_idle(self) -> bool:
         """Whether the task has had nothing to send at some time after its last idle marker was delivered."""
@@ -342,6 +415,19 @@ class Processor:
         self.last_late = f"{events.origins[-1]}, key {events.keys[-1]!r}, whose time {events.times[-1]} {why}"
         if topic := topic or self._stage.pipeline.late:
             self._sink.write_late(topic, events)
+
+    def clock(self) -> float:
+        return self._host.clock()
+
+    def cut(self, origin: Origin, error: Exception | None = None) -> bool:
+        origins = self._in_slice.origins
+        index = next((index for index, other in enumerate(origins) if other is origin), None)
+        if index is None or not self._set_aside.keys().isdisjoint(origins[index:]):
+            return False
+        self._in_slice = self._in_slice.slice(0, index)
+        if error is not None:
+            self._errors[origin] = error
+        return True
 
     def warn(self, sentence: str) -> None:
         if sentence not in self._warned:
@@ -388,5 +474,6 @@ def _why_late(time: int, highest: int, watermark: int) -> str:
     return "belongs to a window that a run with until_end has closed"
 
 
-def _describe(origin: Origin, error: Exception) -> str:
-    return f"{type(error).__name__} at {origin}: {error}"[:1000].encode(errors="replace").decode()
+def _order(source: Input, events: Events) -> Callable[[int], int]:
+    """By what an input's records take turns with those of others. A table's newest value is the last to arrive."""
+    return (lambda index: events.origins[index].append_time) if source.planned.is_table else events.times.__getitem__

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from collections.abc import Mapping
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -13,6 +14,9 @@ from zbroker.version import written_by
 FORMAT = 2
 """The format of all that an app stores. A later one names the `software` that it needs, too."""
 
+Offsets = Mapping[str, Mapping[int, int]]
+"""Offsets by topic id and partition."""
+
 
 class TaskSettings(msgspec.Struct, frozen=True):
     """The options of `App` that tasks need. Times are seconds.
@@ -20,6 +24,7 @@ class TaskSettings(msgspec.Struct, frozen=True):
     Attributes:
         trusts_clock: whether a long pause between two looks at a partition counts as silence. On a real machine it may
             be an outage, during which producers have held records back.
+        cluster_id: the cluster in which the worker has started.
     """
 
     idle: float = 5.0
@@ -30,11 +35,16 @@ class TaskSettings(msgspec.Struct, frozen=True):
     memory: int = 256 << 20
     until_end: bool = False
     trusts_clock: bool = False
+    cluster_id: str = ""
 
     @property
     def tick(self) -> float:
         """The time between two looks at a silent partition."""
         return min(1.0, max(0.05, self.idle / 10))
+
+    def silence_of(self, seconds: float) -> float:
+        """How much of the time between two looks at a partition counts as silence."""
+        return seconds if self.trusts_clock else min(seconds, 2 * self.tick)
 
 
 class Goal(msgspec.Struct, frozen=True, array_like=True):
@@ -76,6 +86,7 @@ class InputClock(msgspec.Struct, array_like=True):
         offered: the next `floor` of a sender, if it says again that it is idle.
         ended: the goal that a sender has reached with `until_end`.
         gained: ms that an earlier silence has added to `highest`.
+        rested: seconds since a sender's last marker for which it is known to have had no input.
     """
 
     highest: int = NO_TIME
@@ -85,6 +96,33 @@ class InputClock(msgspec.Struct, array_like=True):
     offered: int = NO_TIME
     ended: Goal = NO_GOAL
     gained: int = 0
+    rested: float = 0.0
+
+
+class PartitionEnd(NamedTuple):
+    """Where a partition has ended, while its topic had so many `partitions`."""
+
+    topic: str
+    topic_id: str
+    partitions: int
+    partition: int
+    offset: int
+
+
+class Rest(msgspec.Struct, frozen=True, array_like=True):
+    """A sender's promise for as long as the partitions that feed it end at `ends` (`rest`).
+
+    Attributes:
+        serial: the number of its last batch before the marker that came with the promise.
+        time: its watermark, which goes on at the wall clock's pace up to `until`.
+        due: when the sender's own next result is due.
+    """
+
+    serial: int
+    time: int
+    until: int
+    due: int
+    ends: list[PartitionEnd]
 
 
 class Undelivered(msgspec.Struct, array_like=True):
@@ -157,6 +195,7 @@ class Progress(msgspec.Struct):
         waiting: what holds the task up, for people.
         error: the latest error, and `stopped` whether it has stopped the task.
         first_format: the format with which the task began. It decides how keys are encoded.
+        strays: by the operator's prefix, some keys that have reached it although their hash names another task.
     """
 
     fingerprint: str = ""
@@ -177,6 +216,8 @@ class Progress(msgspec.Struct):
     skip: Skip | None = None
     format: int = FORMAT
     first_format: int = 1
+    rest: Rest | None = None
+    strays: dict[bytes, list[bytes]] = {}
 
 
 class StateFormat(msgspec.Struct):

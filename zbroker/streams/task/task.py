@@ -2,7 +2,8 @@
 
 A commit puts state changes, input positions and outputs into the task's commit log, as one batch. Outputs are sent only
 after that. So a result is never computed twice, and a task may end at any moment without harm. This is MillWheel's
-*strong productions* (Akidau et al., VLDB 2013).
+*strong productions* (Akidau et al., VLDB 2013). One commit is under way at a time. With a backlog, the task computes
+the next one meanwhile.
 
 A task does no I/O: the `Host` sends its requests.
 """
@@ -10,7 +11,7 @@ A task does no I/O: the `Host` sends its requests.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from math import inf
 from typing import Literal
@@ -21,27 +22,34 @@ import msgspec
 from zbroker._util.text import command_line
 from zbroker.errors import AppFailed, ZBrokerError
 from zbroker.protocol import messages
+from zbroker.streams.operators.base import Halt
 from zbroker.streams.state_store import Changes, LocalStore, LocalStoreDamaged, StateStore
 from zbroker.streams.task.clock_names import input_name, parse_clock_name, sender_name
 from zbroker.streams.task.commit_log import PROGRESS, SKIP, CommitLog, TaskMigrated
 from zbroker.streams.task.input import Input
 from zbroker.streams.task.outbox import Outbox, Outputs
 from zbroker.streams.task.partition import RemotePartition, describe, max_batch
+from zbroker.streams.task.pending_store import PendingStore
+from zbroker.streams.task.placement import SEARCH_INTERVAL, Placement, way_to_route
 from zbroker.streams.task.processor import Processor
 from zbroker.streams.task.progress import (
     FORMAT,
     NO_GOAL,
     Goal,
     InputClock,
+    Offsets,
     Position,
     Progress,
+    Rest,
     Skip,
     TaskSettings,
     failure,
 )
+from zbroker.streams.task.rest import RestingSenders
 from zbroker.streams.task.scheduler import TOPIC_GONE, Host, Scheduler
 from zbroker.streams.task.sink import Sink
-from zbroker.streams.topology import Stage, is_internal
+from zbroker.streams.task.table_writers import TableWriter, table_writers
+from zbroker.streams.topology import Pipeline, Stage, is_internal
 
 TaskState = Literal["restoring", "running", "stopping", "closed", "failed"]
 TaskEvent = Literal["restored", "stop", "stopped", "migrated", "error"]
@@ -63,7 +71,7 @@ TRANSITIONS: dict[tuple[TaskState, TaskEvent], TaskState] = {
 COMMIT_INTERVAL = 0.5
 """Seconds within which progress is committed that nothing waits for: deliveries, and input without any result."""
 SILENCE_COMMIT_INTERVAL = 10.0
-"""The same for the time that has passed in silence."""
+"""The same for the time that has passed in silence, if results wait for it. In a long silence: a quarter of it."""
 STOP_TIMEOUT = 4.0
 PURGE_INTERVAL = 10.0
 WARN_INTERVAL = 60.0
@@ -77,9 +85,6 @@ PROGRESS_BYTES = 4096
 """Room in a commit for the `Progress`, besides its entries for each partition."""
 ENTRY_BYTES = 1000
 
-Offsets = Mapping[str, Mapping[int, int]]
-"""Offsets by topic id and partition."""
-
 
 class Task:
     """One owner's run of a task. A task that is closed is never opened again: a new `Task` takes its place.
@@ -90,7 +95,16 @@ class Task:
         ends: with `until_end`, where the pipeline's inputs end. The task waits until they are set.
     """
 
-    def __init__(self, stage: Stage, number: int, host: Host, settings: TaskSettings, starts: Offsets) -> None:
+    def __init__(
+        self,
+        stage: Stage,
+        number: int,
+        host: Host,
+        settings: TaskSettings,
+        starts: Offsets,
+        app: Sequence[Pipeline],
+        halt: Halt,
+    ) -> None:
         """`starts` says by topic id where a new task begins; other partitions begin at their first record."""
         self.stage, self.number = stage, number
         self.name = f"{stage.name}/{number}"
@@ -106,6 +120,15 @@ class Task:
         self._commits_outputs = settings.exactly_once or stage.has_state or stage.repartitions
         self._committed, self._committed_at = b"", -inf
         self._committed_offsets: dict[str, int] = {}
+        self._news_at = -inf
+        self._is_writing = False
+        self._side_error: ZBrokerError | None = None
+        """What has gone wrong beside the work."""
+        self._halt = halt
+        self._table_writers = [TableWriter(self.scheduler, writer) for writer in table_writers(app, stage)]
+        self._awaited_writer = "", inf
+        self._fills_table = any(stage.pipeline in table_writers(app, other) for one in app for other in one.stages)
+        """Whether other tasks wait for this one's progress, so that it is committed at once."""
         self.scheduler.spawn(self._run())
 
     def step(self) -> None:
@@ -175,10 +198,11 @@ class Task:
             await self._open(topics)
             self._on("restored")
             self.scheduler.spawn(self._watch_topics(topics, version))
-            await self._work()
+            await self._work(topics)
         except TOPIC_GONE:
             raise
         except ZBrokerError as error:
+            await self.scheduler.until(lambda: not self._is_writing)
             if self._log.is_current:
                 await self._commit_error(error)
             raise
@@ -187,16 +211,23 @@ class Task:
     async def _find_topics(self, names: list[str]) -> dict[str, messages.Topic]:
         while True:
             topics = await describe(self.scheduler, names)
-            missing = next((name for name in names if name not in topics), None)
+            missing = next((name for name in names if name not in topics or topics[name].restoring), None)
             if missing is None:
                 self.progress.waiting = ""
                 return topics
-            if is_internal(missing):
+            cluster = (await self.scheduler.request(messages.Metadata(topics=[]))).cluster_id
+            if missing in topics:
+                waiting = f"topic {missing}, which is being restored"
+            elif self._settings.cluster_id not in ("", cluster):
+                waiting = "`zbroker restore`, as the cluster is another one than at the app's start"
+            elif is_internal(missing):
                 reset = command_line("app reset", self.stage.pipeline.app)
                 raise failure(f"the internal topic {missing} was deleted; run `{reset}`")
+            else:
+                waiting = f"topic {missing}, which was deleted"
             if not self.progress.waiting:
-                self.progress.waiting = f"topic {missing}, which was deleted"
-                self._host.warn(f"task {self.name} waits for {self.progress.waiting}")
+                self._host.warn(f"task {self.name} waits for {waiting}")
+            self.progress.waiting = waiting
             await self.scheduler.sleep(1.0)
 
     def _stored_progress(self) -> Progress:
@@ -229,28 +260,34 @@ class Task:
             progress.serial += 1 << 32  # beyond the lost commits, or the next stage would take new batches for repeats
         entries = (*progress.skipped, *progress.outputs, *progress.positions, *progress.clocks)
         reserved = PROGRESS_BYTES + len(progress.fingerprint) + sum(ENTRY_BYTES + 2 * len(name) for name in entries)
+        reserved += sum(planned.step.is_keyed for planned in self.stage.steps) * ENTRY_BYTES
+        self._pending = PendingStore(self._log.local)
+        self._placement = Placement(self.stage, self._log.partition, topics, self._starts, progress)
         self.processor = Processor(
             self.stage, self.number, self._host, self._settings, progress=progress, inputs=self.inputs,
-            store=StateStore(self._log.local, self.memory // 2), sink=Sink(self.stage, self.number, outputs, progress),
-            commit_bytes=max_batch(self._log.partition.topic) - reserved,
+            store=StateStore(self._pending, self.memory // 2), sink=Sink(self.stage, self.number, outputs, progress),
+            commit_bytes=max_batch(self._log.partition.topic) - reserved, placement=self._placement, halt=self._halt,
         )  # fmt: skip
         progress.stopped, progress.skip, progress.waiting = False, None, ""
         if not self._settings.until_end:
             progress.goal, progress.finished = NO_GOAL, False
         await self._commit({} if skip is None else {SKIP: None}, {})
+        await self._until_written()
 
     async def _open_inputs(self, topics: Mapping[str, messages.Topic], skip: Skip | None) -> None:
         tasks, clocks = len(self._log.partition.topic.partitions), []
         for index, planned in enumerate(self.stage.inputs):
             topic = topics[planned.topic]
-            if self.stage.has_state and len(topic.partitions) % tasks:
+            if self.stage.is_keyed and not planned.is_broadcast and len(topic.partitions) % tasks:
                 reset = command_line("app reset", self.stage.pipeline.app)
                 raise failure(
                     f"topic {topic.name} has {len(topic.partitions)} partitions now, so keys no longer reach the tasks "
-                    f"that have their state; run `{reset}`, and in future give the topic a multiple of the number of "
-                    f"tasks ({tasks})"
+                    f"that have their state, and their old records are in other partitions than their new ones; "
+                    f"{way_to_route(planned)} and run `{reset}`, and in future give such a topic a multiple of the "
+                    f"number of tasks ({tasks})"
                 )
-            for number in range(self.number, len(topic.partitions), tasks):
+            numbers = range(len(topic.partitions))
+            for number in numbers if planned.is_broadcast else numbers[self.number :: tasks]:
                 partition = RemotePartition(self.scheduler, topic, number)
                 name = input_name(partition.name, index)
                 position = await self._find_position(name, partition, skip, {} if planned.from_start else self._starts)
@@ -260,7 +297,10 @@ class Task:
                     clocks += [sender_name(name, sender) for sender in senders]
                 elif not planned.is_table:
                     clocks.append(name)
-        self.progress.positions = {source.name: source.position for source in self.inputs}
+        positions = {source.name: source.position for source in self.inputs}
+        if self._settings.until_end or positions != self.progress.positions or not _fits(self.progress.rest, topics):
+            self.progress.rest = None
+        self.progress.positions = positions
         self.progress.clocks = {name: self.progress.clocks.get(name) or InputClock() for name in clocks}
 
     async def _find_position(
@@ -283,40 +323,56 @@ class Task:
 
     # Working ---
 
-    async def _work(self) -> None:
+    async def _work(self, topics: Mapping[str, messages.Topic]) -> None:
         scheduler, processor, outbox = self.scheduler, self.processor, self.outbox
-        await self._start_reading()
+        await self._start_reading(topics)
         while self.state == "running" and not self._blocking_error():
-            if processor.announced_at == inf and outbox.is_empty:
+            if processor.announced_at == inf and outbox.is_empty and not self._is_writing:
                 processor.announced_at = max(outbox.delivered_at, self._opened_at)
             self._share_memory()
-            if self._has_room() and (processor.has_work() or processor.marker_due() <= self._host.clock()):
+            if self._may_compute() and (processor.has_work() or processor.marker_due() <= self._host.clock()):
                 await self._transact()
-            elif outbox.needs_commit or self._has_news():
+            elif not self._is_writing and (outbox.needs_commit or self._has_news()):
                 await self._commit({}, {})
+            if self._is_writing:
+                await scheduler.until(lambda: not self._is_writing or self._is_called_for())
+                continue
             deadline = min(
-                self._host.clock() + COMMIT_INTERVAL / 2, processor.marker_due() if self._has_room() else inf
+                self._host.clock() + COMMIT_INTERVAL / 2, processor.marker_due() if self._may_compute() else inf
             )
             await scheduler.until(self._is_called_for, deadline)
+        await self._until_written()
         await scheduler.until(lambda: outbox.is_empty or outbox.error, self._host.clock() + STOP_TIMEOUT / 2)
         await self._commit({}, {})
+        await self._until_written()
         if error := self._blocking_error():
             raise error
         if not outbox.is_empty:
             self._host.warn(f"task {self.name} stops with results that are not delivered; its next owner sends them")
 
     def _is_called_for(self) -> bool:
-        has_work = self.processor.has_work() and self._has_room()
-        return has_work or self.state != "running" or self.outbox.needs_commit or bool(self._blocking_error())
+        outbox = self.outbox
+        needs_commit = outbox.needs_commit or (self._fills_table and outbox.is_empty and outbox.has_news)
+        return (
+            (self._may_compute() and self.processor.has_work())
+            or (needs_commit and not self._is_writing)
+            or self.state != "running"
+            or bool(self._blocking_error())
+        )
+
+    def _may_compute(self) -> bool:
+        """Without a backlog, records wait for the commit that is under way, so that the next one has them all."""
+        has_backlog = self.processor.tree.is_behind or any(source.has_backlog for source in self.inputs)
+        return (has_backlog or not self._is_writing) and self._has_room() and not self._halt.is_set
 
     def _has_room(self) -> bool:
         return self.outbox.has_room(self.memory // 4)
 
-    def _blocking_error(self) -> AppFailed | None:
+    def _blocking_error(self) -> ZBrokerError | None:
         unreadable = (
             source.error for source in self.inputs if source.error and source.position.offset >= source.fetched
         )
-        return self.processor.error or self.outbox.error or next(unreadable, None)
+        return self._side_error or self.processor.error or self.outbox.error or next(unreadable, None)
 
     def _share_memory(self) -> None:
         """Gives half to the cache, and a quarter each to the inputs and the outbox."""
@@ -325,7 +381,7 @@ class Task:
         for source in self.inputs:
             source.buffer_limit = max(1, min(BUFFER_MAX, self.memory // 4 // len(self.inputs)))
 
-    async def _start_reading(self) -> None:
+    async def _start_reading(self, topics: Mapping[str, messages.Topic]) -> None:
         scheduler, progress = self.scheduler, self.progress
         self._opened_at = self._host.clock()
         if self._settings.until_end:
@@ -349,14 +405,21 @@ class Task:
             needs_end = source.name in progress.clocks or (source.planned.sender is not None and len(self.inputs) > 1)
             if self.stage.timed and needs_end and not self._settings.until_end:
                 scheduler.spawn(self._confirm_end(source))
+            if self.stage.timed and source.planned.sender is not None and not self._settings.until_end:
+                senders = RestingSenders(scheduler, self.processor, source, topics[source.planned.sender.commit_log])
+                scheduler.spawn(senders.run(self._settings))
+        scheduler.spawn(self._watch_strays())
         scheduler.spawn(self._warn_of_dropped(progress.counts.late, progress.counts.failed))
 
     async def _transact(self) -> None:
         if (self.stage.has_state or self.stage.combines) and self._is_filling():
             await self.scheduler.until(lambda: not self._is_filling(), self._host.clock() + FILL_TIMEOUT)
         changes, outputs = self.processor.compute()
+        if self._placement.is_due or (self.progress.finished and self._placement.has_strays):
+            await self._placement.search(self.scheduler)
         if outputs and not self._commits_outputs:
-            await self.outbox.send_uncommitted(outputs)
+            await self._until_written()
+            self._write(partial(self.outbox.send_uncommitted, outputs))
             outputs = {}
         if changes or outputs or self.outbox.needs_commit or self._has_news():
             await self._commit(changes, outputs)
@@ -374,10 +437,11 @@ class Task:
     def _has_news(self) -> bool:
         """Whether it is time for a commit without changes and outputs."""
         since = self._host.clock() - self._committed_at
-        if since < COMMIT_INTERVAL and not self.progress.finished:
+        if since < COMMIT_INTERVAL and not (self.progress.finished or self._fills_table):
             return False
         self.progress.waiting = self._waiting_for()
-        return self._summary() != self._committed or (since >= SILENCE_COMMIT_INTERVAL and self.stage.timed)
+        patience = max(SILENCE_COMMIT_INTERVAL, (self._committed_at - self._news_at) / 4)
+        return self._summary() != self._committed or (since >= patience and self.processor.tree.holds_results)
 
     def _waiting_for(self) -> str:
         stalled = 0.0 if self.outbox.is_empty else self._host.clock() - max(self.outbox.delivered_at, self._opened_at)
@@ -387,22 +451,56 @@ class Task:
             return next(iter(self.scheduler.problems.values()))[:500]
         if stalled > STALLED_AFTER:
             return next(f"{name} to take results" for name, output in self.progress.outputs.items() if output.queue)
+        if self._host.clock() > self._awaited_writer[1] + STALLED_AFTER:
+            return f"pipeline {self._awaited_writer[0]} to fill the table"
         if not (slowest := self.processor.watermarks.slowest()):
             return ""
         partition, index, sender = parse_clock_name(slowest)
+        if self.progress.clocks[slowest].idle and (sender is None or slowest in self.processor.rests):
+            return ""  # it catches up in the next tick
         if sender is not None and (stage := self.stage.inputs[index].sender):
             return f"the watermark of task {stage.name}/{sender}"
         return f"newer times in {partition}"
 
     async def _commit(self, changes: Changes, outputs: Outputs) -> None:
+        """Begins a commit, once the one before it is done."""
+        await self._until_written()
         if self.state == "running":
             self.progress.waiting = self._waiting_for()
         records = changes | self.outbox.stage(outputs)
         records[PROGRESS] = msgspec.msgpack.encode(self.progress)
-        self._committed, self._committed_at = self._summary(), self._host.clock()
-        await self._log.commit(records)
-        self._committed_offsets = {source.name: source.position.offset for source in self.inputs}
-        self.outbox.release()
+        summary, self._committed_at = self._summary(), self._host.clock()
+        if summary != self._committed:
+            self._committed, self._news_at = summary, self._committed_at
+        offsets = {source.name: source.position.offset for source in self.inputs}
+        self._pending.write(changes)
+
+        async def append() -> None:
+            await self._log.commit(records)
+            self._pending.clear()
+            self._committed_offsets = offsets
+            self.outbox.release()
+
+        self._write(append)
+
+    def _write(self, write: Callable[[], Awaitable[None]]) -> None:
+        """Has something written beside the work."""
+
+        async def run() -> None:
+            try:
+                await write()
+            except ZBrokerError as error:
+                self._side_error = error
+            self._is_writing = False
+
+        self._is_writing = True
+        self.scheduler.spawn(run())
+
+    async def _until_written(self) -> None:
+        if self._is_writing:
+            await self.scheduler.until(lambda: not self._is_writing)
+        if self._side_error is not None:
+            raise self._side_error
 
     async def _commit_error(self, error: ZBrokerError) -> None:
         """Adds an error to the last committed progress. A former owner learns here that it is fenced."""
@@ -426,9 +524,8 @@ class Task:
             await self.scheduler.until(partial(one.has_reached, end))
             one.known_time = newest
             if one.planned.sender is None and one.active_at < asked:
-                seconds = asked - max(before, one.active_at)
                 processor.watermarks.on_silence(
-                    one.name, seconds if settings.trusts_clock else min(seconds, 2 * settings.tick), newest
+                    one.name, settings.silence_of(asked - max(before, one.active_at)), newest
                 )
                 if self.progress.clocks[one.name].idle:
                     processor.clock_moved, processor.idle_at[one.name] = True, asked
@@ -442,8 +539,23 @@ class Task:
                 stream.limit = offset
             await self.scheduler.until(lambda: any(stream.fetched > stream.limit for stream in streams))
             fetched = [stream.fetched for stream in streams]
-            for table in tables:
-                table.required = (await table.partition.offsets()).offset
+            for writer in self._table_writers:
+                self._awaited_writer = writer.name, self._host.clock()
+                await writer.catch_up()
+            self._awaited_writer = "", inf
+            ends = await self.scheduler.gather(table.partition.offsets for table in tables)
+            for table, end in zip(tables, ends, strict=True):
+                table.required = end.offset
+
+    async def _watch_strays(self) -> None:
+        """Searches from time to time, since a key may come to another task later."""
+        while True:
+            await self.scheduler.until(lambda: self._placement.has_strays)
+            await self.scheduler.sleep(SEARCH_INTERVAL)
+            try:
+                await self._placement.search(self.scheduler)
+            except AppFailed as error:
+                self._side_error = error
 
     async def _purge(self, one: Input) -> None:
         """Deletes the records of a repartition topic whose processing is committed."""
@@ -493,6 +605,15 @@ class Task:
 
 class _Stopped(Exception):
     """Ends all coroutines of a task that was asked to stop."""
+
+
+def _fits(rest: Rest | None, topics: Mapping[str, messages.Topic]) -> bool:
+    """Whether a promise is about the topics as they are now."""
+    return rest is None or all(
+        (topics[end.topic].topic_id, len(topics[end.topic].partitions)) == (end.topic_id, end.partitions)
+        for end in rest.ends
+        if end.topic in topics
+    )
 
 
 def goal_of(ends: Offsets) -> Goal:

@@ -8,11 +8,12 @@ from functools import partial
 from math import inf
 
 from zbroker.errors import AppFailed
+from zbroker.streams.operators.base import Halt
 from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.partition import RemotePartition, partitions_of
-from zbroker.streams.task.progress import Goal, TaskSettings
+from zbroker.streams.task.progress import Goal, Offsets, TaskSettings
 from zbroker.streams.task.scheduler import Host, Scheduler
-from zbroker.streams.task.task import WARN_INTERVAL, Offsets, Task, goal_of
+from zbroker.streams.task.task import WARN_INTERVAL, Task, goal_of
 from zbroker.streams.topology import Pipeline
 
 REOPEN_PAUSE = 0.5
@@ -28,6 +29,7 @@ class TaskManager:
 
     Attributes:
         error: the first failure of a task. All other tasks stop then.
+        halt: for other threads, which set it before they have `stop` called.
     """
 
     def __init__(
@@ -37,6 +39,7 @@ class TaskManager:
         self.tasks: dict[TaskId, Task] = {}
         self.error: AppFailed | None = None
         self.stopping = False
+        self.halt = Halt()
         self._pipelines, self._host, self._settings, self._starts = pipelines, host, settings, starts
         self._stages = {stage.commit_log: stage for pipeline in pipelines for stage in pipeline.stages}
         self._assigned: Collection[TaskId] = ()
@@ -46,7 +49,8 @@ class TaskManager:
         self._scheduler.spawn(self._report_outages())
         for reader in pipelines:
             for writer in pipelines:
-                if _feeds(writer, reader) and any(stage.timed for stage in reader.stages):
+                streams = {source.topic for source in reader.sources if not source.is_table}
+                if writer is not reader and streams & writer.outputs and any(stage.timed for stage in reader.stages):
                     host.warn(
                         f"pipeline {reader.name} uses event time on the output of {writer.name}, which is not in the "
                         "order of time while several tasks catch up; continue that stream instead of reading its topic"
@@ -89,7 +93,9 @@ class TaskManager:
             del self._open_at[task_id]
             stage = self._stages[task_id[0]]
             starts = self._starts.get(stage.pipeline.name, {})
-            self.tasks[task_id] = Task(stage, task_id[1], self._host, self._settings, starts)
+            self.tasks[task_id] = Task(
+                stage, task_id[1], self._host, self._settings, starts, self._pipelines, self.halt
+            )
         if self._scheduler.wake_at <= now:
             self._scheduler.step()
         for task_id, task in list(self.tasks.items()):

@@ -11,6 +11,8 @@ the leader confirms that nothing new is there    counts the silence; after `idle
 the same while idle                              also moves up to the newest time that the task knew before it asked
 a sender's marker                                moves up to the sender's watermark
 a sender's marker that says idle                 also moves up to the newest time known at its previous such marker
+a sender rests, and its input is still silent    goes on at the wall clock's pace, as far as the sender has promised
+                                                 and up to the newest time that the task knew before it asked
 no leader, no marker                             stands still
 ================================================ ==================================================================
 
@@ -26,7 +28,7 @@ import msgspec
 
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
 from zbroker.streams.task.clock_names import is_sender_to, sender_name
-from zbroker.streams.task.progress import NO_GOAL, Goal, InputClock, TaskSettings
+from zbroker.streams.task.progress import NO_GOAL, Goal, InputClock, Rest, TaskSettings
 
 
 class Marker(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -84,9 +86,18 @@ class Watermarks:
         """
         clock = self.clocks[sender_name(source, marker.task)]
         clock.highest, clock.idle, clock.ended = max(clock.highest, marker.watermark), marker.idle, marker.ended
+        clock.rested = 0.0
         if marker.idle:
             senders = (other.highest for name, other in self.clocks.items() if is_sender_to(source, name))
             clock.floor, clock.offered = clock.offered, max(known, *senders)
+
+    def on_rest(self, name: str, rest: Rest, seconds: float, newest: int) -> None:
+        """A resting sender has had no input for so much longer. `newest` is as in `on_silence`."""
+        clock = self.clocks[name]
+        clock.rested += seconds
+        if rest.time != NO_TIME:
+            clock.highest = max(clock.highest, min(rest.until, rest.time + int(clock.rested * 1000)))
+        clock.floor = max(clock.floor, min(rest.until, newest))
 
     def _own_time(self, clock: InputClock) -> int:
         if clock.idle and clock.silence and clock.highest != NO_TIME:

@@ -26,9 +26,9 @@ from zbroker.protocol import messages
 from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord, set_producer
 from zbroker.streams.task.commit_log import encode_records
 from zbroker.streams.task.partition import RemotePartition, describe
-from zbroker.streams.task.progress import FORMAT, StateFormat
+from zbroker.streams.task.progress import FORMAT, Offsets, StateFormat
 from zbroker.streams.task.scheduler import Scheduler
-from zbroker.streams.task.task import Offsets, describe_change
+from zbroker.streams.task.task import describe_change
 from zbroker.streams.topology import Pipeline, internal_topic
 from zbroker.streams.worker.host import ClusterHost
 from zbroker.topics import MIB

@@ -60,7 +60,8 @@ class Worker:
             self._host = host = ClusterHost(client, task_settings.concurrency)
             resources.callback(host.jobs.close)
             starts = register(host, pipelines, start=settings.start, tasks=settings.tasks)
-            host.folder = state_folder(settings.state_dir, client.metadata().cluster_id, self._app)
+            task_settings = msgspec.structs.replace(task_settings, cluster_id=client.metadata().cluster_id)
+            host.folder = state_folder(settings.state_dir, task_settings.cluster_id, self._app)
             self._manager = TaskManager(pipelines, host, task_settings, starts)
             resources.callback(self._manager.close)
             if settings.http is not None:
@@ -71,6 +72,7 @@ class Worker:
 
     def stop(self) -> None:
         """Has `run` commit, deliver, leave the group and return. For any thread, and for signal handlers."""
+        self._manager.halt.is_set = True
         self._host.post(self._manager.stop)
 
     def run(self) -> None:

@@ -1,0 +1,64 @@
+"""What an error about a record says: its place, the cause, the field and its value, and the line of the program."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import sysconfig
+import traceback
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from zbroker.streams.codec import unpack
+from zbroker.streams.events import Origin
+
+VALUE_MAX, CAUSE_MAX = 200, 700
+_LIBRARIES = (str(Path(__file__).parents[2]), sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "<frozen")
+
+
+def describe_failure(origin: Origin, error: Exception) -> str:
+    """A sentence about an event that has raised an exception.
+
+    >>> describe_failure(Origin("in", 0, 7, 0, None, b'{"c": 1}'), KeyError("celsius"))
+    'KeyError at topic in, partition 0, offset 7: there is no field or key \\'celsius\\'; the record is {"c": 1}'
+    """
+    value = f"; the record is {_shown(origin)}" if origin.value is not None else ""
+    return f"{type(error).__name__} at {origin}: {describe_cause(origin, error)}{value}".encode(
+        errors="replace"
+    ).decode()
+
+
+def describe_cause(origin: Origin, error: Exception) -> str:
+    """An exception's text, with what it leaves out."""
+    text = str(error)
+    if type(error) is KeyError and len(error.args) == 1 and text == repr(error.args[0]) and " " not in text:
+        text = f"there is no field or key {text}"
+    elif isinstance(error, msgspec.ValidationError) and (path := re.search(r" - at `\$(.+)`$", text)):
+        with contextlib.suppress(LookupError, TypeError, ValueError, RecursionError, msgspec.DecodeError):
+            text += f", which is {_field(origin.value or b'', path[1])!r:.{VALUE_MAX}}"
+    own = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith(_LIBRARIES)]
+    line = [f"in {frame.name}, {Path(frame.filename).name}, line {frame.lineno}" for frame in own[-1:]]
+    return ", ".join(
+        [text[:CAUSE_MAX], *(str(note)[:VALUE_MAX] for note in getattr(error, "__notes__", ())[-1:]), *line]
+    )
+
+
+def _field(raw: bytes, path: str) -> Any:
+    """The value at a path such as `.samples[2].celsius`."""
+    value = msgspec.json.decode(raw)
+    for name, index in re.findall(r"\.([^.\[]+)|\[([^]]*)\]", path):
+        value = value[name or int(index)]
+    return value
+
+
+def _shown(origin: Origin) -> str:
+    raw = origin.value or b""
+    text = raw[: 4 * VALUE_MAX].decode(errors="replace")
+    if origin.packed:
+        with contextlib.suppress(Exception):  # this may be the very error that is described
+            text = repr(unpack(raw))
+    if not text.isprintable() or "\ufffd" in text or not text.strip():
+        text = repr(raw[:VALUE_MAX])
+    return text if len(text) <= VALUE_MAX else f"{text[:VALUE_MAX]}…"
