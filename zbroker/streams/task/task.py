@@ -121,7 +121,7 @@ class Task:
         self._committed, self._committed_at = b"", -inf
         self._committed_offsets: dict[str, int] = {}
         self._news_at = -inf
-        self._is_writing = False
+        self._has_leapt = self._is_writing = False
         self._side_error: ZBrokerError | None = None
         """What has gone wrong beside the work."""
         self._halt = halt
@@ -414,7 +414,10 @@ class Task:
     async def _transact(self) -> None:
         if (self.stage.has_state or self.stage.combines) and self._is_filling():
             await self.scheduler.until(lambda: not self._is_filling(), self._host.clock() + FILL_TIMEOUT)
+        watermark = self.progress.watermark
         changes, outputs = self.processor.compute()
+        has_leapt = self.progress.watermark > watermark + SILENCE_COMMIT_INTERVAL * 1000
+        self._has_leapt |= has_leapt and self.processor.tree.holds_results
         if self._placement.is_due or (self.progress.finished and self._placement.has_strays):
             await self._placement.search(self.scheduler)
         if outputs and not self._commits_outputs:
@@ -441,7 +444,8 @@ class Task:
             return False
         self.progress.waiting = self._waiting_for()
         patience = max(SILENCE_COMMIT_INTERVAL, (self._committed_at - self._news_at) / 4)
-        return self._summary() != self._committed or (since >= patience and self.processor.tree.holds_results)
+        saves_time = self._has_leapt or (since >= patience and self.processor.tree.holds_results)
+        return saves_time or self._summary() != self._committed
 
     def _waiting_for(self) -> str:
         stalled = 0.0 if self.outbox.is_empty else self._host.clock() - max(self.outbox.delivered_at, self._opened_at)
@@ -474,6 +478,7 @@ class Task:
             self._committed, self._news_at = summary, self._committed_at
         offsets = {source.name: source.position.offset for source in self.inputs}
         self._pending.write(changes)
+        self._has_leapt = False
 
         async def append() -> None:
             await self._log.commit(records)
