@@ -10,7 +10,20 @@ app.run()
 from zbroker.client.records import Record
 from zbroker.errors import AppFailed, InvalidApp
 from zbroker.streams.admin import AppAdmin
-from zbroker.streams.aggregates import count, distinct, first, fold, greatest, last, least, mean, top, total
+from zbroker.streams.aggregates import (
+    count,
+    distinct,
+    first,
+    fold,
+    greatest,
+    last,
+    least,
+    mean,
+    quantile,
+    stddev,
+    top,
+    total,
+)
 from zbroker.streams.app import App
 from zbroker.streams.functions import Out, State, Timer
 from zbroker.streams.operators.join import Pair
@@ -40,7 +53,9 @@ __all__ = [
     "last",
     "least",
     "mean",
+    "quantile",
     "session",
+    "stddev",
     "top",
     "total",
     "tumbling",

@@ -1,22 +1,29 @@
 """The aggregates of `Stream.aggregate`: `count()`, `total("amount")`, and so on.
 
 Most take a *field*: the name of an attribute or of a dict's item, or a function of the value. Without a field they take
-the value itself. As in SQL, a field that is None is left out.
+the value itself. As in SQL, a field that is None is left out, and so is NaN.
 """
 
 from __future__ import annotations
 
 import operator
+import re
 from collections.abc import Callable
-from typing import Any
+from functools import partial
+from itertools import pairwise
+from typing import Any, Literal
 
 import msgspec
 
 from zbroker.errors import InvalidApp
-from zbroker.streams.codec import pack, snapshot, unpack
+from zbroker.streams import accumulators
+from zbroker.streams.codec import IMMUTABLE, identity, pack, snapshot, unpack
 from zbroker.streams.functions import FIELD
 
 Field = str | Callable[[Any], Any] | None
+SMALL_SET_MAX = 100
+"""A larger set of `distinct` has a key in the store for each member."""
+_NUMBER_OR_GAP = re.compile(r" *(?:[-+]?(?:\d+(?:[.,]\d*)?|\.\d+)(?:[eE][-+]\d+)?|nan|NaN)? *").fullmatch
 
 
 def _same(value: Any) -> Any:
@@ -31,6 +38,10 @@ class Aggregate(msgspec.Struct, frozen=True):
         get: the item that is added for a value. None: the number 1.
         merge: combines two accumulators when a record joins two sessions.
         timed: whether items are added as (event time, item).
+        ranks: whether items are added as (item, value).
+        splits: whether merging the accumulators of parts gives that of the whole, and leaves them as they are.
+        is_sum, is_set, is_fold: whether this is `total` or `count`, `distinct`, and `fold`.
+        of_updates: what the result is if later records replace earlier ones.
     """
 
     description: str
@@ -40,6 +51,25 @@ class Aggregate(msgspec.Struct, frozen=True):
     merge: Callable[[Any, Any], Any] | None
     result: Callable[[Any], Any] = _same
     timed: bool = False
+    ranks: bool = False
+    splits: bool = True
+    is_sum: bool = False
+    is_set: bool = False
+    is_fold: bool = False
+    of_updates: Literal["wrong", "a matter of chance", "right"] = "wrong"
+
+    def explain(self, item: Any, error: Exception) -> Exception:
+        """The error for an item that could not be added."""
+        if self.is_fold or not isinstance(error, TypeError | ValueError):
+            return error
+        field = item[0] if self.ranks and item else item
+        advice = "; if it is a number as text, convert it with a function, such as lambda row: float(row['x'])"
+        explained = (TypeError if isinstance(error, TypeError) else ValueError)(
+            f"{self.description} cannot take the {type(field).__name__} {field!r:.80}: {error}"
+            + advice * isinstance(field, str)
+        )
+        explained.__cause__ = error
+        return explained
 
 
 def getter(field: Field) -> Callable[[Any], Any]:
@@ -75,52 +105,123 @@ def _describe(kind: str, field: Field) -> str:
 
 def count() -> Aggregate:
     """The number of records."""
-    return Aggregate("count()", None, int, operator.add, operator.add)
+    return Aggregate("count()", None, int, operator.add, operator.add, is_sum=True)
 
 
 def total(field: Field = None) -> Aggregate:
-    """The sum of a field: `total("amount")`."""
-    return Aggregate(_describe("total", field), getter(field), int, operator.add, operator.add)
+    """The sum of a field: `total("amount")`. Floats are rounded once, at the end."""
+    return Aggregate(
+        _describe("total", field),
+        getter(field),
+        int,
+        accumulators.add_to_sum,
+        accumulators.merge_sums,
+        accumulators.sum_of,
+        is_sum=True,
+    )
 
 
 def mean(field: Field = None) -> Aggregate:
     """The average of a field; None if every record's field is None."""
+    add_to_sum = accumulators.add_to_sum
     return Aggregate(
         _describe("mean", field),
         getter(field),
         initial=lambda: [0, 0],
-        add=lambda kept, item: [kept[0] + item, kept[1] + 1],
-        merge=lambda one, other: [one[0] + other[0], one[1] + other[1]],
-        result=lambda kept: kept[0] / kept[1] if kept[1] else None,
+        add=lambda kept, item: [add_to_sum(kept[0], item), kept[1] + 1],
+        merge=lambda one, other: [accumulators.merge_sums(one[0], other[0]), one[1] + other[1]],
+        result=lambda kept: accumulators.sum_of(kept[0]) / kept[1] if kept[1] else None,
     )
 
 
-def _best(kind: str, field: Field, replaces: Callable[[Any, Any], bool], *, timed: bool = False) -> Aggregate:
-    def add(kept: Any, item: Any) -> Any:
-        return item if kept is None or (item is not None and replaces(item, kept)) else kept
+def stddev(field: Field = None) -> Aggregate:
+    """The sample standard deviation of a field, as `statistics.stdev`; None for fewer than two values."""
+    return Aggregate(
+        _describe("stddev", field),
+        getter(field),
+        lambda: [0, 0, 0, 0],
+        accumulators.add_to_moments,
+        accumulators.merge_moments,
+        accumulators.deviation_of,
+    )
 
-    result = (lambda kept: kept and snapshot(kept[1])) if timed else snapshot
-    return Aggregate(_describe(kind, field), getter(field), lambda: None, add, add, result, timed)
+
+def quantile(share: float, field: Field = None) -> Aggregate:
+    """The value below which a share of a field's values lie: `quantile(0.99, "latency")`; 0.5 gives the median.
+
+    With up to 512 different values, it is that of `numpy.quantile`. With more, the two values that it lies between are
+    each off by at most 0.8 % of their size, and by less if the values are close together. It stores 512 counts, or 64
+    for each power of two that has values if that is more.
+    """
+    if isinstance(share, bool) or not isinstance(share, int | float) or not 0 <= share <= 1:
+        raise InvalidApp(f"quantile: found {share!r}, expected a share from 0 to 1 first, as in quantile(0.99, 'x')")
+    # The share is not in the description: another one needs no other state.
+    return Aggregate(
+        _describe("quantile", field),
+        getter(field),
+        accumulators.new_histogram,
+        accumulators.add_to_histogram,
+        accumulators.merge_histograms,
+        partial(accumulators.quantile_of, share),
+    )
+
+
+def _check_order(one: str, other: str) -> None:
+    """Raises `ValueError` if two texts are numbers whose order is not that of the texts, or a number and a blank."""
+    if one == other or not (_NUMBER_OR_GAP(one) and _NUMBER_OR_GAP(other)):
+        return
+    low, high = (float(text.replace(",", ".").strip() or "nan") for text in sorted((one, other)))
+    if not low <= high and (low == low or high == high):
+        raise ValueError(f"as text, {min(one, other)!r} is less than {max(one, other)!r}")
+
+
+def _extreme(kind: str, field: Field, replaces: Callable[[Any, Any], bool]) -> Aggregate:
+    def add(kept: Any, item: Any) -> Any:
+        if kept is None or item is None or (type(kept) is float and kept != kept):  # earlier versions stored NaN
+            return kept if item is None else item
+        if type(item) is str is type(kept):
+            _check_order(item, kept)
+        return item if replaces(item, kept) else kept
+
+    return Aggregate(
+        _describe(kind, field), getter(field), lambda: None, add, add, snapshot, of_updates="a matter of chance"
+    )
+
+
+def _by_time(kind: str, field: Field, replaces: Callable[[int, int], bool]) -> Aggregate:
+    def add(kept: Any, item: Any) -> Any:
+        return item if kept is None or (item is not None and replaces(item[0], kept[0])) else kept
+
+    return Aggregate(
+        _describe(kind, field),
+        getter(field),
+        lambda: None,
+        add,
+        add,
+        lambda kept: kept and snapshot(kept[1]),
+        timed=True,
+        of_updates="right" if kind == "last" else "a matter of chance",
+    )
 
 
 def least(field: Field = None) -> Aggregate:
     """The smallest value of a field."""
-    return _best("least", field, operator.lt)
+    return _extreme("least", field, operator.lt)
 
 
 def greatest(field: Field = None) -> Aggregate:
     """The largest value of a field."""
-    return _best("greatest", field, operator.gt)
+    return _extreme("greatest", field, operator.gt)
 
 
 def first(field: Field = None) -> Aggregate:
     """The field of the record with the earliest event time; of several such records, the one that arrived first."""
-    return _best("first", field, lambda item, kept: item[0] < kept[0], timed=True)
+    return _by_time("first", field, operator.lt)
 
 
 def last(field: Field = None) -> Aggregate:
     """The field of the record with the latest event time; of several such records, the one that arrived last."""
-    return _best("last", field, lambda item, kept: item[0] >= kept[0], timed=True)
+    return _by_time("last", field, operator.ge)
 
 
 def top(n: int, by: Field = None, *, ties: bool = False) -> Aggregate:
@@ -131,30 +232,54 @@ def top(n: int, by: Field = None, *, ties: bool = False) -> Aggregate:
     """
     if not isinstance(n, int) or n < 1:
         raise InvalidApp(f"top: found {n!r}, expected a number of values first, as in top(3, by='price')")
-    rank = getter(by)
 
     def merge(one: list[Any], other: list[Any]) -> list[Any]:
         ranked = sorted(one + other, key=operator.itemgetter(0), reverse=True)
+        if ranked and type(ranked[0][0]) is str:
+            for higher, lower in pairwise(ranked):
+                _check_order(higher[0], lower[0])
         return ranked[:n] + [item for item in ranked[n:] if ties and item[0] == ranked[n - 1][0]]
+
+    def add(kept: list[Any], item: Any) -> list[Any]:
+        is_out = len(kept) >= n and item[0] < kept[-1][0] and type(item[0]) is not str
+        return kept if is_out else merge(kept, [item])
 
     return Aggregate(
         _describe(f"top{n}+ties" if ties else f"top{n}", by),
-        get=lambda value: None if (score := rank(value)) is None else [score, value],
+        get=getter(by),
         initial=list,
-        add=lambda kept, item: kept if len(kept) >= n and item[0] < kept[-1][0] else merge(kept, [item]),
+        add=add,
         merge=merge,
         result=lambda kept: [snapshot(value) for _, value in kept],
+        ranks=True,
+        of_updates="a matter of chance",
     )
 
 
 def distinct(field: Field = None) -> Aggregate:
     """The exact number of different values of a field. All of them are stored until the window closes."""
 
-    def add(kept: set[Any], item: Any) -> set[Any]:
+    def add(kept: Any, item: Any) -> Any:
+        if type(kept) is list:  # see `DistinctSets`
+            hash(item)  # refuses what a small set refuses
+            kept[2].add(identity(item))
+            return kept
         kept.add(item)
-        return kept
+        if type(item) not in IMMUTABLE:
+            identity(item)  # fails with its own record, and not with the one that makes the set large
+        return kept if len(kept) <= SMALL_SET_MAX else [None, 0, set(map(identity, kept))]
 
-    return Aggregate(_describe("distinct", field), getter(field), set, add, operator.or_, len)
+    return Aggregate(
+        _describe("distinct", field),
+        getter(field),
+        set,
+        add,
+        operator.or_,
+        lambda kept: kept[1] + len(kept[2]) if type(kept) is list else len(kept),
+        splits=False,
+        is_set=True,
+        of_updates="a matter of chance",
+    )
 
 
 def fold(
@@ -179,4 +304,14 @@ def fold(
     """
     packed = pack(initial)
     description = f"fold({type(initial).__name__})"
-    return Aggregate(description, _same, lambda: unpack(packed), add, merge, lambda kept: snapshot(result(kept)))
+    return Aggregate(
+        description,
+        _same,
+        lambda: unpack(packed),
+        add,
+        merge,
+        lambda kept: snapshot(result(kept)),
+        splits=False,
+        is_fold=True,
+        of_updates="right",
+    )

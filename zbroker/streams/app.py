@@ -176,6 +176,7 @@ class App:
         to: str | None = None,
         key: Field = None,
         on_timer: Callable[..., Any] | None = None,
+        ttl: Duration | None = None,
         name: str | None = None,
         serializer: Serializer = "json",
         on_error: str | None = None,
@@ -192,12 +193,13 @@ class App:
             to: the topic for the results. They keep the record's key, unless they are `Out(value, key=…)`.
             key: as in `Stream.key`. If left out, `State` and `Timer` are those of the record's own key.
             on_timer: called when a key's `Timer` is due. It may take the `State` and the `Timer`, and yield results.
+            ttl: a key's `State` is forgotten once the key has had no record for so long, in event time.
             name, serializer, on_error: as in `Stream.to`. The name is the function's if left out.
         """
         self._builder.use(stream)
 
         def decorate(function: F) -> F:
-            results = (stream if key is None else stream.key(key)).process(function, on_timer=on_timer)
+            results = (stream if key is None else stream.key(key)).process(function, on_timer=on_timer, ttl=ttl)
             self._builder.finish(self._builder.use(results), name or Function(function).name, to, serializer, on_error)
             return function
 

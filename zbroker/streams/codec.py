@@ -121,7 +121,7 @@ def _canonical(value: Any) -> Any:
     if isinstance(value, Enum):
         is_plain = isinstance(value, int | float | str)
         return _canonical(value.value) if is_plain else {kind.__qualname__: value.name}
-    if isinstance(value, int | float | Decimal):
+    if isinstance(value, int | float | Decimal) and value == value:
         if abs(value) != float("inf") and value == int(value):
             return int(value)
         return float(value) if float(value) == value else {"Decimal": list(value.as_integer_ratio())}

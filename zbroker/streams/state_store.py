@@ -8,6 +8,7 @@ encoded and compared at the commit, so that a change in place counts too.
 from __future__ import annotations
 
 import heapq
+from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -61,6 +62,8 @@ class StateStore:
         self._cache: dict[bytes, bytes] = {}
         self._committed: dict[bytes, bytes] = {}
         """The committed bytes of the keys in `values`."""
+        self.inserted: dict[bytes, list[bytes]] = {}
+        """For `Series`: the keys that this transaction has set, sorted, by their common beginning."""
         self._pack = new_packer()
 
     def load(self, keys: Iterable[bytes]) -> None:
@@ -101,6 +104,12 @@ class StateStore:
         keys = heapq.nsmallest(limit, present + [key for key in stored if key not in values])
         self._decode({key: stored[key] for key in keys if key not in values})
         return keys
+
+    def committed_keys(self, low: bytes, high: bytes, limit: int) -> list[bytes]:
+        """As `scan`, but of the keys as the last commit has left them. Its cost does not grow with the transaction."""
+        stored = self.local.scan(low, high, limit)
+        self._decode({key: value for key, value in stored.items() if key not in self.values})
+        return list(stored)
 
     def changes(self) -> Changes:
         """The changes of this transaction. Raises `SerializationError` for a value that cannot be stored."""
@@ -146,6 +155,7 @@ class StateStore:
         """Forgets the transaction."""
         self.values.clear()
         self._committed.clear()
+        self.inserted.clear()
 
 
 def time_bytes(time: int) -> bytes:
@@ -156,6 +166,43 @@ def time_bytes(time: int) -> bytes:
 def time_at(key: bytes, at: int) -> int:
     """The time at a position of a key."""
     return int.from_bytes(key[at : at + 8]) - (1 << 63)
+
+
+class Series:
+    """Values by key and time, which are read by ranges of time: panes, sessions, the versions of an as-of join."""
+
+    def __init__(self, store: StateStore, prefix: bytes) -> None:
+        self._store = store
+        self._prefix = prefix
+
+    def key(self, key: bytes, time: int) -> bytes:
+        """The store's key."""
+        return b"%b%b%b%b" % (self._prefix, len(key).to_bytes(4), key, time_bytes(time))
+
+    def put(self, key: bytes, time: int, value: Any) -> None:
+        """Sets a value; None deletes it."""
+        stored = self.key(key, time)
+        self._store.put(stored, value)
+        inserted = self._store.inserted.setdefault(stored[:-8], [])
+        at = bisect_left(inserted, stored)
+        inserted[at : at + (inserted[at : at + 1] == [stored])] = [] if value is None else [stored]
+
+    def between(self, key: bytes, earliest: int, end: int, limit: int | None = None) -> list[tuple[int, Any]]:
+        """The first times and values of a key from one time to before another."""
+        store, low, high = self._store, self.key(key, earliest), self.key(key, end)
+        inserted = store.inserted.get(low[:-8], [])
+        first, last = bisect_left(inserted, low), bisect_left(inserted, high)
+        found = set(inserted[first : last if limit is None else min(last, first + limit)])
+        page = limit or -1
+        while True:
+            committed = store.committed_keys(low, high, page)
+            present = [stored for stored in committed if store.values[stored] is not None]
+            if len(committed) != page or len(present) >= (limit or 0):
+                break
+            page *= 4  # this transaction has deleted some of them
+        return [
+            (time_at(stored, len(stored) - 8), store.values[stored]) for stored in sorted(found.union(present))[:limit]
+        ]
 
 
 class TimeIndex:

@@ -15,12 +15,16 @@ from zbroker.errors import InvalidApp
 from zbroker.streams.aggregates import Aggregate, Field, field_name, getter
 from zbroker.streams.codec import forget_classes
 from zbroker.streams.functions import Function
-from zbroker.streams.operators.aggregation import RunningAggregation, SessionAggregation, TimeWindowAggregation
+from zbroker.streams.operators.aggregation import RunningAggregation
+from zbroker.streams.operators.asof_join import AsOfJoin
 from zbroker.streams.operators.base import Operator
-from zbroker.streams.operators.join import JoinWindow, StreamJoin, TableJoin
+from zbroker.streams.operators.combine import Combine
+from zbroker.streams.operators.join import RIGHT, JoinWindow, StreamJoin, TableJoin
 from zbroker.streams.operators.process import ProcessFunction, ProcessWithTimer
+from zbroker.streams.operators.sessions import SessionAggregation
 from zbroker.streams.operators.stateless import Filter, FlatMap, FunctionOperator, Map, SelectKey
-from zbroker.streams.topology import Node, Pipeline, Repartition, Source, Step, plan
+from zbroker.streams.operators.time_windows import TimeWindowAggregation
+from zbroker.streams.topology import Node, Pipeline, Repartition, Source, Step, has_updates, plan
 from zbroker.streams.values import result_serializer
 from zbroker.streams.windows import GRACE, Duration, SessionWindows, Windows, describe, describe_windows, milliseconds
 from zbroker.topics import check_name
@@ -146,25 +150,39 @@ class Stream:
         step = Step(tuple(map(self._builder.use, (self, *others))), Operator)
         return Stream(self._builder, step, rekeyed=any(stream._rekeyed for stream in (self, *others)))
 
-    def window(self, windows: Windows, *, late: str | None = None) -> WindowedStream:
+    def window(self, windows: Windows, *, late: str | None = None, allowed_lateness: Duration = "0") -> WindowedStream:
         """Groups each key's records by `tumbling`, `hopping` or `session` windows, for `aggregate`.
 
         Args:
             late: the topic for records whose window has closed; the app's `late` if left out.
+            allowed_lateness: for so long after a window has closed, in event time, it still takes records, and then
+                gives a corrected result.
         """
         if not isinstance(windows, Windows):
             raise InvalidApp(
                 f"window: found {windows!r}, expected tumbling('1m'), hopping('1m', '10s') or session('1m')"
             )
-        return WindowedStream(self._builder, self._builder.use(self, by_key=True), windows, optional_topic(late))
+        lateness = milliseconds("allowed_lateness", allowed_lateness)
+        if lateness and isinstance(windows, SessionWindows):
+            raise InvalidApp(
+                "allowed_lateness: a late record could join two sessions whose results are written already; "
+                "have sessions wait for it with grace="
+            )
+        node = self._builder.use(self, by_key=True)
+        return WindowedStream(self._builder, node, windows, optional_topic(late), lateness)
 
-    def aggregate(self, **aggregates: Aggregate) -> Stream:
-        """Aggregates all records of each key, for ever: `.aggregate(orders=count(), spent=total("amount"))`.
+    def aggregate(self, **aggregates: Aggregate | Duration | None) -> Stream:
+        """Aggregates all records of each key: `.aggregate(orders=count(), spent=total("amount"))`.
 
         A result is a dict of the aggregates by name. A key gets one result for each commit that changes it.
+
+        With `ttl="30d"`, a key that has had no record for so long, in event time, is forgotten and starts anew.
         """
-        inputs = (self._builder.use(self, by_key=True),)
-        step = Step(inputs, partial(RunningAggregation, aggregates), state=_describe(aggregates), state_name="")
+        named: dict[str, Any] = aggregates
+        ttl = None if isinstance(named.get("ttl"), Aggregate) else _optional_duration("ttl", named.pop("ttl", None))
+        node, state = self._builder.use(self, by_key=True), _describe(named)
+        make = partial(RunningAggregation, named, ttl, _check_updates(node, named))
+        step = Step((node,), make, state=state, state_name="", timed=ttl is not None, updates=True)
         return Stream(self._builder, step, changes=step)
 
     def changes(self) -> Stream:
@@ -181,25 +199,37 @@ class Stream:
         within: Duration | None = None,
         before: Duration | None = None,
         after: Duration | None = None,
-        how: Literal["inner", "left"] = "inner",
+        how: Literal["inner", "left", "asof"] = "inner",
         grace: Duration = GRACE,
         late: str | None = None,
+        ttl: Duration | None = None,
     ) -> Stream:
         """A `Pair` (`.left`, `.right`) for each two records with the same key.
 
             orders.key("id").join(payments.key("order"), within="10m", how="left")
             orders.key("user").join(app.table("users", User))
+            readings.key("sensor").join(calibrations.key("sensor"), how="asof")
 
         Args:
             other: a stream, or a table. A table gives its present value for the key, and takes no times.
             within: how far apart in event time two records may be, in either direction. The limit is included.
             before, after: how long before and after this stream's record the other may be. `within` or 0 if left out.
             how: `"left"` also gives `Pair(left, None)` for a record without a match, once `after` and `grace` are over.
+                `"asof"` gives one pair for each record of this stream: with the other's newest record that is not
+                later, or with None. `before` may limit its age.
             grace: how long the join waits for records that are out of order.
             late: the topic for records that come too late for a match; the app's `late` if left out.
+            ttl: how long an as-of join keeps a record of the other stream after a newer one. For ever if left out.
         """
-        if how not in ("inner", "left"):
-            raise InvalidApp(f"how: found {how!r}, expected 'inner' or 'left'")
+        if how not in ("inner", "left", "asof"):
+            raise InvalidApp(f"how: found {how!r}, expected 'inner', 'left' or 'asof'")
+        if how == "asof":
+            if within is not None or after is not None:
+                raise InvalidApp("an as-of join only looks back; limit the age of a match with before=")
+            age = None if before is None else milliseconds("before", before)
+            return self._join_as_of(other, age, _optional_duration("ttl", ttl), milliseconds("grace", grace), late)
+        if ttl is not None:
+            raise InvalidApp("ttl= is for how='asof'; other joins forget a record once nothing can match it")
         if isinstance(other, Table) != (within is None and before is None and after is None):
             raise InvalidApp("a join with a stream needs a time, such as within='10m'; a join with a table takes none")
         left = self._builder.use(self, by_key=True)
@@ -222,20 +252,50 @@ class Stream:
         )  # fmt: skip
         return Stream(self._builder, step)
 
-    def process(self, function: Callable[..., Any], *, on_timer: Callable[..., Any] | None = None) -> Stream:
+    def _join_as_of(
+        self, other: Stream | Table, before: int | None, ttl: int | None, grace: int, late: str | None
+    ) -> Stream:
+        if isinstance(other, Table):  # its records are the versions, with their timestamps
+            other = Stream(self._builder, msgspec.structs.replace(other._source, is_table=False, broadcast=False))
+        inputs = self._builder.use(self, by_key=True), self._builder.use(other, by_key=True)
+
+        def with_grace(grace: int) -> Step:
+            return Step(
+                inputs,
+                partial(AsOfJoin, before, ttl, grace, late),
+                state=describe("asof join", ttl=ttl or 0, grace=grace),
+                timed=True,
+                late=optional_topic(late),
+                whole_side=RIGHT,
+                updates=has_updates(inputs[0]),
+            )
+
+        return Stream(self._builder, with_grace(grace))
+
+    def process(
+        self, function: Callable[..., Any], *, on_timer: Callable[..., Any] | None = None, ttl: Duration | None = None
+    ) -> Stream:
         """The values that a function with `State` and `Timer` yields: `App.each` in the middle of a chain."""
         main = Function(function).check(1, stateful=True)
         if bool(main.timer) != (on_timer is not None):
             raise InvalidApp(f"{main.name} needs both a parameter of the type Timer and on_timer=, or neither")
         state = f"State[{main.state_type}]" if main.state else ""
-        make: Callable[[], Operator] = partial(ProcessFunction, main)
+        lifetime = _optional_duration("ttl", ttl)
+        if lifetime is not None and not main.state:
+            raise InvalidApp(f"ttl: {main.name} has no parameter of the type State, so there is nothing to forget")
+        make: Callable[[], Operator] = partial(ProcessFunction, main, lifetime)
         if on_timer is not None:
-            make = partial(ProcessWithTimer, main, Function(on_timer).check(0, stateful=True))
+            make = partial(ProcessWithTimer, main, Function(on_timer).check(0, stateful=True), lifetime)
             state = f"{state} Timer".strip()
         step = Step(
-            (self._builder.use(self, by_key=bool(state)),), make, state=state, state_name=main.name if state else None,
-            timed=on_timer is not None, is_async=main.is_async,
-        )  # fmt: skip
+            (self._builder.use(self, by_key=bool(state)),),
+            make,
+            state=state,
+            state_name=main.name if state else None,
+            timed=on_timer is not None or lifetime is not None,
+            is_async=main.is_async,
+            updates=False if main.state else None,
+        )
         return Stream(self._builder, step, rekeyed=True)
 
     def to(
@@ -254,11 +314,12 @@ class Stream:
 class WindowedStream:
     """A stream after `.window(…)`."""
 
-    def __init__(self, builder: Builder, node: Node, windows: Windows, late: str | None) -> None:
+    def __init__(self, builder: Builder, node: Node, windows: Windows, late: str | None, lateness: int) -> None:
         self._builder = builder
         self._node = node
         self._windows = windows
         self._late = late
+        self._lateness = lateness
         builder.begin(self)
 
     def aggregate(self, **aggregates: Aggregate) -> Stream:
@@ -268,22 +329,57 @@ class WindowedStream:
         timestamp is the window's end.
         """
         self._builder.unfinished.pop(self, None)
-        state = f"{describe_windows(self._windows)} {_describe(aggregates)}"
+        described = _describe(aggregates)
         sessions = isinstance(self._windows, SessionWindows)
         for name, aggregate in aggregates.items():
             if name in ("start", "end"):
                 raise InvalidApp(f"aggregate: every result has the window's {name}; choose another name")
             if sessions and aggregate.merge is None:
                 raise InvalidApp(f"aggregate: {name} needs merge=, because a record may join two sessions")
-        kind: Any = SessionAggregation if sessions else TimeWindowAggregation
-        final, changes = (
-            Step(
-                (self._node,), partial(kind, aggregates, self._windows, self._late, each_change),
-                state=state, state_name="", timed=True, is_window=True, late=self._late,
-            )
-            for each_change in (False, True)
-        )  # fmt: skip
-        return Stream(self._builder, final, changes=changes)
+        step = partial(self._step, aggregates, described, _check_updates(self._node, aggregates))
+        return Stream(self._builder, step(False, self._windows.grace), changes=step(True, self._windows.grace))
+
+    def _step(self, aggregates: dict[str, Aggregate], described: str, caution: str, changes: bool, grace: int) -> Step:
+        windows = msgspec.structs.replace(self._windows, grace=grace)
+        make: Callable[[], Operator]
+        combine = None
+        if isinstance(windows, SessionWindows):
+            make = partial(SessionAggregation, aggregates, windows, self._late, caution, changes)
+        else:
+            make = partial(TimeWindowAggregation, aggregates, windows, self._lateness, self._late, caution, changes)
+            if all(aggregate.splits and not aggregate.ranks for aggregate in aggregates.values()):
+                combine = partial(Combine, aggregates, windows)
+        return Step(
+            (self._node,),
+            make,
+            state=f"{describe_windows(windows)} {described}",
+            state_name="",
+            timed=True,
+            is_window=True,
+            late=self._late,
+            combine=combine,
+            updates=changes or self._lateness > 0,
+        )
+
+
+def _optional_duration(name: str, duration: Duration | None) -> int | None:
+    return None if duration is None else milliseconds(name, duration, least=1)
+
+
+def _check_updates(node: Node, aggregates: dict[str, Aggregate]) -> str:
+    """Refuses to add up results that replace each other. Returns a warning for aggregates that may be right."""
+    doubtful = {name: one for name, one in aggregates.items() if one.of_updates != "right"}
+    if not doubtful or not has_updates(node):
+        return ""
+    name = min(doubtful, key=lambda name: doubtful[name].of_updates != "wrong")
+    sentence = (
+        f"{name}={doubtful[name].description} gets results that replace each other (of an aggregate without a window, "
+        "of .changes(), or with allowed_lateness=), and takes each for a record of its own"
+    )
+    advice = "aggregate the original records by this key, or the final results of windows"
+    if doubtful[name].of_updates == "wrong":
+        raise InvalidApp(f"aggregate: {sentence}, so 1, 2, 3 would add up to 6; {advice}")
+    return f"{sentence}; it sees only those at commits, so a replay may differ; to be safe, {advice}"
 
 
 def _describe(aggregates: dict[str, Aggregate]) -> str:

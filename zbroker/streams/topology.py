@@ -49,7 +49,7 @@ class Step(msgspec.Struct, frozen=True, eq=False):
         timed: whether the operator needs a watermark.
         late: the topic for late records.
         combine: makes an operator that does part of the work in front of a repartition topic.
-        updates: whether a result may replace an earlier one.
+        updates: whether a result may replace an earlier one. None: if a record of its inputs may.
         whole_side: the input that is read from its start, wherever the app begins.
     """
 
@@ -62,7 +62,7 @@ class Step(msgspec.Struct, frozen=True, eq=False):
     is_async: bool = False
     late: str | None = None
     combine: Callable[[], Operator] | None = None
-    updates: bool = False
+    updates: bool | None = None
     whole_side: int | None = None
 
     @property
@@ -83,6 +83,7 @@ class Repartition(msgspec.Struct, frozen=True, eq=False):
 
     input: Node
     key: str = "result"
+    combines: bool = False
 
 
 Node = Source | Step | Repartition
@@ -224,6 +225,15 @@ class Stage(msgspec.Struct, eq=False):
         return wanted or min(senders, REPARTITIONED_TASKS_MAX)
 
 
+def has_updates(node: Node) -> bool:
+    """Whether records of a stream may replace earlier ones. A function with state is trusted to see to that."""
+    if isinstance(node, Repartition):
+        return has_updates(node.input)
+    if isinstance(node, Source):
+        return False
+    return node.updates if node.updates is not None else any(map(has_updates, node.inputs))
+
+
 def internal_topic(app: str, name: str) -> str:
     """The full name of an app's internal topic."""
     return f"{PREFIX}.{app}.{name}"
@@ -274,7 +284,9 @@ def _add(
             )
         )
     elif isinstance(node, Repartition):
-        sender = Stage(stage.pipeline, f"{stage.pipeline.name}.key{next(numbers)}", repartitions=True)
+        sender = Stage(
+            stage.pipeline, f"{stage.pipeline.name}.key{next(numbers)}", repartitions=True, combines=node.combines
+        )
         _add(sender, node.input, SINK, 0, numbers, feeds_window=feeds_window, whole=whole)
         stage.pipeline.stages.append(sender)
         stage.inputs.append(
@@ -285,7 +297,11 @@ def _add(
         prefix = b"s%d/" % sum(bool(planned.step.state) for planned in stage.steps) if node.state else b"-"
         index = len(stage.steps)
         stage.steps.append(PlannedStep(node, target, side, feeds_window, prefix))
+        # A topic for late or failed records needs the records themselves.
+        combine = None if node.late or stage.pipeline.late or stage.pipeline.on_error else node.combine
         for number, child in enumerate(node.inputs):
+            if combine is not None and isinstance(child, Repartition):
+                child = Repartition(Step((child.input,), combine), child.key, combines=True)
             _add(
                 stage,
                 child,

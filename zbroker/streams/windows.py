@@ -41,11 +41,17 @@ def milliseconds(name: str, duration: Duration, *, least: int = 0) -> int:
 
 
 class Pane(NamedTuple):
-    """A span of time in which all records belong to the same windows: (start, end) of each, the earliest first."""
+    """A span of time in which all records belong to the same windows. These have the `starts`, and one `size`."""
 
     start: int
     end: int
-    windows: list[tuple[int, int]]
+    starts: range
+    size: int
+
+    @property
+    def windows(self) -> list[tuple[int, int]]:
+        """Start and end of each window, the earliest first."""
+        return [(start, start + self.size) for start in self.starts]
 
 
 class FixedWindows(msgspec.Struct, frozen=True):
@@ -59,9 +65,9 @@ class FixedWindows(msgspec.Struct, frozen=True):
     def pane(self, time: int) -> Pane:
         """The windows that contain a time."""
         latest = time - (time - self.offset) % self.every
-        windows = [(start, start + self.size) for start in reversed(range(latest, time - self.size, -self.every))]
-        first_end = windows[0][1]
-        return Pane(max(latest, first_end - self.every), min(latest + self.every, first_end), windows)
+        starts = range(latest, time - self.size, -self.every)[::-1]
+        first_end = starts[0] + self.size
+        return Pane(max(latest, first_end - self.every), min(latest + self.every, first_end), starts, self.size)
 
 
 class CalendarWindows(msgspec.Struct, frozen=True):
@@ -81,7 +87,7 @@ class CalendarWindows(msgspec.Struct, frozen=True):
         while time >= self._start(number + 1):
             number += 1
         start, end = self._start(number), self._start(number + 1)
-        return Pane(start, end, [(start, end)])
+        return Pane(start, end, range(start, start + 1), end - start)
 
     def _start(self, number: int) -> int:
         years, month = divmod(number * self.months, 12)

@@ -1,88 +1,167 @@
-"""Aggregation by key: without a window, in time windows, and in sessions.
-
-========== ============================== ===========================================
-operator   key in the store               value
-========== ============================== ===========================================
-running    `k` key                        the accumulators
-windowed   `t` closing time, start, key   the accumulators
-session    `k` key                        [start, end, accumulators] of each session
-           `t` closing time, key          True
-           `e` key                        the end of the last closed session
-           `x` time, key                  True: that end is not needed any more
-========== ============================== ===========================================
-"""
+"""Aggregation by key: what all kinds share, and the one without a window, whose `k` keys have the accumulators."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterable, Sequence
+from decimal import Decimal
+from itertools import pairwise
+from operator import add as add_integers
+from typing import Any, NamedTuple
 
 from zbroker.streams.aggregates import Aggregate
-from zbroker.streams.codec import unpack
+from zbroker.streams.codec import IMMUTABLE
 from zbroker.streams.events import Events, EventsFailed, Origin, apply
 from zbroker.streams.functions import Function
-from zbroker.streams.operators.base import KeyedOperator, require_keys
-from zbroker.streams.state_store import LocalStore, time_at, time_bytes
-from zbroker.streams.windows import CalendarWindows, FixedWindows, SessionWindows
+from zbroker.streams.operators.base import Context, KeyedOperator
+from zbroker.streams.operators.distinct_sets import DistinctSets
+from zbroker.streams.operators.lifetimes import Lifetimes
+from zbroker.streams.values import from_numpy
 
 Accumulators = list[Any]
 """One accumulator for each aggregate."""
+NUMBERS = frozenset((type(None), bool, int, float))
+_INTEGERS = frozenset((type(None), int))
+
+
+class Column(NamedTuple):
+    """For one aggregate: an item for each event, the types of the fields, and what adds an item to an accumulator."""
+
+    items: Sequence[Any]
+    kinds: set[type]
+    add: Callable[[Any, Any], Any]
+
+
+class Aggregates:
+    """The named aggregates of a step, applied to columns of events."""
+
+    def __init__(self, aggregates: dict[str, Aggregate]) -> None:
+        self.all = list(aggregates.values())
+        self._initials = [aggregate.initial for aggregate in self.all]
+        self._results = [(name, aggregate.result) for name, aggregate in aggregates.items()]
+        self._getters = [aggregate.get and Function(aggregate.get) for aggregate in self.all]
+
+    def initial(self) -> Accumulators:
+        """The accumulators before the first record."""
+        return [initial() for initial in self._initials]
+
+    def columns(self, events: Events) -> list[Column]:
+        """What the events add."""
+        columns = []
+        for aggregate, get in zip(self.all, self._getters, strict=True):
+            if get is None:
+                columns.append(Column([1] * len(events), {int}, aggregate.add))
+                continue
+            items = get.read_field(events) or apply(get.call, get.arguments(events), events.origins)
+            kinds = set(map(type, items))
+            if not aggregate.is_fold and not kinds <= IMMUTABLE:
+                items = list(map(_plain, items))
+                kinds = set(map(type, items))
+            elif not aggregate.is_fold and float in kinds:
+                items = [item if item == item else None for item in items]
+            if aggregate.timed:
+                items = [None if item is None else [time, item] for time, item in zip(events.times, items, strict=True)]
+            elif aggregate.ranks:
+                items = [None if item is None else [item, one] for item, one in zip(items, events.values, strict=True)]
+            columns.append(Column(items, kinds, aggregate.add))
+        return columns
+
+    def partial_columns(self, events: Events) -> list[Column]:
+        """What events add whose values are `Partial`s."""
+        slots = zip(*[partial.accumulators for partial in events.values], strict=True)
+        return [
+            Column(items, set(map(type, items)), aggregate.merge or aggregate.add)
+            for aggregate, items in zip(self.all, slots, strict=True)
+        ]
+
+    def add(self, targets: list[Accumulators], columns: list[Column], origins: list[Origin]) -> None:
+        """Adds each event's items to its target."""
+        for slot, (aggregate, (items, kinds, add)) in enumerate(zip(self.all, columns, strict=True)):
+            quick = add_integers if aggregate.is_sum and kinds <= _INTEGERS else add
+            for kept, item, origin in zip(targets, items, origins, strict=True):
+                if item is not None:
+                    try:
+                        kept[slot] = (add if type(kept[slot]) is list else quick)(kept[slot], item)
+                    except Exception as error:
+                        raise EventsFailed({origin: aggregate.explain(item, error)}) from error
+
+    def merge(self, one: Accumulators, other: Accumulators) -> Accumulators:
+        """New accumulators with the records of both. Only for aggregates that split."""
+        return [
+            aggregate.merge(first, second)  # type: ignore[misc]
+            for aggregate, first, second in zip(self.all, one, other, strict=True)
+        ]
+
+    def result(self, kept: Accumulators) -> dict[str, Any]:
+        """The results by name."""
+        return {name: result(item) for (name, result), item in zip(self._results, kept, strict=True)}
+
+
+def _plain(item: Any) -> Any:
+    """A field as aggregates take it. NumPy's small integers would overflow, and NaN is a missing value."""
+    if getattr(item, "shape", None) == ():
+        item = from_numpy(item)
+    is_nan = item != item if isinstance(item, float) else isinstance(item, Decimal) and item.is_nan()
+    return None if is_nan else item
 
 
 class Aggregation(KeyedOperator):
-    """What the three kinds share."""
+    """What all kinds share. `caution` is logged with the first record."""
 
-    def __init__(self, aggregates: dict[str, Aggregate]) -> None:
-        self._names = list(aggregates)
-        self._aggregates = list(aggregates.values())
-        self._getters = [aggregate.get and Function(aggregate.get) for aggregate in self._aggregates]
+    def __init__(self, aggregates: dict[str, Aggregate], caution: str) -> None:
+        self._aggregates = Aggregates(aggregates)
+        self._caution = caution
+        self._set_slots = [slot for slot, aggregate in enumerate(aggregates.values()) if aggregate.is_set]
+        self._unsettled: dict[int, Accumulators] = {}
+        """By their ids, the accumulators with sets that this transaction has changed."""
+        self._added = 0
 
-    def _initial(self) -> Accumulators:
-        return [aggregate.initial() for aggregate in self._aggregates]
+    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
+        super().open(context, prefix, emit)
+        self._sets = DistinctSets(self.store, prefix)
 
-    def _items(self, events: Events) -> list[list[Any]]:
-        """For each aggregate, the item of each event."""
-        columns = []
-        for aggregate, get in zip(self._aggregates, self._getters, strict=True):
-            items = (
-                get.read_field(events) or apply(get.call, get.arguments(events), events.origins)
-                if get
-                else [1] * len(events)
-            )
-            if aggregate.timed:
-                items = [None if item is None else [time, item] for time, item in zip(events.times, items, strict=True)]
-            columns.append(items)
-        return columns
+    def is_behind(self, until: int) -> bool:
+        return super().is_behind(until) or self._sets.has_garbage
 
-    def _add(self, keys: list[bytes], events: Events) -> None:
+    def _add(self, keys: list[bytes], columns: list[Column], origins: list[Origin]) -> None:
         """Adds each event to the accumulators under its key of the store, which is loaded."""
         values = self.store.values
         targets = []
         for key in keys:
             kept = values[key]
-            if kept is None:
-                kept = values[key] = self._initial()
+            if not kept:
+                kept = values[key] = self._aggregates.initial()
             targets.append(kept)
-        for slot, items in enumerate(self._items(events)):
-            add = self._aggregates[slot].add
-            for kept, item, origin in zip(targets, items, events.origins, strict=True):
-                if item is not None:
-                    try:
-                        kept[slot] = add(kept[slot], item)
-                    except Exception as error:
-                        raise EventsFailed({origin: error}) from error
+        self._aggregates.add(targets, columns, origins)
+        self._touch(targets)
 
-    def _result(self, kept: Accumulators) -> dict[str, Any]:
-        return {
-            name: aggregate.result(item)
-            for name, aggregate, item in zip(self._names, self._aggregates, kept, strict=True)
-        }
+    def _touch(self, targets: list[Accumulators]) -> None:
+        if self._caution:
+            self.context.warn(self._caution)
+        if self._set_slots:
+            self._unsettled.update(zip(map(id, targets), targets, strict=True))
+            self._added += len(targets) * len(self._set_slots)
 
-    def _append_result(self, results: Events, key: bytes, kept: Accumulators, time: int, **window: int) -> None:
+    def _settle(self, targets: Iterable[Accumulators] | None = None) -> None:
+        """Makes accumulators ready for their results; all of them if none are given."""
+        sets = [kept[slot] for kept in targets or self._unsettled.values() for slot in self._set_slots]
+        self._sets.settle(sets, self._added)
+        if targets is None:
+            self._unsettled, self._added = {}, 0
+
+    def _forget(self, kept: Accumulators) -> None:
+        self._unsettled.pop(id(kept), None)
+        for slot in self._set_slots:
+            self._sets.drop(kept[slot])
+
+    def _append_result(
+        self, results: Events, key: bytes, kept: Accumulators | Exception, time: int, window: dict[str, int]
+    ) -> None:
         origin = Origin("aggregate", -1, -1, time, key)
-        if self.context.admit(origin, kept):
+        if self.context.admit(origin, None if isinstance(kept, Exception) else kept):
             try:
-                results.append(key, self._result(kept) | window, time, origin)
+                if isinstance(kept, Exception):
+                    raise kept
+                results.append(key, self._aggregates.result(kept) | window, time, origin)
             except Exception as error:
                 raise EventsFailed({origin: error}) from error
 
@@ -90,197 +169,88 @@ class Aggregation(KeyedOperator):
 class RunningAggregation(Aggregation):
     """Aggregates all records of a key, and emits the result once for each commit that changes it."""
 
-    def __init__(self, aggregates: dict[str, Aggregate]) -> None:
-        super().__init__(aggregates)
+    def __init__(self, aggregates: dict[str, Aggregate], ttl: int | None, caution: str) -> None:
+        super().__init__(aggregates, caution)
+        self._ttl = ttl
         self._changed: dict[bytes, int] = {}
         """The time of each key's last record in this transaction."""
+        self._results = Events(isolated=True)
+
+    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
+        super().open(context, prefix, emit)
+        self._lifetimes = Lifetimes(self.store, prefix, self._ttl)
+
+    def is_behind(self, until: int) -> bool:
+        return super().is_behind(until) or self._lifetimes.is_behind(self.watermark)
 
     def process(self, events: Events, _side: int) -> None:
-        self._add(self._load(events), events)
-        self._changed.update(zip(events.keys, events.times, strict=True))
+        keys = self._load(events)
+        expired = self._lifetimes.renew(events.keys, self._moments(events)) if self._ttl else []
+        for number, (first, end) in enumerate(pairwise([0, *expired, len(events)])):
+            if number:
+                self._start_anew(events.keys[first], keys[first])
+            part = events.slice(first, end)
+            self._add(keys[first:end], self._aggregates.columns(part), part.origins)
+            self._changed.update(zip(part.keys, part.times, strict=True))
 
-    def advance(self, _until: int, _limit: int) -> int:
-        results = Events(isolated=True)
+    def _start_anew(self, key: bytes, stored: bytes) -> None:
+        if (kept := self.store.values[stored]) is None:
+            return
+        if key in self._changed:
+            self._settle([kept])
+            self._append_result(self._results, key, kept, self._changed.pop(key), {})
+        self._forget(kept)
+        self.store.values[stored] = None
+
+    def advance(self, _until: int, limit: int) -> int:
+        self._settle()
+        results, self._results = self._results, Events(isolated=True)
         for key, time in self._changed.items():
-            self._append_result(results, key, self.store.values[self.prefix + b"k" + key], time)
+            self._append_result(results, key, self.store.values[self.prefix + b"k" + key], time, {})
         self._changed.clear()
         self.emit(results)
-        return 0
+        done = self._lifetimes.clean_up(self.watermark, limit, self._forget)
+        return done + self._sets.clean_up(limit - done)
 
     def _show(self, value: Any) -> Any:
-        return self._result(value)
+        return self._aggregates.result(value)
+
+
+Window = tuple[bytes, int, int, Accumulators | Exception]
+"""Key, start, end and accumulators; or the error with which its parts could not be merged."""
 
 
 class WindowAggregation(Aggregation):
     """What time windows and sessions share. With `changes`, every change is emitted in place of the final result."""
 
-    def __init__(self, aggregates: dict[str, Aggregate], grace: int, late: str | None, changes: bool) -> None:
-        super().__init__(aggregates)
-        self.delay = self._grace = grace
+    def __init__(
+        self, aggregates: dict[str, Aggregate], grace: int, late: str | None, caution: str, changes: bool
+    ) -> None:
+        super().__init__(aggregates, caution)
+        self.grace = grace
         self._late = late
         self._changes = changes
         self._changed: dict[bytes, None] = {}
         """The windows that this transaction has changed, by their keys in the index."""
 
     def advance(self, until: int, limit: int) -> int:
+        self._settle()
         due = self.index.take_due(until, limit)
-        results = Events(isolated=True)
-        for stored in self._changed if self._changes else due:
-            key, start, end, kept = self._window(stored)
+        closing, results = self._windows_at(due), Events(isolated=True)
+        for key, start, end, kept in self._windows_at(list(self._changed)) if self._changes else closing:
             # The last minute of an hour ends at the full hour, and still belongs to that hour.
-            time = end - 1 if self.feeds_window else end
-            self._append_result(results, key, kept, time, start=start, end=end)
+            self._append_result(results, key, kept, end - 1 if self.feeds_window else end, {"start": start, "end": end})
         self._changed.clear()
-        self._close(due)
+        self.store.values.update(dict.fromkeys(due))
+        self._close(closing)
         self.emit(results)
-        return len(due) + self._clean_up(limit - len(due))
+        done = len(due) + self._clean_up(limit - len(due))
+        return done + self._sets.clean_up(limit - done)
 
-    def _window(self, stored: bytes) -> tuple[bytes, int, int, Accumulators]:
-        """Key, start, end and accumulators of a window in the index."""
+    def _windows_at(self, scheduled: list[bytes]) -> list[Window]:
+        """The windows of loaded keys of the index."""
         raise NotImplementedError
 
-    def _close(self, due: list[bytes]) -> None:
-        self.store.values.update(dict.fromkeys(due))
-
-
-class TimeWindowAggregation(WindowAggregation):
-    """Aggregates in tumbling, hopping or calendar windows."""
-
-    def __init__(
-        self, aggregates: dict[str, Aggregate], windows: FixedWindows | CalendarWindows, late: str | None, changes: bool
-    ) -> None:
-        super().__init__(aggregates, windows.grace, late, changes)
-        self._windows = windows
-
-    def process(self, events: Events, _side: int) -> None:
-        require_keys(events)
-        keys, indexes = [], []
-        late: dict[int, None] = {}
-        pane_start = pane_end = 0
-        windows: list[tuple[int, bytes]] = []
-        for index, (key, time, watermark) in enumerate(
-            zip(events.keys, events.times, self._watermarks(events), strict=True)
-        ):
-            if not pane_start <= time < pane_end:
-                pane_start, pane_end, bounds = self._windows.pane(time)
-                windows = [
-                    (end + self._grace, self.index.key(end + self._grace, time_bytes(start))) for start, end in bounds
-                ]
-            for closes, window in windows:
-                if closes > watermark:
-                    keys.append(window + key)
-                    indexes.append(index)
-                else:
-                    late[index] = None
-        self.context.report_late(events.take(list(late)), self._late)
-        self.store.load(keys)
-        self._add(keys, events.take(indexes) if late or len(keys) > len(events) else events)
-        if self._changes:
-            self._changed.update(dict.fromkeys(keys))
-
-    def _window(self, stored: bytes) -> tuple[bytes, int, int, Accumulators]:
-        closes, rest = self.index.split(stored)
-        return rest[8:], time_at(rest, 0), closes - self._grace, self.store.values[stored]
-
-    def _close(self, due: list[bytes]) -> None:
-        super()._close(due)
-        if due:  # a window that the end of the input has closed stays closed in the next run
-            self.watermark = max(self.watermark, self.index.split(due[-1])[0])
-
-    def entries(self, local: LocalStore, prefix: bytes, key: bytes | None) -> Iterator[tuple[bytes, Any]]:
-        at = len(prefix) + 1
-        found: dict[bytes, list[Any]] = {}
-        for stored, value in local.scan(prefix + b"t", prefix + b"u").items():
-            if key in (None, stored[at + 16 :]):
-                window = {"start": time_at(stored, at + 8), "end": time_at(stored, at) - self._grace}
-                found.setdefault(stored[at + 16 :], []).append(self._result(unpack(value)) | window)
-        yield from found.items()
-
-
-class SessionAggregation(WindowAggregation):
-    """Aggregates in sessions. Each record opens a session, which absorbs the open sessions that it overlaps."""
-
-    def __init__(
-        self, aggregates: dict[str, Aggregate], windows: SessionWindows, late: str | None, changes: bool
-    ) -> None:
-        super().__init__(aggregates, windows.grace, late, changes)
-        self._gap = windows.gap
-
-    def process(self, events: Events, _side: int) -> None:
-        values, late = self.store.values, []
-        rows = zip(self._load(events), events.times, self._watermarks(events), *self._items(events), strict=True)
-        for index, (stored, time, watermark, *items) in enumerate(rows):
-            sessions = values[stored] or []
-            open_after, end = max(time, watermark - self._grace), time + self._gap
-            absorbed = sorted(session for session in sessions if session[1] > open_after and session[0] < end)
-            is_inside = bool(absorbed) and absorbed[0][0] <= time
-            if (
-                time < open_after
-                and not is_inside
-                and (end <= open_after or time < self._closed_until(events.keys[index], sessions, open_after))
-            ):
-                late.append(index)
-                continue
-            try:
-                kept = self._combine([session[2] for session in absorbed], items)
-            except Exception as error:
-                raise EventsFailed({events.origins[index]: error}) from error
-            ends = [session[1] for session in absorbed]
-            session: list[Any] = [min([time, *(session[0] for session in absorbed)]), max([end, *ends]), kept]
-            values[stored] = [*(session for session in sessions if session[1] not in ends), session]
-            self._reschedule(events.keys[index], ends, session[1])
-        self.context.report_late(events.take(late), self._late)
-
-    def _closed_until(self, key: bytes, sessions: list[Any], open_after: int) -> int:
-        """The end of a key's last closed session. An earlier record would make a session that overlaps it."""
-        return max(
-            [
-                self.store.get(self.prefix + b"e" + key) or 0,
-                *(session[1] for session in sessions if session[1] <= open_after),
-            ]
-        )
-
-    def _combine(self, sessions: list[Accumulators], items: list[Any]) -> Accumulators:
-        kept, *others = sessions or [self._initial()]
-        for slot, (aggregate, item) in enumerate(zip(self._aggregates, items, strict=True)):
-            if item is not None:
-                kept[slot] = aggregate.add(kept[slot], item)
-            for other in others:
-                assert aggregate.merge is not None
-                kept[slot] = aggregate.merge(kept[slot], other[slot])
-        return kept
-
-    def _reschedule(self, key: bytes, old_ends: list[int], end: int) -> None:
-        for old_end in old_ends:
-            stored = self.index.key(old_end + self._grace, key)
-            self.store.put(stored, None)
-            self._changed.pop(stored, None)
-        stored = self.index.key(end + self._grace, key)
-        self.store.insert(stored, True)
-        self._changed[stored] = None
-
-    def _window(self, stored: bytes) -> tuple[bytes, int, int, Accumulators]:
-        closes, key = self.index.split(stored)
-        start, end, kept = next(
-            session for session in self.store.get(self.prefix + b"k" + key) if session[1] + self._grace == closes
-        )
-        return key, start, end, kept
-
-    def _close(self, due: list[bytes]) -> None:
-        super()._close(due)
-        for closes, key in map(self.index.split, due):
-            stored = self.prefix + b"k" + key
-            self.store.put(
-                stored, [session for session in self.store.get(stored) if session[1] + self._grace != closes] or None
-            )
-            if closes + self._gap > self.watermark:
-                self.store.put(self.prefix + b"e" + key, closes - self._grace)
-                self.store.put(self.expiry.key(closes + self._gap, key), True)
-
-    def _expire(self, entries: list[tuple[int, bytes]]) -> None:
-        for time, key in entries:
-            if self.store.get(self.prefix + b"e" + key) == time - self._gap - self._grace:
-                self.store.put(self.prefix + b"e" + key, None)
-
-    def _show(self, value: Any) -> Any:
-        return [self._result(kept) | {"start": start, "end": end} for start, end, kept in sorted(value)]
+    def _close(self, windows: list[Window]) -> None:
+        """Deletes what windows have besides their keys in the index."""
+        raise NotImplementedError

@@ -65,7 +65,7 @@ class Operator:
         emit: passes events to the next operator.
         feeds_window: whether a window follows, in this stage or a later one.
         watermark: the event time up to which the operator's input is complete.
-        delay: ms by which the times of future results may be behind `watermark`.
+        grace: ms for which the operator waits for records that are out of order.
         index: the operator's work that waits for the watermark, if it has such work.
         may_cut: whether the records that come here have changed no state yet, so that they can be put back.
     """
@@ -75,8 +75,13 @@ class Operator:
     emit: Callable[[Events], None]
     feeds_window = may_cut = False
     watermark = NO_TIME
-    delay = 0
+    grace = 0
     index: TimeIndex | None = None
+
+    @property
+    def delay(self) -> int:
+        """The ms by which the times of future results may be behind `watermark`."""
+        return self.grace
 
     def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
         """Connects the operator to its task."""
@@ -260,6 +265,11 @@ class KeyedOperator(Operator):
         if events.watermarks is None:
             return [own] * len(events)
         return [watermark if watermark > own else own for watermark in events.watermarks]
+
+    def _moments(self, events: Events) -> list[int]:
+        """For each event, how far event time has got with it. For one from the future, that is the broker's time."""
+        rows = zip(events.times, self._watermarks(events), events.origins, strict=True)
+        return [origin.append_time if mark == END_OF_TIME else max(time, mark) for time, mark, origin in rows]
 
     def _serial_numbers(self, count: int) -> list[bytes]:
         """Growing numbers of 8 bytes that tell stored records with the same time apart."""

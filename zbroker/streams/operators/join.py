@@ -53,13 +53,17 @@ class StreamJoin(KeyedOperator):
         self._window = window
         self._keeps_left = keeps_left
         self._late = late
-        self.delay = max(window.before, window.after) + window.grace
+        self.grace = window.grace
         self._uncommitted: dict[bytes, list[bytes]] = {}
         """The store's keys of the records of this transaction, sorted, by side and key."""
 
+    @property
+    def delay(self) -> int:
+        return max(self._window.before, self._window.after) + self.grace
+
     def process(self, events: Events, side: int) -> None:
         require_keys(events)
-        before, after, grace = self._window
+        before, after, grace = self._window.before, self._window.after, self.grace
         back, ahead = (before, after) if side == LEFT else (after, before)
         packed = apply(new_packer(), events.values, events.origins)
         serials, watermarks = self._serial_numbers(len(events)), self._watermarks(events)
@@ -98,12 +102,14 @@ class StreamJoin(KeyedOperator):
     def _keep(self, group: bytes, time: int, serial: bytes, packed: bytes) -> bytes:
         stored = group + time_bytes(time) + serial
         self.store.insert(stored, packed)
-        self.store.insert(self.expiry.key(time + sum(self._window) + 1, stored), True)
+        self.store.insert(
+            self.expiry.key(time + self._window.before + self._window.after + self.grace + 1, stored), True
+        )
         insort(self._uncommitted.setdefault(group, []), stored)
         return stored
 
     def _unmatched_key(self, stored: bytes) -> bytes:
-        return self.index.key(_time_of(stored) + self._window.after + self._window.grace + 1, stored)
+        return self.index.key(_time_of(stored) + self._window.after + self.grace + 1, stored)
 
     def _mark_matched(self, stored: bytes) -> bool:
         """Notes that a left record has a match. False if it is too late: "no match" is final (KAFKA-10847)."""

@@ -16,7 +16,8 @@ key in the store           value
 from __future__ import annotations
 
 import heapq
-from types import GeneratorType
+from collections.abc import Callable
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any
 from zlib import crc32
 
@@ -25,7 +26,8 @@ import msgspec
 from zbroker.streams.codec import IMMUTABLE, new_packer, snapshot, unpack
 from zbroker.streams.events import END_OF_TIME, Events, Origin, apply
 from zbroker.streams.functions import Function, Out, State, Timer
-from zbroker.streams.operators.base import KeyedOperator, require_keys
+from zbroker.streams.operators.base import Context, KeyedOperator, require_keys
+from zbroker.streams.operators.lifetimes import Lifetimes
 from zbroker.streams.operators.stateless import flatten
 
 _decode_origin = msgspec.msgpack.Decoder(Origin).decode
@@ -34,11 +36,22 @@ _decode_origin = msgspec.msgpack.Decoder(Origin).decode
 class ProcessFunction(KeyedOperator):
     """Calls a function for each event, and emits what the function yields or returns."""
 
-    def __init__(self, function: Function) -> None:
+    def __init__(self, function: Function, ttl: int | None) -> None:
         self._function = function
+        self._ttl = ttl
+
+    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
+        super().open(context, prefix, emit)
+        self._lifetimes = Lifetimes(self.store, prefix, self._ttl)
+
+    def is_behind(self, until: int) -> bool:
+        return super().is_behind(until) or self._lifetimes.is_behind(self.watermark)
 
     def process(self, events: Events, _side: int) -> None:
         self._emit_results(*self._run(self._function, events))
+
+    def advance(self, _until: int, limit: int) -> int:
+        return self._lifetimes.clean_up(self.watermark, limit)
 
     def _run(self, function: Function, events: Events, timer: Timer | None = None) -> tuple[Events, list[Any]]:
         """The results of a function for each event. They are copies, since a later call may change the state."""
@@ -46,9 +59,15 @@ class ProcessFunction(KeyedOperator):
         keys = self._load(events) if state_name else []
         arguments = function.arguments(events)
         takes_value = function is self._function
+        moments = self._moments(events) if self._ttl and timer is None else []
+
+        if moments:
+            self._lifetimes.load(events.keys)
 
         def begin(index: int) -> tuple[Any, State[Any] | None]:
             extras: dict[str, Any] = {function.timer: timer} if function.timer else {}
+            if moments and self._lifetimes.renew([events.keys[index]], [moments[index]]):
+                values[keys[index]] = None
             if state_name:
                 extras[state_name] = State(events.keys[index], values[keys[index]])
             return call(arguments[index], **extras) if takes_value else call(**extras), extras.get(state_name)
@@ -84,14 +103,18 @@ class ProcessFunction(KeyedOperator):
 
 
 def _returned(value: Any) -> list[Any]:
+    if isinstance(value, CoroutineType | AsyncGeneratorType):
+        if isinstance(value, CoroutineType):
+            value.close()
+        raise TypeError("the function returned a coroutine; make it, and any decorator around it, `async def`")
     return [] if value is None else [snapshot(value)]
 
 
 class ProcessWithTimer(ProcessFunction):
     """Calls one function for each event and another for each timer, in the order of event time."""
 
-    def __init__(self, function: Function, on_timer: Function) -> None:
-        super().__init__(function)
+    def __init__(self, function: Function, on_timer: Function, ttl: int | None) -> None:
+        super().__init__(function, ttl)
         self._on_timer = on_timer
 
     def process(self, events: Events, _side: int) -> None:
@@ -113,7 +136,7 @@ class ProcessWithTimer(ProcessFunction):
     def advance(self, until: int, limit: int) -> int:
         due, done = self.index.take_due(until, limit), 0
         called, results, watermarks = Events(), [], []
-        while due and done < limit:
+        while due and done < limit and not (done and self.context.halt.is_set):
             done += 1
             stored = heapq.heappop(due)
             waiting, self.store.values[stored] = self.store.values[stored], None
@@ -128,6 +151,10 @@ class ProcessWithTimer(ProcessFunction):
                 function, (key, time, encoded) = self._function, waiting
                 origin = _decode_origin(encoded)
                 value = unpack(origin.value or b"")
+            if self._lifetimes.has_expired(key, now):
+                self.store.put(self.prefix + b"k" + key, None)
+            if waiting is not True:
+                self._lifetimes.renew([key], [now])
             timer = Timer(key, now, self.store.get(self.prefix + b"d" + key))
             event = Events([key], [value], [time], [origin], isolated=True)
             if self.context.admit(origin, None) and (succeeded := self._run(function, event, timer)[1]):
@@ -141,7 +168,8 @@ class ProcessWithTimer(ProcessFunction):
             self.index.earliest = min(self.index.earliest, self.index.split(due[0])[0])
         called.watermarks = watermarks
         self._emit_results(called, results)
-        return done
+        # Records that still wait may renew their keys.
+        return done + self._lifetimes.clean_up(self.watermark, (limit - done) * (self.index.earliest > until))
 
     def _schedule(self, timer: Timer, due: list[bytes], until: int) -> None:
         """Stores a timer. If it is due already, it joins the heap of the work that is being done."""

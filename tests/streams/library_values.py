@@ -1,0 +1,123 @@
+"""Checks with NumPy, pydantic, Polars and Arrow, for `test_values.py`.
+
+They run in a process of their own: these libraries start threads, which would disturb the tests of forks.
+"""
+
+import dataclasses
+import sys
+from datetime import UTC, datetime
+
+import msgspec
+
+from zbroker.streams import App, State, codec, fold, greatest, total, tumbling
+
+
+def check_numpy():
+    import numpy as np
+    from numpy.typing import NDArray
+
+    class Spectrum(msgspec.Struct):
+        channel: np.int16
+        counts: NDArray[np.float32]
+
+    app = App("lab", on_error="bad")
+    spectra = app.stream("in", Spectrum, time=lambda _: np.int64(1_767_225_600_000))
+
+    @app.each(spectra, to="sums", key=lambda one: (one.channel, np.float64(2)))
+    def add_up(one, kept: State[np.ndarray]):
+        if kept.value is None:
+            kept.value = np.zeros(2, one.counts.dtype)
+        kept.value += one.counts
+        yield {"sum": kept.value, "type": str(kept.value.dtype), "high": kept.value.max() > 4}
+
+    spectra.key("channel").window(tumbling("1m")).aggregate(
+        median=fold([], lambda seen, one: [*seen, one.counts[0]], result=np.median),
+        small=total(lambda _: np.int8(100)),
+        peak=greatest(lambda one: np.float32("nan") if one.counts[0] == 1 else one.counts[0]),
+    ).to("windows")
+    spectra.map(lambda one: one.counts).to("packed", serializer="msgpack")
+    test = app.simulate()
+    for counts in ([1, 2], [2, 2.5]):
+        test.send("in", {"channel": np.int64(7), "counts": np.array(counts)})
+        test.crash()
+    test.send("in", {"channel": 1 << 20, "counts": [1, 1]})
+    test.finish()
+    assert [(one.key, one.value) for one in test.read("sums")] == [
+        ("[7,2]", {"sum": [1, 2], "type": "float32", "high": False}),
+        ("[7,2]", {"sum": [3, 4.5], "type": "float32", "high": True}),
+    ]
+    assert [(one.key, *list(one.value.values())[:3]) for one in test.read("windows")] == [("7", 1.5, 200, 2)]
+    assert msgspec.msgpack.decode(test.read("packed")[1].value) == [2, 2.5]
+    assert b"does not fit into int16" in dict(test.read("bad")[0].headers)["zbroker.error"]
+    for value in (np.arange(6).reshape(2, 3).T, np.datetime64(5, "ns"), np.timedelta64(5, "s"), np.zeros((0, 2))):
+        assert repr(codec.unpack(codec.pack(value))) == repr(value)
+
+
+def check_pydantic():
+    import pydantic
+
+    class Place(pydantic.BaseModel, frozen=True):
+        hall: str
+
+    class Reading(pydantic.BaseModel, strict=True):
+        place: Place
+        at: datetime
+        milli: int = pydantic.Field(alias="m")
+
+        @pydantic.field_validator("milli")
+        @classmethod
+        def convert(cls, value):
+            return value * 1000
+
+    for declared in (Reading, Reading | None):
+        app = App("lab", on_error="bad")
+
+        @app.each(app.stream("in", declared, time="at").map(lambda one: one), to="out", key="place")
+        def previous(one, kept: State[Reading]):
+            yield kept.value
+            kept.value = one
+
+        test = app.simulate()
+        sent = {"place": {"hall": "a"}, "at": "2026-01-01T00:00:00Z", "m": 1}
+        for value in (sent, sent | {"m": "x"}, sent):
+            test.send("in", value)
+            codec.forget_classes()
+            test.crash()
+        assert [(one.key, one.value) for one in test.read("out")][1:] == [('{"hall":"a"}', sent | {"m": 1000})]
+        assert len(test.read("bad")) == 1
+        assert test.state("previous")[Place(hall="a")].place == Place(hall="a")
+
+
+@dataclasses.dataclass
+class Inner:
+    level: int | None = None
+
+
+class Row(msgspec.Struct, omit_defaults=True, rename={"sensor": "id"}):
+    sensor: str = "s"
+    celsius: float | None = None
+    tags: list[str] = []
+    inner: Inner | None = None
+    at: datetime | None = None
+
+
+def check_frames(frames):
+    app, seen = App("lab"), []
+
+    @app.batches(app.stream("in", Row), to="out", frames=frames)
+    def look(frame):
+        seen.append(str(frame.schema))
+        return frame
+
+    test = app.simulate()
+    full = {"id": "a", "celsius": 1.5, "tags": ["x"], "inner": {"level": 1}, "at": datetime(2026, 1, 1, tzinfo=UTC)}
+    for value in (full, {}, {"inner": {}}):
+        test.send("in", value)
+    assert seen == seen[:1] * 3, seen
+    assert test.read("out")[1].value == {"id": "s", "celsius": None, "tags": [], "inner": None, "at": None}
+
+
+if __name__ == "__main__":
+    checks = {"numpy": check_numpy, "pydantic": check_pydantic}
+    checks |= {"polars": lambda: check_frames("polars"), "pyarrow": lambda: check_frames("arrow")}
+    checks[sys.argv[1]]()

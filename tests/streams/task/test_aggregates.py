@@ -1,0 +1,177 @@
+"""Aggregates give the right number, or say why they cannot."""
+
+from __future__ import annotations
+
+import math
+import random
+import statistics
+from functools import reduce
+
+import pytest
+from streams.apps import commit_log, committed, values
+
+from zbroker.streams import (
+    App,
+    AppFailed,
+    InvalidApp,
+    State,
+    codec,
+    count,
+    distinct,
+    first,
+    greatest,
+    hopping,
+    last,
+    least,
+    mean,
+    quantile,
+    session,
+    stddev,
+    top,
+    total,
+    tumbling,
+)
+from zbroker.streams.simulation import START
+
+
+def result_of(items, *, live=False, rekey=False, **aggregates):
+    app = App("app")
+    stream = app.stream("in")
+    (stream.key("k") if rekey else stream).window(tumbling("1m")).aggregate(**aggregates).to("out")
+    test = app.simulate()
+    for item in items:
+        test.send("in", '{"k": "k", "x": NaN}' if item != item else {"k": "k", "x": item}, "k", run=live)
+    test.finish()
+    (result,) = values(test)
+    return {name: result[name] for name in aggregates}
+
+
+@pytest.mark.parametrize("rekey", [False, True])
+@pytest.mark.parametrize("place", range(3))
+def test_nan_is_left_out_as_none_is(place, rekey):
+    kinds = (total, mean, least, greatest, first, last, stddev)
+    aggregates = {kind.__name__: kind("x") for kind in kinds} | {"median": quantile(0.5, "x")}
+    if not rekey:
+        aggregates |= {"top": top(2, "x"), "distinct": distinct("x")}
+    items = [1.0, 5.0]
+    expected = result_of(items, **aggregates)
+    items.insert(place, math.nan)
+    assert result_of(items, rekey=rekey, **aggregates) == expected
+    assert (expected["mean"], expected["least"], expected["median"]) == (3, 1, 3)
+
+
+@pytest.mark.parametrize("rekey", [False, True])
+@pytest.mark.parametrize(
+    "kind", [total, mean, least, greatest, stddev, lambda x: quantile(0.5, x), lambda x: top(1, x)]
+)
+@pytest.mark.parametrize("texts", [("9.5", "100.2"), ("9,5", "100,2"), ("-1", "-2"), ("7", "")])
+def test_numbers_as_text_are_named(kind, texts, rekey):
+    with pytest.raises(AppFailed, match=r"\(x\) cannot take the str '.*number as text"):
+        result_of(texts, rekey=rekey, result=kind("x"))
+
+
+@pytest.mark.parametrize("texts", [("0009", "0010"), ("2026-01-09", "2026-01-10"), ("1e10", "2000"), ("a10", "a9")])
+def test_text_whose_order_is_not_in_doubt_has_a_greatest(texts):
+    assert result_of(texts, it=greatest("x")) == {"it": texts[1]}
+
+
+@pytest.mark.parametrize(("live", "rekey"), [(False, False), (False, True), (True, True)])
+def test_sums_and_deviations_have_the_same_digits_however_records_are_grouped(live, rekey):
+    assert result_of([0.1] * 10, live=live, rekey=rekey, it=total("x")) == {"it": 1}
+    rng = random.Random(1)
+    items = [1e9 + rng.random() for _ in range(60)]
+    found = result_of(items, live=live, rekey=rekey, total=total("x"), stddev=stddev("x"))
+    assert found == {"total": math.fsum(items), "stddev": statistics.stdev(items)}
+
+
+def test_one_value_has_no_deviation_and_no_value_no_quantile():
+    assert result_of([1], it=stddev("x")) == result_of([None], it=quantile(0.5, "x")) == {"it": None}
+
+
+DRAWS = {
+    "few": (lambda rng: rng.randrange(500) / 10, 1e-12),
+    "close together": (lambda rng: rng.gauss(1013, 2), 1e-4),
+    "both signs": (lambda rng: rng.gauss(0, 1), 0.008),
+    "long tail": (lambda rng: rng.lognormvariate(0, 3), 0.008),
+}
+
+
+@pytest.mark.parametrize("kind", DRAWS)
+def test_a_quantile_keeps_its_error_and_its_size(kind):
+    (draw, error), rng = DRAWS[kind], random.Random(2)
+    items = [draw(rng) for _ in range(10_001)]
+    median = quantile(0.5)
+    whole, *parts = (reduce(median.add, part, median.initial()) for part in (items, items[:30], items[30:]))
+    assert median.merge(*parts) == whole
+    assert len(codec.pack(whole)) < 10_000
+    items.sort()
+    for rank in (0, 100, 2500, 5000, 9900, 10_000):
+        assert quantile(rank / 10_000).result(whole) == pytest.approx(items[rank], rel=error)
+
+
+UPDATES = {
+    "running": lambda stream: stream.aggregate(n=count()),
+    "changes": lambda stream: stream.window(tumbling("1m")).aggregate(n=count()).changes(),
+    "corrections": lambda stream: stream.window(tumbling("1m"), allowed_lateness="1h").aggregate(n=count()),
+}
+
+
+@pytest.mark.parametrize("source", UPDATES)
+@pytest.mark.parametrize("aggregate", [count(), total("n"), mean("n")])
+def test_results_that_replace_each_other_are_not_added_up(source, aggregate):
+    updates = UPDATES[source](App("app").stream("in")).map(dict).key(lambda _: "all")
+    for stream in (updates, updates.window(tumbling("1h"))):
+        with pytest.raises(InvalidApp, match="replace each other"):
+            stream.aggregate(newest=last("n"), sum=aggregate)
+
+
+def test_what_may_be_right_over_updates_runs():
+    def growth(row, before: State[int]):
+        yield row["n"] - (before.value or 0)
+        before.value = row["n"]
+
+    app = App("app")
+    counts = app.stream("in").aggregate(n=count())
+    counts.process(growth).key(lambda _: "all").aggregate(n=total()).to("out")
+    counts.key(lambda _: "all").aggregate(n=greatest("n")).to("most")
+    test = app.simulate()
+    for key in "aab":
+        test.send("in", 1, key)
+    assert (values(test)[-1], values(test, "most")[-1]) == ({"n": 3}, {"n": 2})
+    assert ["n=greatest(n) gets results that replace" in line for line in test.warnings] == [True]
+
+
+def test_a_new_member_of_a_large_set_costs_a_few_bytes():
+    app = App("app")
+    app.stream("in").flat_map(list).aggregate(n=distinct()).to("out")
+    test = app.simulate()
+    test.send("in", list(range(3000)), "k")
+    test.crash()
+    test.run()
+    before = len(commit_log(test).batches)
+    test.send("in", [7, 7.0, 3000, 3000], "k")
+    assert values(test) == [{"n": 3000}, {"n": 3001}]
+    assert sum(batch.header.uncompressed_size for batch in commit_log(test).batches[before:]) < 2000
+
+
+@pytest.mark.parametrize("windows", [tumbling("1s"), hopping("2s", "1s"), session("10ms")])
+@pytest.mark.parametrize("live", [False, True])
+def test_large_sets_are_merged_and_freed(windows, live):
+    app = App("app")
+    app.stream("in").flat_map(lambda ends: range(*ends)).window(windows).aggregate(n=distinct()).to("out")
+    test = app.simulate()
+    for time, ends in ((0, (0, 300)), (16, (200, 600)), (32, (590, 610)), (8, (0, 1)), (24, (0, 1))):
+        test.send("in", ends, "k", timestamp=START + time, run=live)
+    test.advance("1m")
+    assert {result["n"] for result in values(test)} == {610}
+    assert committed(test).counts.state_keys == 1  # the count of sets
+
+
+def test_text_among_numbers_fails_alone_in_hopping_windows():
+    app = App("app", on_error="bad")
+    app.stream("in").window(hopping("2s", "1s")).aggregate(peak=greatest("x")).to("out")
+    test = app.simulate()
+    for time, x in ((0, 1), (1000, "broken"), (1001, 2)):
+        test.send("in", {"x": x}, "k", timestamp=START + time)
+    test.finish()
+    assert ([result["peak"] for result in values(test)], values(test, "bad")) == ([1, 2, 2], [{"x": "broken"}])

@@ -1,0 +1,81 @@
+"""State that is forgotten."""
+
+from __future__ import annotations
+
+import pytest
+from streams.apps import committed, send_at, values
+
+from zbroker.streams import App, InvalidApp, State, Timer, count, distinct, greatest
+
+KINDS = ["aggregate", "function", "timer"]
+
+
+def counting(kind, ttl):
+    def number(_value, seen: State[int]):
+        seen.value = (seen.value or 0) + 1
+        return {"n": seen.value}
+
+    def timed(value, seen: State[int], _timer: Timer):
+        return number(value, seen)
+
+    app = App("app")
+    stream = app.stream("in", str).key(str)
+    if kind == "aggregate":
+        stream.aggregate(n=count(), ttl=ttl).to("out")
+    else:
+        function, on_timer = (number, None) if kind == "function" else (timed, lambda: None)
+        function.__name__ = "out"
+        app.each(stream, to="out", on_timer=on_timer, ttl=ttl)(function)
+    return app
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("live", [True, False])
+def test_a_key_starts_anew_after_a_pause_live_and_in_a_replay(kind, live):
+    test = counting(kind, "1m").simulate()
+    send_at(test, 0, 59_999, 119_998, 179_998, 179_999, run=live)
+    assert [one["n"] for one in values(test)] == ([3, 2] if kind == "aggregate" and not live else [1, 2, 3, 1, 2])
+    test.crash()
+    test.advance("50s")
+    assert len(test.state("out")) == 1
+    test.advance("20s")
+    assert len(test.state("out")) == 0
+    assert committed(test).counts.state_keys <= 2  # the setting, and a serial number
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_ttl_is_added_and_removed_without_a_reset(kind):
+    test = counting(kind, "1m").simulate()
+    for ttl, time, keys in (("1m", 0, "ab"), (None, 50_000, "abc"), ("1m", 100_000, "a")):
+        test.pipelines = counting(kind, ttl).pipelines()
+        test.crash()
+        for key in keys:
+            send_at(test, time, key=key)
+    assert values(test)[-1] == {"n": 3}
+    assert set(test.state("out")) == set("abc")
+    test.advance("2m")
+    assert not test.state("out")
+
+
+def test_a_large_set_is_forgotten_with_its_key():
+    app = App("app")
+    app.stream("in").flat_map(range).aggregate(n=distinct(), ttl="1m").to("out")
+    test = app.simulate()
+    for time in (0, 60_000):
+        test.send("in", 300, "k", timestamp=test.now + time, run=False)
+    test.advance("2m")
+    assert values(test) == [{"n": 300}] * 2
+    assert committed(test).counts.state_keys == 2  # the setting, and the count of sets
+
+
+def test_an_aggregate_may_be_named_ttl():
+    app = App("app")
+    app.stream("in").aggregate(ttl=greatest()).to("out")
+    test = app.simulate()
+    test.send("in", 64, "k")
+    assert values(test) == [{"ttl": 64}]
+
+
+def test_ttl_needs_state():
+    with pytest.raises(InvalidApp, match="nothing to forget"):
+        App("app").stream("in").process(str, ttl="1m")

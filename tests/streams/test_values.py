@@ -1,0 +1,108 @@
+"""Keys and values as programs really have them."""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import subprocess
+import sys
+from datetime import UTC, datetime, timedelta, timezone
+from decimal import Decimal
+from pathlib import Path
+
+import msgspec
+import pytest
+from streams.apps import values
+from support.tools import missing
+
+from zbroker.streams import App, AppFailed, codec, count
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("library", ["numpy", "pydantic", "polars", "pyarrow"])
+def test_the_values_of_a_library(library):
+    if importlib.util.find_spec(library) is None:
+        missing(f"{library} is not installed")
+    program = Path(__file__).with_name("library_values.py")
+    done = subprocess.run([sys.executable, "-P", program, library], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize(
+    "key", [lambda x: x, lambda x: ("a", x), lambda x: {"at": [x]}], ids=["alone", "tuple", "nested"]
+)
+@pytest.mark.parametrize("number", [1, 0, 10**17])
+def test_equal_numbers_are_one_key(key, number):
+    app = App("app")
+    app.stream("in").key(key).aggregate(n=count()).to("out")
+    test = app.simulate(partitions=3)
+    test.send("in", number)
+    test.send("in", float(number))
+    assert values(test)[-1] == test.state("out")[key(float(number))] == {"n": 2}
+
+
+def test_nan_is_no_key():
+    app = App("app")
+    app.stream("in").key("x").aggregate(n=count()).to("out")
+    with pytest.raises(AppFailed, match="has no key"):
+        app.simulate().send("in", '{"x": NaN}')
+
+
+class Reading(msgspec.Struct):
+    celsius: float
+
+
+def test_json_as_python_writes_it_is_read_and_still_checked():
+    app = App("app", on_error="bad")
+    app.stream("in", Reading).map(lambda one: repr(one.celsius)).to("out")
+    test = app.simulate()
+    for text in (json.dumps({"celsius": float("nan")}), '{"celsius": -Infinity}', '{"other": NaN}', '{"celsius": NaN'):
+        test.send("in", text)
+    assert (values(test), len(values(test, "bad"))) == (["nan", "-inf"], 2)
+
+
+def test_a_missing_field_is_named_with_its_value():
+    app = App("app")
+    app.stream("in").key("sensor").to("out")
+    with pytest.raises(AppFailed, match=r"no field 'sensor': \{'Sensor': 1\}"):
+        app.simulate().send("in", {"Sensor": 1})
+
+
+CELL = """
+import dataclasses
+from zbroker.streams import App, State
+
+@dataclasses.dataclass
+class Kept:
+    {fields}
+
+app = App("app")
+
+@app.each(app.stream("in"), to="out")
+def show(_value, kept: State[Kept]):
+    kept.value = kept.value or Kept()
+    return [isinstance(kept.value, Kept), dataclasses.asdict(kept.value)]
+"""
+
+
+def test_state_comes_back_as_the_class_of_a_cell_that_ran_again():
+    notebook = {"__name__": "__main__"}
+    exec(CELL.format(fields="a: int = 1"), notebook)
+    test = notebook["app"].simulate()
+    test.send("in", 0, "k")
+    exec(CELL.format(fields="a: int = 2; b: int = 3"), notebook)
+    test.pipelines = notebook["app"].pipelines()
+    test.crash()
+    test.send("in", 0, "k")
+    assert values(test) == [[True, {"a": 1}], [True, {"a": 1, "b": 3}]]
+
+
+def test_values_have_one_identity_if_a_set_takes_them_for_one():
+    noon = datetime(2026, 1, 1, 12, tzinfo=UTC)
+    items = [
+        *(1, 1.0, True, Decimal("1.0"), "1", b"1", 0.5, Decimal("0.50"), 0.1, Decimal("0.1"), Decimal("0.10")),
+        *((1, "a"), (1.0, "a"), frozenset((1, 2)), frozenset((2.0, 1)), "x" * 40, "x" * 41, 1 << 70, float(1 << 70)),
+        *(noon, noon.astimezone(timezone(timedelta(hours=1))), float("inf"), -0.0, 0),
+    ]
+    for one in items:
+        assert [codec.identity(one) == codec.identity(other) for other in items] == [one == other for other in items]

@@ -1,0 +1,92 @@
+"""The members of large sets of `distinct`, each under a key of its own. So a commit has only the new ones.
+
+An accumulator is a plain set at first, and then [the set's number, its stored members, the identities of the others].
+
+====================== ==========================================
+key in the store       value
+====================== ==========================================
+`u` number, identity   True: a member
+`g` number             True: the set's members are to be deleted
+`c`                    how many sets have got a number
+====================== ==========================================
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+from typing import Any
+
+from zbroker.streams.codec import identity
+from zbroker.streams.state_store import StateStore
+
+MOVED_MAX = 10_000
+"""Members that a commit stores besides those of its own records. A large set of an earlier version takes several."""
+
+
+class DistinctSets:
+    """The large sets of one operator.
+
+    Attributes:
+        has_garbage: whether members of dropped sets are left.
+    """
+
+    def __init__(self, store: StateStore, prefix: bytes) -> None:
+        self._store, self._prefix = store, prefix
+        self.has_garbage = bool(store.local.scan(prefix + b"g", prefix + b"h", 1))
+
+    def _range(self, number: int) -> tuple[bytes, bytes]:
+        return self._prefix + b"u" + number.to_bytes(8), self._prefix + b"u" + (number + 1).to_bytes(8)
+
+    def settle(self, sets: Iterable[Any], added: int) -> None:
+        """Stores new members. Afterwards no member of these sets counts twice."""
+        store, room = self._store, MOVED_MAX + added
+        large = [kept for kept in sets if type(kept) is list]
+        for kept in large:
+            if kept[0] is None:
+                kept[0] = store.get(self._prefix + b"c") or 0
+                store.put(self._prefix + b"c", kept[0] + 1)
+        starts = [self._range(kept[0])[0] for kept in large]
+        store.load(start + member for start, kept in zip(starts, large, strict=True) for member in kept[2])
+        for start, kept in zip(starts, large, strict=True):
+            new = {member for member in kept[2] if store.values[start + member] is None}
+            moved = list(islice(new, room))
+            store.values.update(dict.fromkeys([start + member for member in moved], True))
+            kept[1:] = kept[1] + len(moved), new.difference(moved)
+            room -= len(moved)
+
+    def merge(self, one: Any, other: Any) -> Any:
+        """The union of two sets, which takes their place."""
+        if type(one) is set is type(other):
+            return one | other
+        one, other = (kept if type(kept) is list else [None, 0, set(map(identity, kept))] for kept in (one, other))
+        if one[1] < other[1]:
+            one, other = other, one
+        one[2] |= other[2]
+        if other[1]:
+            start, end = self._range(other[0])
+            one[2].update(stored[len(start) :] for stored in self._store.local.scan(start, end))
+            self.drop(other)
+        return one
+
+    def drop(self, kept: Any) -> None:
+        """Has a set's members deleted by later transactions."""
+        if type(kept) is list and kept[1]:
+            self._store.insert(self._prefix + b"g" + kept[0].to_bytes(8), True)
+            self.has_garbage = True
+
+    def clean_up(self, limit: int) -> int:
+        """Deletes up to so many members of the sets that earlier transactions have dropped, and returns how many."""
+        if not self.has_garbage:
+            return 0
+        store, done = self._store, 0
+        for stored in store.committed_keys(self._prefix + b"g", self._prefix + b"h", limit):
+            members = store.committed_keys(*self._range(int.from_bytes(stored[-8:])), limit - done)
+            store.values.update(dict.fromkeys(members))
+            done += len(members)
+            if done == limit:
+                break
+            store.values[stored] = None
+            done += 1
+        self.has_garbage = bool(store.scan(self._prefix + b"g", self._prefix + b"h", 1))
+        return done

@@ -1,0 +1,265 @@
+"""Aggregation in tumbling, hopping and calendar windows.
+
+Hopping windows share *panes*: a record is added once, and a window merges its panes when it closes. A window also has
+accumulators of its own. They take all that cannot go into a pane: records that are late for an earlier window,
+aggregates that do not split, and the state of versions without panes.
+
+============================== ==================================================================================
+key in the store               value
+============================== ==================================================================================
+`t` closing time, start, key   a window whose result is still to come: its own accumulators, or [] if it has none
+`p` length of key, key, start  the accumulators of a pane
+`x` closing time, start, key   all accumulators of a closed window, for `allowed_lateness`
+`h`                            [`allowed_lateness`, the closing time up to which windows had gone before it]
+============================== ==================================================================================
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import groupby
+from typing import Any
+
+from zbroker.streams.aggregates import Aggregate
+from zbroker.streams.codec import Partial
+from zbroker.streams.events import NO_TIME, Events
+from zbroker.streams.operators.aggregation import NUMBERS, Accumulators, Column, Window, WindowAggregation
+from zbroker.streams.operators.base import Context, require_keys
+from zbroker.streams.state_store import LocalStore, Series, StateStore, TimeIndex, time_at, time_bytes
+from zbroker.streams.windows import CalendarWindows, FixedWindows, Pane
+
+
+class TimeWindowAggregation(WindowAggregation):
+    """A window takes records until `lateness` after it has closed, and then gives its result again."""
+
+    def __init__(
+        self,
+        aggregates: dict[str, Aggregate],
+        windows: FixedWindows | CalendarWindows,
+        lateness: int,
+        late: str | None,
+        caution: str,
+        changes: bool,
+    ) -> None:
+        super().__init__(aggregates, windows.grace, late, caution, changes)
+        self._windows = windows
+        self._lateness = lateness
+        self._every = windows.every if isinstance(windows, FixedWindows) and windows.every < windows.size else 0
+        # For `changes`, each record would have all its windows merged from their panes.
+        self._fills_panes = bool(self._every) and not changes and all(one.splits for one in aggregates.values())
+
+    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
+        super().open(context, prefix, emit)
+        self._open_panes()
+        former, self._gone_until = self.store.get(prefix + b"h") or (0, NO_TIME)
+        if former != self._lateness:  # a window that has gone must not come back with only its late records
+            self._gone_until = max(self._gone_until, self.watermark - former)
+            self.store.put(prefix + b"h", [self._lateness, self._gone_until])
+
+    def _open_panes(self) -> None:
+        self._panes = Series(self.store, self.prefix + b"p")
+        self._has_panes = self._fills_panes or bool(self.store.local.scan(self.prefix + b"p", self.prefix + b"q", 1))
+
+    def is_behind(self, until: int) -> bool:
+        is_due = min(self.index.earliest - until, self.expiry.earliest + self._lateness - self.watermark) <= 0
+        return is_due or self._sets.has_garbage
+
+    # Records ---
+
+    def process(self, events: Events, _side: int) -> None:
+        require_keys(events)
+        kinds = set(map(type, events.values))
+        if Partial not in kinds or len(kinds) == 1:
+            self._process(events, are_partial=Partial in kinds)
+            return
+        for are_partial, indexes in groupby(range(len(events)), lambda index: type(events.values[index]) is Partial):
+            self._process(events.take(list(indexes)), are_partial=are_partial)
+
+    def _process(self, events: Events, *, are_partial: bool) -> None:
+        keys, indexes, late, panes = self._route(events)
+        if late:
+            repeated = [index for index in late for _ in range(events.values[index].records if are_partial else 1)]
+            self.context.report_late(events.take(repeated), self._late)
+        if late or len(keys) > len(events):
+            events = events.take(indexes)
+        if not keys:
+            return
+        columns = (self._aggregates.partial_columns if are_partial else self._aggregates.columns)(events)
+        self.store.load(keys)
+        self._begin_panes({keys[at]: (at, pane) for at, pane in reversed(panes)}, events, columns)
+        self._add(keys, columns, events.origins)
+
+    def _route(self, events: Events) -> tuple[list[bytes], list[int], list[int], list[tuple[int, Pane]]]:
+        """The store's keys to add to, the event for each, the late events, and which of the keys are of panes."""
+        keys: list[bytes] = []
+        indexes: list[int] = []
+        late, panes = [], []
+        pane, window, on_time_until = Pane(0, 0, range(0), 0), b"", NO_TIME
+        start = end = 0
+        rows = zip(events.keys, events.times, self._watermarks(events), strict=True)
+        for index, (key, time, watermark) in enumerate(rows):
+            if not start <= time < end:
+                start, end, starts, size = pane = self._windows.pane(time)
+                on_time_until = starts[0] + size + self.grace
+                window = b"" if self._every else self.index.key(on_time_until, time_bytes(start))
+            if watermark < on_time_until and window:
+                keys.append(window + key)
+                indexes.append(index)
+            elif watermark < on_time_until and self._fills_panes:
+                panes.append((len(keys), pane))
+                keys.append(self._panes.key(key, start))
+                indexes.append(index)
+            else:
+                found = self._windows_for(key, pane, watermark)
+                keys += found
+                indexes += [index] * len(found)
+                if len(found) < len(pane.starts):
+                    late.append(index)
+        if self._changes:
+            at = len(self.prefix) + 1
+            self._changed.update(dict.fromkeys([self.prefix + b"t" + key[at:] for key in keys]))
+        return keys, indexes, late, panes
+
+    def _windows_for(self, key: bytes, pane: Pane, watermark: int) -> list[bytes]:
+        """The store's keys of the accumulators of those windows of a pane that still take a record."""
+        found, gone_until = [], max(self._gone_until, watermark - self._lateness)
+        for start in pane.starts:
+            closes, rest = start + pane.size + self.grace, time_bytes(start) + key
+            if closes <= gone_until:
+                continue
+            stored = self.index.key(closes, rest)
+            if closes <= watermark and self.store.get(closed := self._closed_key(closes, rest)):
+                self.store.put(stored, [])  # its result is due again
+                stored = closed
+            found.append(stored)
+        return found
+
+    def _closed_key(self, closes: int, rest: bytes) -> bytes:
+        return self.prefix + b"x" + time_bytes(closes) + rest
+
+    def _begin_panes(self, panes: dict[bytes, tuple[int, Pane]], events: Events, columns: list[Column]) -> None:
+        """Makes the panes that are new, and schedules their windows. `panes` has the first event of each."""
+        store = self.store
+        new = sorted((pane.start, at, pane) for stored, (at, pane) in panes.items() if store.values[stored] is None)
+        before = {start: self._windows.pane(start - 1) for start in {start for start, _, _ in new}}
+        store.load(self._panes.key(events.keys[at], before[start].start) for start, at, _ in new)
+        scheduled = []
+        for start, at, pane in new:
+            key, starts = events.keys[at], pane.starts
+            self._check_comparable(key, pane, at, events, columns)
+            if store.values[self._panes.key(key, before[start].start)] is not None:
+                starts = range(before[start].starts[-1] + self._every, starts.stop, self._every)
+            scheduled += [self.index.key(one + pane.size + self.grace, time_bytes(one) + key) for one in starts]
+            self._panes.put(key, start, self._aggregates.initial())
+        store.load(scheduled)
+        store.values.update({stored: [] for stored in scheduled if store.values[stored] is None})
+
+    def _check_comparable(self, key: bytes, pane: Pane, at: int, events: Events, columns: list[Column]) -> None:
+        """Fails text among numbers now, while it is one record. Later it would fail all windows of its pane."""
+        if all(one.timed or column.kinds <= NUMBERS for one, column in zip(self._aggregates.all, columns, strict=True)):
+            return
+        for _, kept in self._panes.between(key, pane.starts[0], pane.starts[-1] + pane.size, 1):
+            items = [column._replace(items=column.items[at : at + 1]) for column in columns]
+            self._aggregates.add(
+                [self._aggregates.merge(self._aggregates.initial(), kept)], items, [events.origins[at]]
+            )
+
+    # Results ---
+
+    def _windows_at(self, scheduled: list[bytes]) -> list[Window]:
+        at, values, grace = len(self.prefix) + 1, self.store.values, self.grace
+        bounds = {
+            times: (time_at(times, 8), time_at(times, 0) - grace) for times in {one[at : at + 16] for one in scheduled}
+        }
+        windows: list[Window] = [(one[at + 16 :], *bounds[one[at : at + 16]], values[one]) for one in scheduled]
+        closed = {
+            number: self.prefix + b"x" + scheduled[number][at:]
+            for number, (_, _, end, kept) in enumerate(windows)
+            if not kept and self.expiry.earliest <= end + grace
+        }
+        self.store.load(closed.values())
+        closed = {number: stored for number, stored in closed.items() if values[stored]}
+        for number, stored in closed.items():
+            windows[number] = (*windows[number][:3], values[stored])
+        if self._has_panes:
+            by_key: dict[bytes, list[int]] = {}
+            for number in sorted(set(range(len(windows))).difference(closed), key=scheduled.__getitem__):
+                by_key.setdefault(windows[number][0], []).append(number)
+            for numbers in by_key.values():
+                for number, kept in zip(numbers, self._with_panes([windows[one] for one in numbers]), strict=True):
+                    windows[number] = (*windows[number][:3], kept)
+        return windows
+
+    def _with_panes(self, windows: list[Window]) -> list[Accumulators | Exception]:
+        """All accumulators of one key's windows, which are in order."""
+        panes = self._panes.between(windows[0][0], windows[0][1], windows[-1][2])
+        try:
+            return list(self._slide(panes, windows))
+        except Exception as error:
+            return [error] if len(windows) == 1 else [self._with_panes([window])[0] for window in windows]
+
+    def _slide(self, panes: list[tuple[int, Accumulators]], windows: list[Window]) -> Iterator[Accumulators]:
+        """Merges each pane a few times, however many windows have it: a queue of two stacks."""
+        merge, empty = self._aggregates.merge, self._aggregates.initial()
+        leaving: list[tuple[int, Accumulators]] = []  # each is merged with all later ones; the oldest is last
+        entered, first, following = empty, 0, 0
+        for _, start, end, own in windows:
+            while following < len(panes) and panes[following][0] < end:
+                entered = merge(entered, panes[following][1])
+                following += 1
+            while leaving and leaving[-1][0] < start:
+                leaving.pop()
+            if first < following and panes[first][0] < start:
+                for time, kept in reversed(panes[first:following]):
+                    if time >= start:
+                        leaving.append((time, merge(kept, leaving[-1][1] if leaving else empty)))
+                entered, first = empty, following
+            assert not isinstance(own, Exception)
+            yield merge(merge(leaving[-1][1], entered) if leaving else entered, own or empty)
+
+    def _close(self, windows: list[Window]) -> None:
+        if not windows:
+            return
+        # A window that the end of the input has closed stays closed in the next run.
+        self.watermark = max(self.watermark, windows[-1][2] + self.grace)
+        if self._has_panes:
+            for key, start in {key: start for key, start, _, _ in windows}.items():
+                for time, _ in self._panes.between(key, NO_TIME, start + self._every):
+                    self._panes.put(key, time, None)
+        if self._lateness:
+            closed = {
+                self.expiry.key(end + self.grace, time_bytes(start) + key): kept for key, start, end, kept in windows
+            }
+            self.store.load(closed)
+            self.store.values.update({key: kept for key, kept in closed.items() if not isinstance(kept, Exception)})
+        elif self._set_slots:
+            for *_, kept in windows:
+                assert not isinstance(kept, Exception)  # sets have no panes
+                self._forget(kept)
+
+    def _clean_up(self, limit: int) -> int:
+        due = self.expiry.take_due(self.watermark - self._lateness, limit)
+        for stored in due:
+            self._forget(self.store.values[stored])
+            self.store.values[stored] = None
+        return len(due)
+
+    def entries(self, local: LocalStore, prefix: bytes, key: bytes | None) -> Iterator[tuple[bytes, Any]]:
+        self.store, self.prefix = StateStore(local, 0), prefix
+        self.expiry = TimeIndex(self.store, prefix + b"x")
+        self._open_panes()
+        low, high = prefix + b"t", prefix + b"u"
+        if key is None:
+            scheduled = self.store.committed_keys(low, high, -1)
+        else:  # one look for each window, whatever the number of its keys
+            scheduled = []
+            while first := local.scan(low, high, 1):
+                window = next(iter(first))[: len(prefix) + 17]
+                scheduled += [window + key] * (self.store.get(window + key) is not None)
+                low = window[:-8] + time_bytes(time_at(window, len(window) - 8) + 1)
+        found: dict[bytes, list[Any]] = {}
+        for owner, start, end, kept in self._windows_at(scheduled):
+            if isinstance(kept, Exception):
+                raise kept
+            found.setdefault(owner, []).append(self._aggregates.result(kept) | {"start": start, "end": end})
+        yield from found.items()
