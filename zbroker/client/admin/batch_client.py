@@ -14,11 +14,11 @@ from typing import NamedTuple
 from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.operations import Operation, ask, encode_settings, expect_reply, metadata, new_request_id
 from zbroker.client.admin.requests import AdminRequest, AdminRequests, GroupCoordinator
-from zbroker.client.admin.right_probes import PROBE_PASSED, manage_probe, read_probes, refused_topics
+from zbroker.client.admin.right_probes import PROBE_PASSED, manage_probe, read_probes, refused_topics, write_probe
 from zbroker.client.admin.suspension import retry_if_suspended
 from zbroker.client.network.network_client import Body, ReplyOrError
 from zbroker.client.records import TopicPartition
-from zbroker.errors import error_from_code
+from zbroker.errors import Forbidden, ZBrokerError, error_from_code
 from zbroker.protocol import messages
 from zbroker.protocol.chunks import ChunkReader, joined
 from zbroker.security.rights import forbidden
@@ -101,6 +101,15 @@ class BatchClient(Admin):
         """Raises `Forbidden` if the user may not create, change or delete a topic. Changes nothing."""
         with contextlib.suppress(*PROBE_PASSED):
             self._run(ask(manage_probe(name), messages.CreateTopicReply))
+
+    def check_write_right(self, name: str) -> None:
+        """Raises `Forbidden` if the user may not write a topic, whether or not it exists. Writes nothing."""
+        self._run(metadata([]))  # the probe has one attempt, so a node has to be known
+        try:
+            self._run(ask(write_probe(name), messages.ProduceReply, attempts=1, body=b"none"))
+        except ZBrokerError as error:
+            if isinstance(error, Forbidden):
+                raise
 
     def begin_restore(self, name: str, settings: dict[str, str | int], restored_from: str) -> messages.Topic:
         """Creates a topic that only takes the records of a backup, or returns the one that was created before.

@@ -8,6 +8,7 @@ from itertools import islice
 from zbroker.client.admin.operations import new_request_id
 from zbroker.errors import Forbidden, InvalidSetting, TopicExists
 from zbroker.protocol import messages
+from zbroker.topics import PARTITIONS_MAX
 
 NAMES_PER_PROBE = 150
 PROBE_PASSED = (InvalidSetting, TopicExists)
@@ -17,6 +18,11 @@ PROBE_PASSED = (InvalidSetting, TopicExists)
 def manage_probe(name: str) -> messages.CreateTopic:
     """A request for dry runs. It can never succeed, and a node checks the right `manage` before it finds that out."""
     return messages.CreateTopic(name=name, request_id=new_request_id(), settings={"partitions": 0})
+
+
+def write_probe(name: str) -> messages.Produce:
+    """A request for a partition that no topic has. A node checks the right `write` before it finds that out."""
+    return messages.Produce(topic=name, partition=PARTITIONS_MAX)
 
 
 def read_probes(group: str, topics: Iterable[str]) -> Iterator[messages.FetchOffsets]:

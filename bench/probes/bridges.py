@@ -1,0 +1,166 @@
+"""The CPU time that a bridge's process takes for each message, with all its threads, beside its target.
+
+    python -m bench bridges [--case TEXT] [--scale FACTOR] [--runs N]
+
+The clock runs from the end of a warm-up to the last message. The node and the program at the other end are not counted.
+The status is 1 if a median misses its target. It needs Linux.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import ctypes
+import itertools
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import zmq
+
+from zbroker import Admin, Producer
+from zbroker.testing.nodes import free_ports, running_node, wait_for
+
+PATIENCE_S = 120
+ONE, THREE, LARGE = [bytes(100)], [b"sensor-7", bytes(100), b"12345678"], [bytes(1_000_000)]
+
+
+class Case(NamedTuple):
+    kind: str
+    shape: str
+    frames: list[bytes]
+    messages: int
+    target_us: float
+
+    @property
+    def name(self) -> str:
+        way = f"{self.kind}: to a topic" if self.kind in ("pull", "sub", "rep") else f"a topic to {self.kind}:"
+        return f"{way}, {self.shape}"
+
+
+CASES = [
+    *(Case(kind, "100 B", ONE, 100_000, 12) for kind in ("pull", "sub")),
+    *(Case(kind, "three frames", THREE, 60_000, 18) for kind in ("pull", "sub")),
+    *(Case(kind, "100 B", ONE, 100_000, 6) for kind in ("push", "pub")),
+    *(Case(kind, "three frames", THREE, 60_000, 10) for kind in ("push", "pub")),
+    Case("pull", "1 MB", LARGE, 200, 3500),
+    Case("push", "1 MB", LARGE, 200, 2500),
+    Case("rep", "one sender that waits", ONE, 500, 1000),
+    Case("topic", "100 B", ONE, 60_000, 20),
+]
+LATE_MS_MAX = 10
+"""The target for 99 % of the messages of a replay with `--speed 1`."""
+PEERS = {"pull": zmq.PUSH, "sub": zmq.XPUB, "rep": zmq.REQ, "push": zmq.PULL, "pub": zmq.SUB, "topic": zmq.PULL}
+
+_numbers = itertools.count()
+
+
+def cpu_seconds(pid: int) -> float:
+    """Exact, unlike the ticks in /proc."""
+    clock = ctypes.c_int()
+    if ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)):
+        raise RuntimeError("the bridge has ended")
+    return time.clock_gettime(clock.value)
+
+
+@contextlib.contextmanager
+def bridged(servers: str, admin: Admin, kind: str, *options: str) -> Iterator[tuple[str, zmq.Socket[bytes], int]]:
+    """A new topic, the program's socket, and the process id of a bridge between them."""
+    topic, address = admin.create_topic(f"bridged{next(_numbers)}").name, f"tcp://127.0.0.1:{free_ports(1)}"
+    ends = [f"topic:{topic}", f"{kind}:{address}"]
+    if kind == "topic":
+        ends = [ends[0], "topic:{topic}.copy", "--group", topic]
+    elif kind in ("pull", "sub", "rep"):
+        ends.reverse()
+    command = [sys.executable, "-m", "zbroker", "bridge", *ends, "--servers", servers, *options]
+    with zmq.Context() as context, context.socket(PEERS[kind]) as socket:
+        socket.linger, socket.rcvtimeo, socket.sndtimeo = 0, PATIENCE_S * 1000, PATIENCE_S * 1000
+        if kind == "sub":
+            socket.set(zmq.XPUB_NODROP, 1)
+        if kind == "pub":
+            socket.subscribe(b"")
+        socket.bind(address)
+        with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+            try:
+                assert process.stderr is not None
+                if "bridge ready" not in (line := process.stderr.readline()):
+                    raise RuntimeError(line)
+                if kind == "sub":
+                    socket.recv()
+                yield topic, socket, process.pid
+            finally:
+                process.kill()
+    for name in (topic, *[f"{topic}.copy"] * (kind == "topic")):
+        admin.delete_topic(name)
+
+
+def measure(servers: str, admin: Admin, case: Case, messages: int) -> float:
+    """Microseconds of CPU time for each message."""
+    frames = case.frames
+    with bridged(servers, admin, case.kind) as (topic, socket, pid), Producer(servers) as producer:
+        stored_in, total = f"{topic}.copy" if case.kind == "topic" else topic, 0
+
+        def move(count: int) -> None:
+            nonlocal total
+            total += count
+            if case.kind in ("pull", "sub", "rep"):
+                for _ in range(count):
+                    socket.send_multipart(frames)
+                    if case.kind == "rep" and socket.recv() != b"OK":
+                        raise RuntimeError("a message was refused")
+            else:
+                keys, headers = [frames[0]] * count if frames[1:] else None, [("zmq.frame", one) for one in frames[2:]]
+                producer.send_many(topic, [frames[bool(keys)]] * count, keys, headers=headers)
+            if case.kind not in ("push", "pub"):
+                wait_for(lambda: admin.offsets(stored_in)[0] == total, PATIENCE_S)
+            elif not all(socket.recv_multipart() == frames for _ in range(count)):
+                raise RuntimeError("a message has changed")
+
+        move(max(1, messages // 20))
+        before = cpu_seconds(pid)
+        move(messages)
+        return (cpu_seconds(pid) - before) / messages * 1e6
+
+
+def lateness(servers: str, admin: Admin, messages: int) -> float:
+    """The ms within which 99 % of the messages of a replay arrive, around their time. They are 2 ms apart."""
+    with bridged(servers, admin, "push", "--speed", "1") as (topic, socket, _), Producer(servers) as producer:
+        for number in range(messages):
+            producer.send(topic, ONE[0], timestamp=1_700_000_000_000 + 2 * number)
+        arrivals = [socket.recv() and time.monotonic() * 1000 for _ in range(messages)]
+    errors = sorted(abs(float(at) - float(arrivals[0]) - 2 * number) for number, at in enumerate(arrivals))
+    return errors[int(0.99 * (messages - 1))]
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(
+        prog="python -m bench bridges", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--case", default="", help="only cases whose name has this in it")
+    parser.add_argument("--scale", type=float, default=1.0, help="a factor for the number of messages")
+    parser.add_argument("--runs", type=int, default=3, help="3")
+    args = parser.parse_args(argv)
+    holds = []
+
+    def report(name: str, unit: str, target: float, run: Callable[..., float], *arguments: object) -> None:
+        if args.case in name:
+            found = statistics.median(run(node.servers, admin, *arguments) for _ in range(args.runs))
+            holds.append(found <= target)
+            print(f"{name:42} {found:8.1f} {unit}   target {target:g}{'' if holds[-1] else '   MISSED'}", flush=True)
+
+    with tempfile.TemporaryDirectory() as folder, running_node(Path(folder)) as node, Admin(node.servers) as admin:
+        for case in CASES:
+            report(case.name, "µs", case.target_us, measure, case, max(1, int(case.messages * args.scale)))
+        report("--speed 1, error of 99 % of the messages", "ms", LATE_MS_MAX, lateness, max(2, int(1000 * args.scale)))
+    if not holds:
+        parser.error(f"no case has {args.case!r} in its name")
+    return 0 if all(holds) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

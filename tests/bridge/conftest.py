@@ -1,0 +1,95 @@
+"""Nodes, bridges and plain sockets for the tests of bridges."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+import zmq
+from support.bridges import PATIENCE, BridgeProcess, Postgres
+
+from zbroker import Admin
+from zbroker.cli.root import cli
+from zbroker.testing.nodes import running_node
+
+_names = itertools.count()
+
+
+@pytest.fixture(scope="session")
+def shared_node(tmp_path_factory):
+    with running_node(tmp_path_factory.mktemp("node"), topics={"fsync": "never"}) as node:
+        yield node
+
+
+@pytest.fixture
+def servers(shared_node):
+    return shared_node.servers
+
+
+@pytest.fixture
+def admin(servers):
+    with Admin(servers, PATIENCE) as admin:
+        yield admin
+
+
+@pytest.fixture
+def name():
+    """A name for a topic, a group or a table that no other test has."""
+    return f"t{next(_names)}x"
+
+
+@pytest.fixture
+def topic(admin, name):
+    return admin.create_topic(name).name
+
+
+@pytest.fixture
+def bridge(servers, tmp_path):
+    """Starts a bridge, which is killed at the end."""
+    started = []
+
+    def start(*arguments, **options):
+        log = tmp_path / f"bridge{len(started)}.log"
+        started.append(BridgeProcess(log, ["--servers", servers, *arguments], **options))
+        return started[-1]
+
+    yield start
+    for one in started:
+        one.kill()
+        print(f"{one.log.name}:\n{one.said}")
+
+
+@pytest.fixture
+def run(servers, capsys):
+    """Runs a bridge in this process, to its end. Returns its status and what it said."""
+
+    def run(*arguments):
+        with pytest.raises(SystemExit) as end:
+            cli.main(["bridge", "--servers", servers, *map(str, arguments)], prog_name="zbroker")
+        return end.value.code, capsys.readouterr().err
+
+    return run
+
+
+@pytest.fixture
+def program():
+    """Opens the socket of a program that knows nothing of zbroker."""
+    context, opened = zmq.Context(), []
+
+    def open_socket(kind, *, bind=None, connect=None, **options):
+        socket = context.socket(kind)
+        opened.append(socket)
+        socket.rcvtimeo = socket.sndtimeo = int(PATIENCE * 1000)
+        for option, value in options.items():
+            setattr(socket, option, value)
+        socket.bind(bind) if bind else socket.connect(connect)
+        return socket
+
+    yield open_socket
+    context.destroy(0)
+
+
+@pytest.fixture(scope="session")
+def postgres():
+    with Postgres() as server:
+        yield server

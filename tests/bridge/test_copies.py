@@ -1,0 +1,107 @@
+"""Bridges from topics to topics, and the rights that bridges need."""
+
+from __future__ import annotations
+
+import zmq
+from support.bridges import PATIENCE, count, fill, numbers, stored, tcp, values
+
+from zbroker import Admin
+from zbroker.security.keys import cluster_key
+from zbroker.testing.nodes import running_node, wait_for
+
+
+def test_a_pattern_copies_each_topic_into_one_like_it(servers, admin, name, bridge):
+    source = admin.create_topic(f"{name}.a", 2, cleanup="compact", max_batch="1MiB")
+    headers = [("unit", b"K"), ("zbroker.source", b"older/0/0"), ("none", None)]
+    fill(servers, source.name, [b"1", None], [b"k", b"k"], partition=1, timestamp=1_700_000_000_000, headers=headers)
+    copier = bridge(f"topic:{name}.*", "topic:site.{topic}", "--group", name).ready()
+    admin.create_topic(f"{name}.later")
+    fill(servers, f"{name}.later", [b"2"])
+    wait_for(lambda: len(stored(servers, f"site.{name}.*")) == 3, PATIENCE)
+    assert copier.stop() == 0
+    sink = admin.describe_topic(f"site.{name}.a")
+    assert (len(sink.partitions), sink.settings["cleanup"], sink.settings["max_batch"]) == (2, "compact", "1MiB")
+    last = stored(servers, sink.name)[-1]
+    assert (last.partition, last.timestamp, last.key, last.value) == (1, 1_700_000_000_000, b"k", None)
+    assert last.headers == (("unit", b"K"), ("none", None), ("zbroker.source", f"{source.id}/1/1".encode()))
+    assert admin.describe_group(name).lag == 0
+
+
+def test_the_sink_decides_where_to_go_on_and_deleted_records_are_counted(servers, admin, topic, run):
+    command = (f"topic:{topic}", "topic:{topic}.copy", "--until-end", "--group")
+    fill(servers, topic, numbers(0, 5))
+    assert run(*command, f"{topic}-1")[0] == 0
+    fill(servers, topic, numbers(5, 20))
+    admin.delete_records(topic, 0, 12)
+    status, said = run(*command, f"{topic}-2")
+    assert status == 1
+    assert f"7 records of {topic}/0 were deleted before the bridge read them (offsets 5 to 11)" in said
+    assert said.endswith("8 messages, 7 dropped\n")
+    assert values(servers, f"{topic}.copy") == numbers(0, 5) + numbers(12, 20)
+
+    admin.delete_topic(topic)
+    admin.create_topic(topic)
+    fill(servers, topic, [b"of the new topic"])
+    assert run(*command, f"{topic}-2")[0] == 0
+    assert values(servers, f"{topic}.copy")[13:] == [b"of the new topic"]
+
+
+def test_a_record_that_the_sink_refuses_stops_the_copy_without_a_gap(servers, admin, topic, run):
+    admin.create_topic(f"{topic}.copy", max_batch="64KiB")
+    contents = [b"before", bytes(100_000), b"after"]
+    fill(servers, topic, contents)
+    command = (f"topic:{topic}", "topic:{topic}.copy", "--until-end", "--group", topic)
+    status, said = run(*command)
+    assert status == 1
+    assert f"offset 1 of {topic}/0 was not copied" in said
+    assert "--set max_batch=SIZE" in said
+    admin.alter_topic(f"{topic}.copy", max_batch="1MiB")
+    assert run(*command)[0] == 0
+    assert values(servers, f"{topic}.copy") == contents
+
+
+def test_what_is_wrong_at_the_start_is_named_with_the_way_out(admin, topic, run, program, tmp_path):
+    admin.create_topic(f"{topic}.wide", 2)
+    program(zmq.PUB, bind=(taken := tcp()))
+    (tmp_path / "notes").write_text("kept")
+    for arguments, expected in [
+        ((f"pull:{tcp()}", "topic:nowhere"), "`zbroker topic create nowhere`"),
+        (("topic:nowhere", f"push:{tcp()}"), "'nowhere'"),
+        ((f"pull:{tcp()}", f"topic:{topic}", "--partition", 1), "has no partition 1"),
+        ((f"sub:{taken}", f"topic:{topic}", "--bind"), "leave out --bind"),
+        ((f"pull:ipc://{tmp_path}/notes", f"topic:{topic}", "--bind"), "choose another path"),
+        ((f"topic:{topic}", f"topic:{topic}", "--group", "g"), "would copy its own copies"),
+        (("topic:*.daq", "topic:hall1.{topic}", "--group", "g"), "would copy its own copies"),
+        ((f"topic:{topic}.wide", f"topic:{topic}", "--group", "g"), f"`zbroker topic alter {topic} --partitions 2`"),
+    ]:
+        status, said = run(*arguments)
+        assert (status, said.count("\n"), expected in said) == (1, 1, True), said
+    assert (tmp_path / "notes").read_text() == "kept"
+
+
+def test_missing_rights_are_found_at_the_start_and_end_a_running_bridge(servers, topic, run, bridge, tmp_path):
+    cluster_key(tmp_path / "cluster.key").write()
+    with (
+        running_node(tmp_path / "central", key=tmp_path / "cluster.key") as node,
+        Admin(node.servers, key=node.key) as central,
+    ):
+        central.create_topic("open")
+        central.add_user("hall1", key := tmp_path / "hall1.key", read=["open"])
+        there = ("--servers", node.servers, "--key", key)
+        assert "user allow hall1 --write open" in run(f"pull:{tcp()}", "topic:open", *there)[1]
+        assert "user allow hall1 --group g" in run("topic:open", f"push:{tcp()}", "--group", "g", *there)[1]
+        assert "user allow hall1 --read other" in run("topic:other", f"push:{tcp()}", *there)[1]
+
+        command = (f"topic:{topic}", "topic:hall1.daq", "--group", topic, "--to-key", key)
+        central.allow("hall1", write=["hall1.*"])
+        assert "`zbroker topic create hall1.daq --partitions 1" in run(*command)[1]
+        central.create_topic("hall1.daq")
+        assert "user allow hall1 --read hall1.daq" in run(*command)[1]
+        central.allow("hall1", read=["hall1.*"])
+        uplink = bridge(*command)
+        fill(servers, topic, [b"copied"])
+        wait_for(lambda: count(central, "hall1.daq") == 1, PATIENCE)
+        central.deny("hall1", write=["hall1.*"])
+        fill(servers, topic, [b"refused"])
+        assert uplink.wait() == 1
+        assert f"offset 1 of {topic}/0 was not copied: user hall1 may not write" in uplink.said

@@ -1,0 +1,74 @@
+"""MQTT as a source and as a sink, against Mosquitto."""
+
+from __future__ import annotations
+
+import gc
+import os
+import subprocess
+
+import pytest
+import trustme
+from support.bridges import PATIENCE, Mosquitto, count, fill, numbers, stored
+from support.tools import need
+
+from zbroker.testing.nodes import free_ports, wait_for
+
+
+def test_an_orderly_restart_repeats_nothing_not_even_retained_messages(servers, admin, name, bridge, tmp_path):
+    admin.create_topic(name, 4)
+    with Mosquitto(tmp_path) as broker:
+        broker.publish("plant/state", [b"retained"], retain=True)
+        first = bridge(f"{broker.url}/plant/#", f"topic:{name}").ready()
+        broker.publish("office/door", [b"elsewhere"])
+        broker.publish("plant/oven 1", numbers(0, 2000))
+        assert first.stop() == 0
+        broker.publish("plant/ö", [b""])
+        second = bridge(f"{broker.url}/plant/#", f"topic:{name}")
+        wait_for(lambda: b"" in [record.value for record in stored(servers, name)], PATIENCE)
+        assert second.stop() == 0
+        assert count(admin, name) == 2002
+    by_key = {}
+    for record in stored(servers, name):
+        by_key.setdefault(record.key.decode(), []).append(record.value)
+    assert by_key == {"plant/state": [b"retained"], "plant/oven 1": numbers(0, 2000), "plant/ö": [b""]}
+
+
+def test_records_that_make_no_message_are_counted(servers, topic, run, tmp_path):
+    keys = [b"a", None, b"x/#", b"\xff", b"line\n", b"large", b"b/c"]
+    fill(servers, topic, [b"1", b"", b"", b"", b"", bytes(2000), None], keys)
+    with Mosquitto(tmp_path, "allow_anonymous true", "max_packet_size 1000") as broker:
+        got = broker.subscribe("#")
+        status, said = run(f"topic:{topic}", f"{broker.url}/{{topic}}/{{key}}", "--from", "earliest", "--until-end")
+        assert status == 1
+        assert f"offset 1 of {topic}/0 has no key" in said
+        assert said.endswith("2 messages, 5 dropped\n")
+        wait_for(lambda: len(got) == 2, PATIENCE)
+    assert got == [(f"{topic}/a", b"1"), (f"{topic}/b/c", b"")]
+
+
+@pytest.mark.filterwarnings("ignore:unclosed <ssl.SSLSocket:ResourceWarning")
+def test_tls_passwords_and_the_brokers_rights(servers, topic, run, tmp_path, monkeypatch):
+    authority, port = trustme.CA(), free_ports(1)
+    authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "server.pem")
+    subprocess.run([need("mosquitto_passwd"), "-c", "-b", tmp_path / "users", "ada", "s3/cr@t"], check=True)
+    (tmp_path / "acl").write_text("user ada\ntopic readwrite allowed\n")
+    lines = [f"password_file {tmp_path}/users", f"acl_file {tmp_path}/acl", f"listener {port} 127.0.0.1"]
+    fill(servers, topic, [b"1"])
+
+    def send(url):
+        status, said = run(f"topic:{topic}", url, "--from", "earliest", "--until-end")
+        assert "s3" not in said
+        return status, said
+
+    with Mosquitto(tmp_path, *lines, f"certfile {tmp_path}/server.pem", f"keyfile {tmp_path}/server.pem"):
+        url = f"mqtts://ada:s3%2Fcr@t@127.0.0.1:{port}"
+        assert "is not trusted" in send(f"{url}/allowed")[1]
+        gc.collect()  # paho leaves the socket of a failed handshake open
+        monkeypatch.setenv("SSL_CERT_FILE", os.fspath(tmp_path / "ca.pem"))
+        assert send(f"{url}/allowed")[0] == 0
+        assert f"refuses offset 0 of {topic}/0: Not authorized" in send(f"{url}/forbidden")[1]
+        assert "refuses the connection: Not authorized" in send(f"mqtts://ada:s3@127.0.0.1:{port}/allowed")[1]
+        monkeypatch.setenv("ZBROKER_MQTT_USER", "ada")
+        monkeypatch.setenv("ZBROKER_MQTT_PASSWORD", "s3/cr@t")
+        assert send(f"mqtts://127.0.0.1:{port}/allowed")[0] == 0

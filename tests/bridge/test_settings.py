@@ -1,0 +1,151 @@
+"""What a bridge refuses before it asks anybody, and its pure parts."""
+
+from __future__ import annotations
+
+import importlib.util
+
+import pytest
+
+from zbroker import Record
+from zbroker.bridge.pacing import Pace
+from zbroker.bridge.rows import Columns, Misfit
+from zbroker.bridge.settings import parse_mqtt, without_password
+from zbroker.cli.root import cli
+
+SOCKET = "tcp://127.0.0.1:5556"
+
+
+@pytest.fixture
+def refusal(capsys, monkeypatch):
+    """The status and the one line with which the command ends before it runs a bridge."""
+    monkeypatch.setattr("zbroker.cli.bridge.run_all", lambda bridges: pytest.fail(f"it runs {bridges}"))
+
+    def refusal(*arguments):
+        with pytest.raises(SystemExit) as end:
+            cli.main(["bridge", *map(str, arguments)], prog_name="zbroker")
+        (line,) = capsys.readouterr().err.splitlines()
+        return end.value.code, line
+
+    return refusal
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("", "name a SOURCE and a SINK"),
+        (f"{SOCKET} topic:a", "expected topic:NAME, sub:ADDRESS"),
+        (f"pub:{SOCKET} topic:a", "for a program's PUB, write sub:"),
+        (f"topic:a rep:{SOCKET}", "for a program's REP, write req:"),
+        ("sub:127.0.0.1:5556 topic:a", "expected sub:tcp://HOST:PORT"),
+        ("sub:tcp://127.0.0.1:70000 topic:a", "expected sub:tcp://HOST:PORT"),
+        (f"sub:{SOCKET} pub:{SOCKET}", "one end of a bridge is topic:NAME"),
+        (f"sub:{SOCKET} topic:a*", "found topic name 'a*'"),
+        (f"sub:{SOCKET} topic:{{topic}}", "the source is none"),
+        ("pull:tcp://*:5556 topic:a --bind", "allow that with --open"),
+        ("pull:tcp://[::]:5556 topic:a --bind", "allow that with --open"),
+        ("pull:tcp://*:5556 topic:a", "add --bind --open"),
+        (f"pull:{SOCKET} topic:a --subscribe x", "--subscribe is for a source sub:"),
+        (f"pull:{SOCKET} topic:a --from 0", "--from is for a source topic:"),
+        (f"topic:a push:{SOCKET} --partition 0", "--partition is for a source that is no topic"),
+        (f"topic:a pub:{SOCKET} --last-values --group g", "--last-values and --group cannot be used together"),
+        (f"topic:a pub:{SOCKET} --speed 0", "expected a factor above 0"),
+        (f"topic:a pub:{SOCKET} --speed nan", "expected a factor above 0"),
+        ("topic:a topic:b", "needs --group"),
+        ("topic:a* topic:b --group g", "such as 'topic:hall1.{topic}'"),
+        ("topic:a sql:sqlite:///x.db --group g", "needs --table"),
+        ("sql:sqlite:///x.db topic:a", "a database can only be a sink"),
+        ("topic:a postgresql://ada:s3cret@127.0.0.1/x", "or sql:URL"),
+        ("mqtt://ada:s3cret@127.0.0.1 topic:a", "expected mqtt://[USER:PASSWORD@]HOST[:PORT]/TOPIC"),
+        ("mqtt://127.0.0.1/a/#/b topic:a", "# as its whole last level"),
+        ("topic:a mqtt://127.0.0.1/a/#", "without + and #"),
+        ("--config x.yaml --bind", "with --config, --bind belongs in the file"),
+    ],
+)
+def test_a_wrong_command_is_refused_with_its_cause(arguments, expected, refusal):
+    status, line = refusal(*arguments.split())
+    assert (status, expected in line, "s3cret" in line) == (2, True, False), line
+
+
+@pytest.mark.parametrize(
+    ("lines", "expected"),
+    [
+        ("    subscibe: temp", ":5:5: unknown key 'subscibe'"),
+        ("    hwm: many", ":5:10: found 'many', expected a whole number"),
+        ("    bind: perhaps", ":5:11: found 'perhaps', expected true or false"),
+        ("    from: earliest", ":5:11: --from is for a source topic:"),
+        ("    key: missing.key", ":5:10: the key file"),
+        ("  other: {source: 'topic:a'}", ":5:10: the key 'sink' is missing in the bridge 'other'"),
+    ],
+)
+def test_a_mistake_in_the_file_is_reported_with_its_line(lines, expected, refusal, tmp_path):
+    file = tmp_path / "bridges.yaml"
+    file.write_text(f"bridges:\n  daq:\n    source: sub:{SOCKET}\n    sink: topic:daq\n{lines}\n", encoding="utf-16")
+    status, line = refusal("--config", file)
+    assert (status, f"{file}{expected}" in line) == (1, True), line
+
+
+def test_a_missing_extra_is_named(refusal, monkeypatch):
+    monkeypatch.setattr(importlib.util, "find_spec", lambda _name: None)
+    assert "`pip install '.[mqtt]'`" in refusal("mqtt://127.0.0.1/a", "topic:a")[1]
+
+
+@pytest.mark.parametrize("password", ["s3cret", "s3@c:r/et", "123", "12/s3"])
+def test_no_password_is_shown(password):
+    assert without_password(f"sql:postgresql://ada:{password}@db:5432/x") == "sql:postgresql://ada:***@db:5432/x"
+    assert (
+        without_password(f"sql:postgresql://db/x?password={password}&a=b") == "sql:postgresql://db/x?password=***&a=b"
+    )
+
+
+def test_the_filter_of_an_mqtt_url_is_taken_as_written():
+    address = parse_mqtt("mqtts://[::1]//a@b/+/c?%20/#")
+    assert (address.host, address.port, address.user, address.topic) == ("::1", 8883, None, "/a@b/+/c?%20/#")
+
+
+def record(value=None, timestamp=0):
+    return Record("t", 0, 0, timestamp, None, value, ())
+
+
+def test_times_count_from_the_first_record_and_earlier_ones_leave_at_once():
+    pace, records = Pace(2), [record(timestamp=ms) for ms in (5000, 6000, 1000, 9000)]
+    assert pace.count_due(records, 100) == 1
+    pace.begin(records[0], 100)
+    pace.begin(records[1], 101.9)  # it was late
+    assert [pace.count_due(records[1:], now) for now in (100.49, 100.5, 101.99, 102)] == [0, 2, 2, 3]
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "cell"),
+    [
+        ("integer", "3.0", "3"),
+        ("float", "NaN", "nan"),
+        ("text", "true", "true"),
+        ("time", "60000", "1970-01-01 00:01:00+00:00"),
+        ("time", '"2026-01-01T01:00:00+01:00"', "2026-01-01 00:00:00+00:00"),
+        ("time", '"2026-01-01T01:00:00"', None),
+        ("time", "1e30", None),
+        ("integer", "true", None),
+        ("integer", "Infinity", None),
+        ("boolean", "1", None),
+        ("float", str(2**53 + 1), None),
+        ("number", str(2**64), None),
+        ("text", r'"\ud800"', None),
+    ],
+)
+def test_a_value_is_kept_exactly_or_refused(kind, value, cell):
+    columns = Columns({"x": kind}, with_topic=False, name_max=63, ignores_case=False)
+    one = record(f'{{"new": 1, "x": {value}}}'.encode())
+    if cell is None:
+        with pytest.raises(Misfit):
+            columns.row(one)
+    else:
+        assert str(columns.row(one)["x"]) == cell
+    assert ("new" in columns.added) == (cell is not None)
+
+
+def test_two_fields_never_share_a_column():
+    columns = Columns({"Temp": "float"}, with_topic=False, name_max=63, ignores_case=True)
+    assert columns.row(record(b'{"temp": 1.5}'))["Temp"] == 1.5
+    for value in (b'{"t": 1, "T": 2}', b'{"%b": 1}' % (b"x" * 64)):
+        with pytest.raises(Misfit):
+            columns.row(record(value))

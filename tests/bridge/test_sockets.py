@@ -1,0 +1,204 @@
+"""Bridges between a real node and plain ZeroMQ sockets."""
+
+from __future__ import annotations
+
+import contextlib
+import socket as plain
+import time
+
+import pytest
+import zmq
+from support import zmtp
+from support.bridges import PATIENCE, count, fill, numbers, stored, tcp, values
+from support.tools import skip_without_ipv6
+
+from zbroker import Admin, Producer
+from zbroker.testing.nodes import NodeProcess, free_ports, wait_for
+
+MESSAGES = [[b"one"], [b""], [b"key", b"value"], [b"", b""], [b"k", b"\xff", b"", b"4th"], [b"", b"v", b"3rd"]]
+
+
+@pytest.mark.smoke
+def test_every_message_comes_out_as_it_went_in(servers, admin, topic, bridge, program):
+    inward, outward = tcp(), tcp()
+    source = bridge(f"pull:{inward}", f"topic:{topic}", "--bind")
+    sender = program(zmq.PUSH, connect=inward)
+    for message in MESSAGES:
+        sender.send_multipart(message)
+    wait_for(lambda: count(admin, topic) == len(MESSAGES), PATIENCE)
+    assert source.stop() == 0
+    assert source.said.splitlines() == [
+        f"zbroker: bridge ready: pull:{inward} -> topic:{topic}",
+        "zbroker: bridge ended: 6 messages, 0 dropped",
+    ]
+    records = stored(servers, topic)
+    assert (records[0].key, records[0].value, records[0].headers) == (None, b"one", ())
+    assert (records[4].key, records[4].headers) == (b"k", (("zmq.frame", b""), ("zmq.frame", b"4th")))
+
+    fill(servers, topic, [None], [b"gone"], headers={"other": b"header"})
+    sink = bridge(f"topic:{topic}", f"push:{outward}", "--from", "earliest", "--until-end")
+    reader = program(zmq.PULL, bind=outward)
+    assert [reader.recv_multipart() for _ in range(7)] == [*MESSAGES, [b"gone", b""]]
+    assert sink.wait() == 0
+
+
+def test_a_file_runs_several_bridges_with_paths_from_its_folder(servers, admin, name, bridge, program, tmp_path):
+    admin.create_topic(name, 4)
+    feed = program(zmq.XPUB, bind=(address := tcp()))
+    (tmp_path / "bridges.yaml").write_text(
+        f"servers: [{servers}]\nbridges:\n"
+        f"  in: {{source: 'sub:{address}', sink: 'topic:{name}', subscribe: [temp, flow], partition: key}}\n"
+        f"  out: {{source: 'topic:{name}', sink: 'push:ipc://out.sock', bind: true, from: earliest}}\n"
+    )
+    both = bridge("--config", tmp_path / "bridges.yaml").wait_to_say("bridge ready", times=2)
+    assert {feed.recv(), feed.recv()} == {b"\1temp", b"\1flow"}
+    for key in (b"noise", b"temp1", b"temp2", b"flow"):
+        feed.send_multipart([key, b"7"])
+    with contextlib.chdir(tmp_path):  # the whole path may be too long for a socket
+        reader = program(zmq.PULL, connect="ipc://out.sock")
+        assert {reader.recv_multipart()[0] for _ in range(3)} == {b"temp1", b"temp2", b"flow"}
+    assert len({record.partition for record in stored(servers, name)}) > 1
+    admin.delete_topic(name)
+    feed.send_multipart([b"flow", b"8"])
+    assert both.wait() == 1, "a bridge that fails ends the others"
+
+
+def test_rep_answers_in_order_and_goes_on_after_a_refusal(servers, admin, name, bridge, program):
+    admin.create_topic(name, cleanup="compact", max_batch="64KiB")
+    source = bridge(f"rep:{(address := tcp())}", f"topic:{name}", "--bind", "--hwm", "2").ready()
+    dealer = program(zmq.DEALER, connect=address)
+    for message in ([b"", b"a", bytes(70_000)], [b"no envelope"], [b"id7", b"", b"a", b"1"], [b"", b"no key"]):
+        dealer.send_multipart(message)
+    answers = [dealer.recv_multipart() for _ in range(3)]
+    assert answers == [[b"", b"ERROR too_large"], [b"id7", b"", b"OK"], [b"", b"ERROR invalid_record"]]
+    for number in numbers(0, 200):  # more answers at once than the queue holds
+        dealer.send_multipart([b"", b"b", number])
+    assert [dealer.recv_multipart() for _ in range(200)] == [[b"", b"OK"]] * 200
+    asker = program(zmq.REQ, connect=address, req_correlate=1)
+    asker.send_multipart([b"c", b"2"])
+    assert asker.recv() == b"OK"
+    assert source.stop() == 1
+    assert source.said.endswith("zbroker: bridge ended: 202 messages, 3 dropped\n")
+    assert values(servers, name) == [b"1", *numbers(0, 200), b"2"]
+
+
+def test_a_bridge_starts_before_its_node_and_holds_back_what_it_cannot_store(bridge, program, tmp_path):
+    node = NodeProcess(tmp_path / "node", topics={"fsync": "never"}).start()
+    try:
+        with Admin(node.servers) as admin:
+            admin.create_topic("pulled")
+            admin.create_topic("heard")
+            node.freeze()
+            options = ("--hwm", "2", "--servers", node.servers, "--timeout", "1")
+            pusher = program(zmq.PUSH, bind=(pushed := tcp()), sndhwm=2)
+            publisher = program(zmq.XPUB, bind=(published := tcp()), sndhwm=0)
+            pull = bridge(f"pull:{pushed}", "topic:pulled", *options).wait_to_say("the bridge keeps trying")
+            node.thaw()
+            sub = bridge(f"sub:{published}", "topic:heard", *options).ready()
+            pull.ready()
+            node.freeze()
+            publisher.recv()
+            frame, sent = bytes(1 << 20), 0
+            while pusher.poll(1000 if sent >= 60 else PATIENCE * 1000, zmq.POLLOUT):
+                pusher.send(frame)
+                publisher.send(frame)
+                sent += 1
+                assert sent < 120, "the bridge takes more than its buffer holds"
+            sub.wait_to_say("the publisher may be dropping messages")
+            assert sub.stop() == 1
+            assert "not stored in topic:heard within --timeout" in sub.said
+            node.thaw()
+            wait_for(lambda: count(admin, "pulled") == sent, PATIENCE)
+            assert pull.stop() == 0
+    finally:
+        node.kill()
+
+
+def test_a_web_page_cannot_write_to_a_bound_socket(servers, admin, topic, bridge, program):
+    port = free_ports(1)
+    source = bridge(f"pull:tcp://localhost:{port}", f"topic:{topic}", "--bind").ready()
+    with plain.create_connection(("127.0.0.1", port), PATIENCE) as browser, contextlib.suppress(ConnectionError):
+        browser.sendall(zmtp.http_request("POST", b"from a page"))
+        while browser.recv(100):
+            pass
+    program(zmq.PUSH, connect=f"tcp://127.0.0.1:{port}").send(b"from a program")
+    wait_for(lambda: count(admin, topic), PATIENCE)
+    assert source.stop() == 0
+    assert values(servers, topic) == [b"from a program"]
+
+
+def test_a_replay_keeps_its_intervals_from_the_first_subscriber_on(servers, topic, bridge, program):
+    skip_without_ipv6()
+    with Producer(servers) as producer:
+        for key, second in ((b"a", 10), (b"b", 13), (b"a", 5), (b"b", 16)):
+            producer.send(topic, b"%d" % second, key, timestamp=1_700_000_000_000 + 1000 * second)
+    address = f"tcp://[::1]:{free_ports(1)}"
+    sink = bridge(f"topic:{topic}", f"pub:{address}", "--bind", "--from", "earliest", "--until-end", "--speed", "10")
+    sink.ready()
+    began = time.monotonic()
+    reader = program(zmq.SUB, connect=address, ipv6=1)
+    reader.subscribe(b"a")
+    reader.subscribe(b"b")
+    got = [(reader.recv_multipart()[1], time.monotonic() - began) for _ in range(4)]
+    assert [value for value, _ in got] == [b"10", b"13", b"5", b"16"]
+    assert got[1][1] >= 0.5
+    assert got[3][1] >= 0.8
+    assert sink.wait() == 0
+
+
+def test_a_new_subscriber_gets_the_last_value_of_each_of_its_keys(servers, topic, bridge, program):
+    fill(servers, topic, [b"1", b"2", b"3", b"4", None], [b"temp.a", b"temp.a", b"flow", b"temp.b", b"temp.b"])
+    sink = bridge(f"topic:{topic}", f"pub:{(address := tcp())}", "--bind", "--last-values").ready()
+    early = program(zmq.SUB, connect=address)
+    early.subscribe(b"temp")
+    assert early.recv_multipart() == [b"temp.a", b"2"]
+    fill(servers, topic, [b"5"], [b"temp.c"])
+    assert early.recv_multipart() == [b"temp.c", b"5"]
+    late = program(zmq.SUB, connect=address)
+    late.subscribe(b"")
+    assert sorted(late.recv_multipart() for _ in range(3)) == [[b"flow", b"3"], [b"temp.a", b"2"], [b"temp.c", b"5"]]
+    assert sink.stop() == 0
+
+
+@pytest.mark.parametrize("binds", [False, True])
+def test_req_sends_again_what_has_no_answer(binds, servers, topic, bridge, program):
+    fill(servers, topic, [b"a", b"b"])
+    address, options = tcp(), ("--from", "earliest", "--until-end", "--timeout", "1", *["--bind"] * binds)
+    sink = bridge(f"topic:{topic}", f"req:{address}", *options)
+    worker = program(zmq.ROUTER, **{"connect" if binds else "bind": address})
+    assert worker.recv_multipart()[1:] == [b"", b"a"]
+    got = []
+    while b"b" not in got:
+        sender, _, message = worker.recv_multipart()
+        got.append(message)
+        worker.send_multipart([sender, b"", b"anything"])
+    assert got[0] == b"a"
+    assert sink.wait() == 0
+    assert "needs a longer --timeout" in sink.said
+
+
+def test_a_queue_that_does_not_drain_is_reported_and_not_committed(servers, admin, topic, bridge, program):
+    fill(servers, topic, [bytes(1 << 20)] * 20)
+    reader = program(zmq.PULL, bind=(address := tcp()), rcvhwm=1, rcvbuf=1 << 16)
+    options = ("--from", "earliest", "--until-end", "--timeout", "1")
+    sink = bridge(f"topic:{topic}", f"push:{address}", *options)
+    assert sink.wait() == 1
+    assert "has not taken all queued messages" in sink.said
+    assert reader.recv() == bytes(1 << 20)
+
+
+def test_a_blocked_member_gives_up_partitions_to_a_new_one(servers, admin, name, bridge, program):
+    admin.create_topic(name, 2)
+    for partition in (0, 1):
+        fill(servers, name, [b"%d" % partition] * 3, partition=partition)
+    options = ("--group", name, "--from", "earliest")
+    blocked = bridge(f"topic:{name}", f"push:{(nobody := tcp())}", *options)
+    wait_for(lambda: name in [one.name for one in admin.groups()] and admin.describe_group(name).lag == 6, PATIENCE)
+    reader = program(zmq.PULL, bind=(address := tcp()))
+    other = bridge(f"topic:{name}", f"push:{address}", *options)
+    got = [reader.recv() for _ in range(3)]
+    reader.bind(nobody)
+    got += [reader.recv() for _ in range(3)]
+    assert got in ([b"0"] * 3 + [b"1"] * 3, [b"1"] * 3 + [b"0"] * 3)
+    assert (blocked.stop(), other.stop()) == (0, 0)
+    assert admin.describe_group(name).lag == 0

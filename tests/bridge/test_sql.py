@@ -1,0 +1,172 @@
+"""The sink `sql:`, on SQLite and on PostgreSQL."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from datetime import UTC, datetime
+
+import pytest
+import sqlalchemy as sa
+from support.bridges import PATIENCE, fill, query, row_count, stored
+
+from zbroker import TopicPartition
+from zbroker.bridge.endpoint import Away, Job, PositionsMoved
+from zbroker.bridge.settings import BridgeSettings, End
+from zbroker.bridge.sql import SqlSink
+from zbroker.testing.nodes import wait_for
+
+
+@pytest.fixture
+def sqlite_url(tmp_path):
+    return f"sqlite:///{tmp_path}/plant.db"
+
+
+@pytest.fixture
+def postgres_url(postgres):
+    return postgres.url
+
+
+@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.tools)])
+def url(request):
+    return request.getfixturevalue(f"{request.param}_url")
+
+
+@pytest.fixture
+def load(run, url, topic):
+    """Runs a bridge from the topic to the table of the same name, to the end."""
+    return lambda *more: run(f"topic:{topic}", f"sql:{url}", "--table", topic, "--group", topic, "--until-end", *more)
+
+
+def as_json(*objects):
+    return [json.dumps(one).encode() for one in objects]
+
+
+def test_fields_become_columns_and_values_stay_as_they_are(servers, topic, url, load):
+    odd = 'a "b"; drop table x -- 100% (:c)'
+    first = {"temp": 20, "id": 2**53 + 1, "ok": True, "tags": {"a": [1, "ä"]}, odd: "it's", "never": None}
+    fill(servers, topic, as_json(first), [b"oven"], timestamp=1_700_000_000_123)
+    status, said = load()
+    assert (status, "s3cret" in said) == (0, False)
+    fill(servers, topic, [b'\xef\xbb\xbf{"temp": 20.5, "tags": 7, "later": 0.25}', None], [b"\xff\0", None])
+    assert load()[1].endswith("2 messages, 0 dropped\n")
+    assert query(url, f"select _key, _partition, _offset, temp, id, ok, tags, later from {topic} order by _offset") == [
+        ("oven", 0, 0, 20, 2**53 + 1, True, '{"a":[1,"ä"]}', None),
+        (r"\xff\x00", 0, 1, 20.5, None, None, "7", 0.25),
+        (None, 0, 2, None, None, None, None, None),
+    ]
+    with sa.create_engine(url, poolclass=sa.NullPool).connect() as connection:
+        columns = [one["name"] for one in sa.inspect(connection).get_columns(topic)]
+    assert columns == ["_key", "_timestamp", "_partition", "_offset", "temp", "id", "ok", "tags", odd, "later"]
+    _, time, *_, text, _ = query(url, f"select * from {topic} where _offset = 0")[0]
+    assert text == "it's"
+    assert time in (datetime(2023, 11, 14, 22, 13, 20, 123_000, UTC), "2023-11-14 22:13:20.123000")
+
+
+def test_a_record_that_does_not_fit_stops_the_bridge_or_is_set_aside(servers, admin, topic, url, load):
+    query(url, f"create table {topic} (n integer check (n < 100), note text default 'none', at timestamptz)")
+    bad = [b'{"n":1.5}', b'{"n":"n/a"}', b"21.5", b"\xff", b'{"n":100}', b'{"_offset":1}', b'{"":1}']
+    fill(servers, topic, [b'{"n":1}', *bad, *as_json(*({"n": n} for n in range(2, 40)))])
+    status, said = load()
+    assert status == 1
+    assert f"offset 1 of {topic}/0 does not fit table '{topic}': the field 'n' is 1.5" in said
+    assert query(url, f"select n, note from {topic}") == [(1, "none")]
+
+    admin.create_topic(errors := f"{topic}.errors")
+    assert load("--errors-to", errors)[0] == 0
+    assert query(url, f"select n from {topic} order by n") == [(n,) for n in range(1, 40)]
+    aside = stored(servers, errors)
+    assert [record.value for record in aside] == bad
+    assert dict(aside[4].headers)["zbroker.offset"] == b"5"
+    assert b"check constraint" in dict(aside[4].headers)["zbroker.error"].lower()
+
+
+def test_upsert_keeps_one_row_for_each_key(servers, topic, url, load):
+    fill(servers, topic, as_json({"v": 1, "old": 1}, {"v": 2}, {"v": 3}, {"v": 4}), [b"a", b"b", b"c", b"c"])
+    assert load("--upsert")[0] == 0
+    fill(servers, topic, [b'{"v":5}', None, None, b'{"v":6}'], [b"a", b"b", b"d", b"d"])
+    assert load("--upsert")[0] == 0
+    assert query(url, f"select _key, v, old from {topic} order by _key") == [
+        ("a", 5, None),
+        ("c", 4, None),
+        ("d", 6, None),
+    ]
+    fill(servers, topic, [b"{}"])
+    assert "it has no key, which --upsert needs" in load("--upsert")[1]
+
+
+def test_a_new_table_gets_all_records_whatever_the_group_has_read(servers, topic, url, load, run):
+    fill(servers, topic, as_json({"v": 1}))
+    assert load()[0] == 0
+    assert run(f"topic:{topic}*", f"sql:{url}", "--table", f"{topic} 2", "--group", topic, "--until-end")[0] == 0
+    assert query(url, f'select _topic, v from "{topic} 2"') == [(topic, 1)]
+
+
+@pytest.mark.parametrize("upsert", [False, True])
+def test_of_two_bridges_with_the_same_records_one_commits(upsert, servers, admin, topic, url):
+    fill(servers, topic, as_json({"v": 0}, {"v": 1}), [b"a", b"b"])
+    records, tp = stored(servers, topic), TopicPartition(topic, 0)
+    settings = BridgeSettings(End("topic", topic), End("sql", url), group="g", table=topic, upsert=upsert)
+    with contextlib.ExitStack() as stack:
+        one, other = (
+            stack.enter_context(contextlib.closing(SqlSink(Job(settings, print, print), admin))) for _ in "12"
+        )
+        for offset, start in enumerate(["earliest", 1]):
+            assert one.starts([tp]) == other.starts([tp]) == {tp: start}
+            assert one.write([records[offset]]) == 1
+            with pytest.raises(PositionsMoved):
+                other.write(records[offset:])
+    assert query(url, f"select v from {topic} order by v") == [(0,), (1,)]
+
+
+def test_a_running_bridge_follows_changes_of_the_database(servers, topic, url, bridge):
+    sink = bridge(f"topic:{topic}", f"sql:{url}", "--table", topic, "--group", topic)
+    fill(servers, topic, as_json({"v": 0}, {"v": 1}))
+    wait_for(lambda: row_count(url, topic) == 2, PATIENCE)
+    # As after a restore of the database from an older backup.
+    query(url, f"drop table {topic}")
+    query(url, f"update zbroker_positions set next_offset = 1 where table_name = '{topic}'")
+    fill(servers, topic, as_json({"v": 2}))
+    wait_for(lambda: row_count(url, topic) == 2, PATIENCE)
+    assert sink.stop() == 0
+    assert query(url, f"select v from {topic} order by v") == [(1,), (2,)]
+
+
+def test_a_transaction_of_a_frozen_bridge_does_not_hold_up_the_next(servers, admin, topic, postgres, run):
+    fill(servers, topic, as_json({"v": 0}))
+    settings = BridgeSettings(End("topic", topic), End("sql", postgres.url), timeout=1, group="g", table=topic)
+    with contextlib.closing(SqlSink(Job(settings, print, print), admin)) as frozen:
+        frozen.starts([TopicPartition(topic, 0)])
+        outcomes = []
+
+        @sa.event.listens_for(sa.Engine, "after_cursor_execute")
+        def freeze(_connection, _cursor, statement, *_):
+            if statement.startswith("INSERT INTO zbroker_positions") and not outcomes:
+                outcomes.append("frozen")
+                outcomes.append(
+                    run(f"topic:{topic}", f"sql:{postgres.url}", "--table", topic, "--group", topic, "--until-end")[0]
+                )
+
+        try:
+            with pytest.raises(Away):
+                frozen.write(stored(servers, topic))
+        finally:
+            sa.event.remove(sa.Engine, "after_cursor_execute", freeze)
+    assert outcomes == ["frozen", 0]
+    assert row_count(postgres.url, topic) == 1
+
+
+def test_a_database_that_can_never_be_used_ends_the_bridge(topic, postgres, run, tmp_path):
+    for address, expected in [
+        (postgres.url.replace("s3cret", "wr0ng"), "password authentication failed"),
+        (postgres.url.replace("s3cret", "a@s3cret"), "write it as %40"),
+        (f"{postgres.url}x", "does not exist"),
+        (f"sqlite:///{tmp_path}/no/folder.db", "unable to open database file"),
+        ("plant.db", "expected a URL such as sql:sqlite:///plant.db"),
+        ("sqlite://", "expected a URL such as"),
+        ("mysql+pymysql://ada:s3cret@127.0.0.1/x", "needs the driver pymysql"),
+    ]:
+        status, said = run(f"topic:{topic}", f"sql:{address}", "--table", "t", "--group", topic)
+        assert (status, said.count("\n"), expected in said) == (1, 1, True), said
+        assert "s3cret" not in said
+        assert "wr0ng" not in said

@@ -1,0 +1,160 @@
+"""The two interfaces of a bridge's outer end, `Source` and `Sink`, and the `Job` that all parts of a bridge share."""
+
+from __future__ import annotations
+
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from math import inf
+from time import monotonic
+from typing import TYPE_CHECKING, Literal, TypeVar
+
+from zbroker.bridge.settings import BridgeSettings
+from zbroker.errors import UnknownPartition, UnknownTopic, ZBrokerError
+
+if TYPE_CHECKING:
+    from zbroker import Record, TopicPartition
+
+T = TypeVar("T")
+
+TICK_S = 0.05
+"""The longest that one step waits. Between steps, a bridge sees whether it is to stop."""
+RETRY_S = 0.5
+WAITING_REPORT_S = 30.0
+"""Seconds between two warnings that the bridge still waits for the same thing."""
+DROP_REPORT_S = 1.0
+
+
+class BridgeError(ZBrokerError):
+    """The bridge cannot go on; the sentence says what to do."""
+
+
+class Away(Exception):
+    """The other side cannot be used now. The bridge says so, waits, and tries again."""
+
+
+class Stopped(Exception):
+    """The bridge was told to stop, and has no more time to wait."""
+
+
+class PositionsMoved(Exception):
+    """A sink's own positions are not where this bridge left them. It has to ask `Sink.starts` again."""
+
+
+class Job:
+    """One run of a bridge: its settings, its counts, and whether it is to stop.
+
+    Attributes:
+        is_ready: whether the checks of the start are over. Before that, the bridge holds nothing that it could lose.
+        messages: how many have reached the sink.
+        dropped: how many never will.
+        unfinished: what was still on its way when the bridge ended; empty if nothing was.
+        deadline: the monotonic time by which a bridge that stops has to be done.
+    """
+
+    def __init__(self, settings: BridgeSettings, say: Callable[[str], None], warn: Callable[[str], None]) -> None:
+        self.settings = settings
+        self.say = say
+        self.warn = warn
+        self.is_ready = False
+        self.messages = 0
+        self.dropped = 0
+        self.unfinished = ""
+        self.deadline = inf
+        self.stopping = threading.Event()
+        self._warned_at: dict[str, float] = {}
+
+    def stop(self) -> None:
+        """Has the bridge end within its timeout. For any thread."""
+        self.deadline = min(self.deadline, monotonic() + self.settings.timeout)
+        self.stopping.set()
+
+    @property
+    def time_left(self) -> float:
+        """Seconds until the deadline; the whole timeout while there is none."""
+        return max(0.0, min(self.deadline - monotonic(), self.settings.timeout))
+
+    def ready(self) -> None:
+        self.is_ready = True
+        self.say(f"bridge ready: {self.settings.source} -> {self.settings.sink}")
+
+    def warn_seldom(self, subject: str, sentence: str, every: float = WAITING_REPORT_S) -> None:
+        """Warns, unless there was a warning about the same subject in the last `every` seconds."""
+        now = monotonic()
+        if now >= self._warned_at.get(subject, -inf) + every:
+            self._warned_at[subject] = now
+            self.warn(sentence)
+
+    def drop(self, reason: str) -> None:
+        """Counts a message that cannot be delivered."""
+        self.dropped += 1
+        self.warn_seldom("drop", f"dropped a message ({self.dropped} so far): {reason}", DROP_REPORT_S)
+
+    def wait_out(self, error: Away | ZBrokerError) -> None:
+        """Pauses after an error that may pass, and raises any other."""
+        if isinstance(error, ZBrokerError) and (
+            not error.retriable or isinstance(error, UnknownTopic | UnknownPartition)
+        ):
+            raise error
+        self.warn_seldom("away", f"{str(error).rstrip('.')}; the bridge keeps trying")
+        self.stopping.wait(RETRY_S)
+
+    def persist(self, attempt: Callable[[], T]) -> T:
+        """Tries until the other side is there. Raises `Stopped` if the bridge is told to stop before."""
+        while not self.stopping.is_set():
+            try:
+                return attempt()
+            except (Away, ZBrokerError) as error:
+                self.wait_out(error)
+        raise Stopped
+
+
+class Source(ABC):
+    """Brings messages from outside to a `TopicWriter`, which it gets when it is made."""
+
+    @abstractmethod
+    def open(self) -> None:
+        """Begins to receive. May raise `Away`."""
+
+    @abstractmethod
+    def step(self) -> None:
+        """Passes on what has arrived, or waits a tick for it, and confirms what is stored. May raise `Away`."""
+
+    @abstractmethod
+    def finish(self) -> None:
+        """Passes on what it still holds, and confirms it, by the job's deadline."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Frees everything, whether or not `open` has succeeded."""
+
+
+class Sink(ABC):
+    """Delivers the records of a `TopicReader`."""
+
+    in_flight = 0
+    """How many of the first records of the last `write` are sent and not confirmed. The next one begins with them."""
+    keeps_positions = False
+    """Whether the sink itself knows which records it has: see `starts`."""
+
+    @abstractmethod
+    def open(self, topics: Sequence[str]) -> None:
+        """Checks the other side, given the source topics that exist now. May raise `Away`."""
+
+    def starts(self, partitions: Sequence[TopicPartition]) -> Mapping[TopicPartition, int | Literal["earliest"]]:
+        """Where to go on in partitions that the bridge has just got. Those left out go on at the group's position."""
+        raise NotImplementedError
+
+    @abstractmethod
+    def write(self, records: Sequence[Record]) -> int:
+        """Delivers records, and returns how many of the first ones are done with. It is called again with the rest.
+
+        While the other side takes nothing, it returns 0 after about a tick, or raises `Away`.
+        """
+
+    def idle(self) -> None:  # noqa: B027
+        """Looks after the connection while there is nothing to write. Does not wait."""
+
+    @abstractmethod
+    def close(self) -> bool:
+        """Frees everything by the job's deadline. False if records that were done with may not have left."""

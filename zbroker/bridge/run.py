@@ -1,0 +1,117 @@
+"""Puts a bridge together from its settings, checks what can be checked before its first message, and runs it."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+from typing import Any
+
+from zbroker.bridge.endpoint import Away, BridgeError, Job, Sink, Source, Stopped
+from zbroker.bridge.settings import BridgeSettings
+from zbroker.bridge.socket_sinks import PubSink, PushSink, ReqSink
+from zbroker.bridge.socket_sources import RepSource, SocketSource
+from zbroker.bridge.topic_reader import TopicReader, read_to_end
+from zbroker.bridge.topic_sink import TopicSink
+from zbroker.bridge.topic_writer import TopicWriter, describe_for_writing
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.topic_patterns import is_pattern, matches
+from zbroker.errors import ClientClosed, UnknownGroup, ZBrokerError
+
+LIBRARIES = {"mqtt": "paho", "sql": "sqlalchemy"}
+"""The kinds of end that need the extra of the same name, and what that installs."""
+
+
+def check_extras(settings: BridgeSettings) -> None:
+    """Raises `BridgeError` if a library is missing."""
+    kind = settings.outside.kind
+    if kind in LIBRARIES and importlib.util.find_spec(LIBRARIES[kind]) is None:
+        raise BridgeError(f"this bridge needs the extra `{kind}`; in zbroker's folder, run `pip install '.[{kind}]'`")
+
+
+def run_bridge(job: Job) -> None:
+    """Runs a bridge to its end, or until the job is stopped. Raises if it cannot go on."""
+    settings = job.settings
+    with BatchClient(settings.servers, settings.timeout, key=settings.key) as admin, contextlib.suppress(Stopped):
+        if settings.source.kind == "topic":
+            _run_out_of_topics(job, admin)
+        else:
+            _run_into_topic(job, admin)
+
+
+def _run_into_topic(job: Job, admin: BatchClient) -> None:
+    settings = job.settings
+    topic = job.persist(lambda: describe_for_writing(admin, settings.sink.address))
+    cluster_id = job.persist(admin.cluster).id if settings.source.kind == "mqtt" else ""
+    admin.close()
+    writer = TopicWriter(job, topic, linger_ms=0 if settings.source.kind == "rep" else 5)
+    with contextlib.closing(writer), contextlib.closing(_new_source(job, writer, cluster_id)) as source:
+        job.persist(source.open)
+        job.ready()
+        try:
+            while not job.stopping.is_set():
+                try:
+                    source.step()
+                except Away as error:
+                    job.wait_out(error)
+                writer.check()
+            source.finish()
+        except Stopped:
+            job.unfinished = f"the last messages were not stored in {settings.sink} within --timeout"
+    with contextlib.suppress(ClientClosed):
+        writer.check()
+
+
+def _new_source(job: Job, writer: TopicWriter, cluster_id: str) -> Source:
+    kind = job.settings.source.kind
+    if kind == "mqtt":
+        from zbroker.bridge.mqtt import MqttSource
+
+        return MqttSource(job, writer, cluster_id)
+    return RepSource(job, writer) if kind == "rep" else SocketSource(job, writer)
+
+
+def _run_out_of_topics(job: Job, admin: BatchClient) -> None:
+    settings = job.settings
+    topics = job.persist(lambda: _check_source(settings, admin))
+    sink = _new_sink(job, admin)
+    try:
+        job.persist(lambda: sink.open(topics))
+        start: Any = settings.start
+        if isinstance(sink, PubSink) and settings.last_values:
+            start = read_to_end(job, sink.remember) or "earliest"
+        elif start is None:
+            start = "earliest" if sink.keeps_positions else "latest"
+        reader = TopicReader(job, sink, start)
+    except (Stopped, ZBrokerError):
+        sink.close()
+        raise
+    reader.run()
+
+
+def _check_source(settings: BridgeSettings, admin: BatchClient) -> list[str]:
+    """The topics that the source has now. Raises if one is missing, or the user may not read it or use the group."""
+    name = settings.source.address
+    if is_pattern(name):
+        topics = [topic.name for topic in admin.topics() if matches([name], topic.name)]
+    else:
+        admin.offsets(name, partitions=[0])
+        topics = [name]
+    if settings.group is not None:
+        with contextlib.suppress(UnknownGroup):
+            admin.committed(settings.group)
+    return topics
+
+
+def _new_sink(job: Job, admin: BatchClient) -> Sink:
+    kind = job.settings.sink.kind
+    if kind == "topic":
+        return TopicSink(job, admin)
+    if kind == "mqtt":
+        from zbroker.bridge.mqtt import MqttSink
+
+        return MqttSink(job)
+    if kind == "sql":
+        from zbroker.bridge.sql import SqlSink
+
+        return SqlSink(job, admin)
+    return {"push": PushSink, "pub": PubSink, "req": ReqSink}[kind](job)

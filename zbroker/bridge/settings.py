@@ -1,0 +1,237 @@
+"""What a bridge is told: its two ends and its options, and which of them go together. Pure."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from dataclasses import dataclass, fields
+from typing import Literal
+from urllib.parse import unquote
+
+from zbroker.client.topic_patterns import is_pattern
+from zbroker.errors import InvalidTopic
+from zbroker.topics import check_name, is_internal
+
+SOCKET_SOURCES = ("sub", "pull", "rep")
+SOCKET_SINKS = ("pub", "push", "req")
+SOCKETS = SOCKET_SOURCES + SOCKET_SINKS
+HWM = 1000
+
+_PEERS = dict(zip(SOCKETS, SOCKET_SINKS + SOCKET_SOURCES, strict=True))
+_HOST = r"\[[0-9A-Fa-f:.]+(?:%\w+)?\]|[\w.-]+"
+_TCP = re.compile(rf"tcp://(?P<host>{_HOST}|\*):(?P<port>[0-9]{{1,5}})")
+_MQTT = re.compile(
+    rf"mqtt(?P<tls>s?)://(?:(?P<user>[^:/]*)(?::(?P<password>[^/]*))?@)?(?P<host>{_HOST})"
+    r"(?::(?P<port>[0-9]{1,5}))?/(?P<topic>[^\0]+)"
+)
+_PASSWORD = re.compile(r"(://[^:/\[]*:).*(?=@)|([?&](?:password|pwd|sslpassword)=)[^&]*", re.IGNORECASE)
+
+
+class OptionError(ValueError):
+    """An option, or an end of the bridge, does not fit the others."""
+
+    def __init__(self, option: str, problem: str) -> None:
+        super().__init__(problem)
+        self.option = option
+
+
+@dataclass(frozen=True, repr=False)
+class End:
+    """One end of a bridge. Its text has no password."""
+
+    kind: str
+    address: str
+    """A topic's name, a socket's address, or a whole URL."""
+
+    def __str__(self) -> str:
+        return without_password(self.address if self.kind == "mqtt" else f"{self.kind}:{self.address}")
+
+
+@dataclass(frozen=True, repr=False)
+class MqttAddress:
+    """The parts of an MQTT URL."""
+
+    host: str
+    port: int
+    tls: bool
+    user: str | None
+    password: str | None
+    topic: str
+
+
+@dataclass(frozen=True)
+class BridgeSettings:
+    """One bridge. A field that is left at its default counts as not given."""
+
+    source: End
+    sink: End
+    servers: str | None = None
+    key: str | None = None
+    timeout: float = 10.0
+    bind: bool = False
+    open: bool = False
+    hwm: int | None = None
+    subscribe: tuple[bytes, ...] = ()
+    partition: int | Literal["key"] | None = None
+    group: str | None = None
+    start: Literal["earliest", "latest"] | int | tuple[Literal["time"], int] | None = None
+    until: int | None = None
+    until_end: bool = False
+    speed: float | None = None
+    last_values: bool = False
+    to_servers: str | None = None
+    to_key: str | None = None
+    table: str | None = None
+    upsert: bool = False
+    errors_to: str | None = None
+
+    @property
+    def outside(self) -> End:
+        """The end that is no topic; the sink if both are."""
+        return self.sink if self.source.kind == "topic" else self.source
+
+    def __post_init__(self) -> None:
+        if "topic" not in (self.source.kind, self.sink.kind):
+            raise OptionError("sink", "one end of a bridge is topic:NAME; to join two others, run two bridges")
+        self._check_options()
+        self._check_topics()
+        kind = self.outside.kind
+        if kind in ("topic", "sql") and self.group is None:
+            raise OptionError("sink", f"a sink {kind}: needs --group, a name under which the bridge shows its backlog")
+        if kind == "sql" and not self.table:
+            raise OptionError("sink", "a sink sql: needs --table, the name of the table for the rows")
+        if kind in SOCKETS:
+            self._check_binding()
+
+    def _check_options(self) -> None:
+        given = [one.name for one in fields(self) if getattr(self, one.name) != one.default]
+        for name in given:
+            kinds, what = _OPTIONS.get(name, (None, ""))
+            if kinds is not None and self.outside.kind not in kinds and f"from {self.source.kind}" not in kinds:
+                raise OptionError(name, f"{flag(name)} is for {what}, not for {self.source} -> {self.sink}")
+        for name in ("group", "start", "until", "until_end"):
+            if self.last_values and name in given:
+                raise OptionError(name, f"--last-values and {flag(name)} cannot be used together")
+
+    def _check_topics(self) -> None:
+        if self.sink.kind != "topic":
+            if self.errors_to is not None and self.errors_to == self.source.address:
+                raise OptionError("errors_to", "--errors-to names the topic that the bridge reads; choose another")
+            return
+        has_placeholder = "{topic}" in self.sink.address
+        if has_placeholder and self.source.kind != "topic":
+            raise OptionError("sink", "{topic} stands for the name of a source topic, and the source is none")
+        if self.source.kind == "topic" and is_pattern(self.source.address) and not has_placeholder:
+            raise OptionError("sink", "each topic of a pattern needs its own sink, such as 'topic:hall1.{topic}'")
+
+    def _check_binding(self) -> None:
+        tcp = _TCP.fullmatch(self.outside.address)
+        if self.open and not self.bind:
+            raise OptionError("open", "--open is for a socket with --bind")
+        if tcp and not self.bind and tcp["host"] in ("*", "0.0.0.0", "[::]"):
+            raise OptionError("bind", f"nobody can connect to {tcp[0]}; name the program's host, or add --bind --open")
+        if tcp and self.bind and not self.open and not _is_loopback(tcp["host"]):
+            raise OptionError(
+                "bind",
+                f"other machines can reach {tcp[0]}, and whoever reaches it has the bridge's rights; "
+                "bind to 127.0.0.1, or allow that with --open",
+            )
+
+
+_OPTIONS: dict[str, tuple[tuple[str, ...], str]] = {
+    **dict.fromkeys(("bind", "open", "hwm"), (SOCKETS, "ZeroMQ sockets")),
+    "subscribe": (("sub",), "a source sub:"),
+    "partition": ((*SOCKET_SOURCES, "from mqtt"), "a source that is no topic"),
+    **dict.fromkeys(("group", "start", "until", "until_end", "speed"), (("from topic",), "a source topic:")),
+    "last_values": (("pub",), "a sink pub:"),
+    **dict.fromkeys(("to_servers", "to_key"), (("topic",), "a copy from topic: to topic:")),
+    **dict.fromkeys(("table", "upsert", "errors_to"), (("sql",), "a sink sql:")),
+}
+"""Each option with the kinds of bridge that have it, and those in words."""
+
+
+def flag(field: str) -> str:
+    """The command line's name for a field of `BridgeSettings`."""
+    return "--from" if field == "start" else f"--{field.replace('_', '-')}"
+
+
+def without_password(text: str) -> str:
+    """A text in which the password of a URL is hidden.
+
+    >>> without_password("sql:postgresql://ada:s3cr@t@db/plant"), without_password("mqtt://hub:1883/a@b")
+    ('sql:postgresql://ada:***@db/plant', 'mqtt://hub:1883/a@b')
+    """
+    if (mqtt := _MQTT.fullmatch(text)) is not None:  # its topic may have a @
+        begin, end = mqtt.span("password")
+        return text if begin < 0 else f"{text[:begin]}***{text[end:]}"
+    return _PASSWORD.sub(lambda found: f"{found[1] or found[2]}***", text)
+
+
+def parse_source(text: str) -> End:
+    """Raises `ValueError` if the text is no source."""
+    end = _parse_end(text, SOCKET_SOURCES, "topic:NAME, sub:ADDRESS, pull:ADDRESS, rep:ADDRESS or mqtt://HOST/FILTER")
+    if end.kind == "sql":
+        raise ValueError("a database can only be a sink")
+    if end.kind == "topic" and not is_internal(end.address):
+        _check_topic(end.address, end.address.replace("*", "x"))
+    if end.kind == "mqtt":
+        levels = parse_mqtt(text).topic.split("/")
+        if "#" in levels[:-1] or any(len(level) > 1 and {"+", "#"} & set(level) for level in levels):
+            raise ValueError(f"found {end}, expected + as a whole level of the filter, and # as its whole last level")
+    return end
+
+
+def parse_sink(text: str) -> End:
+    """Raises `ValueError` if the text is no sink."""
+    expected = "topic:NAME, pub:ADDRESS, push:ADDRESS, req:ADDRESS, mqtt://HOST/TOPIC or sql:URL"
+    end = _parse_end(text, SOCKET_SINKS, expected)
+    if end.kind == "topic":
+        _check_topic(end.address, end.address.replace("{topic}", "x"))
+    if end.kind == "mqtt" and {"+", "#"} & set(parse_mqtt(text).topic):
+        raise ValueError(f"found {end}, expected an MQTT topic without + and #; {{key}} stands for a record's key")
+    return end
+
+
+def parse_mqtt(url: str) -> MqttAddress:
+    """The topic is taken as it is written, since `#` and `?` mean nothing to a URL of MQTT."""
+    found = _MQTT.fullmatch(url)
+    if found is None or not 0 < int(found["port"] or 1) < 65536:
+        raise ValueError(
+            f"found {without_password(url)!r}, expected mqtt://[USER:PASSWORD@]HOST[:PORT]/TOPIC, "
+            "such as 'mqtt://127.0.0.1/plant/#'; write a / in a password as %2F"
+        )
+    user, password = (None if found[name] is None else unquote(found[name]) for name in ("user", "password"))
+    port = int(found["port"] or (8883 if found["tls"] else 1883))
+    return MqttAddress(found["host"].strip("[]"), port, bool(found["tls"]), user, password, found["topic"])
+
+
+def _parse_end(text: str, sockets: tuple[str, ...], expected: str) -> End:
+    kind, _, address = text.partition(":")
+    found = f"found {without_password(text)!r}"
+    if kind in ("mqtt", "mqtts"):
+        return End("mqtt", text)
+    if kind in SOCKETS and kind not in sockets:
+        raise ValueError(
+            f"{found}, but KIND is the bridge's own socket: for a program's {kind.upper()}, write {_PEERS[kind]}:"
+        )
+    if kind not in ("topic", "sql", *sockets) or not address:
+        raise ValueError(f"{found}, expected {expected}")
+    if kind in sockets:
+        tcp = _TCP.fullmatch(address)
+        if not (0 < int(tcp["port"]) < 65536 if tcp else address.startswith("ipc://") and address != "ipc://"):
+            raise ValueError(f"{found}, expected {kind}:tcp://HOST:PORT or {kind}:ipc://PATH")
+    return End(kind, address)
+
+
+def _check_topic(written: str, sample: str) -> None:
+    try:
+        check_name(sample)
+    except InvalidTopic as problem:
+        raise ValueError(str(problem).replace(repr(sample), repr(written))) from None
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host.strip("[]")).is_loopback
+    except ValueError:
+        return host in ("localhost", "lo", "lo0")

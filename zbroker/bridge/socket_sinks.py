@@ -1,0 +1,149 @@
+"""The sinks `push:`, `pub:` and `req:`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+from time import monotonic
+
+import zmq
+
+from zbroker import Record
+from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll, send
+from zbroker.bridge.endpoint import TICK_S, Job, Sink
+from zbroker.bridge.sockets import BridgeSocket, frames_of
+
+TICK_MS = int(TICK_S * 1000)
+SNDMORE = int(zmq.SNDMORE)
+SUBSCRIBING_S = 0.2
+"""Time after the first subscription in which the subscriber's further prefixes arrive."""
+
+
+class PushSink(Sink):
+    """`push:`. A record is done with once it is in the socket's queue."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._own: BridgeSocket | None = None
+
+    def open(self, _topics: Sequence[str]) -> None:
+        self._open(zmq.PUSH, {zmq.IMMEDIATE: 1})
+
+    def _open(self, kind: int, options: dict[int, int]) -> None:
+        self._own = BridgeSocket(self._job.settings, kind, {zmq.SNDTIMEO: TICK_MS, **options})
+        self._socket = self._own.socket
+
+    def write(self, records: Sequence[Record]) -> int:
+        count = self._send(records)
+        self._job.messages += count
+        return count
+
+    def _send(self, records: Sequence[Record]) -> int:
+        """Only the first frame of a message can find the queue full."""
+        socket, count, until = self._socket, 0, monotonic() + TICK_S
+        try:
+            for record in records:
+                if record.key is None and not record.headers:
+                    send(socket, record.value or b"", 0)
+                else:
+                    frames = frames_of(record)
+                    last = frames.pop()
+                    for frame in frames:
+                        send(socket, frame, SNDMORE)
+                    send(socket, last, 0)
+                count += 1
+                if monotonic() > until:  # a slow peer may make each message wait for almost a tick
+                    break
+        except zmq.Again:
+            pass
+        return count
+
+    def close(self) -> bool:
+        own, self._own = self._own, None
+        return own is None or own.close(max(self._job.time_left, TICK_S))
+
+
+class PubSink(PushSink):
+    """`pub:`: an XPUB that waits for its slowest subscriber, and tells of each subscription."""
+
+    def __init__(self, job: Job) -> None:
+        super().__init__(job)
+        self._begins_at = -inf if job.settings.last_values else inf
+        self._last_values: dict[bytes | None, Record] = {}
+        self._owed: dict[bytes | None, None] = {}
+        """The keys whose last values a new subscriber has yet to get."""
+
+    def open(self, _topics: Sequence[str]) -> None:
+        self._open(zmq.XPUB, {zmq.XPUB_NODROP: 1, zmq.XPUB_VERBOSE: 1})
+
+    def remember(self, records: Sequence[Record]) -> None:
+        """Keeps the last value of each key."""
+        for record in records:
+            if record.value is None:
+                self._last_values.pop(record.key, None)
+            else:
+                self._last_values[record.key] = record
+
+    def write(self, records: Sequence[Record]) -> int:
+        self.idle()
+        if monotonic() < self._begins_at:
+            poll([(self._socket, POLLIN)], TICK_MS)
+            return 0
+        count = 0 if self._owed else super().write(records)
+        if self._job.settings.last_values:
+            self.remember(records[:count])
+        return count
+
+    def idle(self) -> None:
+        while poll([(self._socket, POLLIN)], 0):
+            event = self._socket.recv(NOBLOCK)
+            if event[:1] == b"\1":
+                self._begins_at = min(self._begins_at, monotonic() + SUBSCRIBING_S)
+                for key, record in self._last_values.items():
+                    if frames_of(record)[0].startswith(event[1:]):
+                        self._owed[key] = None
+        if self._owed:
+            keys = list(self._owed)
+            self._owed = dict.fromkeys(keys[self._send([self._last_values[key] for key in keys]) :])
+
+
+class ReqSink(PushSink):
+    """`req:`. A record is done with once it has an answer."""
+
+    _sent_at = 0.0
+
+    def open(self, _topics: Sequence[str]) -> None:
+        self._open(zmq.REQ, {zmq.IMMEDIATE: 1})
+
+    def write(self, records: Sequence[Record]) -> int:
+        count, until = 0, monotonic() + TICK_S
+        while count < len(records) and monotonic() < until and self._ask(records[count]):
+            count += 1
+        self._job.messages += count
+        return count
+
+    def _ask(self, record: Record) -> bool:
+        settings = self._job.settings
+        if not self.in_flight:
+            if not self._send((record,)):
+                return False
+            self.in_flight, self._sent_at = 1, monotonic()
+        if poll([(self._socket, POLLIN)], TICK_MS):
+            self._socket.recv_multipart(NOBLOCK)
+            self.in_flight = 0
+            return True
+        if monotonic() >= self._sent_at + settings.timeout:
+            self._job.warn_seldom(
+                "unanswered",
+                f"{settings.sink} has not answered for {settings.timeout:g} s, and gets the message again; "
+                "a program that takes longer needs a longer --timeout",
+            )
+            self.close()
+            self.open(())
+        return False
+
+    def close(self) -> bool:
+        if self._own is not None:
+            self._own.close()
+        self._own, self.in_flight = None, 0
+        return True

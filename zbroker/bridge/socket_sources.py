@@ -1,0 +1,158 @@
+"""The sources `sub:`, `pull:` and `rep:`."""
+
+from __future__ import annotations
+
+import contextlib
+import socket as plain
+from collections import deque
+from time import monotonic
+
+import zmq
+
+from zbroker import Delivery
+from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll
+from zbroker.bridge.endpoint import TICK_S, Job, Source
+from zbroker.bridge.sockets import BridgeSocket, split_frames
+from zbroker.bridge.topic_writer import TopicWriter
+from zbroker.errors import ZBrokerError
+
+TICK_MS = int(TICK_S * 1000)
+STEP_MESSAGES = 1000
+RCVMORE = int(zmq.RCVMORE)
+ANSWERS_MAX = 100_000
+"""Answers that are kept for one sender that does not read them. Older ones are forgotten."""
+
+
+class SocketSource(Source):
+    """`sub:` and `pull:`, whose senders get no answer."""
+
+    def __init__(self, job: Job, writer: TopicWriter) -> None:
+        self._job = job
+        self._writer = writer
+        self._own: BridgeSocket | None = None
+
+    def open(self) -> None:
+        settings = self._job.settings
+        if settings.source.kind == "pull":
+            self._open(zmq.PULL)
+            return
+        self._open(zmq.SUB)
+        for prefix in settings.subscribe or (b"",):
+            self._socket.subscribe(prefix)
+        self._writer.full_warning = "the publisher may be dropping messages"
+
+    def _open(self, kind: int, options: dict[int, int] | None = None) -> None:
+        self._own = BridgeSocket(self._job.settings, kind, options)
+        self._socket = self._own.socket
+
+    def step(self) -> None:
+        if poll([(self._socket, POLLIN)], TICK_MS):
+            self._receive()
+
+    def _receive(self) -> bool:
+        """Stores some messages. Returns whether the socket has no more."""
+        recv, get, store = self._socket.recv, self._socket.get, self._store
+        for _ in range(STEP_MESSAGES):
+            try:
+                frames = [recv(NOBLOCK)]
+            except zmq.Again:
+                return True
+            while get(RCVMORE):
+                frames.append(recv(NOBLOCK))
+            store(frames)
+        return False
+
+    def _store(self, frames: list[bytes]) -> None:
+        self._writer.send(*split_frames(frames))
+
+    def finish(self) -> None:
+        # A sender may never pause, and the other half of the time is for storing what was taken.
+        until = self._job.deadline - self._job.settings.timeout / 2
+        while not self._receive():
+            if monotonic() >= until:
+                self._job.unfinished = "messages were still arriving, and those on their way are lost"
+                break
+        self.close()  # from now on a PUSH keeps its messages for the next bridge
+        self._writer.flush()
+
+    def close(self) -> None:
+        if self._own is not None:
+            self._own.close()
+            self._own = None
+
+
+class RepSource(SocketSource):
+    """`rep:`: a ROUTER that answers each sender in the order of its messages, whatever other senders wait for."""
+
+    def __init__(self, job: Job, writer: TopicWriter) -> None:
+        super().__init__(job, writer)
+        self._waiting: dict[bytes, deque[tuple[list[bytes], Delivery | ZBrokerError]]] = {}
+        """By sender: the envelope and the outcome of each message that has no answer yet."""
+        self._woken, self._wake = plain.socketpair()
+        self._woken.setblocking(False)
+        self._is_woken = False
+        writer.on_outcome = self._on_outcome
+
+    def open(self) -> None:
+        self._open(zmq.ROUTER, {zmq.ROUTER_MANDATORY: 1})  # else it drops answers when its queue is full
+
+    def step(self) -> None:
+        for ready, _ in poll([(self._socket, POLLIN), (self._woken.fileno(), POLLIN)], TICK_MS):
+            if ready is self._socket:
+                self._receive()
+            else:
+                self._woken.recv(64)
+                self._is_woken = False
+        self._answer()
+
+    def _on_outcome(self) -> None:
+        if not self._is_woken:
+            self._is_woken = True
+            with contextlib.suppress(OSError):  # the source is closed
+                self._wake.send(b"!")
+
+    def _store(self, frames: list[bytes]) -> None:
+        if b"" not in frames[:-1]:
+            self._job.drop("it has no empty frame before its content; a DEALER has to send one, as a REQ does")
+            return
+        body = frames.index(b"") + 1
+        outcome = self._writer.send(*split_frames(frames[body:]))
+        if frames[0] not in self._waiting:
+            self._waiting[frames[0]] = deque(maxlen=ANSWERS_MAX)
+        self._waiting[frames[0]].append((frames[:body], outcome))
+
+    def _answer(self) -> None:
+        for sender, waiting in list(self._waiting.items()):
+            while waiting:
+                envelope, outcome = waiting[0]
+                if isinstance(outcome, Delivery) and not outcome.done():
+                    break
+                error = outcome.exception() if isinstance(outcome, Delivery) else outcome
+                answer = b"OK" if error is None else f"ERROR {error.code}".encode()
+                try:
+                    self._socket.send_multipart([*envelope, answer], NOBLOCK)
+                except zmq.Again:
+                    break
+                except zmq.ZMQError as problem:
+                    if problem.errno != zmq.EHOSTUNREACH:
+                        raise
+                waiting.popleft()
+            if not waiting:
+                del self._waiting[sender]
+
+    def finish(self) -> None:
+        """What arrives from now on gets no answer, so its sender knows."""
+        self._receive()
+        try:
+            self._writer.flush()
+        finally:
+            self._answer()
+        assert self._own is not None
+        own, self._own = self._own, None
+        if not own.close(max(self._job.time_left, TICK_S)) or self._waiting:
+            self._job.unfinished = "a sender has not taken its answers, and may send those messages again"
+
+    def close(self) -> None:
+        super().close()
+        self._woken.close()
+        self._wake.close()

@@ -1,0 +1,281 @@
+"""The way out of topics: feeds a `Sink`, keeps the pace, and commits only what the sink is done with.
+
+Records that were polled and are not done with are the *backlog*. There is no poll while there is one, except that a
+group's member whose backlog lasts pauses its partitions and polls on, so that the group can rebalance.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from time import monotonic
+from typing import Any
+
+from zbroker import Consumer, Record, TopicPartition
+from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, Job, PositionsMoved, Sink, Stopped
+from zbroker.bridge.pacing import Pace
+from zbroker.bridge.topic_writer import CLIENT_ID
+from zbroker.errors import Diverged, MemberFenced, NotOwned, OffsetOutOfRange, TopicChanged, ZBrokerError
+
+POLL_RECORDS = 5000
+COMMIT_INTERVAL_S = 1.0
+PAUSE_AFTER_S = 1.0
+"""Age of a backlog from which a member polls with paused partitions. Pausing drops what was fetched ahead."""
+STALL_REPORT_S = 3.0
+SESSION_RANGE_S = (1.0, 3600.0)
+MAX_POLL_INTERVAL_S = 86_400.0
+"""The most that a group allows. A call of a database may hang, and another member would hang in it as well."""
+
+
+def read_to_end(job: Job, take: Callable[[Sequence[Record]], None]) -> dict[TopicPartition, int]:
+    """Hands over all records that the source has now. Returns the positions behind them."""
+    settings = job.settings
+    with Consumer(
+        settings.servers, settings.source.address, key=settings.key, start="earliest", until_end=True
+    ) as consumer:
+        while not consumer.ended:
+            take(job.persist(lambda: consumer.poll(TICK_S, POLL_RECORDS)))
+        return dict(consumer.position())
+
+
+class TopicReader:
+    """Runs a bridge whose source is a topic.
+
+    Args:
+        start: as for `Consumer`.
+    """
+
+    def __init__(self, job: Job, sink: Sink, start: Any) -> None:
+        settings = job.settings
+        self._job = job
+        self._sink = sink
+        self._pace = None if settings.speed is None else Pace(settings.speed)
+        self._backlog: list[Record] = []
+        self._polled_at = 0.0
+        self._paused = False
+        self._stalled_since: float | None = None
+        self._unplaced: set[TopicPartition] = set()
+        """Paused until the sink has said where they go on."""
+        self._committed: dict[TopicPartition, int] = {}
+        self._uncommitted: set[TopicPartition] = set()
+        """New partitions. Without a commit, `latest` would mean a later record to the next bridge."""
+        self._commit_at = 0.0
+        member: dict[str, Any] = {}
+        if settings.group is not None:
+            member = {
+                "group": settings.group,
+                "auto_commit": False,
+                "session_timeout": min(max(settings.timeout, SESSION_RANGE_S[0]), SESSION_RANGE_S[1]),
+                "max_poll_interval": MAX_POLL_INTERVAL_S,
+                "on_assigned": self._on_assigned,
+                "on_revoked": self._on_revoked,
+                "on_lost": self._on_lost,
+            }
+        self._closing = False
+        self._consumer = Consumer(
+            settings.servers,
+            settings.source.address,
+            key=settings.key,
+            start=start,
+            until_end=settings.until_end,
+            until=None if settings.until is None else ("time", settings.until),
+            on_out_of_range="raise",
+            client_id=CLIENT_ID,
+            **member,
+        )
+
+    def run(self) -> None:
+        """Delivers records until the end, or until the job is stopped. Closes the sink."""
+        job = self._job
+        try:
+            with self._handling_errors():
+                self._poll(0)  # `latest` counts from here
+            job.ready()
+            while not job.stopping.is_set() and (self._backlog or self._unplaced or not self._consumer.ended):
+                with self._handling_errors():
+                    self._step()
+            with contextlib.suppress(Away, PositionsMoved, Stopped):
+                self._settle()
+            if self._sink.in_flight or self._stalled_since is not None:
+                job.unfinished = f"{job.settings.sink} has not taken the last records, which stay in their topic"
+        finally:
+            self._close()
+
+    def _step(self) -> None:
+        if not self._backlog:
+            if self._paused:
+                self._set_paused(False)
+            self._poll(0 if self._unplaced else TICK_S)
+        elif self._job.settings.group is not None and monotonic() >= self._polled_at + PAUSE_AFTER_S:
+            self._set_paused(True)
+            self._poll(0)
+        if self._unplaced:
+            self._place()
+        if self._job.settings.group is not None:
+            self._commit_if_due()
+        due = len(self._backlog) if self._pace is None else self._pace.count_due(self._backlog, monotonic())
+        if due:
+            self._write(due)
+            return
+        self._sink.idle()
+        if self._backlog and self._pace is not None:
+            self._job.stopping.wait(min(TICK_S, self._pace.time_of(self._backlog[0]) - monotonic()))
+
+    @contextlib.contextmanager
+    def _handling_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except PositionsMoved:
+            for tp, offset in self._backlog_starts().items():
+                self._consumer.seek(*tp, offset)
+            self._backlog.clear()
+            self._unplace(self._consumer.assignment())
+        except OffsetOutOfRange as error:
+            self._skip_deleted(error)
+        except (Diverged, TopicChanged) as error:
+            self._job.warn(str(error))
+            if isinstance(error, TopicChanged):
+                self._unplace(self._consumer.assignment())  # the sink knows topics by their id
+        except MemberFenced:
+            self._job.warn("the group has removed this bridge, which it had not heard from in time; it joins again")
+        except (Away, ZBrokerError) as error:
+            self._job.wait_out(error)
+
+    # Records ---
+
+    def _poll(self, timeout: float) -> None:
+        records = self._consumer.poll(timeout, POLL_RECORDS)
+        self._backlog += records  # not in one statement: a callback within the poll replaces the backlog
+        self._polled_at = monotonic()
+
+    def _write(self, count: int) -> None:
+        backlog = self._backlog
+        if self._stalled_since is None:
+            self._stalled_since = monotonic()
+        done = self._sink.write(backlog if count == len(backlog) else backlog[:count])
+        if done:
+            if self._pace is not None:
+                self._pace.begin(backlog[0], monotonic())
+            del backlog[:done]
+            self._stalled_since = None
+        elif monotonic() >= self._stalled_since + STALL_REPORT_S:
+            self._job.warn_seldom("away", f"{self._job.settings.sink} takes no records; the bridge waits for it")
+
+    def _settle(self) -> None:
+        """Waits for the outcome of what the sink has sent, so that whoever goes on need not repeat it."""
+        while self._sink.in_flight:
+            if monotonic() >= self._job.deadline:
+                raise Stopped
+            self._write(self._sink.in_flight)
+
+    def _skip_deleted(self, error: OffsetOutOfRange) -> None:
+        topic, partition, offset, start = (
+            error.details.get(name) for name in ("topic", "partition", "offset", "start")
+        )
+        if not (isinstance(topic, str) and isinstance(partition, int) and isinstance(offset, int)):
+            raise error
+        if not isinstance(start, int) or offset >= start:
+            raise BridgeError(
+                f"the bridge is to go on at offset {offset} of {topic}/{partition}, which ends at "
+                f"{error.details.get('end')}; choose an earlier --from, or a new sink if the topic has lost records"
+            )
+        self._job.dropped += start - offset
+        self._job.warn(
+            f"{start - offset} records of {topic}/{partition} were deleted before the bridge read them "
+            f"(offsets {offset} to {start - 1}); a longer `retention` outlasts a longer outage"
+        )
+        self._consumer.seek(topic, partition, start)
+
+    # Partitions ---
+
+    def _set_paused(self, paused: bool) -> None:
+        self._paused = paused
+        for tp in set(self._consumer.assignment()) - self._unplaced:
+            (self._consumer.pause if paused else self._consumer.resume)(*tp)
+
+    def _unplace(self, partitions: Sequence[TopicPartition]) -> None:
+        if self._sink.keeps_positions:
+            self._forget(partitions)
+            self._unplaced.update(partitions)
+            for tp in partitions:
+                self._consumer.pause(*tp)
+
+    def _place(self) -> None:
+        starts = self._sink.starts(sorted(self._unplaced))
+        for tp in self._unplaced & set(self._consumer.assignment()):
+            if tp in starts:
+                self._consumer.seek(*tp, starts[tp])
+            if not self._paused:
+                self._consumer.resume(*tp)
+        self._unplaced.clear()
+
+    def _on_assigned(self, partitions: list[TopicPartition]) -> None:
+        self._uncommitted.update(partitions)
+        self._unplace(partitions)
+        if self._paused:
+            self._set_paused(True)
+
+    def _on_revoked(self, partitions: list[TopicPartition]) -> None:
+        if not self._closing:
+            with contextlib.suppress(Away):
+                self._settle()
+            self._commit(self._job.time_left)
+            self._on_lost(partitions)
+
+    def _on_lost(self, partitions: list[TopicPartition]) -> None:
+        self._forget(partitions)
+        for tp in partitions:
+            self._unplaced.discard(tp)
+            self._uncommitted.discard(tp)
+            self._committed.pop(tp, None)
+
+    def _forget(self, partitions: Sequence[TopicPartition]) -> None:
+        """Takes the partitions' records out of the backlog."""
+        gone = set(partitions)
+        if not gone.isdisjoint(self._backlog_starts()):
+            with contextlib.suppress(Away):
+                self._settle()
+            self._backlog = [record for record in self._backlog if (record.topic, record.partition) not in gone]
+            self._stalled_since = None
+
+    # Commits ---
+
+    def _backlog_starts(self) -> dict[TopicPartition, int]:
+        starts = {(record.topic, record.partition): record.offset for record in reversed(self._backlog)}
+        return {TopicPartition(*tp): offset for tp, offset in starts.items()}
+
+    def _commit_if_due(self) -> None:
+        known = self._uncommitted and self._uncommitted & self._consumer.position().keys()
+        if known or monotonic() >= self._commit_at:
+            self._uncommitted -= known
+            self._commit(COMMIT_INTERVAL_S)
+            self._commit_at = monotonic() + COMMIT_INTERVAL_S
+
+    def _commit(self, timeout: float) -> bool:
+        """False if the group may not have the positions."""
+        positions = self._consumer.position() | self._backlog_starts()
+        news = {tp: at for tp, at in positions.items() if tp not in self._unplaced and self._committed.get(tp) != at}
+        try:
+            if news:
+                self._consumer.commit(news, timeout)
+        except ZBrokerError as error:
+            if not error.retriable and not isinstance(error, NotOwned | MemberFenced):
+                raise
+            return False
+        self._committed |= news
+        return True
+
+    def _close(self) -> None:
+        job = self._job
+        self._closing = True
+        if not job.stopping.is_set():
+            job.deadline = min(job.deadline, monotonic() + job.settings.timeout)
+        try:
+            if not self._sink.close():
+                job.unfinished = f"{job.settings.sink} has not taken all queued messages within --timeout"
+            elif job.settings.group is not None:
+                is_committed = self._commit(max(job.time_left, COMMIT_INTERVAL_S))
+                if not is_committed and not self._sink.keeps_positions:
+                    job.unfinished = "the last positions were not committed, so the group will repeat some records"
+        finally:
+            self._consumer.close(COMMIT_INTERVAL_S)

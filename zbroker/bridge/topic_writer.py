@@ -1,0 +1,121 @@
+"""The way into topics: a producer that never gives up a record, and the checks before its first one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from time import monotonic
+
+from zbroker import Delivery, Producer, RecordMetadata, TopicDescription
+from zbroker._util.text import command_line
+from zbroker.bridge.endpoint import TICK_S, BridgeError, Job, Stopped
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.producer.producer import BUFFER_BYTES, TIMEOUT_MAX
+from zbroker.client.records import Headers
+from zbroker.errors import BufferFull, InvalidRecord, MessageTooLarge, UnknownTopic, WaitTimedOut, ZBrokerError
+from zbroker.units import parse_size
+
+CLIENT_ID = "zbroker-bridge"
+
+
+def open_producer(servers: str | None, key: str | None, *, linger_ms: float, max_batch: int = 0) -> Producer:
+    """A producer that outlasts outages, and whose `send` raises `BufferFull` after a tick."""
+    return Producer(
+        servers,
+        key=key,
+        linger_ms=linger_ms,
+        buffer_bytes=max(BUFFER_BYTES, 2 * max_batch),
+        delivery_timeout=TIMEOUT_MAX,
+        max_block=TICK_S,
+        client_id=CLIENT_ID,
+    )
+
+
+def describe_for_writing(admin: BatchClient, name: str) -> TopicDescription:
+    """Raises unless the topic exists and the user may write it."""
+    admin.check_write_right(name)
+    found = next((topic for topic in admin.topics() if topic.name == name), None)
+    if found is None:
+        raise UnknownTopic(f"there is no topic {name!r}; create it with `{command_line('topic create', name)}`")
+    return found
+
+
+class TopicWriter:
+    """Stores a source's messages in one topic.
+
+    Attributes:
+        on_outcome: called on the producer's thread whenever a record is stored or has failed.
+        full_warning: what a full buffer means for the source's messages, if that is worth a warning.
+    """
+
+    def __init__(self, job: Job, topic: TopicDescription, *, linger_ms: float) -> None:
+        settings = job.settings
+        chosen = (
+            settings.partition if settings.partition is not None else "key" if settings.source.kind == "mqtt" else 0
+        )
+        count = len(topic.partitions)
+        if chosen != "key" and chosen >= count:
+            raise BridgeError(f"topic {topic.name!r} has no partition {chosen}; choose --partition 0 to {count - 1}")
+        self.on_outcome: Callable[[], object] | None = None
+        self.full_warning = ""
+        self._job = job
+        self._topic = topic.name
+        self._partition = None if chosen == "key" else chosen
+        self._needs_keys = topic.settings["cleanup"] != "delete"
+        self._failure: ZBrokerError | None = None
+        self._too_large: list[ZBrokerError] = []
+        self._callback = self._on_delivery
+        max_batch = parse_size(str(topic.settings["max_batch"]))
+        self._producer = open_producer(settings.servers, settings.key, linger_ms=linger_ms, max_batch=max_batch)
+
+    def send(self, key: bytes | None, value: bytes | None, headers: Headers = ()) -> Delivery | ZBrokerError:
+        """Waits while the buffer is full. Returns the reason if the topic refuses the message, which counts as dropped.
+
+        Raises:
+            Stopped: the buffer is still full at the job's deadline.
+        """
+        if key is None and self._needs_keys:
+            return self._refuse(InvalidRecord(f"topic {self._topic!r} is compacted, and needs a frame for the key"))
+        while True:
+            try:
+                return self._producer.send(self._topic, value, key, self._partition, None, headers, self._callback)
+            except MessageTooLarge as error:
+                return self._refuse(error)
+            except BufferFull:
+                if self.full_warning:
+                    self._job.warn_seldom("full", f"the bridge's buffer is full: {self.full_warning}")
+                self.check()
+                if monotonic() >= self._job.deadline:
+                    raise Stopped from None
+
+    def check(self) -> None:
+        """Raises the error of a record that has failed."""
+        while self._too_large:
+            self._refuse(self._too_large.pop())
+        if self._failure is not None:
+            raise self._failure
+
+    def flush(self) -> None:
+        """Waits until all records are stored. Raises `Stopped` at the job's deadline."""
+        try:
+            self._producer.flush(self._job.time_left)
+        except WaitTimedOut:
+            raise Stopped from None
+
+    def close(self) -> None:
+        """Gives up what is not stored. The job's counts are final afterwards, and `check` sees every outcome."""
+        self._producer.close(0)
+
+    def _refuse(self, error: ZBrokerError) -> ZBrokerError:
+        alter = f"; allow more with `zbroker topic alter {self._topic} --set max_batch=SIZE`"
+        self._job.drop(f"{error}{alter if isinstance(error, MessageTooLarge) else ''}")
+        return error
+
+    def _on_delivery(self, _metadata: RecordMetadata | None, error: ZBrokerError | None) -> None:
+        if error is None:
+            self._job.messages += 1
+        elif isinstance(error, MessageTooLarge):  # it was sent before the topic's limit was known
+            self._too_large.append(error)
+        elif self._failure is None:
+            self._failure = error
+        if self.on_outcome is not None:
+            self.on_outcome()

@@ -1,0 +1,252 @@
+"""`zbroker bridge`: reads the settings of one bridge or of a file of them, and runs each in a thread."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import threading
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
+
+import click
+
+from zbroker.cli.errors import error_sentence
+from zbroker.cli.parsing import (
+    START,
+    GroupName,
+    ParsedText,
+    TopicName,
+    WholeNumber,
+    client_options,
+    epilog,
+    now_ms,
+    parse_past_time,
+    unescape,
+)
+from zbroker.cli.terminal import log_to_stderr, print_error, print_info
+from zbroker.units import parse_servers
+
+if TYPE_CHECKING:
+    from zbroker.bridge.endpoint import Job
+    from zbroker.bridge.settings import BridgeSettings, End
+
+CLOSING_S = 3.0
+"""Time beyond --timeout in which a bridge commits and leaves its group."""
+
+
+def _read_source(text: str) -> End:
+    from zbroker.bridge.settings import parse_source
+
+    return parse_source(text)
+
+
+def _read_sink(text: str) -> End:
+    from zbroker.bridge.settings import parse_sink
+
+    return parse_sink(text)
+
+
+def _read_partition(text: str) -> int | Literal["key"]:
+    if text == "key":
+        return "key"
+    if not (text.isascii() and text.isdecimal()):
+        raise ValueError(f"found {text!r}, expected a partition's number, or key")
+    return int(text)
+
+
+def _read_speed(text: str) -> float:
+    with contextlib.suppress(ValueError):
+        if 0 < float(text) < math.inf:
+            return float(text)
+    raise ValueError(f"found {text!r}, expected a factor above 0, such as 1, 0.5 or 10")
+
+
+@click.command(
+    epilog=epilog(
+        "zbroker bridge sub:tcp://127.0.0.1:5556 topic:daq --subscribe temp",
+        "zbroker bridge rep:tcp://0.0.0.0:5555 topic:camera --bind --open --hwm 8",
+        "zbroker bridge topic:daq pub:tcp://127.0.0.1:5557 --bind --from earliest --speed 1",
+        "zbroker bridge 'topic:sensors.*' 'topic:hall1.{topic}' --group uplink --to-key central.key",
+        "zbroker bridge 'mqtt://127.0.0.1/plant/#' topic:readings",
+        "zbroker bridge topic:averages sql:sqlite:///plant.db --table averages --group archive",
+        "zbroker bridge --config bridges.yaml",
+    )
+)
+@click.argument("source", type=ParsedText(_read_source), required=False)
+@click.argument("sink", type=ParsedText(_read_sink), required=False)
+@click.option("--config", metavar="FILE", type=Path, help="Run the bridges of this YAML file, in place of SOURCE SINK.")
+@click.option("--bind", is_flag=True, help="Bind the socket instead of connecting it.")
+@click.option("--open", is_flag=True, help="Allow --bind to an address that other machines can reach.")
+@click.option(
+    "--hwm",
+    metavar="N",
+    type=WholeNumber(1, 2**31 - 1),
+    help="Messages in ZeroMQ's queue for each peer. Choose few for large ones, such as camera frames.  [default: 1000]",
+)
+@click.option(
+    "--subscribe",
+    metavar="PREFIX",
+    type=ParsedText(unescape),
+    multiple=True,
+    help=r"For sub: only messages that begin so. Can be repeated. Escapes: \t \n \0 \xNN.",
+)
+@click.option(
+    "--partition",
+    metavar="N|key",
+    type=ParsedText(_read_partition),
+    help="Store messages in this partition, or in that of their key.  [default: 0; key for MQTT]",
+)
+@click.option("--group", metavar="GROUP", type=GroupName(), help="Read as a member of this consumer group.")
+@click.option(
+    "--from",
+    "start",
+    metavar="WHERE",
+    type=START,
+    help="Where to start without a position: earliest, latest, an offset, a time, or how long ago, such as -1h.  "
+    "[default: latest; earliest for the sinks topic: and sql:]",
+)
+@click.option(
+    "--until",
+    metavar="TIME",
+    type=ParsedText(lambda text: parse_past_time(text, now_ms())),
+    help="Stop before the records of this time.",
+)
+@click.option("--until-end", is_flag=True, help="Stop at the end that the topic has now.")
+@click.option(
+    "--speed",
+    metavar="FACTOR",
+    type=ParsedText(_read_speed),
+    help="Keep the intervals between the records' timestamps, divided by FACTOR.",
+)
+@click.option(
+    "--last-values",
+    is_flag=True,
+    help="For pub: send a new subscriber the latest message of each of its keys. Other subscribers of those keys get "
+    "them again.",
+)
+@click.option(
+    "--to-servers",
+    metavar="HOST:PORT[,…]",
+    type=ParsedText(lambda text: ",".join(map(str, parse_servers(text)))),
+    help="Nodes of the cluster to copy to.  [default: those of --to-key, or the source's]",
+)
+@click.option("--to-key", metavar="FILE", help="The key file for that cluster; '' for none.  [default: --key]")
+@click.option("--table", metavar="NAME", help="For sql: the table, which is created if it is missing.")
+@click.option("--upsert", is_flag=True, help="For sql: keep one row for each key. A tombstone deletes it.")
+@click.option(
+    "--errors-to",
+    metavar="TOPIC",
+    type=TopicName(new=True),
+    help="For sql: write records that do not fit the table to this topic, and go on.",
+)
+@client_options
+@click.pass_context
+def bridge(ctx: click.Context, /, config: Path | None, **options: Any) -> None:
+    """Connect a topic to sockets, a cluster, MQTT or a database.
+
+    SOURCE or SINK is topic:NAME. The other one is topic:NAME too, or mqtt://HOST/TOPIC, or sql:URL, or KIND:ADDRESS,
+    where KIND is the bridge's own ZeroMQ socket and ADDRESS begins with tcp:// or ipc://. Of several frames, the first
+    is the record's key and the second its value.
+
+    \b
+    source  its peer  while the cluster is away       if the bridge is killed
+    rep:    REQ       the program waits for its OK    nothing with an OK is lost
+    pull:   PUSH      a buffer, then send blocks      messages on their way are lost
+    sub:    PUB       a buffer, then PUB drops them   also those until the restart
+    mqtt:   a broker  the broker keeps them (QoS 1)   at least once (QoS 1)
+
+    \b
+    sink    its peer  while the peer is slow or away  if the bridge is killed, with --group
+    req:    REP       waits, and sends again          at least once
+    push:   PULL      waits                           queued ones may be lost, others repeated
+    pub:    SUB       waits; who is away misses them  the same
+    topic:  a cluster waits                           once and in order
+    mqtt:   a broker  waits                           at least once
+    sql:    database  waits                           one row for each record
+
+    The bridge runs until Ctrl-C or SIGTERM, and waits for nodes that are away. Its exit status is 0 if it has dropped
+    nothing and left nothing unsent.
+    """
+    from zbroker.bridge.run import check_extras
+    from zbroker.bridge.settings import BridgeSettings, OptionError, flag
+
+    # Absolute, since a file's bridges run in its folder.
+    options["key"] = os.path.abspath(os.path.expanduser(key)) if (key := os.environ.get("ZBROKER_KEY")) else ""
+    if config is not None:
+        from zbroker.cli.bridge_file import SHARED, read_bridges
+
+        for name in options.keys() - SHARED:
+            if ctx.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
+                what = name.upper() if name in ("source", "sink") else flag(name)
+                raise click.UsageError(f"with --config, {what} belongs in the file")
+        bridges = read_bridges(config, ctx, {name: options[name] for name in SHARED})
+        ctx.with_resource(contextlib.chdir(config.absolute().parent))
+    elif options["sink"] is None:
+        raise click.UsageError("name a SOURCE and a SINK, such as sub:tcp://127.0.0.1:5556 topic:daq, or --config FILE")
+    else:
+        try:
+            bridges = {"": BridgeSettings(**options)}
+        except OptionError as problem:
+            raise click.UsageError(str(problem)) from None
+    for settings in bridges.values():
+        check_extras(settings)
+    log_to_stderr()
+    ctx.exit(run_all(bridges))
+
+
+def run_all(bridges: Mapping[str, BridgeSettings]) -> int:
+    """Runs bridges until all have ended, one has failed, or a signal comes. Returns the exit status."""
+    from zbroker.bridge.endpoint import Job
+    from zbroker.bridge.run import run_bridge
+
+    jobs = {name: Job(settings, print_info, _printer(name, "warning")) for name, settings in bridges.items()}
+    ended = {name: threading.Event() for name in jobs}
+    failures: dict[str, Exception] = {}
+    over = threading.Event()
+
+    def run(name: str) -> None:
+        try:
+            run_bridge(jobs[name])
+        except Exception as error:
+            failures[name] = error
+        ended[name].set()
+        if failures or all(one.is_set() for one in ended.values()):
+            over.set()
+
+    with contextlib.suppress(KeyboardInterrupt):
+        for name in jobs:
+            # A daemon, since a call of a database or a resolver may never return.
+            threading.Thread(target=run, args=(name,), name=f"zbroker-bridge {name}", daemon=True).start()
+        while not over.wait(1.0):  # on Windows, Ctrl-C does not end a wait
+            pass
+    for job in jobs.values():
+        job.stop()
+    for name, job in jobs.items():
+        while job.is_ready and not ended[name].wait(0.1):
+            if time.monotonic() > job.deadline + CLOSING_S:
+                job.unfinished = f"{job.settings.outside} did not answer within --timeout"
+                break
+    return _report(jobs, dict(failures))
+
+
+def _report(jobs: Mapping[str, Job], failures: Mapping[str, Exception]) -> int:
+    for name, job in jobs.items():
+        if name in failures:
+            if os.environ.get("ZBROKER_DEBUG", "") not in ("", "0"):
+                import traceback
+
+                traceback.print_exception(failures[name])
+            _printer(name, "error")(error_sentence(failures[name]))
+        elif job.unfinished:
+            job.warn(job.unfinished)
+    messages, dropped = sum(job.messages for job in jobs.values()), sum(job.dropped for job in jobs.values())
+    if not failures or any(job.is_ready for job in jobs.values()):
+        print_info(f"bridge ended: {messages} messages, {dropped} dropped")
+    return int(bool(failures or dropped or any(job.unfinished for job in jobs.values())))
+
+
+def _printer(name: str, kind: str) -> Callable[[str], None]:
+    return lambda sentence: print_error(f"{name}: {sentence}" if name else sentence, kind)

@@ -1,0 +1,76 @@
+"""The file of `zbroker bridge --config`. Its keys are the command's options, and are read as those are."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import click
+
+from zbroker.bridge.settings import BridgeSettings, OptionError
+from zbroker.config import yaml
+from zbroker.config.yaml import YamlValue
+from zbroker.errors import ConfigError
+from zbroker.security.keys import find_key
+
+SHARED = ("servers", "key", "timeout")
+"""The options that can hold for all bridges."""
+
+
+def read_bridges(file: Path, ctx: click.Context, defaults: Mapping[str, Any]) -> dict[str, BridgeSettings]:
+    """The bridges of a file, by name. Raises `ConfigError`, with the line.
+
+    Args:
+        defaults: the `SHARED` options of the command line.
+    """
+    params = {one.opts[0].lstrip("-").replace("-", "_"): one for one in ctx.command.params if one.name != "config"}
+    top = yaml.read(file).fields([*SHARED, "bridges"], required=["bridges"], expected="a mapping with `bridges:`")
+    listed = top.pop("bridges")
+    shared = {**defaults, **_read_options(top, params, ctx)}
+    bridges = {}
+    for name, (_, entry) in listed.entries("bridges by name").items():
+        fields = entry.fields(list(params), required=["source", "sink"], expected=f"the bridge {name!r}")
+        try:
+            bridges[name] = BridgeSettings(**shared | _read_options(fields, params, ctx))
+        except OptionError as problem:
+            fields.get("from" if problem.option == "start" else problem.option, entry).fail(str(problem))
+    if not bridges:
+        listed.fail(
+            "found no bridge, expected one such as daq: {source: 'sub:tcp://127.0.0.1:5556', sink: 'topic:daq'}"
+        )
+    return bridges
+
+
+def _read_options(
+    fields: Mapping[str, YamlValue], params: Mapping[str, click.Parameter], ctx: click.Context
+) -> dict[str, Any]:
+    options = {str(params[key].name): _read(value, params[key], ctx) for key, value in fields.items()}
+    for name in ("key", "to_key"):
+        if options.get(name):
+            options[name] = os.path.abspath(fields[name].file.parent / os.path.expanduser(options[name]))
+            try:
+                key_file = find_key(options[name])
+            except ConfigError as error:
+                fields[name].fail(str(error))
+            if name == "key" and key_file is not None and key_file.servers:
+                options.setdefault("servers", key_file.servers)
+    return options
+
+
+def _read(value: YamlValue, param: click.Parameter, ctx: click.Context) -> Any:
+    def convert(text: str, where: YamlValue) -> Any:
+        try:
+            return param.type.convert(text, param, ctx)
+        except click.BadParameter as problem:
+            where.fail(problem.message)
+
+    if getattr(param, "is_flag", False):
+        return value.flag()
+    takes_list = param.multiple or str(param.name).endswith("servers")
+    items = list(value.elements("a list")) if takes_list and value.describe() == "a list" else [value]
+    texts = [item.text("a text or a number") for item in items]
+    if param.multiple:
+        return tuple(map(convert, texts, items))
+    return convert(",".join(texts), value)
