@@ -7,6 +7,7 @@ medians, spread, and how many times better zbroker's best client is. Whoever los
 
 Stream processing has other peers and options: `python -m bench streams --help`.
 Kafka's clients at zbroker and at Kafka: `python -m bench gateway`, or `--peers kafka,gateway` for any scenario.
+The bridges' CPU time for each message: `python -m bench bridges`.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from bench.harness import interpreter, keys, results
 from bench.harness.session import Plan, Session
 from bench.peers.base import System
 from bench.peers.zb import Checkout
-from bench.probes import gateway
+from bench.probes import bridges, gateway
 from bench.report import pages, table
 from bench.streams import command as streams
 from zbroker.units import parse_size
@@ -38,6 +39,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         return streams.main(argv[1:])
     if argv[:1] == ["gateway"]:
         return gateway.main(argv[1:])
+    if argv[:1] == ["bridges"]:
+        return bridges.main(argv[1:])
     args = arguments(argv)
     keys.choose(args.keys)
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)

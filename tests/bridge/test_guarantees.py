@@ -11,7 +11,19 @@ import time
 
 import pytest
 import zmq
-from support.bridges import PATIENCE, Mosquitto, count, fill, numbers, query, row_count, stored, tcp, values
+from support.bridges import (
+    PATIENCE,
+    Mosquitto,
+    count,
+    fill,
+    numbers,
+    query,
+    row_count,
+    stored,
+    tcp,
+    values,
+    wait_for_position,
+)
 
 from zbroker import Admin, Producer
 from zbroker.testing.lan import Lan, LanCluster, why_not
@@ -49,14 +61,6 @@ def kill_leader(cluster, topic):
 
 def wait_for_count(admin, topic, least):
     wait_for(lambda: count(admin, topic) >= least, PATIENCE, f"{least} records in {topic}")
-
-
-def wait_for_position(admin, group, offset):
-    def is_there():
-        known = group in [one.name for one in admin.groups()]
-        return known and [one.offset for one in admin.describe_group(group).offsets] == [offset]
-
-    wait_for(is_there, PATIENCE, f"{group} to commit {offset}")
 
 
 def send_all(socket, messages):
@@ -132,6 +136,8 @@ def test_rep_loses_no_message_that_has_its_ok(cluster, admin, fragile, bridge, p
 def test_pull_and_sub_lose_only_what_a_killed_bridge_had(kind, cluster, admin, fragile, bridge, program):
     address = tcp()
     sender = program(zmq.PUSH if kind == "pull" else zmq.XPUB, bind=address, sndhwm=0)
+    if kind == "sub":
+        sender.xpub_verbose = 1
 
     def start():
         started = bridge(f"{kind}:{address}", f"topic:{fragile}").ready()
@@ -325,8 +331,8 @@ def test_each_record_is_one_row_whatever_is_killed_or_frozen(total, seconds, clu
         wait_for_rows(0.25)
         first.kill()
         second = bridge(*command, *SHORT)
-        wait_for(lambda n=row_count(postgres.url, name): row_count(postgres.url, name) > n or n == total, PATIENCE)
     wait_for_rows(1)
+    wait_for(lambda: second.ready() and admin.describe_group(name).lag == 0, PATIENCE)
 
     # It is frozen with records in hand, which its successor then writes.
     postgres.kill()

@@ -9,7 +9,7 @@ import time
 import pytest
 import zmq
 from support import zmtp
-from support.bridges import PATIENCE, count, fill, numbers, stored, tcp, values
+from support.bridges import PATIENCE, count, fill, numbers, stored, tcp, values, wait_for_position
 from support.tools import skip_without_ipv6
 
 from zbroker import Admin, Producer
@@ -177,14 +177,30 @@ def test_req_sends_again_what_has_no_answer(binds, servers, topic, bridge, progr
     assert "needs a longer --timeout" in sink.said
 
 
-def test_a_queue_that_does_not_drain_is_reported_and_not_committed(servers, admin, topic, bridge, program):
+def test_a_queue_that_does_not_drain_is_reported(servers, admin, topic, bridge, program):
     fill(servers, topic, [bytes(1 << 20)] * 20)
-    reader = program(zmq.PULL, bind=(address := tcp()), rcvhwm=1, rcvbuf=1 << 16)
-    options = ("--from", "earliest", "--until-end", "--timeout", "1")
-    sink = bridge(f"topic:{topic}", f"push:{address}", *options)
-    assert sink.wait() == 1
+    program(zmq.PULL, bind=(address := tcp()), rcvhwm=1, rcvbuf=1 << 16)
+    sink = bridge(f"topic:{topic}", f"push:{address}", "--from", "earliest", "--group", topic, "--timeout", "2")
+    wait_for_position(admin, topic, 20)
+    assert sink.stop() == 1
     assert "has not taken all queued messages" in sink.said
-    assert reader.recv() == bytes(1 << 20)
+
+
+@pytest.mark.parametrize("transport", ["tcp", "ipc"])
+def test_the_end_of_a_replay_waits_for_a_slow_reader(transport, servers, topic, bridge, program, tmp_path):
+    fill(servers, topic, [bytes(10_000)] * 900, numbers(0, 900))
+    address = tcp() if transport == "tcp" else "ipc://out.sock"
+    with contextlib.chdir(tmp_path):
+        reader = program(zmq.PULL, bind=address, rcvhwm=2)
+        sink = bridge(f"topic:{topic}", f"push:{address}", "--from", "earliest", "--until-end", "--timeout", "500ms")
+        assert reader.poll(PATIENCE * 1000)
+        time.sleep(1)
+        reader.rcvtimeo = 5000
+        for number in numbers(0, 900):
+            assert reader.recv_multipart()[0] == number
+            time.sleep(0.001)
+        reader.close()
+    assert sink.wait() == 0
 
 
 def test_a_blocked_member_gives_up_partitions_to_a_new_one(servers, admin, name, bridge, program):

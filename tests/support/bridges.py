@@ -218,3 +218,11 @@ def row_count(url, table):
         return query(url, f'select count(*) from "{table}"')[0][0]
     except sa.exc.DBAPIError:
         return 0
+
+
+def wait_for_position(admin, group, offset):
+    def is_there():
+        known = group in [one.name for one in admin.groups()]
+        return known and [one.offset for one in admin.describe_group(group).offsets] == [offset]
+
+    wait_for(is_there, PATIENCE, f"{group} to commit {offset}")

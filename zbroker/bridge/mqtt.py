@@ -86,7 +86,7 @@ class Connection:
         except OSError as error:
             raise Away(f"{end} cannot be reached: {error.strerror or error}") from None
         self._socket: Any = client.socket()
-        if self._socket is not None:  # small packets in a row would wait for the peer's delayed acknowledgement
+        if isinstance(self._socket, socket.socket):  # or small packets would wait for a delayed acknowledgement
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.wait_for(lambda: self._answer is not None)
 

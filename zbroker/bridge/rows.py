@@ -45,10 +45,12 @@ class Columns:
     """
 
     def __init__(self, known: Mapping[str, Kind], *, with_topic: bool, name_max: int, ignores_case: bool) -> None:
-        self._own = OWN_COLUMNS | {TOPIC_COLUMN: "text"} if with_topic else OWN_COLUMNS
+        self._own = OWN_COLUMNS.copy()
+        if with_topic:
+            self._own[TOPIC_COLUMN] = "text"
         self._name_max = name_max
         self._ignores_case = ignores_case
-        self.added = {name: kind for name, kind in self._own.items() if name not in known}
+        self.added: dict[str, Kind] = {name: kind for name, kind in self._own.items() if name not in known}
         self.kinds: dict[str, Kind] = {**known, **self.added}
 
     def row(self, record: Record) -> dict[str, Any]:

@@ -15,6 +15,8 @@ from zbroker.bridge.sockets import BridgeSocket, frames_of
 
 TICK_MS = int(TICK_S * 1000)
 SNDMORE = int(zmq.SNDMORE)
+LINGER_MAX_S = 2_000_000
+"""In milliseconds it has to fit into 31 bits."""
 SUBSCRIBING_S = 0.2
 """Time after the first subscription in which the subscriber's further prefixes arrive."""
 
@@ -60,7 +62,7 @@ class PushSink(Sink):
 
     def close(self) -> bool:
         own, self._own = self._own, None
-        return own is None or own.close(max(self._job.time_left, TICK_S))
+        return own is None or own.close(min(max(self._job.deadline - monotonic(), TICK_S), LINGER_MAX_S))
 
 
 class PubSink(PushSink):

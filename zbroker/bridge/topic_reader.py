@@ -15,7 +15,15 @@ from zbroker import Consumer, Record, TopicPartition
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, Job, PositionsMoved, Sink, Stopped
 from zbroker.bridge.pacing import Pace
 from zbroker.bridge.topic_writer import CLIENT_ID
-from zbroker.errors import Diverged, MemberFenced, NotOwned, OffsetOutOfRange, TopicChanged, ZBrokerError
+from zbroker.errors import (
+    Diverged,
+    InvalidRequest,
+    MemberFenced,
+    NotOwned,
+    OffsetOutOfRange,
+    TopicChanged,
+    ZBrokerError,
+)
 
 POLL_RECORDS = 5000
 COMMIT_INTERVAL_S = 1.0
@@ -94,11 +102,14 @@ class TopicReader:
             while not job.stopping.is_set() and (self._backlog or self._unplaced or not self._consumer.ended):
                 with self._handling_errors():
                     self._step()
-            with contextlib.suppress(Away, PositionsMoved, Stopped):
+            with contextlib.suppress(Away):
                 self._settle()
+        except Exception:
+            job.stop()  # what is queued gets the timeout; at the end of a topic it gets all the time that it needs
+            raise
+        finally:
             if self._sink.in_flight or self._stalled_since is not None:
                 job.unfinished = f"{job.settings.sink} has not taken the last records, which stay in their topic"
-        finally:
             self._close()
 
     def _step(self) -> None:
@@ -127,8 +138,8 @@ class TopicReader:
             yield
         except PositionsMoved:
             for tp, offset in self._backlog_starts().items():
-                self._consumer.seek(*tp, offset)
-            self._backlog.clear()
+                self._steer(self._consumer.seek, tp, offset)
+            self._backlog, self._stalled_since = [], None
             self._unplace(self._consumer.assignment())
         except OffsetOutOfRange as error:
             self._skip_deleted(error)
@@ -184,29 +195,34 @@ class TopicReader:
             f"{start - offset} records of {topic}/{partition} were deleted before the bridge read them "
             f"(offsets {offset} to {start - 1}); a longer `retention` outlasts a longer outage"
         )
-        self._consumer.seek(topic, partition, start)
+        self._steer(self._consumer.seek, TopicPartition(topic, partition), start)
 
     # Partitions ---
+
+    def _steer(self, call: Callable[..., None], tp: TopicPartition, *arguments: object) -> None:
+        """Seeks, pauses or resumes. The group may take a partition at any time, and the next poll then says so."""
+        with contextlib.suppress(InvalidRequest):
+            call(*tp, *arguments)
 
     def _set_paused(self, paused: bool) -> None:
         self._paused = paused
         for tp in set(self._consumer.assignment()) - self._unplaced:
-            (self._consumer.pause if paused else self._consumer.resume)(*tp)
+            self._steer(self._consumer.pause if paused else self._consumer.resume, tp)
 
     def _unplace(self, partitions: Sequence[TopicPartition]) -> None:
         if self._sink.keeps_positions:
             self._forget(partitions)
             self._unplaced.update(partitions)
             for tp in partitions:
-                self._consumer.pause(*tp)
+                self._steer(self._consumer.pause, tp)
 
     def _place(self) -> None:
         starts = self._sink.starts(sorted(self._unplaced))
-        for tp in self._unplaced & set(self._consumer.assignment()):
+        for tp in self._unplaced:
             if tp in starts:
-                self._consumer.seek(*tp, starts[tp])
+                self._steer(self._consumer.seek, tp, starts[tp])
             if not self._paused:
-                self._consumer.resume(*tp)
+                self._steer(self._consumer.resume, tp)
         self._unplaced.clear()
 
     def _on_assigned(self, partitions: list[TopicPartition]) -> None:
@@ -268,8 +284,6 @@ class TopicReader:
     def _close(self) -> None:
         job = self._job
         self._closing = True
-        if not job.stopping.is_set():
-            job.deadline = min(job.deadline, monotonic() + job.settings.timeout)
         try:
             if not self._sink.close():
                 job.unfinished = f"{job.settings.sink} has not taken all queued messages within --timeout"
