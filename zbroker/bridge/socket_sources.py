@@ -18,7 +18,6 @@ from zbroker.errors import ZBrokerError
 
 TICK_MS = int(TICK_S * 1000)
 STEP_MESSAGES = 1000
-RCVMORE = int(zmq.RCVMORE)
 ANSWERS_MAX = 100_000
 """Answers that are kept for one sender that does not read them. Older ones are forgotten."""
 
@@ -51,19 +50,25 @@ class SocketSource(Source):
 
     def _receive(self) -> bool:
         """Stores some messages. Returns whether the socket has no more."""
-        recv, get, store = self._socket.recv, self._socket.get, self._store
+        # A Frame knows whether more follow. Asking the socket takes five times as long as receiving.
+        recv, store = self._socket.recv, self._store
         for _ in range(STEP_MESSAGES):
             try:
-                frames = [recv(NOBLOCK)]
+                frame = recv(NOBLOCK, copy=False)
             except zmq.Again:
                 return True
-            while get(RCVMORE):
-                frames.append(recv(NOBLOCK))
+            frames = [frame.bytes]
+            while frame.more:
+                frame = recv(NOBLOCK, copy=False)
+                frames.append(frame.bytes)
             store(frames)
         return False
 
     def _store(self, frames: list[bytes]) -> None:
-        self._writer.send(*split_frames(frames))
+        if len(frames) == 1:
+            self._writer.send(None, frames[0])
+        else:
+            self._writer.send(*split_frames(frames))
 
     def finish(self) -> None:
         # A sender may never pause, and the other half of the time is for storing what was taken.

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import socket as plain
 import stat
-from time import monotonic
+import sys
+from collections.abc import Iterator
+from time import monotonic, sleep
 from typing import TYPE_CHECKING
 
 import zmq
@@ -44,7 +47,7 @@ class BridgeSocket:
 
     def __init__(self, settings: BridgeSettings, kind: int, options: dict[int, int] | None = None) -> None:
         """Binds or connects. Raises `BridgeError`."""
-        address = settings.outside.address
+        self._address = address = settings.outside.address
         self._context = zmq.Context()
         self.socket: zmq.Socket[bytes] = self._context.socket(kind)
         hwm = settings.hwm or HWM
@@ -71,10 +74,36 @@ class BridgeSocket:
 
     def close(self, linger: float = 0.0) -> bool:
         """Gives queued messages so many seconds to leave. Returns whether they needed less."""
-        linger_ms, began = int(linger * 1000), monotonic()
-        self.socket.close(linger_ms)
-        self._context.term()
-        return (monotonic() - began) * 1000 < linger_ms - 1  # libzmq's clock counts whole milliseconds
+        deadline = monotonic() + linger - 0.002  # libzmq's clock counts whole milliseconds
+        # Over ipc, a peer whose queue is full drops what it has not read once the connection ends.
+        with contextlib.ExitStack() as stack:
+            held = [stack.enter_context(one) for one in _local_connections(self._address)] if linger else []
+            self.socket.close(int(linger * 1000))
+            self._context.term()
+            while monotonic() < deadline and any(map(_has_unread, held)):
+                sleep(0.01)
+        return monotonic() < deadline
+
+
+def _local_connections(address: str) -> Iterator[plain.socket]:
+    """Duplicates of this process's connections for an `ipc://` address. Only Linux tells of them."""
+    if sys.platform != "linux" or not address.startswith("ipc://"):
+        return
+    path = os.path.basename(address.removeprefix("ipc://"))  # a peer that binds may have written another folder
+    for name in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(OSError):  # it was closed meanwhile, or has no peer
+            if stat.S_ISSOCK(os.fstat(int(name)).st_mode):
+                with plain.socket(fileno=os.dup(int(name))) as one:
+                    names = (one.getpeername(), one.getsockname()) if one.family == plain.AF_UNIX else ()
+                    if path in (os.path.basename(os.fsdecode(each).replace("\0", "@")) for each in names):
+                        yield plain.socket(fileno=os.dup(one.fileno()))  # `dup()` would make it block
+
+
+def _has_unread(connection: plain.socket) -> bool:
+    import fcntl
+    import termios
+
+    return any(fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)))
 
 
 def _check_unused(path: str) -> None:
