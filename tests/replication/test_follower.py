@@ -7,11 +7,12 @@ from typing import Any
 
 import pytest
 
+from zbroker.log import file_names
 from zbroker.log.events import EpochBegun, LogEvent, LogTruncated
 from zbroker.log.log import Log
 from zbroker.log.settings import LogSettings
 from zbroker.log.storage import Completion
-from zbroker.protocol.batch import encode_batch, read_header, stamp
+from zbroker.protocol.batch import FLUSH_MARK_AT, encode_batch, iter_batches, read_header, stamp
 from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply
 from zbroker.replication.follower import Follower
 from zbroker.testing.simulator.disk import SimulatedDisk, SimulatedStorage
@@ -336,3 +337,54 @@ def test_a_full_disk_is_told() -> None:
     assert bench.log.full
     bench.hear(2, 0, probe=True, epoch_starts=[(5, 0)])
     assert bench.run()[-1].status == "full"
+
+
+def following() -> FollowerHarness:
+    """A follower that has the first batch of its leader's epoch."""
+    bench = FollowerHarness()
+    bench.hear(1, 0, probe=True, epoch_starts=[(5, 0)], high_watermark=0)
+    bench.run()
+    bench.hear(1, 0, bytes(batch(0)))
+    bench.run()
+    return bench
+
+
+def test_many_batches_share_one_flush_and_one_answer() -> None:
+    bench = following()
+    flushes = bench.disk.flushes
+    bench.hear(1, 1, b"".join(batch(base) for base in range(1, 201)), high_watermark=1)
+    assert [(said.written, said.flushed) for said in bench.run()] == [(201, 201)]
+    assert bench.disk.flushes == flushes + 1
+
+
+def flipped(data: bytearray, at: int) -> bytearray:
+    data[at] ^= 1
+    return data
+
+
+@pytest.mark.parametrize(
+    ("third", "end"),
+    [
+        (batch(4), 3),
+        (batch(3, epoch=4), 3),
+        (batch(3, epoch=6), 3),
+        (flipped(batch(3), -2), 1),
+        (flipped(batch(3), 70), 1),
+    ],
+    ids=["gap", "older epoch", "newer epoch", "payload", "header"],
+)
+def test_one_wrong_batch_among_many_is_not_taken(third: bytearray, end: int) -> None:
+    bench = following()
+    bench.hear(1, 1, b"".join((batch(1), batch(2), third, batch(4))))
+    assert [said.status for said in bench.run()] == ["gap"]
+    assert bench.log.end_offset == end
+
+
+def test_the_flush_mark_of_one_batch_among_many_is_not_copied() -> None:
+    bench = following()
+    bench.hear(1, 1, b"".join((batch(1), flipped(batch(2), FLUSH_MARK_AT), batch(3))))
+    bench.run()
+    stored = bench.disk.read(file_names.path(bench.log.folder, 0, file_names.LOG), 0, 1 << 20)
+    marks = [header.flush_mark for _, header in iter_batches(stored)]
+    assert len(marks) == 4
+    assert 1 not in marks

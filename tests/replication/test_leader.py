@@ -614,3 +614,22 @@ def test_nothing_is_committed_ahead_of_a_batch_that_is_not_pushed_yet() -> None:
     assert not bench.leader.commit_ahead(following)
     bench.leader.take_committed_batches()
     assert bench.leader.commit_ahead(following)
+
+
+@pytest.mark.parametrize(
+    ("size", "count", "frames"), [(200, 300, [1]), (200, 400, [1, 1]), (2000, 70, [64, 1]), (400_000, 3, [2, 1])]
+)
+def test_the_batches_of_a_turn_go_to_a_follower_together(size: int, count: int, frames: list[int]) -> None:
+    bench, sent = LeaderHarness(), []
+    bench.hear("b", 10)
+    bench.leader._send = lambda _node, _message, batches: sent.append(batches)
+    bench.log.append_all = lambda batches, _: setattr(bench.log, "end_offset", 10 + len(batches))
+    batches = [(b"%d" % number).ljust(size) for number in range(count)]
+    bench.leader.append_all(batches, [SimpleNamespace(base_offset=10 + number) for number in range(count)])
+    assert list(map(len, sent)) == frames
+    assert b"".join(frame for message in sent for frame in message) == b"".join(batches)
+    bench.hear("c", 10)
+    bench.flush()
+    for node in "bc":
+        bench.hear(node, 12)
+    assert bench.leader.take_committed_batches() == [(10, batches[0]), (11, batches[1])], "each commits by itself"

@@ -21,6 +21,7 @@ import msgspec
 from simulation.disk_faults import STALL_TIMEOUT
 from simulation.faults import PROFILES, Faults, Profile
 from simulation.final_checks import find_differences
+from simulation.fleet_workload import FLEET_SHARE, FleetWorkload
 from simulation.group_workload import GroupWorkload
 from simulation.invariants import Invariants
 from simulation.retention_invariants import RetentionObserver
@@ -110,6 +111,7 @@ class Simulation:
         group: bool | None = None,
         streams: bool = False,
         keys: bool | None = None,
+        fleet: bool | None = None,
     ) -> None:
         """
         Args:
@@ -118,6 +120,7 @@ class Simulation:
             group: whether there is a consumer group; by the seed.
             streams: whether a stream app runs, in place of the other producers and consumers.
             keys: whether brokers check rights, and clients are a user with few of them; as `pytest --keys` says.
+            fleet: whether devices report together, and nodes take many requests in a turn; by the seed.
         """
         rng = self.rng = random.Random(f"{seed} simulation")
         chosen = rng.choices((3, 5, 1), (80, 14, 6))[0]
@@ -141,6 +144,8 @@ class Simulation:
         self.group: GroupWorkload | None = None
         by_seed = random.Random(f"{seed} with a group").random() < GROUP_SHARE
         self._with_group = by_seed if group is None else group
+        by_seed = random.Random(f"{seed} with a fleet").random() < FLEET_SHARE
+        self._with_fleet = by_seed if fleet is None else fleet
         self.streams: StreamWorkload | None = None
         self._with_streams = streams
 
@@ -220,6 +225,8 @@ class Simulation:
             consumer = SimulatedConsumer(f"c{number}", cluster, self.history, tuple(self.topics))
             consumer.is_slow = rng.choice((0.0, 0.3))
             self.consumers.append(consumer)
+        if self._with_fleet:
+            self.producers += FleetWorkload(cluster, self.history, self.topics).devices
         if self._with_group:
             self.group = GroupWorkload(cluster, self.invariants.groups, tuple(self.topics), wild=self.name != "calm")
 
@@ -253,7 +260,7 @@ class Simulation:
             self._move_partitions(until)
         if not self.profile.weights.keys().isdisjoint(("replace", "harm_metadata", "put_back")):
             self.cluster.timeline.after(SECOND, self._replace_voter)
-        for number in range(len(self.producers)):
+        for number in range(len(self.consumers)):
             at = int(self.rng.uniform(0, self.seconds) * SECOND)
             self.cluster.timeline.after(at, partial(self._start_latest_consumer, f"l{number}"))
         flows = self._start_steady_flow() if self.profile.steady else []

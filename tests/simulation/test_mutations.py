@@ -17,6 +17,7 @@ from simulation.scenario import Scenario, cut_off_with_a_record
 
 from zbroker.broker.cluster import node_identity
 from zbroker.broker.cluster import peer_connections as mesh_module
+from zbroker.broker.partitions.intake import Intake
 from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.partitions.watermark_history import PastWatermark, WatermarkHistory
 from zbroker.client.consumer.fetch_merger import FetchMerger
@@ -312,6 +313,33 @@ def move_the_target_with_each_answer(patch: Patch) -> None:
     patch.setattr(FollowerProgress, "update_caught_up", update)
 
 
+def overlook_sequences_within_a_turn(patch: Patch) -> None:
+    """A producer's batch is checked against the log alone, although its last one has come in the same turn."""
+    real = Intake.add
+
+    def add(self: Intake, *args: Any) -> None:
+        real(self, *args)
+        self.producers.clear()
+
+    patch.setattr(Intake, "add", add)
+
+
+def forget_sequences_of_a_turn(patch: Patch) -> None:
+    """Of batches that are appended together, only the last one's producer is remembered."""
+    patch.setattr(ProducerStates, "append_all", lambda self, headers: self.append(headers[-1]))
+
+
+def count_a_turn_as_written(patch: Patch) -> None:
+    """Batches that are appended together count as written and flushed at once."""
+    real = Log.append_all
+
+    def append_all(self: Log, *args: Any) -> None:
+        real(self, *args)
+        self.written_offset = self.flushed_offset = self.end_offset
+
+    patch.setattr(Log, "append_all", append_all)
+
+
 DEPOSED = Profile(about="leaders die and hang", weights={"kill_leader": 5, "freeze": 6, "restart": 3})
 MISTAKES: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
     (forget_votes, "process", 0),
@@ -368,6 +396,15 @@ def test_a_mistake_is_noticed(
         if problems:
             return
     pytest.fail(f"nobody noticed in {SEEDS} seeds: {mistake.__doc__}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "mistake", [forget_sequences_of_a_turn, count_a_turn_as_written, overlook_sequences_within_a_turn]
+)
+def test_a_mistake_in_a_turn_of_many_batches_is_noticed(monkeypatch: Patch, mistake: Callable[[Patch], None]) -> None:
+    monkeypatch.setattr("simulation.run.FLEET_SHARE", 1.0)
+    test_a_mistake_is_noticed(monkeypatch, mistake, "network", 0)
 
 
 @pytest.mark.slow

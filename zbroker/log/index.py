@@ -11,8 +11,10 @@ import struct
 import sys
 from array import array
 from bisect import bisect_left, bisect_right
+from collections.abc import Iterable
 
 from zbroker.log import durable_file
+from zbroker.protocol.batch import HEADER_SIZE, BatchHeader
 
 MAGIC = b"ZBIX"
 _BODY = struct.Struct("<qqqqI")
@@ -49,6 +51,15 @@ class Index:
         if timestamp > self.max_timestamp:
             self.max_timestamp = timestamp
         self.covered = position + size
+
+    def add_all(self, headers: Iterable[BatchHeader], position: int) -> None:
+        """Adds the next batches, which begin at a position. Most small ones change nothing but what is covered."""
+        for header in headers:
+            size = HEADER_SIZE + header.payload_length
+            if position >= self._next or header.stamp_attributes or header.max_timestamp > self.max_timestamp:
+                self.add(header.base_offset, position, size, header.visible_max_timestamp)
+            position += size
+        self.covered = position
 
     def force_entry_at(self, position: int) -> None:
         """Lets the batch at a position get an entry: a reader cannot get there through the damage before it."""

@@ -213,17 +213,22 @@ class Log:
         returns to the reactor. It may pass the batch on in between, which saves the time of the log's bookkeeping.
         """
         tail, settings, size = self.tail, self.settings, len(batch)
-        segment = tail.segment
-        if (
-            settings.fsync == "always" or size > INLINE_MAX or header.flush_mark
-            or self.state != "open" or self.full or self._truncation is not None
-            or tail.current is not None or tail.writes
-            or segment is None or tail.must_roll(size, header.run_time, settings)
-            or header.base_offset != self.end_offset or header.leader_epoch != self.last_epoch or self._epochs_unsaved
-            or self.flushed_offset != self._marked_flushed_offset or not self.checkpointer.is_marked_in_use
-        ):  # fmt: skip
+        is_quick = settings.fsync != "always" and size <= INLINE_MAX
+        if not (is_quick and self._is_at_rest() and self._needs_only_its_bytes(header)):
             return False
-        return self._storage.write_now(self.folder, segment.base_offset, tail.size, batch)
+        if tail.segment is None or tail.must_roll(size, header.run_time, settings):
+            return False
+        return self._storage.write_now(self.folder, tail.segment.base_offset, tail.size, batch)
+
+    def _is_at_rest(self) -> bool:
+        """Whether the log takes batches, and no write waits or is under way."""
+        return self._takes_batches and self.tail.current is None and not self.tail.writes
+
+    def _needs_only_its_bytes(self, header: BatchHeader) -> bool:
+        """Whether a batch can go to the disk as it is, with no epoch or checkpoint to be saved before it."""
+        continues_epoch = header.base_offset == self.end_offset and header.leader_epoch == self.last_epoch
+        keeps_flush_mark = not header.flush_mark and self.flushed_offset == self._marked_flushed_offset
+        return continues_epoch and keeps_flush_mark and not self._epochs_unsaved and self.checkpointer.is_marked_in_use
 
     def append(
         self, batch: Buffer, header: BatchHeader, *, defer_flush: bool = False, is_written: bool = False
@@ -262,6 +267,32 @@ class Log:
             self._apply_write(write, write.segment, flushed=False)
         elif self.tail.current is None:
             self._write_next()
+
+    def append_all(self, batches: list[Buffer], headers: list[BatchHeader]) -> None:
+        """Does what `append` does with each batch, in one step, so that one write takes them all.
+
+        They continue the log and each other without a gap, are of the log's newest epoch, and have no flush marks.
+        """
+        first, last, size = headers[0], headers[-1], sum(map(len, batches))
+        if not self.tail.has_room(size, last.run_time, self.settings):
+            for batch, header in zip(batches, headers, strict=True):
+                self.append(batch, header)
+            return
+        assert self._takes_batches, (self.state, self.full)
+        assert first.base_offset == self.end_offset, (first, self.end_offset)
+        assert first.leader_epoch == last.leader_epoch == self.last_epoch, (first, last, self.last_epoch)
+        assert first.run_time >= self.last_run_time, (first, self.last_run_time)
+        self.tail.append_all(batches, headers, size)
+        self.producers.append_all(headers)
+        self.checkpointer.defers_flush = False
+        self.end_offset = last.base_offset + last.span
+        self.last_run_time = last.run_time
+        self.pending_bytes += size
+        self._write_next()
+
+    @property
+    def _takes_batches(self) -> bool:
+        return self.state == "open" and not self.full and self._truncation is None
 
     def record_epochs(self, epochs: list[tuple[int, int]]) -> None:
         """Records epochs (epoch, start offset) that begin in a gap that compaction left before the next batch.

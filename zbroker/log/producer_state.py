@@ -154,6 +154,13 @@ class ProducerStates:
             self._remember(header)
         self.last_run_time = header.run_time
 
+    def append_all(self, headers: list[BatchHeader]) -> None:
+        """Takes note of batches that were appended to the log."""
+        for header in headers:
+            if header.producer_id >= 0:
+                self._remember(header)
+            self.last_run_time = header.run_time
+
     def _remember(self, header: BatchHeader) -> None:
         entries = self._producers.setdefault(header.producer_id, [])
         fresh = not entries or self.last_run_time - entries[-1].run_time > self.expiry

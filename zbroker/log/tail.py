@@ -101,6 +101,27 @@ class LogTail:
         write.max_timestamp = index.max_timestamp
         self.size = position + size
 
+    def has_room(self, size: int, run_time: int, settings: LogSettings) -> bool:
+        """Whether batches of so many bytes, up to this run time, fit behind those that the active segment has."""
+        return self.size > 0 and size <= WRITE_MAX and not self.must_roll(size, run_time, settings)
+
+    def append_all(self, batches: list[Buffer], headers: list[BatchHeader], size: int) -> None:
+        """Adds batches that it `has_room` for, without gaps or flush marks, to one write."""
+        segment, write, last = self.segment, self.open_write, headers[-1]
+        assert segment is not None
+        assert segment.index is not None
+        if write is None or write.size + size > WRITE_MAX:
+            write = self._add_write(segment, headers[0].base_offset)
+        segment.index.add_all(headers, self.size)
+        write.buffers += batches
+        write.may_defer_flush = False
+        write.size += size
+        write.batch_count += len(batches)
+        write.end_offset = last.base_offset + last.span
+        write.last_run_time = last.run_time
+        write.max_timestamp = segment.index.max_timestamp
+        self.size += size
+
     def must_roll(self, size: int, run_time: int, settings: LogSettings) -> bool:
         """Whether the active segment is too large or too old for a batch of this size and run time."""
         if self.segment is None or not self.size:

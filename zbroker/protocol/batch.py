@@ -50,7 +50,7 @@ know them would return records of aborted transactions.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Annotated, TypeVar
 
 import msgspec
@@ -277,6 +277,16 @@ def stamp(
     _END.pack_into(batch, HEADER_CRC_AT, crc32c(memoryview(batch)[:HEADER_CRC_AT]), 0)
 
 
+def stamped(
+    batch: Buffer, base_offset: int, append_time: int, run_time: int, leader_epoch: int, stamp_attributes: int
+) -> tuple[bytearray | memoryview, BatchHeader]:
+    """A valid batch as `stamp` leaves it, and its header. It is copied only if it is no writable view."""
+    own = batch if type(batch) is memoryview and not batch.readonly else bytearray(batch)
+    _STAMP.pack_into(own, STAMP_AT, base_offset, append_time, run_time, leader_epoch, stamp_attributes)
+    _END.pack_into(own, HEADER_CRC_AT, crc32c(own[:HEADER_CRC_AT]), 0)
+    return own, BatchHeader(*_HEADER.unpack_from(own))
+
+
 # Reading and checking a header ---
 
 
@@ -427,6 +437,48 @@ def iter_batches(chunk: Buffer) -> Iterator[tuple[int, BatchHeader]]:
         yield at, header
         at = behind
         last = header
+
+
+def split_batches(chunks: Iterable[Buffer]) -> tuple[list[Buffer], list[BatchHeader]]:
+    """The whole batches in some chunks, and their headers. Each is checked by itself, but not against the one before.
+
+    Raises:
+        CorruptBatch: a chunk has something else than intact batches.
+    """
+    batches: list[Buffer] = []
+    headers: list[BatchHeader] = []
+    unpack = _HEADER.unpack_from
+    for chunk in chunks:
+        at, last = 0, len(chunk) - HEADER_SIZE
+        while at <= last:
+            header = BatchHeader(*unpack(chunk, at))
+            size = HEADER_SIZE + header.payload_length
+            batch = chunk[at : at + size]
+            if crc32c(batch[:HEADER_CRC_AT]) != header.header_crc or header.magic != MAGIC or header.version != VERSION:
+                raise CorruptBatch(f"there is no intact batch header at byte {at} of the chunk")
+            if len(batch) < size:
+                break
+            is_in_range = 1 <= header.span <= MAX_SPAN and 0 <= header.base_offset <= MAX_INT64 - header.span
+            if not is_in_range or crc32c(batch[HEADER_SIZE:], crc32c(batch[:CRC_AT])) != header.crc:
+                raise CorruptBatch(f"the batch at byte {at} of the chunk is not intact")
+            batches.append(batch)
+            headers.append(header)
+            at += size
+    return batches, headers
+
+
+def are_as_stamped(headers: Sequence[BatchHeader]) -> bool:
+    """Whether batches are as one leader has stamped them in a row: no gap, no other epoch, and no log's flush mark."""
+    first = headers[0]
+    offset, epoch, run_time = first.base_offset, first.leader_epoch, first.run_time
+    for header in headers:
+        if header.base_offset != offset or header.leader_epoch != epoch or header.run_time < run_time:
+            return False
+        if header.flush_mark:
+            return False
+        offset += header.span
+        run_time = header.run_time
+    return True
 
 
 def _continues(last: BatchHeader, header: BatchHeader) -> bool:

@@ -41,7 +41,7 @@ from zbroker.errors import ZBrokerError
 from zbroker.log.cleaner.state import CleanerState
 from zbroker.log.events import AppendFailed, EpochBegun, LogStartMoved, LogTruncated
 from zbroker.log.log import Log
-from zbroker.protocol.batch import BatchHeader, iter_batches
+from zbroker.protocol.batch import BatchHeader, Buffer, are_as_stamped, split_batches
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply, Status
 from zbroker.replication.catch_up_throttle import SendAppendEntriesReply
@@ -272,34 +272,52 @@ class Follower:
             self._end_session("full")
             return
         try:
-            found = [(chunk[at : at + header.size], header) for chunk in frames for at, header in iter_batches(chunk)]
+            batches, headers = split_batches(frames)
         except ZBrokerError:
             self._end_session("gap")  # damaged on its way: sent again, it will be whole
             return
         end = log.end_offset
         self._received = max(self._received, message.sent_bytes + sum(map(len, frames)))
-        # A lone batch with no other news may be written at once, and is then acknowledged below.
-        is_lone = (
-            len(found) == 1 and not message.epoch_starts
-            and message.log_start <= log.start_offset and self._durable_epoch == self.epoch
-        )  # fmt: skip
-        for batch, header in found:
+        if headers and self._is_live(message, headers):
+            self._append_live(message, batches, headers)
+        elif not self._append_each(message, batches, headers):
+            self._end_session("gap")
+            return
+        self._update_watermarks(message)
+        self.advance(always=log.end_offset == end)
+
+    def _is_live(self, message: AppendEntries, headers: list[BatchHeader]) -> bool:
+        """Whether batches are all new, not committed, and as the leader has stamped them in this epoch."""
+        log, first = self.log, headers[0]
+        is_in_epoch = first.leader_epoch == log.last_epoch == self._durable_epoch == self.epoch
+        is_next = first.base_offset == log.end_offset and first.run_time >= log.last_run_time
+        is_awaited = first.base_offset + first.span >= message.high_watermark
+        return is_in_epoch and is_next and is_awaited and not message.epoch_starts and are_as_stamped(headers)
+
+    def _append_live(self, message: AppendEntries, batches: list[Buffer], headers: list[BatchHeader]) -> None:
+        log = self.log
+        if len(batches) > 1:
+            log.append_all(batches, headers)
+        else:  # a lone batch with no other news may be written at once
+            is_written = message.log_start <= log.start_offset and log.write_ahead(batches[0], headers[0])
+            log.append(batches[0], headers[0], is_written=is_written)
+
+    def _append_each(self, message: AppendEntries, batches: list[Buffer], headers: list[BatchHeader]) -> bool:
+        """Appends the batches that the log lacks, and the epochs among them. False if one does not continue it."""
+        log = self.log
+        for batch, header in zip(batches, headers, strict=True):
             if header.base_offset < log.end_offset:
                 continue
             if not self._continues(header):
-                self._end_session("gap")
-                return
+                return False
             if message.epoch_starts:
                 self._begin_epochs(message.epoch_starts)
                 self._record_epochs(message.epoch_starts, header.base_offset)
-            is_written = is_lone and log.write_ahead(batch, header)
             # What was committed without this replica needs no flush of its own.
-            log.append(batch, header, defer_flush=header.next_offset < message.high_watermark, is_written=is_written)
-        if not is_lone:
-            self._begin_epochs(message.epoch_starts)
-            self._make_epoch_durable()
-        self._update_watermarks(message)
-        self.advance(always=log.end_offset == end)
+            log.append(batch, header, defer_flush=header.next_offset < message.high_watermark)
+        self._begin_epochs(message.epoch_starts)
+        self._make_epoch_durable()
+        return True
 
     def _is_out_of_step(self, message: AppendEntries) -> bool:
         """Whether the leader has compacted what this log does not reach to yet, since the session began."""

@@ -65,6 +65,8 @@ MAX_APPEND_BYTES = 1 << 20
 """Bytes that one append carries at most, unless a batch alone is larger."""
 MAX_APPEND_BATCHES = 64
 """Batches that one append carries at most, each in a frame of its own."""
+JOINED_MAX = 64 << 10
+"""Batches with so many bytes in all go in one frame, however many they are. No node's limit for a frame is lower."""
 
 
 class LeaderSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -198,6 +200,14 @@ class Leader:
         for follower in self.followers.values():
             if follower.next_offset < following:
                 self._send_pending(follower)
+
+    def append_all(self, batches: list[Buffer], headers: list[BatchHeader]) -> None:
+        """Appends stamped batches as `Log.append_all` does, and sends them to each follower together."""
+        self.log.append_all(batches, headers)
+        offsets = [header.base_offset for header in headers]
+        self.uncommitted.extend(zip(offsets, [*offsets[1:], self.log.end_offset], batches, strict=True))
+        for follower in self.followers.values():
+            self._send_pending(follower)
 
     def commit_ahead(self, header: BatchHeader) -> bool:
         """Commits the batch that `Log.write_ahead` has just written, if this is the only replica.
@@ -481,12 +491,13 @@ class Leader:
             follower.wait_until(self._now + RETRY_MS, uncommitted[at][0])
             return
         for _, behind, batch in islice(uncommitted, at, None):
-            if batches and (size + len(batch) > MAX_APPEND_BYTES or len(batches) >= MAX_APPEND_BATCHES):
+            more = size + len(batch)
+            if more > JOINED_MAX and batches and (more > MAX_APPEND_BYTES or len(batches) >= MAX_APPEND_BATCHES):
                 break
             batches.append(batch)
-            size += len(batch)
-            following = behind
-        self._send_append(follower, batches, following)
+            size, following = more, behind
+        is_joined = size <= JOINED_MAX and len(batches) > 1
+        self._send_append(follower, [b"".join(batches)] if is_joined else batches, following)
 
     def _read_catch_up(self, follower: FollowerProgress) -> None:
         """Asks for what a follower that is behind needs next; `on_catch_up_read` sends it."""

@@ -6,13 +6,11 @@ Each step checks that the case is the simple one, and otherwise leaves the batch
 from __future__ import annotations
 
 from zbroker.broker.partitions.push_publisher import PushPublisher
-from zbroker.protocol.batch import BatchHeader
+from zbroker.protocol.batch import BatchHeader, Buffer
 from zbroker.replication.replica import Replica
 
 
-def append(
-    replica: Replica, publisher: PushPublisher, batch: bytearray | memoryview, header: BatchHeader, write_now: bool
-) -> bool:
+def append(replica: Replica, publisher: PushPublisher, batch: Buffer, header: BatchHeader, write_now: bool) -> bool:
     """Appends a stamped batch to the log of a leader. Returns whether it is committed and pushed already."""
     leader, log = replica.leader, replica.log
     assert leader is not None

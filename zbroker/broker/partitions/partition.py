@@ -64,7 +64,7 @@ from zbroker.log.os_errors import full_error
 from zbroker.log.settings import LogSettings
 from zbroker.log.storage import Completion, Storage
 from zbroker.metadata.cluster_clock import ClusterClock
-from zbroker.protocol.batch import APPEND_TIME, BatchHeader, read_header, stamp
+from zbroker.protocol.batch import APPEND_TIME, BatchHeader, Buffer, stamped
 from zbroker.protocol.frames import Frame, to_error_reply
 from zbroker.protocol.peer_messages import AppendEntriesReply
 from zbroker.replication.catch_up_throttle import CatchUpThrottle, SendAppendEntries
@@ -427,35 +427,34 @@ class Partition:
 
     # Appending and committing ---
 
-    def append(self, batch: Frame, wall: int, *, write_now: bool = False) -> BatchHeader:
-        """Stamps a batch, in place where its frame allows that, and appends it; the header as stamped.
+    def run_time(self) -> int:
+        """The run time to stamp a new batch with."""
+        return max(self.cluster_clock.stamp_at(self.now), self.log.last_run_time)
+
+    def append(self, batch: Frame, wall: int) -> None:
+        """Stamps and appends a batch that this node has made. Those of clients come through an `Intake`."""
+        log, attributes = self.log, APPEND_TIME if self.settings.timestamp == "append" else 0
+        own, header = stamped(batch, log.end_offset, wall, self.run_time(), log.last_epoch, attributes)
+        self.append_stamped([own], [header])
+
+    def append_stamped(self, batches: list[Buffer], headers: list[BatchHeader], *, write_now: bool = False) -> None:
+        """Appends stamped batches of one epoch in one step, and counts them.
 
         Args:
-            write_now: try `Log.write_ahead`. If that writes the batch, the caller calls `on_written_now`.
+            write_now: try `Log.write_ahead` for a lone batch. Its producer may be answered before this returns.
         """
-        log = self.log
-        if isinstance(batch, memoryview) and not batch.readonly:
-            stamped: bytearray | memoryview = batch
-        else:
-            stamped = bytearray(batch)
-        stamp(
-            stamped,
-            base_offset=log.end_offset,
-            append_time=wall,
-            run_time=max(self.cluster_clock.stamp_at(self.now), log.last_run_time),
-            leader_epoch=log.last_epoch,
-            stamp_attributes=APPEND_TIME if self.settings.timestamp == "append" else 0,
-        )
-        header = read_header(stamped)
-        self.append_stamped(stamped, header, write_now=write_now)
-        return header
-
-    def append_stamped(self, batch: bytearray | memoryview, header: BatchHeader, *, write_now: bool = False) -> None:
-        """Appends a stamped batch, and counts it."""
-        if not fast_path.append(self.replica, self.publisher, batch, header, write_now):
-            self._count_uncommitted(len(batch))
-        self.ingest_meter.records += header.span
-        self.ingest_meter.size += len(batch)
+        leader, log = self.leader, self.log
+        assert leader is not None
+        size = sum(map(len, batches))
+        if len(batches) > 1:
+            leader.append_all(batches, headers)
+            self._count_uncommitted(size)
+        elif not fast_path.append(self.replica, self.publisher, batches[0], headers[0], write_now):
+            self._count_uncommitted(size)
+        self.ingest_meter.records += log.end_offset - headers[0].base_offset
+        self.ingest_meter.size += size
+        if log.written_offset == log.end_offset:
+            self.on_written_now()
 
     def _count_uncommitted(self, size: int) -> None:
         self._uncommitted_bytes += size

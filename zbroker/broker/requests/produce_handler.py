@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from zbroker.broker.backlog import BATCH_US, BYTES_A_US, ITEM_US, Job
 from zbroker.broker.interfaces import Respond
+from zbroker.broker.partitions.intake import Intake
 from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.requests.fetch_handler import check_end_known
 from zbroker.broker.requests.restored_batches import restamp, saved_batches
@@ -30,55 +31,58 @@ from zbroker.protocol.timestamps import check_timestamp_max
 from zbroker.replication.leader import Leader
 
 
-def produce(
-    partition: Partition,
-    batch: Frame,
-    *,
-    acks: Acks,
-    deadline: int,
-    respond: Respond,
-    wall: int,
-    has_keys: bool = False,
-) -> None:
-    """Checks, stamps and appends one batch; answers when it is as safe as asked, and never for `acks` none.
+def produce(intake: Intake, batch: Frame, acks: Acks, deadline: int, respond: Respond, has_keys: bool = False) -> None:
+    """Checks one batch, and adds it to an intake; answers when it is as safe as asked, and never for `acks` none.
 
     Args:
         deadline: ms, monotonic, by which it is answered in any case.
         has_keys: `check_keys` has passed the batch.
     """
-    leader = partition.check_writable()
-    partition.check_not_restoring()
+    partition = intake.partition
+    settings = partition.settings
     check_room(partition, len(batch))
-    if acks == "all" and len(leader.isr) < partition.settings.min_insync:
+    if acks == "all" and len(intake.leader.isr) < settings.min_insync:
         raise partition.not_enough_replicas_error()
-    header = _check_batch(partition, batch, has_keys)
-    if header.producer_id >= 0:
-        if acks != "all":
-            raise InvalidRequest(f"an idempotent batch (producer_id {header.producer_id}) needs acks all, not {acks}")
-        try:
-            duplicate = partition.log.producers.check(header)
-        except ZBrokerError as error:
-            # To a producer it means that an earlier batch is not there, and it may send that once more.
-            partition.refuse_as_leader(respond, error)
-            return
-        if duplicate is not None:
-            reply = ProduceReply(
-                partition=partition.number, base_offset=duplicate.base_offset,
-                append_time=duplicate.append_time, leader_epoch=duplicate.leader_epoch, duplicate=True,
-            )  # fmt: skip
-            partition.produce_purgatory.add(respond, reply, duplicate.base_offset + header.span, deadline, commit=True)
-            partition.acknowledge()
-            return
-    header = partition.append(batch, wall, write_now=True)
-    end = partition.log.end_offset
-    if acks != "none":
-        reply = ProduceReply(
-            partition=partition.number, base_offset=header.base_offset,
-            append_time=header.append_time, leader_epoch=leader.epoch,
-        )  # fmt: skip
-        partition.produce_purgatory.add(respond, reply, end, deadline, commit=acks == "all")
-    if partition.log.written_offset == end:
-        partition.on_written_now()
+    try:
+        header = validate_batch(batch, max_length=settings.max_batch)
+        if settings.compacts and not has_keys:
+            require_keys(batch, header)
+    except (MessageTooLarge, InvalidRecord):
+        # The topic's settings may have changed before the producer repeated a batch, and a producer that is refused
+        # sends its records again.
+        if not _is_in_log(partition, batch):
+            raise
+        header = read_header(batch)
+    check_timestamp_max(header.max_timestamp)
+    if header.producer_id < 0 or _is_next_in_sequence(intake, header, acks, deadline, respond):
+        intake.add(batch, acks, deadline, respond)
+
+
+def _is_next_in_sequence(intake: Intake, header: BatchHeader, acks: Acks, deadline: int, respond: Respond) -> bool:
+    """Whether an idempotent batch is to be appended. If not, its answer is seen to."""
+    if acks != "all":
+        raise InvalidRequest(f"an idempotent batch (producer_id {header.producer_id}) needs acks all, not {acks}")
+    partition = intake.partition
+    if header.producer_id in intake.producers:
+        intake.append()  # only the log tells duplicates and gaps
+    try:
+        duplicate = partition.log.producers.check(header)
+    except ZBrokerError as error:
+        # To a producer it means that an earlier batch is not there, and it may send that once more.
+        partition.refuse_as_leader(respond, error)
+        return False
+    if duplicate is None:
+        return True
+    reply = ProduceReply(
+        partition=partition.number,
+        base_offset=duplicate.base_offset,
+        append_time=duplicate.append_time,
+        leader_epoch=duplicate.leader_epoch,
+        duplicate=True,
+    )
+    partition.produce_purgatory.add(respond, reply, duplicate.base_offset + header.span, deadline, commit=True)
+    partition.acknowledge()
+    return False
 
 
 def check_room(partition: Partition, size: int) -> None:
@@ -90,24 +94,6 @@ def check_room(partition: Partition, size: int) -> None:
         raise Overloaded(
             f"{quota.used} bytes wait for the disk at this node, which takes {quota.limit} (limits: memory)"
         )
-
-
-def _check_batch(partition: Partition, batch: Frame, has_keys: bool) -> BatchHeader:
-    """The header of a batch that the topic takes.
-
-    A batch that is in the log already passes too. The topic's settings may have changed before the producer repeated
-    it, and a producer that is refused sends its records again.
-    """
-    try:
-        header = validate_batch(batch, max_length=partition.settings.max_batch)
-        if partition.settings.compacts and not has_keys:
-            require_keys(batch, header)
-    except (MessageTooLarge, InvalidRecord):
-        if not _is_in_log(partition, batch):
-            raise
-        header = read_header(batch)
-    check_timestamp_max(header.max_timestamp)
-    return header
 
 
 def _is_in_log(partition: Partition, batch: Frame) -> bool:
@@ -173,9 +159,9 @@ def restore(partition: Partition, chunk: Frame, *, previous_end_offset: int, dea
             )
         header = restamp(
             batch, saved, end_offset=log.end_offset, leader_epoch=log.last_epoch,
-            run_time=max(partition.cluster_clock.stamp_at(partition.now), log.last_run_time),
+            run_time=partition.run_time(),
         )  # fmt: skip
-        partition.append_stamped(batch, header)
+        partition.append_stamped([batch], [header])
     reply = RestoreRecordsReply(partition=partition.number, end_offset=log.end_offset)
     partition.produce_purgatory.add(respond, reply, log.end_offset, deadline, commit=True)
     partition.acknowledge()

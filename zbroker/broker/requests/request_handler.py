@@ -5,13 +5,16 @@ answered at most once, now or later. What only the controller decides has a `dec
 which the node that they come to passes on, and what nodes ask for themselves. In a cluster with keys, the
 `Authorizer` checks the right before the handler is called.
 
+The requests of one turn are checked one by one. Batches gather in an `Intake` for each partition, and are appended when
+the turn ends, or before a request of another kind: that one finds everything done that its client sent before it.
+
 A refusal that rests on the metadata, such as that there is no such topic, is given once the metadata here are known to
 have been as new as the request.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
@@ -21,6 +24,7 @@ from zbroker.broker.cluster.controller_service import ControllerService, Decide
 from zbroker.broker.coordinator.group_service import GroupService
 from zbroker.broker.first_release import EXTRA_BEACONS
 from zbroker.broker.interfaces import BrokerSettings, RequestContext
+from zbroker.broker.partitions.intake import Intake
 from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.partitions.replica_manager import ReplicaManager
 from zbroker.broker.request_channel import RequestChannel
@@ -125,6 +129,9 @@ class RequestHandler:
         self._why_closed = why_closed
         self._controller = controller
         self._clients = admin.clients
+        self._intakes: dict[Partition, Intake] = {}
+        self._named_intakes: dict[tuple[str | None, str | None, int], Intake] = {}
+        """The same by topic, topic id and partition, as this turn's requests have given them."""
         self.apis: dict[type[Any], Api] = {
             # Records ---
             Produce: Api("write", self._produce),
@@ -182,8 +189,18 @@ class RequestHandler:
             peer_messages.ReadIndex: Api("admin", None, lambda *_: ()),
         }  # fmt: skip
 
+    def on_turn(self, requests: Iterable[tuple[bytes, Sequence[Frame], str]], now: int, wall: int) -> None:
+        """The requests that have arrived, each with its client, and that client's public key if it has one."""
+        for client, frames, key in requests:
+            self._take(client, frames, now, wall, key)
+        self._end_intakes()
+
     def on_message(self, client: bytes, frames: Sequence[Frame], now: int, wall: int, key: str = "") -> None:
-        """A request from a client with a public key, or without; whatever it holds, at most one reply comes of it."""
+        """A turn of one request."""
+        self.on_turn(((client, frames, key),), now, wall)
+
+    def _take(self, client: bytes, frames: Sequence[Frame], now: int, wall: int, key: str) -> None:
+        """Whatever a request holds, at most one reply comes of it."""
         number = 0
         try:
             envelope, head, bodies = wire.split_request(frames)
@@ -233,9 +250,11 @@ class RequestHandler:
     ) -> None:
         handle = self.apis[type(request)].handle
         assert handle is not None
-        if isinstance(request, RecoverQuorum):
-            handle(to, request, now, wall)
-            return
+        if not isinstance(request, Produce):
+            self._end_intakes()
+            if isinstance(request, RecoverQuorum):
+                handle(to, request, now, wall)
+                return
         if not self.is_open:
             raise self._why_closed()
         largest = max(map(len, bodies)) if bodies else 0
@@ -315,18 +334,34 @@ class RequestHandler:
     # Records ---
 
     def _produce(self, to: RequestContext, request: Produce, batch: Frame, now: int, wall: int) -> None:
-        partition = self._find_partition(request, now)
-        check_not_internal(partition.topic)
+        intake = self._named_intakes.get((request.topic, request.topic_id, request.partition))
+        if intake is None:
+            intake = self._find_intake(request, now, wall)
+        partition = intake.partition
         # A client's batches stay in order: behind one that is checked in steps, the others wait too.
         if to.client in self._backlog.jobs or (partition.settings.compacts and has_many_keys(batch)):
+            self._end_intakes()
             steps = self._produce_in_steps(to, request, partition, batch, now + request.timeout)
             self._add_job(to, partition, len(batch), steps, now, wall, wants_reply=request.acks != "none")
             return
-        produce(
-            partition, batch, acks=request.acks, deadline=now + request.timeout,
-            respond=partial(self._request_channel.reply, to), wall=wall,
-        )  # fmt: skip
+        produce(intake, batch, request.acks, now + request.timeout, partial(self._request_channel.reply, to))
         self._clients.on_write(to.client, partition.topic, now)
+
+    def _find_intake(self, request: Produce, now: int, wall: int) -> Intake:
+        """The intake for the first request of a turn that names a partition in this way."""
+        partition = self._find_partition(request, now)
+        intake = self._intakes.get(partition)
+        if intake is None:
+            check_not_internal(partition.topic)
+            intake = self._intakes[partition] = Intake(partition, wall)
+        self._named_intakes[request.topic, request.topic_id, request.partition] = intake
+        return intake
+
+    def _end_intakes(self) -> None:
+        if intakes := self._intakes:
+            self._intakes, self._named_intakes = {}, {}
+            for intake in intakes.values():
+                intake.append()
 
     def _produce_in_steps(
         self, to: RequestContext, request: Produce, partition: Partition, batch: Frame, deadline: int
@@ -336,7 +371,9 @@ class RequestHandler:
             yield from check_keys(partition, batch)
         respond, wall = partial(self._request_channel.reply, to), self._backlog.wall
         yield unpacking_cost(batch)
-        produce(partition, batch, acks=request.acks, deadline=deadline, respond=respond, wall=wall, has_keys=compacts)
+        intake = Intake(partition, wall)
+        produce(intake, batch, request.acks, deadline, respond, has_keys=compacts)
+        intake.append()
         self._clients.on_write(to.client, partition.topic, self._backlog.now)
 
     def _add_job(

@@ -10,8 +10,8 @@ same, because another program keeps the disk busy, for example, all requests go 
 longer if it happens again soon. A request that fails on the reactor is repeated on a thread, because undoing a write on
 a full disk needs a flush.
 
-The first small write of a turn needs no request at all (`write_now`). Later ones wait for the turn's end, so that
-batches which arrive together are written together.
+A log's first small write of a turn needs no request at all (`write_now`). Its later ones wait for the turn's end, so
+that batches which arrive together are written together.
 """
 
 from __future__ import annotations
@@ -55,7 +55,10 @@ class ThreadedStorage:
         self._files = files
         self._clock = clock
         self._inline: deque[StorageRequest] = deque()
-        self._has_written_now = False
+        self._written_now: set[str] = set()
+        """The logs that have written at once in this turn."""
+        self._spent_now = 0.0
+        """The seconds that they took."""
         self._on_threads = 0
         """How many requests other than reads are on threads."""
         self._inline_pause, self._inline_paused_until = INLINE_PAUSE_S, 0.0
@@ -79,14 +82,15 @@ class ThreadedStorage:
 
     def write_now(self, folder: str, base: int, position: int, batch: Buffer) -> bool:
         """See `Storage`."""
-        if self._on_threads or self._has_written_now or (began := self._clock()) < self._inline_paused_until:
+        if self._on_threads or folder in self._written_now or (began := self._clock()) < self._inline_paused_until:
             return False
-        self._has_written_now = True
+        self._written_now.add(folder)
         try:
             self._files.write(file_names.path(folder, base, file_names.LOG), position, (batch,))
         except OSError:
             return False
-        if (ended := self._clock()) - began > INLINE_MAX_S:
+        self._spent_now += (ended := self._clock()) - began
+        if self._spent_now > INLINE_MAX_S:
             self._pause_inline(began, ended)
         return True
 
@@ -100,7 +104,8 @@ class ThreadedStorage:
         The reactor calls this until it returns nothing, and only then waits for events again.
         """
         done: deque[Completion] = deque()
-        self._has_written_now = False
+        self._written_now.clear()
+        self._spent_now = 0.0
         if not self._inline:
             return done
         began = self._clock()

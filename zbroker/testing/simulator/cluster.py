@@ -23,7 +23,7 @@ from __future__ import annotations
 import os
 import random
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from typing import Any, Literal, NamedTuple, Protocol
 
@@ -370,6 +370,7 @@ class Process:
         }
         """Where this node expects the others."""
         self._backlog: deque[tuple[str, Callable[[], None]]] = deque()
+        self._requests: list[tuple[str, bytes, Sequence[Buffer]]] = []
         self.began = cluster.timeline.now
         self._clock = cluster.rng.randrange(1_000_000_000) + cluster.timeline.now
         self._clock_at = cluster.timeline.now
@@ -507,14 +508,11 @@ class Process:
     def receive(self, sender: str, lane: str, content: Any) -> None:
         """A message arrives."""
         if lane == "request":
-            route, frames = content
-            key = self.cluster.clients[sender].key
-            if key and not self.broker.authorizer.knows(key):
-                return  # the node has not read of this user yet, so there is no connection
-            self.cluster.observer.on_request(self, route, frames[0])
-            self.broker.requests.on_message(
-                route, [bytes(frame) for frame in frames], self.now, self.machine.wall_clock(), key
-            )
+            self._requests.append((sender, *content))
+            if not self.cluster.busy:
+                self._take_requests()
+            elif len(self._requests) == 1:
+                self.later(self.cluster.rng.randrange(self.cluster.busy), "turn", self._take_requests)
         elif lane == "subscribe":
             subject, wanted = content
             subjects = self.subscribers.setdefault(sender, {})
@@ -525,6 +523,20 @@ class Process:
                 subjects.pop(subject, None)
         else:
             self.broker.on_peer_message([bytes(frame) for frame in content], self.now, self.machine.wall_clock())
+
+    def _take_requests(self) -> None:
+        arrived, self._requests = self._requests, []
+
+        def requests() -> Iterator[tuple[bytes, list[bytes], str]]:
+            for sender, route, frames in arrived:
+                key = self.cluster.clients[sender].key
+                if key and not self.broker.authorizer.knows(key):
+                    continue  # the node has not read of this user yet, so there is no connection
+                copied = [bytes(frame) for frame in frames]
+                self.cluster.observer.on_request(self, route, copied[0])
+                yield route, copied, key
+
+        self.broker.requests.on_turn(requests(), self.now, self.machine.wall_clock())
 
     def completed(self, completion: Completion) -> None:
         """Tells the broker that a disk request is done."""
@@ -640,6 +652,7 @@ class SimulatedCluster:
         steady: each message and each request to a disk takes as long as the others, and nothing is lost by chance.
             What happens then changes only where the brokers do, and reads well.
         push_loss: how likely a subscriber misses what is pushed.
+        busy: most microseconds that a request waits for its node's next turn, which takes all that have come by then.
         trace: what has happened.
         observer: is told of every step.
     """
@@ -673,6 +686,7 @@ class SimulatedCluster:
         self.network = Network(self.timeline, self.new_random("network"), self._deliver)
         self.observer = observer if observer is not None else Observer()
         self.push_loss = 0.0
+        self.busy = 0
         self.names = [f"n{number + 1}" for number in range(nodes)]
         self.voters = tuple(voters if voters is not None else self.names[:3])
         self.keys = bool(os.environ.get("ZBROKER_TEST_KEY")) if keys is None else keys
