@@ -41,23 +41,33 @@ class ClientActivity:
         self._addresses = addresses
         self._writes: dict[str, OrderedDict[_Identity, _Write]] = {}
         self._writers = 0
+        self._newest: dict[bytes, tuple[int, str]] = {}
+        """When and where each connection has last written, if `_writes` lacks that: every batch pays for this."""
 
     def on_first_request(self, client: bytes, user: str, request: object) -> None:
         """A connection that is not `known` has spoken."""
         addresses = self._addresses()
         if len(self.known) > 2 * len(addresses) + 100:
+            self._file_writes()
             self.known = {route: one for route, one in self.known.items() if route in addresses}
         name = (request.client_id or request.software) if isinstance(request, Hello) else ""
         self.known[client] = _Identity(user, addresses.get(client, ""), name[:NAME_MAX])
 
     def on_write(self, client: bytes, topic: str, now: int) -> None:
         """A connection's batch was taken."""
-        if (identity := self.known.get(client)) is None:
-            return
+        self._newest[client] = (now, topic)
+
+    def _file_writes(self) -> None:
+        newest, self._newest = self._newest, {}
+        for client, write in sorted(newest.items(), key=lambda item: item[1][0]):
+            if (identity := self.known.get(client)) is not None:
+                self._file_write(identity, _Write(*write))
+
+    def _file_write(self, identity: _Identity, write: _Write) -> None:
         if (writes := self._writes.get(identity.user)) is None:
             writes = self._writes[identity.user] = OrderedDict()
         self._writers += identity not in writes
-        writes[identity] = _Write(now, topic)
+        writes[identity] = write
         writes.move_to_end(identity)
         if self._writers > WRITERS_MAX:
             max(self._writes.values(), key=len).popitem(last=False)
@@ -65,6 +75,7 @@ class ClientActivity:
 
     def describe(self, asker: User, now: int) -> list[Client]:
         """All clients for an administrator; for another user, its own."""
+        self._file_writes()
         connections = Counter(self.known[route] for route in self._addresses() if route in self.known)
         writes = {identity: write for own in self._writes.values() for identity, write in own.items()}
         found = []

@@ -55,11 +55,8 @@ class RequestChannel:
     def release(self, to: RequestContext) -> None:
         """A request is in flight no more: it is answered, or held for as long as its client likes."""
         self._total -= 1
-        left = self.in_flight[to.client] - 1
-        if left:
+        if left := self.in_flight.pop(to.client) - 1:
             self.in_flight[to.client] = left
-        else:
-            del self.in_flight[to.client]
 
     def reply(self, to: RequestContext, response: Response, body: Buffer | None = None) -> None:
         """Answers a request that is in flight."""

@@ -93,6 +93,10 @@ _CRC = struct.Struct("<I")
 _END = struct.Struct("<II")
 CRC_AT, STAMP_AT, HEADER_CRC_AT, FLUSH_MARK_AT = 56, 60, 92, 96
 _NO_HEADER = bytes(HEADER_SIZE)
+_SHORT_ARRAY = 0x90
+"""The first byte of a MessagePack array of fewer than 16 elements is this plus their number."""
+_COPIED_MAX = 1024
+"""Bytes up to which a part of a batch is copied sooner than a view of it is made."""
 
 DECODE_ERRORS = (msgspec.MsgspecError, RecursionError, UnicodeDecodeError, MemoryError, TypeError)
 """Everything that decoding hostile MessagePack may raise."""
@@ -320,48 +324,52 @@ def validate_batch(batch: Buffer, *, max_length: int, allow_control: bool = Fals
     Raises:
         InvalidBatch, UnsupportedAttribute, CorruptBatch, MessageTooLarge: the sentence names the field.
     """
-    header = read_header(batch)
-    if HEADER_SIZE + header.payload_length != len(batch):
+    header, size = read_header(batch), len(batch)
+    if HEADER_SIZE + header.payload_length != size:
         raise InvalidBatch(
-            f"payload_length says {header.payload_length} bytes, and {len(batch) - HEADER_SIZE} follow the header"
+            f"payload_length says {header.payload_length} bytes, and {size - HEADER_SIZE} follow the header"
         )
-    if len(batch) > max_length or header.uncompressed_length > max_length:
+    if size > max_length or header.uncompressed_length > max_length:
         largest = max(header.size, header.uncompressed_length)
         raise MessageTooLarge(
-            f"the batch has {largest} bytes, "
-            f"more than the {max_length} that the topic takes (max_batch)",
-            size=largest, limit=max_length,
-        )  # fmt: skip
-    view = memoryview(batch)
+            f"the batch has {largest} bytes, more than the {max_length} that the topic takes (max_batch)",
+            size=largest,
+            limit=max_length,
+        )
+    view = batch if size <= _COPIED_MAX else memoryview(batch)
     if crc32c(view[HEADER_SIZE:], crc32c(view[:CRC_AT])) != header.crc:
         raise CorruptBatch("the batch's CRC-32C (crc) does not match its bytes; send it again")
     _validate_header(header, allow_control)
-    decompress_payload(batch, 0, header, max_length=max_length)
+    is_plain = not header.attributes and header.payload_length == header.uncompressed_length
+    if not (is_plain and header.span < 16 and batch[HEADER_SIZE] == _SHORT_ARRAY + header.span):
+        decompress_payload(batch, 0, header, max_length=max_length)
     return header
 
 
 def _validate_header(header: BatchHeader, allow_control: bool) -> None:
     """Checks that the header's fields are known here, and do not contradict each other."""
-    known = _KNOWN_CRITICAL if allow_control else COMPRESSION_MASK
-    if header.attributes & _CRITICAL & ~known or header.attributes & COMPRESSION_MASK >= len(compression.CODECS):
+    known, attributes, span = _KNOWN_CRITICAL if allow_control else COMPRESSION_MASK, header.attributes, header.span
+    if attributes and (attributes & _CRITICAL & ~known or attributes & COMPRESSION_MASK >= len(compression.CODECS)):
         raise UnsupportedAttribute(
             f"attributes are {header.attributes:#06x}; what is taken from producers is "
             "compression 0 none, 1 lz4 or 2 zstd in bits 0 to 2, and 0 in bits 3 to 7"
         )
-    if not 1 <= header.span <= MAX_SPAN or header.span > header.uncompressed_length:
+    if not 1 <= span <= MAX_SPAN or span > header.uncompressed_length:
         raise InvalidBatch(f"span is {header.span}; it is at least 1 and at most the payload's bytes")
     if not 0 <= header.base_timestamp <= header.max_timestamp:
         raise InvalidBatch(
             f"timestamps are 0 or later and the maximum is not before the first: "
             f"base {header.base_timestamp}, max {header.max_timestamp}"
         )
-    names = (header.producer_id, header.producer_epoch, header.base_sequence)
-    if min(names) < 0 and names != (-1, -1, -1):
+    producer, epoch, sequence = header.producer_id, header.producer_epoch, header.base_sequence
+    if producer == epoch == sequence == NO_PRODUCER:
+        return
+    if producer < 0 or epoch < 0 or sequence < 0:
         raise InvalidBatch(
             "producer_id, producer_epoch and base_sequence are all -1 or all 0 or more, not "
             f"{header.producer_id}, {header.producer_epoch} and {header.base_sequence}"
         )
-    if header.base_sequence > MAX_INT64 - header.span:
+    if sequence > MAX_INT64 - span:
         raise InvalidBatch(f"base_sequence is {header.base_sequence}; sequences end at 2^63 - 1")
 
 

@@ -73,6 +73,8 @@ def split_request(frames: Sequence[Frame]) -> tuple[tuple[bytes, ...], Frame, Se
     Raises:
         MalformedMessage: the head is missing, or there are too many frames.
     """
+    if 0 < len(frames) <= 2 and len(frames[0]):  # as a DEALER sends it
+        return (), frames[0], frames[1:]
     envelope = envelope_of(frames)
     rest = frames[len(envelope) :]
     if (count := len(rest) + bool(envelope)) > FRAMES_MAX:

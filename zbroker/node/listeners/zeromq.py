@@ -48,6 +48,10 @@ COPY_MAX = 128 << 10
 """Bodies up to this size are copied into the message: cheaper than to be told when a larger one is sent."""
 CLIENT_IDLE_MS = 60_000
 """How long a silent client counts towards the limit on clients."""
+SEEN_EVERY_MS = 1000
+"""How often it is noted that a client is not silent."""
+KEPT_FRAMES_MAX = wire.ROUTING_FRAMES_MAX + wire.FRAMES_MAX
+"""Of a request with more frames, one more is kept: enough to refuse it."""
 ADMIT_EVERY = 16
 """How many requests are taken before new connections are looked at again."""
 UNREAD_EVERY_S = 0.01
@@ -249,27 +253,32 @@ class ZmqListener:
         Args:
             until_ns: `time.monotonic_ns` after which no further one is taken.
         """
-        receive = self.router.recv
+        receive, seen, key = self.router.recv, self._last_request_at, ""
         for number in range(1, limit + 1):
-            if number % ADMIT_EVERY == 0:
+            if not number % ADMIT_EVERY and poll([(self.zap.socket, POLLIN)], 0):
                 # A busy node takes milliseconds for a turn, and a new client would wait for two: to be let in, and
                 # for its first reply.
                 self.admit(ADMIT_EVERY)
             try:
-                frame = receive(NOBLOCK, copy=False)
+                client = receive(NOBLOCK)
             except zmq.Again:
                 return
-            frames: list[Frame] = [frame.bytes]
-            while frame.more:
+            frames: list[Frame] = []
+            more = True
+            while more:
                 frame = receive(NOBLOCK, copy=False)
-                if len(frames) <= wire.ROUTING_FRAMES_MAX + wire.FRAMES_MAX + 1:
+                more = frame.more
+                if len(frames) <= KEPT_FRAMES_MAX:
                     # A batch is stamped where libzmq received it, and sent on to subscribers from there.
                     frames.append(frame.bytes if len(frame) <= SMALL_FRAME else frame.buffer)
-            client = bytes(frames.pop(0))
-            key = "" if self._key is None else str(frame.get("User-Id"))[:KEY_SIZE]
-            # A removed user's connections take nobody's place, and the cluster's key always gets in.
-            counts = self._key is None or (key not in self._key.cluster and self.zap.knows(key))
-            refusal = self._check_client(client, now) if counts else self._check_routing_id(client)
+            if self._key is not None:
+                key = str(frame.get("User-Id"))[:KEY_SIZE]
+            if client in seen and now - seen[client] < SEEN_EVERY_MS:
+                refusal = None
+            elif self._key is None or (key not in self._key.cluster and self.zap.knows(key)):
+                refusal = self._check_client(client, now)
+            else:  # a removed user's connections take nobody's place, and the cluster's key always gets in
+                refusal = self._check_routing_id(client)
             if refusal is None:
                 if (counter := self._connection_counter) is not None and client not in counter.addresses:
                     counter.identify(client, frame)
