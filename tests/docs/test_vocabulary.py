@@ -231,7 +231,7 @@ def test_what_the_prose_names_exists(page: Path) -> None:
         ("cluster.md", "zbroker topic move t --wait", "zbroker topic move t --watch", "zbroker topic move t --watch"),
         ("cluster.md", "zbroker cluster drain n", "zbroker cluster empty n", "zbroker cluster empty n"),
         ("cluster.md", "--undo", "--redo", "--redo"),
-        ("architecture.md", "Leader.send_ahead", "Leader.send_before", "send_before"),
+        ("architecture.md", "Leader.commit_ahead", "Leader.commit_before", "commit_before"),
     ],
 )
 def test_a_wrong_name_is_found(page: str, right: str, wrong: str, found: str) -> None:

@@ -566,13 +566,13 @@ def test_who_has_something_on_its_way_lets_others_go_first() -> None:
 NEXT: Any = SimpleNamespace(base_offset=10, span=1, next_offset=11)
 
 
-def test_a_batch_is_sent_ahead_to_followers_that_have_all_before_it_and_only_once() -> None:
+def test_a_batch_is_sent_at_once_to_followers_that_have_all_before_it_and_only_once() -> None:
     bench = LeaderHarness()
     bench.hear("b", 10)  # c has not answered its probe
     bench.sent.clear()
-    bench.leader.send_ahead(b"batch", NEXT)
-    ahead = list(bench.sent)
     bench.leader.append(b"batch", NEXT)
+    ahead = list(bench.sent)
+    bench.leader.on_tick(bench.now)
     assert [(node, message.base_offset) for node, message in ahead] == [("b", 10)]
     assert bench.sent == ahead
 

@@ -8,23 +8,19 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import pytest
 from simulation.run import simulate
 
-from zbroker.client.consumer import fast_path
 from zbroker.client.consumer.fetch_collector import FetchCollector
 from zbroker.client.consumer.fetcher import Fetcher
-from zbroker.client.consumer.partition_fetcher import PartitionFetcher
 from zbroker.client.producer.direct_sender import DirectSender
 from zbroker.client.producer.producer_loop import ProducerLoop
 from zbroker.log.storage import Completion
 from zbroker.replication.leader import Leader
 from zbroker.testing.simulator.clients import SimulatedProducer
 from zbroker.testing.simulator.cluster import DelayedStorage, Process
-from zbroker.testing.simulator.disk import PowerLost
 from zbroker.testing.simulator.network import Network
 
 SHARED = ("_storage", "_transport", "_context", "owner", "_lock", "cluster_clock", "throttle", "_reporter")
@@ -72,11 +68,9 @@ class Recording:
         self._patch, self._fast = patch, fast
         self._written: tuple[Any, ...] | None = None
         self._request: Any = None
-        self._unsent: Callable[[], None] | None = None
         self._wrap(Network, "send", self._send)
         self._wrap(DelayedStorage, "write_now", self._write_now)
         self._wrap(DelayedStorage, "submit", self._submit)
-        self._wrap(Leader, "send_ahead", self._send_ahead)
         self._wrap(Leader, "commit_ahead", self._fast_path)
         self._wrap(Process, "_after_call", self._after_call)
         self._wrap(SimulatedProducer, "put", self._put)
@@ -84,8 +78,6 @@ class Recording:
         self._wrap(FetchCollector, "collect", self._collect)
         self._wrap(DirectSender, "send", self._fast_path)
         self._wrap(ProducerLoop, "_is_calm", self._fast_path)
-        self._wrap(PartitionFetcher, "take_next_batch", self._fast_path)
-        self._wrap(fast_path, "collect_only_batch", self._fast_path)
 
     def _wrap(self, owner: object, name: str, around: Callable[..., Any]) -> None:
         real = getattr(owner, name)
@@ -100,24 +92,9 @@ class Recording:
         self.steps.append(state_of(message))
         real(network, *message)
 
-    def _send_ahead(self, real: Any, leader: Leader, *batch: Any) -> None:
-        steps = len(self.steps)
-        if self._fast:
-            real(leader, *batch)
-        else:
-            self._unsent = partial(real, leader, *batch)
-        self.taken["send_ahead"] += len(self.steps) > steps
-
     def _write_now(self, real: Any, storage: DelayedStorage, *write: Any) -> bool:
-        try:
-            if not real(storage, *write):
-                return False
-        except PowerLost:
-            # The usual path, too, has sent the batch before its write begins. Only this test does that write earlier.
-            unsent, self._unsent = self._unsent, None
-            if unsent is not None:
-                unsent()
-            raise
+        if not real(storage, *write):
+            return False
         self._written = write
         self.taken["write_now"] += 1
         return self._fast
@@ -132,7 +109,6 @@ class Recording:
 
     def _after_call(self, real: Any, process: Process) -> None:
         written, request, self._written, self._request = self._written, self._request, None, None
-        self._unsent = None
         if request is not None:
             process.completed(Completion(request))
         if written is not None:
@@ -176,10 +152,10 @@ def compare(seed: int, profile: str, nodes: int | None = None, seconds: float | 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("nodes", "of_the_leader"), [(1, "commit_ahead"), (3, "send_ahead")])
-def test_fast_and_usual_paths_agree(nodes: int, of_the_leader: str) -> None:
+@pytest.mark.parametrize(("nodes", "of_the_leader"), [(1, {"commit_ahead"}), (3, set())])
+def test_fast_and_usual_paths_agree(nodes: int, of_the_leader: set[str]) -> None:
     taken = compare(0, "dark", nodes, seconds=3)
-    assert taken.keys() >= {"write_now", of_the_leader, "send", "_is_calm", "take_next_batch", "collect_only_batch"}
+    assert taken.keys() >= {"write_now", "send", "_is_calm", *of_the_leader}
 
 
 @pytest.mark.soak

@@ -292,14 +292,14 @@ def count_an_interrupted_send_as_unsent(patch: Patch) -> None:
 
 
 def take_any_push_for_the_next(patch: Patch) -> None:
-    """The consumer's fast path overlooks a gap."""
-    real = FetchMerger.take_next_batch
+    """The consumer overlooks a gap before a pushed batch."""
+    real = FetchMerger.on_push
 
     def take(self: FetchMerger, push: Any, data: bytes) -> Any:
         self.position = max(self.position, read_header(data).base_offset)
         return real(self, push, data)
 
-    patch.setattr(FetchMerger, "take_next_batch", take)
+    patch.setattr(FetchMerger, "on_push", take)
 
 
 def move_the_target_with_each_answer(patch: Patch) -> None:

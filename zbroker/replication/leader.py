@@ -180,26 +180,13 @@ class Leader:
 
     # Appending ---
 
-    def send_ahead(self, batch: Buffer, header: BatchHeader) -> None:
-        """Sends a stamped batch as `append` would, to every follower that has all before it. `append` follows at once.
-
-        So the followers write the batch while this node does.
-        """
-        end, following = self.log.end_offset, header.base_offset + header.span
-        for follower in self.followers.values():
-            is_live = follower.state == "streaming" and not follower.is_reading and follower.next_offset == end
-            if is_live and follower.sent_bytes < follower.send_limit:
-                self._send_append(follower, [batch], following)
-
     def append(self, batch: Buffer, header: BatchHeader, *, is_written: bool = False) -> None:
         """Appends a stamped batch as `Log.append` does, and sends it to the followers."""
         end = self.log.end_offset  # before the batch's own offset, where there is a gap
         self.log.append(batch, header, is_written=is_written)
-        following = self.log.end_offset
-        self.uncommitted.append((end, following, batch))
+        self.uncommitted.append((end, self.log.end_offset, batch))
         for follower in self.followers.values():
-            if follower.next_offset < following:
-                self._send_pending(follower)
+            self._send_pending(follower)
 
     def append_all(self, batches: list[Buffer], headers: list[BatchHeader]) -> None:
         """Appends stamped batches as `Log.append_all` does, and sends them to each follower together."""

@@ -1,4 +1,4 @@
-"""A leader's fast path for a lone record: followers, the disk and subscribers get it before the log's bookkeeping.
+"""A leader's fast path for a lone record: the disk and subscribers get it before the log's bookkeeping.
 
 Each step checks that the case is the simple one, and otherwise leaves the batch to the usual path.
 """
@@ -14,8 +14,6 @@ def append(replica: Replica, publisher: PushPublisher, batch: Buffer, header: Ba
     """Appends a stamped batch to the log of a leader. Returns whether it is committed and pushed already."""
     leader, log = replica.leader, replica.log
     assert leader is not None
-    if leader.followers:
-        leader.send_ahead(batch, header)
     is_written = write_now and log.write_ahead(batch, header)
     if is_written and leader.commit_ahead(header):
         publisher.publish(replica, (batch,))

@@ -178,10 +178,11 @@ class Fetcher:
     def on_push(self, sender: Address | None, push: messages.Push, body: Body, now: float) -> bool:
         """A node has pushed a batch or a beacon of a partition. Returns True if `step` has nothing to do about it."""
         fetcher = self._partitions_by_id.get((push.topic_id, push.partition))
-        if fetcher is None or fetcher.take_next_batch(sender, push, body, now):
+        if fetcher is None:
             return True
+        was_live = fetcher.state == "live"
         fetcher.on_push(sender, push, body, now)
-        return False
+        return was_live and body is not None and fetcher.only_listens
 
     # Topics and partitions ---
 
