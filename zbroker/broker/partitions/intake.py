@@ -20,6 +20,7 @@ class Intake:
     """One partition's batches that are stamped and not appended yet.
 
     Attributes:
+        needs_keys: the topic is compacted.
         producers: the idempotent ones among their producers. The log knows nothing yet of their newest sequences.
     """
 
@@ -32,6 +33,7 @@ class Intake:
         "_span",
         "_wall",
         "leader",
+        "needs_keys",
         "partition",
         "producers",
     )
@@ -41,6 +43,7 @@ class Intake:
         self.leader = partition.check_writable()
         partition.check_not_restoring()
         self.partition = partition
+        self.needs_keys = partition.settings.compacts
         self.producers: set[int] = set()
         self._batches: list[Buffer] = []
         self._headers: list[BatchHeader] = []

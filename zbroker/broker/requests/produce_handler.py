@@ -45,7 +45,7 @@ def produce(intake: Intake, batch: Frame, acks: Acks, deadline: int, respond: Re
         raise partition.not_enough_replicas_error()
     try:
         header = validate_batch(batch, max_length=settings.max_batch)
-        if settings.compacts and not has_keys:
+        if intake.needs_keys and not has_keys:
             require_keys(batch, header)
     except (MessageTooLarge, InvalidRecord):
         # The topic's settings may have changed before the producer repeated a batch, and a producer that is refused

@@ -67,7 +67,6 @@ from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import DeleteRecords, Fetch, ListOffsets, Produce, RecoverQuorum, RestoreRecords
 from zbroker.topics import check_not_internal
 
-WITH_BATCH = (Produce, RestoreRecords)
 RAISE_LEVEL_MS = 1000
 METADATA_ERRORS = (UnknownTopic, UnknownPartition, TopicChanged, MessageTooLarge, InvalidRecord)
 """Errors that metadata may be the reason of: what topics there are, and how they are set."""
@@ -122,6 +121,7 @@ class RequestHandler:
         self._replica_manager = replica_manager
         self._controller_channel = controller_channel
         self._request_channel = request_channel
+        self._reply = request_channel.reply
         self._backlog = request_channel.backlog
         self._releases = request_channel.releases
         self._authorizer = authorizer
@@ -129,6 +129,7 @@ class RequestHandler:
         self._why_closed = why_closed
         self._controller = controller
         self._clients = admin.clients
+        self._is_in_turn = False
         self._intakes: dict[Partition, Intake] = {}
         self._named_intakes: dict[tuple[str | None, str | None, int], Intake] = {}
         """The same by topic, topic id and partition, as this turn's requests have given them."""
@@ -191,8 +192,10 @@ class RequestHandler:
 
     def on_turn(self, requests: Iterable[tuple[bytes, Sequence[Frame], str]], now: int, wall: int) -> None:
         """The requests that have arrived, each with its client, and that client's public key if it has one."""
+        self._is_in_turn = True
         for client, frames, key in requests:
             self._take(client, frames, now, wall, key)
+        self._is_in_turn = False
         self._end_intakes()
 
     def on_message(self, client: bytes, frames: Sequence[Frame], now: int, wall: int, key: str = "") -> None:
@@ -248,39 +251,60 @@ class RequestHandler:
     def _handle(
         self, to: RequestContext, request: messages.Request, bodies: Sequence[Frame], now: int, wall: int
     ) -> None:
+        if type(request) is Produce:
+            self._handle_produce(to, request, bodies, now, wall)
+            return
+        self._end_intakes()
         handle = self.apis[type(request)].handle
         assert handle is not None
-        if not isinstance(request, Produce):
-            self._end_intakes()
-            if isinstance(request, RecoverQuorum):
-                handle(to, request, now, wall)
-                return
-        if not self.is_open:
-            raise self._why_closed()
-        largest = max(map(len, bodies)) if bodies else 0
-        if largest > self._settings.frame_max:
-            raise MessageTooLarge(
-                f"a frame has {largest} bytes, and this node takes {self._settings.frame_max} (limits: frame)",
-                size=largest, limit=self._settings.frame_max,
-            )  # fmt: skip
-        has_batch = isinstance(request, WITH_BATCH)
-        if len(bodies) != has_batch:
-            raise MalformedMessage(
-                f"{len(bodies)} frames follow the head, expected {'one batch' if has_batch else 'none'}"
-            )
-        wants_reply = not (isinstance(request, Produce) and request.acks == "none")
-        self._request_channel.add(to.client, wants_reply=wants_reply)
+        if isinstance(request, RecoverQuorum):
+            handle(to, request, now, wall)
+            return
+        self._check_frames(bodies, has_batch=isinstance(request, RestoreRecords))
+        self._request_channel.add(to.client, wants_reply=True)
         try:
             level = self._quorum.cluster_state.feature_level
             if level < self._settings.feature_level and (needed := level_of(request)) > level:
                 self._raise_feature_level(needed, now)
-            if self._limits and isinstance(request, WITH_BATCH) and to.principal.name in self._limits:
-                self._write_in_turn(handle, to, request, bodies[0], now, wall, wants_reply=wants_reply)
+            if isinstance(request, RestoreRecords) and to.principal.name in self._limits:
+                self._write_in_turn(handle, to, request, bodies[0], now, wall, wants_reply=True)
             else:
                 handle(to, request, *bodies, now, wall)
         except ZBrokerError as error:
+            self._refuse(to, error, now)
+
+    def _handle_produce(
+        self, to: RequestContext, request: Produce, bodies: Sequence[Frame], now: int, wall: int
+    ) -> None:
+        """The one request that may want no reply. No other node sees its head, so it needs no feature level."""
+        if not (self.is_open and len(bodies) == 1 and len(bodies[0]) <= self._settings.frame_max):
+            self._check_frames(bodies, has_batch=True)
+        wants_reply = request.acks != "none"
+        self._request_channel.add(to.client, wants_reply=wants_reply)
+        try:
+            if self._limits and to.principal.name in self._limits:
+                self._write_in_turn(self._produce, to, request, bodies[0], now, wall, wants_reply=wants_reply)
+            else:
+                self._produce(to, request, bodies[0], now, wall)
+        except ZBrokerError as error:
             if wants_reply:
                 self._refuse(to, error, now)
+
+    def _check_frames(self, bodies: Sequence[Frame], *, has_batch: bool) -> None:
+        """That requests are taken, and that the right frames follow this one's head."""
+        if not self.is_open:
+            raise self._why_closed()
+        largest = max(map(len, bodies), default=0)
+        if largest > self._settings.frame_max:
+            raise MessageTooLarge(
+                f"a frame has {largest} bytes, and this node takes {self._settings.frame_max} (limits: frame)",
+                size=largest,
+                limit=self._settings.frame_max,
+            )
+        if len(bodies) != has_batch:
+            raise MalformedMessage(
+                f"{len(bodies)} frames follow the head, expected {'one batch' if has_batch else 'none'}"
+            )
 
     def _write_in_turn(
         self,
@@ -339,12 +363,16 @@ class RequestHandler:
             intake = self._find_intake(request, now, wall)
         partition = intake.partition
         # A client's batches stay in order: behind one that is checked in steps, the others wait too.
-        if to.client in self._backlog.jobs or (partition.settings.compacts and has_many_keys(batch)):
+        if to.client in self._backlog.jobs or (intake.needs_keys and has_many_keys(batch)):
             self._end_intakes()
             steps = self._produce_in_steps(to, request, partition, batch, now + request.timeout)
             self._add_job(to, partition, len(batch), steps, now, wall, wants_reply=request.acks != "none")
             return
-        produce(intake, batch, request.acks, now + request.timeout, partial(self._request_channel.reply, to))
+        try:
+            produce(intake, batch, request.acks, now + request.timeout, partial(self._reply, to))
+        finally:
+            if not self._is_in_turn:  # it has waited for its user's rate
+                self._end_intakes()
         self._clients.on_write(to.client, partition.topic, now)
 
     def _find_intake(self, request: Produce, now: int, wall: int) -> Intake:

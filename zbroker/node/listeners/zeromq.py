@@ -11,7 +11,7 @@ import os
 import socket
 import time
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from math import inf
 
 import zmq
@@ -31,7 +31,7 @@ from zbroker.node.listeners.zap import HANDSHAKE_MS, KEY_SIZE, PUSHES, REQUESTS,
 from zbroker.protocol import frames as wire
 from zbroker.protocol.batch import Buffer
 from zbroker.protocol.frames import Frame
-from zbroker.protocol.messages import ClusterChange, ErrorReply, FetchReply, Push, Reply
+from zbroker.protocol.messages import ClusterChange, ErrorReply, FetchReply, ProduceReply, Push, Reply
 from zbroker.security.keys import KeyFile
 
 REPLIES_MAX = 1000
@@ -63,6 +63,7 @@ CHECK_MS, REPORT_MS = 1000, 60_000
 WRONG_CONNECTIONS_MIN = 3
 """How many connections of a wrong type it takes between two looks. libzmq tries about seven times a second."""
 
+_EncodedReply = tuple[RequestContext, bytes, Buffer | None]
 _CHOSEN_ID = (
     "the client has chosen its own routing id, and could get the answers to another client's requests with it; "
     f"leave ZMQ_ROUTING_ID (ZMQ_IDENTITY) unset. A cluster without keys also takes {RANDOM_ID_MIN} or more random bytes"
@@ -101,6 +102,7 @@ class ZmqListener:
         self._limited_by = limited_by
         self._last_request_at: OrderedDict[bytes, int] = OrderedDict()
         self._unread: dict[bytes, deque[tuple[zmq.MessageTracker, int]]] = {}
+        self._held: list[_EncodedReply] | None = None
         self._unread_total = 0
         self._unread_updated_at = 0.0
         self.to_poll: set[zmq.Socket[bytes]] = set()
@@ -306,26 +308,47 @@ class ZmqListener:
 
     def reply(self, to: RequestContext, message: Reply, body: Buffer | None = None) -> None:
         """Sends a reply, or drops it where the client is gone or does not read."""
+        if self._held is not None and type(message) is ProduceReply:
+            self._held.append((to, wire.encode(message), None))
+            return
         if self._key is not None and isinstance(message, FetchReply):
             message.body_crc = wire.body_crc(body)
-        router, head = self.router, wire.encode(message)
+        self.send_acknowledgements()
+        self._send_replies(((to, wire.encode(message), body),))
+
+    def hold_acknowledgements(self) -> None:
+        """From now on, the replies to producers wait for `send_acknowledgements`, or for another reply.
+
+        Sent one by one between other work, each would wake libzmq's thread, which costs more than all that work.
+        """
+        self._held = []
+
+    def send_acknowledgements(self) -> None:
+        """Sends those that are held."""
+        if self._held:
+            self._send_replies(self._held)
+            self._held.clear()
+
+    def _send_replies(self, replies: Iterable[_EncodedReply]) -> None:
+        router = self.router
         self.to_poll.add(router)
-        try:
-            send(router, to.client, MORE)
-            for frame in to.envelope:
-                send(router, frame, MORE)
-            send(router, head, NOBLOCK if body is None else MORE)
-            if body is not None and len(body) <= COPY_MAX:
-                send(router, body, NOBLOCK)
-            elif body is not None:
-                self._send_large(to.client, body)
-        except zmq.Again:
-            self.counters["replies_dropped_slow"] += 1
-        except zmq.ZMQError as error:
-            if error.errno != zmq.EHOSTUNREACH:
-                raise
-            self.counters["replies_dropped_gone"] += 1
-            self._forget(to.client)
+        for to, head, body in replies:
+            try:
+                send(router, to.client, MORE)
+                for frame in to.envelope:
+                    send(router, frame, MORE)
+                send(router, head, NOBLOCK if body is None else MORE)
+                if body is not None and len(body) <= COPY_MAX:
+                    send(router, body, NOBLOCK)
+                elif body is not None:
+                    self._send_large(to.client, body)
+            except zmq.Again:
+                self.counters["replies_dropped_slow"] += 1
+            except zmq.ZMQError as error:
+                if error.errno != zmq.EHOSTUNREACH:
+                    raise
+                self.counters["replies_dropped_gone"] += 1
+                self._forget(to.client)
 
     def publish(self, subject: bytes, head: Push | ClusterChange, batch: Buffer | None = None) -> None:
         """Pushes to those who subscribed; those who do not read miss it."""
