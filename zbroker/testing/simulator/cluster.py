@@ -508,7 +508,8 @@ class Process:
     def receive(self, sender: str, lane: str, content: Any) -> None:
         """A message arrives."""
         if lane == "request":
-            self._requests.append((sender, *content))
+            route, frames = content
+            self._requests.append((sender, route, frames))
             if not self.cluster.busy:
                 self._take_requests()
             elif len(self._requests) == 1:
