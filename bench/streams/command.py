@@ -10,6 +10,7 @@ import argparse
 import contextlib
 import os
 import shlex
+import subprocess
 import tempfile
 import time
 from collections import Counter
@@ -25,11 +26,11 @@ from bench.peers.facts import missing
 from bench.probes.profile import spy
 from bench.report import table
 from bench.streams.cases import CASES, Case
-from bench.streams.targets import reached
 from bench.streams.trial import ENGINES, Engine, Trial
 from bench.streams.workload import Workload
 
 PEERS = [name for name in ENGINES if name != "zbroker"]
+OTHER = "other commit"
 FSYNC = {"zbroker": "always", "kafka": "never"}
 """As each broker ships."""
 
@@ -37,36 +38,34 @@ FSYNC = {"zbroker": "always", "kafka": "never"}
 def main(argv: Sequence[str]) -> int:
     """Measures what it is told to; 1 if anything failed."""
     args, found = arguments(argv), results.Results()
-    engines = ["zbroker"]
+    engines = {"zbroker": ENGINES["zbroker"]}
+    if args.against:
+        engines[OTHER] = ENGINES["zbroker"]._replace(version=lambda: commit_of(args.against), root=args.against)
     for name in args.peers:
         if why := missing("kafka") or missing(name):
             found.skip(name, "streams", "", why)
         else:
-            engines.append(name)
-    versions = {name: ENGINES[name].version() for name in engines}
+            engines[name] = ENGINES[name]
+    versions = {name: engine.version() for name, engine in engines.items()}
     found.head = results.head(
         ["python -m bench streams", *map(shlex.quote, argv)], versions, runs=args.runs, profiles={}
     )
     try:
-        with Bench(found) as bench:
+        with Bench(found, engines) as bench:
             for run in range(args.runs):
                 for case in args.cases:
                     for name in engines:
-                        if name in CASES[case].engines and not (run and CASES[case].long):
+                        if name in (OTHER, *CASES[case].engines) and not (run and CASES[case].long):
                             bench.measure(case, name)
             found.head["machine"]["load_after"] = round(os.getloadavg()[0], 1)
-            missed = {target.case for target, _, met in reached(found) if not met}
-            for case in args.cases:
-                if args.profile == "all" or (args.profile and case in missed):
-                    bench.measure(case, "zbroker", profiled=True)
+            for case in args.cases if args.profile else ():
+                bench.measure(case, "zbroker", profiled=True)
     except KeyboardInterrupt:
         found.fail("", "", "", "interrupted")
     finally:
         if args.json:
             found.write(args.json)
     print("", *table.lines(found), "", sep="\n")
-    for target, value, met in reached(found):
-        print(f"{'met' if met else 'BEHIND':6} {value:>12,.2f}  {target.what}: {target.bound} {target.aimed:,g}")
     return 1 if found.failed else 0
 
 
@@ -76,9 +75,12 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         "python -m bench streams", description=__doc__, epilog=f"Cases: {'; '.join(CASES)}."
     )
     parser.add_argument("--peers", default="all", help=f"{','.join(PEERS)}, all or none")
-    parser.add_argument("--case", action="append", help="only cases with this in their name; `all` includes memory")
+    parser.add_argument(
+        "--case", action="append", help="the case of this name, or those with this in it; `all` includes memory"
+    )
     parser.add_argument("--runs", type=int, default=3)
-    parser.add_argument("--profile", choices=("missed", "all"), help="then run these cases of zbroker under py-spy")
+    parser.add_argument("--profile", action="store_true", help="then run zbroker's cases under py-spy")
+    parser.add_argument("--against", type=Path, metavar="CLONE", help="also run the apps with another commit's code")
     parser.add_argument("--json", type=Path, help="where every value goes")
     args = parser.parse_args(argv)
     args.peers = {"all": PEERS, "none": []}.get(args.peers, args.peers.split(","))
@@ -86,12 +88,27 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
         parser.error(f"there is no peer {', '.join(sorted(unknown))}; there are {', '.join(PEERS)}")
     args.cases = [name for name, case in CASES.items() if not case.long]
     if args.case:
-        args.cases = [name for name in CASES if any(word == "all" or word in name for word in args.case)]
+        parts = [word for word in args.case if word not in CASES]
+        args.cases = [
+            name for name in CASES if name in args.case or any(word == "all" or word in name for word in parts)
+        ]
+    if args.against:
+        args.against = args.against.resolve()
+        if not (args.against / "bench/streams/apps/zb.py").exists():
+            parser.error(f"{args.against} is no clone of zbroker with bench/streams/apps/zb.py")
     if not args.cases:
         parser.error(f"there is no such case. {parser.epilog}")
     if args.profile:
         spy()
     return args
+
+
+def commit_of(clone: Path) -> str:
+    """The commit that a clone has checked out."""
+    done = subprocess.run(
+        ["git", "describe", "--always", "--dirty"], cwd=clone, capture_output=True, text=True, check=False
+    )
+    return done.stdout.strip() or "unknown"
 
 
 @contextlib.contextmanager
@@ -107,14 +124,14 @@ def started(broker: str, nodes: int) -> Iterator[RunningServers]:
 class Bench(contextlib.ExitStack):
     """Runs trials. One node of each broker stays up between them, so that it is warm and keeps its backlogs."""
 
-    def __init__(self, found: results.Results) -> None:
+    def __init__(self, found: results.Results, engines: dict[str, Engine]) -> None:
         super().__init__()
-        self._found = found
+        self._found, self._engines = found, engines
         self._node = cache(lambda broker: self.enter_context(started(broker, 1)))
 
     def measure(self, case: str, name: str, *, profiled: bool = False) -> None:
         """Adds an engine's figures to the results, or its profile, or why it failed."""
-        engine, start = ENGINES[name], time.monotonic()
+        engine, start = self._engines[name], time.monotonic()
         try:
             figures, samples = self._run(CASES[case], engine, profiled)
         except BenchError as error:

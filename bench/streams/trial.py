@@ -39,6 +39,8 @@ class Engine(NamedTuple):
     warm: int = WINDOW
     guarantee: str = "exactly once"
     broker: str = "kafka"
+    root: Path = ROOT
+    """The clone whose `bench` and `zbroker` the engine's program imports."""
 
 
 def _python_peer(title: str, name: str, distribution: str, records: dict[str, int], **more: Any) -> Engine:
@@ -129,7 +131,7 @@ class Trial(contextlib.ExitStack):
             shutil.rmtree(state)
         state.mkdir(exist_ok=True)
         words = (self.work.job, self._variant, self.servers.servers, self.source, self.name, state)
-        env = {**os.environ, "PYTHONPATH": str(ROOT)}
+        env = {**os.environ, "PYTHONPATH": str(self.engine.root)}
         self.workers.serve((*self.engine.command, *words), "app", cwd=self._folder, env=env)
 
     def wait_until(self, reached: Callable[[], bool]) -> None:

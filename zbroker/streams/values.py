@@ -5,6 +5,7 @@ NumPy's and pydantic's types are known by their modules, if the program has impo
 
 from __future__ import annotations
 
+import contextlib
 import json
 import sys
 from collections.abc import Callable
@@ -123,7 +124,18 @@ def _json_decoder(value_type: Any) -> Callable[[bytes], Any]:
                 raise error from None
         return msgspec.convert(found, value_type, dec_hook=hook, str_keys=True)
 
+    decode.strict = strict  # type: ignore[attr-defined]
     return decode
+
+
+def decode_all(decode: Callable[[bytes], Any], raws: list[Any]) -> list[Any] | None:
+    """Many values without a loop in Python. None if one needs care, or if the function is the application's own."""
+    quick = decode if decode in (bytes, bytes.decode) else getattr(decode, "strict", None)
+    if callable(quick):
+        with contextlib.suppress(Exception):
+            values = list(map(quick, raws))
+            return values if len(values) == len(raws) else None  # `map` takes a StopIteration for the end
+    return None
 
 
 # Writing ---
@@ -135,6 +147,15 @@ _encode_key = msgspec.json.Encoder(enc_hook=to_plain, order="deterministic").enc
 def to_json(value: Any) -> bytes | None:
     """The default serializer of results. Bytes stay as they are, and None is a tombstone."""
     return value if value is None or type(value) is bytes else _encode_json(value)
+
+
+def all_to_json(values: list[Any]) -> list[bytes] | None:
+    """`to_json` of many values without a loop in Python. None if one needs care."""
+    if {type(None), bytes}.isdisjoint(map(type, values)):
+        with contextlib.suppress(Exception):
+            encoded = list(map(_encode_json, values))
+            return encoded if len(encoded) == len(values) else None
+    return None
 
 
 def result_serializer(choice: Serializer) -> ToBytes:

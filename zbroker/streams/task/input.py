@@ -25,6 +25,7 @@ from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
 from zbroker.streams.task.sink import SERIAL_HEADER
 from zbroker.streams.task.watermarks import Marker
 from zbroker.streams.topology import StageInput
+from zbroker.streams.values import decode_all
 
 FETCH_WAIT_MS = 2000
 BACKLOG_MIN = 1000
@@ -178,7 +179,6 @@ class Input:
             end = min(self._taken + count, bisect_left(self._rows.values, self.limit))
             rows = self._rows.select(lambda column: column[self._taken : end])
             self._decoded, self._decoded_from = self._decode(rows, errors), self._taken
-            self.has_gaps = any(map(is_, self._decoded.values, repeat(NO_VALUE)))
         return self._decoded, self._taken - self._decoded_from
 
     def take(self, count: int) -> None:
@@ -270,6 +270,17 @@ class Input:
         return False
 
     def _decode(self, rows: Events, errors: dict[Origin, Exception]) -> Events:
+        source = self.planned.source
+        values = source and decode_all(source.decode, [origin.value for origin in rows.origins])
+        rows.values, rows.unchanged, rows.isolated = values or self._decode_each(rows, errors), True, True
+        if source is None:
+            rows.watermarks = [origin.watermark for origin in rows.origins]
+        elif source.time is not None:
+            _read_times(source.time, source.time_field, rows, errors)
+        self.has_gaps = (not values or bool(errors)) and any(map(is_, rows.values, repeat(NO_VALUE)))
+        return rows
+
+    def _decode_each(self, rows: Events, errors: dict[Origin, Exception]) -> list[Any]:
         source, decoders = self.planned.source, self._decoders
         null = None if source is None or source.nullable else NO_VALUE
         decode = source and source.decode
@@ -284,12 +295,7 @@ class Input:
                 if source is None or not _is_blank(origin, error):
                     errors[origin] = error
                 values.append(NO_VALUE)
-        rows.values, rows.unchanged, rows.isolated = values, True, True
-        if source is None:
-            rows.watermarks = [origin.watermark for origin in rows.origins]
-        elif source.time is not None:
-            _read_times(source.time, source.time_field, rows, errors)
-        return rows
+        return values
 
 
 def _is_blank(origin: Origin, error: Exception) -> bool:

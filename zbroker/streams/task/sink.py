@@ -26,6 +26,7 @@ from zbroker.streams.task.partition import max_batch
 from zbroker.streams.task.progress import Progress
 from zbroker.streams.task.watermarks import Marker
 from zbroker.streams.topology import Stage
+from zbroker.streams.values import all_to_json
 from zbroker.streams.values import to_json as to_json
 
 RECORD_OVERHEAD = 32
@@ -69,7 +70,9 @@ class Sink:
         if self._stage.repartitions:
             self._add(self._output, events, list(map(_encode, self._origins_to_send(events))), None)
         else:
-            values = apply(self._stage.pipeline.serialize, events.values, events.origins)
+            serialize = self._stage.pipeline.serialize
+            values = all_to_json(events.values) if serialize is to_json else None
+            values = values or apply(serialize, events.values, events.origins)
             self._add(self._output, events, values, [origin.headers for origin in events.origins])
 
     def _origins_to_send(self, events: Events) -> list[Origin]:

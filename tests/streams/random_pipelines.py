@@ -1,0 +1,198 @@
+"""Random pipelines, each built twice: from zbroker's operators, and as plain Python over lists of rows.
+
+A row's value is a dict with a number `n` and a group `g`. Every step gives such values, so any step can follow another.
+"""
+
+import random
+from collections import defaultdict
+from itertools import groupby
+from typing import NamedTuple
+
+from zbroker.streams import App, Record, State, Timer, count, distinct, greatest, hopping, session, total, tumbling
+
+DISORDER = 400
+"""The most ms by which a record is older than the clock when it is sent."""
+GRACE = f"{DISORDER}ms"
+
+
+class Row(NamedTuple):
+    key: str
+    time: int
+    value: dict
+
+
+def value_of(number):
+    return {"n": number % 1000, "g": f"g{number % 3}"}
+
+
+def by_key(rows):
+    groups = defaultdict(list)
+    for row in sorted(rows, key=lambda row: row.time):
+        groups[row.key].append(row)
+    return groups.items()
+
+
+def summary(rows):
+    numbers = [row.value["n"] for row in rows]
+    return {"count": len(numbers), "sum": sum(numbers), "most": max(numbers), "kinds": len(set(numbers))}
+
+
+def aggregates():
+    return {"count": count(), "sum": total("n"), "most": greatest("n"), "kinds": distinct("n")}
+
+
+def digest(result):
+    """A value that depends on all of a result."""
+    return value_of(sum(number * (7 + 2 * len(name)) for name, number in result.items()))
+
+
+def paired(left, right):
+    return value_of(left["n"] * 31 + (997 if right is None else right["n"]))
+
+
+class Pipeline:
+    """A stream and the rows that it must have.
+
+    Attributes:
+        steps: what was chosen, for the report of a failure.
+        is_final: whether only the last result of each key counts.
+    """
+
+    def __init__(self, rng: random.Random, inputs: dict[str, list[Row]]):
+        self.rng, self.inputs, self.steps, self.is_final = rng, inputs, [], False
+        self.app = App("app", late="late", idle="2s", tasks=rng.choice((None, 1, 3)))
+        self.stream, self.rows = self.app.stream("a"), inputs["a"]
+        self._stateless()
+        self._choose(self.merge, self.table_join, self.table_join, self.nothing, self.nothing)
+        self._stateless()
+        step = self._choose(self.nothing, self.windows, self.windows, self.sessions, self.stream_join, self.watchdog)
+        if step != self.nothing:
+            self._stateless()
+        if step in (self.nothing, self.windows):
+            self._choose(self.nothing, self.running, self.numbered, self.windows)
+        self.stream.to("out")
+
+    def _choose(self, *steps):
+        step = self.rng.choice(steps)
+        self.steps.append(step.__name__)
+        step()
+        return step
+
+    def _stateless(self):
+        for _ in range(self.rng.randrange(3)):
+            self._choose(self.filter, self.map, self.flat_map, self.key)
+
+    def _other(self):
+        if self.rng.random() < 0.5:
+            return self.app.stream("b"), self.inputs["b"]
+        self.steps.append("(b by key)")
+        return self.app.stream("b").key("g"), [row._replace(key=row.value["g"]) for row in self.inputs["b"]]
+
+    def nothing(self):
+        pass
+
+    def filter(self):
+        self.stream = self.stream.filter(lambda value: value["n"] % 4)
+        self.rows = [row for row in self.rows if row.value["n"] % 4]
+
+    def map(self):
+        self.stream = self.stream.map(lambda value: value_of(value["n"] * 7 + 1))
+        self.rows = [row._replace(value=value_of(row.value["n"] * 7 + 1)) for row in self.rows]
+
+    def flat_map(self):
+        def copies(value):
+            return [value_of(value["n"] + number) for number in range(value["n"] % 3)]
+
+        self.stream = self.stream.flat_map(copies)
+        self.rows = [row._replace(value=value) for row in self.rows for value in copies(row.value)]
+
+    def key(self):
+        self.stream = self.stream.key("g")
+        self.rows = [row._replace(key=row.value["g"]) for row in self.rows]
+
+    def merge(self):
+        other, rows = self._other()
+        self.stream, self.rows = self.stream.merge(other), self.rows + rows
+
+    def table_join(self):
+        how, broadcast = self.rng.choice(("inner", "left")), self.rng.random() < 0.5
+        topic = self.rng.choice(("table", "copy"))
+        self.steps.append(f"({how}, {broadcast=}, {topic})")
+        if topic == "copy":
+            self.app.stream("table").to("copy")
+        table = {row.key: row.value for row in self.inputs["table"]}
+        pairs = self.stream.join(self.app.table(topic, broadcast=broadcast), how=how)
+        self.stream = pairs.map(lambda pair: paired(*pair))
+        kept = [row for row in self.rows if how == "left" or row.key in table]
+        self.rows = [row._replace(value=paired(row.value, table.get(row.key))) for row in kept]
+
+    def stream_join(self):
+        how, before, after = self.rng.choice(("inner", "left")), self.rng.choice((0, 700)), self.rng.choice((0, 2000))
+        self.steps.append(f"({how}, {before}, {after})")
+        other, rights = self._other()
+        pairs = self.stream.join(other, before=f"{before}ms", after=f"{after}ms", how=how, grace=GRACE)
+        self.stream, lefts, self.rows = pairs.map(lambda pair: paired(*pair)), self.rows, []
+        for key, time, value in lefts:
+            found = [row for row in rights if row.key == key and -before <= row.time - time <= after]
+            self.rows += [Row(key, max(time, row.time), paired(value, row.value)) for row in found]
+            self.rows += [Row(key, time, paired(value, None))] * (how == "left" and not found)
+
+    def windows(self):
+        every, overlap = self.rng.choice((500, 1000, 4000)), self.rng.choice((1, 1, 3))
+        size = every * overlap
+        self.steps.append(f"({size} every {every})")
+        kind = hopping(f"{size}ms", f"{every}ms", grace=GRACE) if overlap > 1 else tumbling(f"{size}ms", grace=GRACE)
+        self.stream = self.stream.window(kind).aggregate(**aggregates()).map(digest)
+        windows = defaultdict(list)
+        for row in self.rows:
+            for number in range(overlap):
+                windows[row.key, (row.time // every - number) * every].append(row)
+        self.rows = [
+            Row(key, start + size - 1, digest(summary(rows) | {"start": start, "end": start + size}))
+            for (key, start), rows in windows.items()
+        ]
+
+    def sessions(self):
+        gap = self.rng.choice((600, 3000))
+        self.stream = self.stream.window(session(f"{gap}ms", grace=GRACE)).aggregate(**aggregates()).map(digest)
+        sessions = []
+        for _, rows in by_key(self.rows):
+            for previous, row in zip([None, *rows], rows, strict=False):
+                if previous is None or row.time - previous.time >= gap:
+                    sessions.append([])
+                sessions[-1].append(row)
+        bounds = [{"start": rows[0].time, "end": rows[-1].time + gap} for rows in sessions]
+        self.rows = [Row(rows[0].key, 0, digest(summary(rows) | at)) for rows, at in zip(sessions, bounds, strict=True)]
+
+    def watchdog(self):
+        """Counts each key's records by periods, with a timer that comes after the last record of each."""
+        period = 2000
+
+        def note(record: Record, counts: State[dict], timer: Timer):
+            counts.value = counts.value or {}
+            counts.value[record.timestamp // period] = counts.value.get(record.timestamp // period, 0) + 1
+            timer.at((min(counts.value) + 1) * period + DISORDER + 1)
+
+        def report(counts: State[dict], timer: Timer):
+            yield value_of(min(counts.value) + 100 * counts.value.pop(min(counts.value)))
+            if counts.value:
+                timer.at((min(counts.value) + 1) * period + DISORDER + 1)
+
+        self.stream = self.stream.process(note, on_timer=report)
+        self.rows = [
+            Row(key, 0, value_of(number + 100 * len(list(some))))
+            for key, rows in by_key(self.rows)
+            for number, some in groupby(rows, lambda row: row.time // period)
+        ]
+
+    def running(self):
+        self.stream, self.is_final = self.stream.aggregate(**aggregates()), True
+        self.rows = [Row(key, 0, summary(rows)) for key, rows in by_key(self.rows)]
+
+    def numbered(self):
+        def number(_value, seen: State[int]):
+            seen.value = (seen.value or 0) + 1
+            yield value_of(seen.value)
+
+        self.stream = self.stream.process(number)
+        self.rows = [Row(key, 0, value_of(n + 1)) for key, rows in by_key(self.rows) for n in range(len(rows))]

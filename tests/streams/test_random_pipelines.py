@@ -1,0 +1,77 @@
+"""Random pipelines over random input, partitions, batch sizes and crashes give the rows of plain Python."""
+
+import random
+from collections import Counter
+
+import pytest
+from streams.random_pipelines import DISORDER, Pipeline, Row, value_of
+
+from zbroker.streams.simulation import START
+
+KEYS = ("g0", "g1", "g2", "x", "y")
+
+
+def make_input(rng):
+    """The rows of each topic, and for each record of the streams when it is sent, its topic and its row."""
+    now, arrivals = 0, []
+    for _ in range(rng.randrange(1, 60)):
+        now += 5000 if rng.random() < 0.04 else rng.choice((0, 0, 0, 50, 100, 600))
+        row = Row(rng.choice(KEYS), START + now - rng.choice((0, 0, 30, DISORDER)), value_of(rng.randrange(1000)))
+        arrivals.append((now, rng.choice("aab"), row))
+    topics = {name: [row for _, topic, row in arrivals if topic == name] for name in "ab"}
+    topics["table"] = [Row(rng.choice(KEYS), START, value_of(rng.randrange(1000))) for _ in range(6)]
+    return topics, arrivals
+
+
+def disturb(test, rng):
+    """Lets the app take some steps, and perhaps kills it, with or without the requests that are on their way."""
+    for _ in range(rng.randrange(60)):
+        test.step()
+    if rng.random() < 0.3:
+        if rng.random() < 0.5:
+            test.host.requests.clear()
+        test.crash()
+
+
+def check(seed, live, monkeypatch):
+    rng = random.Random(seed)
+    topics, arrivals = make_input(rng)
+    pipeline = Pipeline(rng, topics)
+    sizes = {
+        "processor.SLICE_MAX": rng.choice((1, 3, 2000)),
+        "processor.RECORDS_MAX": rng.choice((2, 7, 100_000)),
+        "input.BACKLOG_MIN": rng.choice((1, 1000)),
+        "input.FETCH_BYTES": rng.choice((300, 1 << 20)),
+    }
+    for name, size in sizes.items():
+        monkeypatch.setattr(f"zbroker.streams.task.{name}", size)
+    partitions = {name: rng.choice((1, 2, 2, 3, 4)) for name in ("a", "b", "table", "copy", "out")}
+    with pipeline.app.simulate(partitions=partitions) as test:
+        for key, _, value in topics["table"] if "table" in test.broker.logs else ():
+            test.send("table", value, key, run=False)
+        for now, topic, row in arrivals:
+            if live and START + now > test.now:
+                test.advance(f"{START + now - test.now}ms")
+            if topic in test.broker.logs:
+                test.send(topic, row.value, row.key, timestamp=row.time, run=False)
+            if live and rng.random() < 0.15:
+                disturb(test, rng)
+        for _ in range(4):
+            disturb(test, rng)
+        if live or "watchdog" in pipeline.steps:  # at the end of the input, a timer is not set again
+            test.advance("1m")
+        else:
+            test.finish()
+        found = [(record.key, record.value) for record in test.read("out")]
+        found = dict(found).items() if pipeline.is_final else found
+        report = f"seed {seed}: {' '.join(pipeline.steps)}; {partitions}; {sizes}"
+        assert test.warnings == [], report
+        assert Counter(map(str, found)) == Counter(str((row.key, row.value)) for row in pipeline.rows), report
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("live", [True, False], ids=["live", "backlog"])
+@pytest.mark.parametrize("seeds", [range(16), pytest.param(range(16, 1000), marks=pytest.mark.soak)], ids=["few", "many"])
+def test_a_random_pipeline_gives_the_rows_of_plain_python(seeds, live, monkeypatch):
+    for seed in seeds:
+        check(seed, live, monkeypatch)
