@@ -1,23 +1,50 @@
-"""An app that a release has stopped with open windows, and records on their way between tasks."""
+"""An app that the second release has stopped with open windows gives the results that it would have given."""
 
-import pickle
+import json
+import random
 
 import pytest
 from released.programs import open_windows
+from released.programs.shop import records
 from released.releases import SECOND
 
-THIRD = "b834392"
+from zbroker import Admin, Producer
+
+pytestmark = [pytest.mark.slow, pytest.mark.keyless(reason="about stored state")]
+BEGIN = 1_767_225_600_000
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("commit", [SECOND, THIRD])
-def test_it_goes_on_with_the_same_results(install, commit, tmp_path):
-    install(commit).python(open_windows.__file__, tmp_path / "stopped")
-    topics, expected = pickle.loads((tmp_path / "stopped").read_bytes())
-    with open_windows.simulate() as test:
-        open_windows.load(test, topics)
-        assert open_windows.go_on(test) == expected
-        assert test.state("pairs")["a", 1.0] == expected[0]["pairs"]['["a",1.0]', None]
-    assert expected[0]["running"]["a", None]["kinds"] > 100
-    assert all("a float such as 1.0" in line for line in test.warnings)
-    assert test.warnings
+def test_an_app_goes_on_with_the_same_results(install, node, tmp_path):
+    old, rng, grace = install(SECOND), random.Random(0), {"same": "1s", "raised": "3s", "old": "1s"}
+    with Admin(node.servers) as admin:
+        admin.create_topic("readings", retention="forever")
+        for name in grace:
+            for output in open_windows.OUTPUTS:
+                admin.create_topic(f"{name}-{output}", retention="forever")
+
+    def send(numbers):
+        with Producer(node.servers, serializer="json") as producer:
+            for number in numbers:
+                reading = {"number": number, "sensor": f"s{rng.randrange(6)}", "celsius": rng.randrange(9)}
+                producer.send("readings", reading, timestamp=BEGIN + number * 700)
+
+    def results(name):
+        return {
+            output: sorted(
+                json.dumps([one.key.decode(), one.timestamp, json.loads(one.value)], sort_keys=True)
+                for one in records(node.servers, f"{name}-{output}")
+            )
+            for output in open_windows.OUTPUTS
+        }
+
+    send(range(80))
+    for name in ("same", "raised"):
+        old.python(open_windows.__file__, node.servers, tmp_path / "state", name, "1s")
+    so_far = results("same")
+    send(range(80, 160))
+    old.python(open_windows.__file__, node.servers, tmp_path / "state", "old", "1s", "--until-end")
+    expected = results("old")
+    assert all(0 < len(so_far[output]) < len(expected[output]) for output in expected)
+    for name, state in (("same", "state"), ("raised", "no-local-copy")):
+        open_windows.main(node.servers, tmp_path / state, name, grace[name], "--until-end")
+        assert results(name) == expected, name

@@ -13,6 +13,7 @@ from zbroker.streams import App, Record, State, Timer, count, distinct, greatest
 DISORDER = 400
 """The most ms by which a record is older than the clock when it is sent."""
 GRACE = f"{DISORDER}ms"
+ALL = ("count", "sum", "most", "kinds")
 
 
 class Row(NamedTuple):
@@ -32,13 +33,13 @@ def by_key(rows):
     return groups.items()
 
 
-def summary(rows):
+def summary(rows, names=ALL):
     numbers = [row.value["n"] for row in rows]
-    return {"count": len(numbers), "sum": sum(numbers), "most": max(numbers), "kinds": len(set(numbers))}
+    return dict(zip(names, (len(numbers), sum(numbers), max(numbers), len(set(numbers))), strict=False))
 
 
-def aggregates():
-    return {"count": count(), "sum": total("n"), "most": greatest("n"), "kinds": distinct("n")}
+def aggregates(names=ALL):
+    return dict(zip(names, (count(), total("n"), greatest("n"), distinct("n")), strict=False))
 
 
 def digest(result):
@@ -60,15 +61,19 @@ class Pipeline:
 
     def __init__(self, rng: random.Random, inputs: dict[str, list[Row]]):
         self.rng, self.inputs, self.steps, self.is_final = rng, inputs, [], False
+        self.is_last = False
         self.app = App("app", late="late", idle="2s", tasks=rng.choice((None, 1, 3)))
         self.stream, self.rows = self.app.stream("a"), inputs["a"]
         self._stateless()
         self._choose(self.merge, self.table_join, self.table_join, self.nothing, self.nothing)
         self._stateless()
-        step = self._choose(self.nothing, self.windows, self.windows, self.sessions, self.stream_join, self.watchdog)
+        step = self._choose(
+            self.nothing, self.windows, self.windows, self.sessions, self.stream_join, self.as_of, self.watchdog
+        )
         if step != self.nothing:
             self._stateless()
-        if step in (self.nothing, self.windows):
+        if step in (self.nothing, self.windows, self.as_of):
+            self.is_last = True
             self._choose(self.nothing, self.running, self.numbered, self.windows)
         self.stream.to("out")
 
@@ -137,18 +142,34 @@ class Pipeline:
             self.rows += [Row(key, max(time, row.time), paired(value, row.value)) for row in found]
             self.rows += [Row(key, time, paired(value, None))] * (how == "left" and not found)
 
+    def as_of(self):
+        """Versions are made unique for each key and time, since the order among equals is that of arrival."""
+        other, rights = self._other()
+
+        def version(record: Record):
+            return value_of(record.timestamp)
+
+        pairs = self.stream.join(other.map(version), how="asof", grace=GRACE)
+        self.stream, lefts, self.rows = pairs.map(lambda pair: paired(*pair)), self.rows, []
+        for key, time, value in lefts:
+            held = max((row.time for row in rights if row.key == key and row.time <= time), default=None)
+            self.rows.append(Row(key, time, paired(value, held and value_of(held))))
+
     def windows(self):
         every, overlap = self.rng.choice((500, 1000, 4000)), self.rng.choice((1, 1, 3))
         size = every * overlap
-        self.steps.append(f"({size} every {every})")
+        wanted = self.rng.choice((ALL, ALL[:3]))  # without `distinct`, partial aggregates go through the shuffle
+        self.steps.append(f"({size} every {every}, {wanted})")
         kind = hopping(f"{size}ms", f"{every}ms", grace=GRACE) if overlap > 1 else tumbling(f"{size}ms", grace=GRACE)
-        self.stream = self.stream.window(kind).aggregate(**aggregates()).map(digest)
+        # Results that may be corrected cannot go into another aggregate.
+        lateness = self.rng.choice(("0", "10s")) if self.is_last else "0"
+        self.stream = self.stream.window(kind, allowed_lateness=lateness).aggregate(**aggregates(wanted)).map(digest)
         windows = defaultdict(list)
         for row in self.rows:
             for number in range(overlap):
                 windows[row.key, (row.time // every - number) * every].append(row)
         self.rows = [
-            Row(key, start + size - 1, digest(summary(rows) | {"start": start, "end": start + size}))
+            Row(key, start + size - 1, digest(summary(rows, wanted) | {"start": start, "end": start + size}))
             for (key, start), rows in windows.items()
         ]
 

@@ -71,7 +71,9 @@ def check(seed, live, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("live", [True, False], ids=["live", "backlog"])
-@pytest.mark.parametrize("seeds", [range(16), pytest.param(range(16, 1000), marks=pytest.mark.soak)], ids=["few", "many"])
+@pytest.mark.parametrize(
+    "seeds", [range(16), pytest.param(range(16, 1000), marks=pytest.mark.soak)], ids=["few", "many"]
+)
 def test_a_random_pipeline_gives_the_rows_of_plain_python(seeds, live, monkeypatch):
     for seed in seeds:
         check(seed, live, monkeypatch)

@@ -9,13 +9,17 @@ from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from functools import partial
 from typing import Any
 
+import msgspec
+
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.errors import InvalidApp
 from zbroker.security.keys import KeyOption
 from zbroker.streams.operators.base import KeyedOperator
 from zbroker.streams.state_store import LocalStore
-from zbroker.streams.task.commit_log import CommitLog, TaskMigrated
+from zbroker.streams.task.commit_log import PROGRESS, CommitLog, TaskMigrated
+from zbroker.streams.task.grace import added_grace
 from zbroker.streams.task.partition import RemotePartition, partitions_of
+from zbroker.streams.task.progress import Progress
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import Pipeline, Stage
 from zbroker.streams.values import key_bytes
@@ -41,10 +45,16 @@ class StateView(Mapping[Any, Any]):
         self._open_stores = open_stores
 
     def _read(self, key: bytes | None = None) -> dict[Any, Any]:
+        with self._open_stores(self._stage) as stores:
+            return {key_text(found): value for store in stores for found, value in self._entries(store, key)}
+
+    def _entries(self, store: LocalStore, key: bytes | None) -> Iterator[tuple[bytes, Any]]:
         operator, prefix = self._planned.step.make(), self._planned.prefix
         assert isinstance(operator, KeyedOperator)
-        with self._open_stores(self._stage) as stores:
-            return {key_text(found): value for store in stores for found, value in operator.entries(store, prefix, key)}
+        if operator.grace and (stored := store.get_many([PROGRESS])):
+            fingerprint = msgspec.msgpack.decode(stored[PROGRESS], type=Progress).fingerprint
+            operator.grace -= (added_grace(self._stage, fingerprint) or {}).get(prefix, 0)
+        return operator.entries(store, prefix, key)
 
     def __getitem__(self, key: Any) -> Any:
         found = {} if key_bytes(key) is None else self._read(key_bytes(key)) or self._read_former(key)

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
+
+import msgspec
 
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
 from zbroker.streams.operators.base import FLUSH, Context
+from zbroker.streams.task.grace import added_grace
 from zbroker.streams.task.placement import Placement
+from zbroker.streams.task.progress import Progress
 from zbroker.streams.topology import SINK, Stage
 
 
@@ -24,7 +28,7 @@ class OperatorTree:
         stage: Stage,
         context: Context,
         sink: Callable[[Events], None],
-        watermarks: Mapping[bytes, int],
+        progress: Progress,
         placement: Placement,
     ) -> None:
         self.output_watermark = NO_TIME
@@ -32,7 +36,10 @@ class OperatorTree:
         self._stage = stage
         self._sink, self._placement = sink, placement
         self._operators = [planned.step.make() for planned in stage.steps]
+        watermarks, added = progress.operator_watermarks, added_grace(stage, progress.fingerprint) or {}
+        self._held_back = [added.get(planned.prefix, 0) for planned in stage.steps]
         for planned, operator in zip(stage.steps, self._operators, strict=True):
+            operator.grace -= added.get(planned.prefix, 0)
             operator.feeds_window, operator.watermark = planned.feeds_window, watermarks.get(planned.prefix, NO_TIME)
             operator.may_cut = planned.step.follows_no_state
             operator.open(context, planned.prefix, partial(self.process, planned.target, planned.side))
@@ -45,6 +52,9 @@ class OperatorTree:
             self._sink(events)
         else:
             self._placement.on_events(target, events)
+            if (held := self._held_back[target]) and events.watermarks:
+                marks = [mark if mark == END_OF_TIME else mark - held for mark in events.watermarks]
+                events = msgspec.structs.replace(events, watermarks=marks)
             self._operators[target].process(events, side)
 
     def advance(self, watermark: int, limit: int, *, flush: bool) -> int:
@@ -52,7 +62,7 @@ class OperatorTree:
         reached = {planned.target: watermark for planned in self._stage.inputs if not planned.is_table}
         done, self.is_behind = 0, False
         for index, operator in reversed(list(enumerate(self._operators))):
-            operator.watermark = max(operator.watermark, reached[index])
+            operator.watermark = max(operator.watermark, reached[index] - self._held_back[index])
             until = FLUSH if flush and not self.is_behind else operator.watermark
             done += operator.advance(until, limit - done)
             passed_on = max(NO_TIME, operator.watermark - operator.delay)
@@ -77,7 +87,7 @@ class OperatorTree:
     @property
     def delay(self) -> int:
         """The most ms by which the output's watermark is behind that of the inputs."""
-        return sum(operator.delay for operator in self._operators)
+        return sum(operator.delay for operator in self._operators) + sum(self._held_back)
 
     def watermarks(self) -> dict[bytes, int]:
         """The watermarks to store."""

@@ -104,7 +104,7 @@ class Processor:
         self._timed = stage.timed
         self._tables = [source for source in inputs if source.planned.is_table]
         self._streams = [source for source in inputs if not source.planned.is_table]
-        self.tree = OperatorTree(stage, self, sink.write, progress.operator_watermarks, placement)
+        self.tree = OperatorTree(stage, self, sink.write, progress, placement)
         self._is_async = any(planned.step.is_async for planned in stage.steps)
         least = settings.concurrency if self._is_async else 1
         most = min(SLICE_MAX, max(256, least * ASYNC_ROUNDS)) if self._is_async else SLICE_MAX
@@ -170,9 +170,7 @@ class Processor:
         self._idle_marker_at.clear()
         for source in self._inputs:
             source.rewind()
-        self.tree = OperatorTree(
-            self._stage, self, self._sink.write, self._progress.operator_watermarks, self._placement
-        )
+        self.tree = OperatorTree(self._stage, self, self._sink.write, self._progress, self._placement)
 
     def _attempt(self, *, reads: bool) -> Transaction | None:
         self._ends_here = False

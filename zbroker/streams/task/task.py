@@ -26,6 +26,7 @@ from zbroker.streams.operators.base import Halt
 from zbroker.streams.state_store import Changes, LocalStore, LocalStoreDamaged, StateStore
 from zbroker.streams.task.clock_names import input_name, parse_clock_name, sender_name
 from zbroker.streams.task.commit_log import PROGRESS, SKIP, CommitLog, TaskMigrated
+from zbroker.streams.task.grace import added_grace
 from zbroker.streams.task.input import Input
 from zbroker.streams.task.outbox import Outbox, Outputs
 from zbroker.streams.task.partition import RemotePartition, describe, max_batch
@@ -237,7 +238,7 @@ class Task:
 
     def _load_progress(self) -> None:
         self.progress = self._stored_progress()
-        if self.progress.fingerprint != self.stage.fingerprint:
+        if added_grace(self.stage, self.progress.fingerprint) is None:
             raise failure(describe_change(self.stage, self.progress.fingerprint, self.progress.owner))
         self.progress.owner = self._host.name
 

@@ -25,6 +25,7 @@ from zbroker.errors import Forbidden, InvalidApp, InvalidRecord, TopicExists, Un
 from zbroker.protocol import messages
 from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord, set_producer
 from zbroker.streams.task.commit_log import encode_records
+from zbroker.streams.task.grace import added_grace
 from zbroker.streams.task.partition import RemotePartition, describe
 from zbroker.streams.task.progress import FORMAT, Offsets, StateFormat
 from zbroker.streams.task.scheduler import Scheduler
@@ -201,7 +202,7 @@ def _create_registry(host: ClusterHost, app: str) -> None:
 
 def _check(host: ClusterHost, pipeline: Pipeline, known: PipelineEntry, topics: Mapping[str, messages.Topic]) -> None:
     for stage in reversed(pipeline.stages):
-        if (stored := known.stages.get(stage.name, "nothing")) != stage.fingerprint:
+        if added_grace(stage, stored := known.stages.get(stage.name, "nothing")) is None:
             owners = []
             with contextlib.suppress(UnknownGroup):
                 owners = [member.client for member in host.client.describe_group(pipeline.app).members]
