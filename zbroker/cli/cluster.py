@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from zbroker.cli.cluster_init import init
 from zbroker.cli.errors import CommandGroup, error_sentence
 from zbroker.cli.formatting import (
     align_facts,
@@ -53,7 +54,10 @@ _NUMBERS = ("clients", "leads", "keeps", "size", "free", "level")
 
 @click.group(cls=CommandGroup, epilog=epilog("zbroker cluster status"))
 def cluster() -> None:
-    """Show a cluster's state, and manage its nodes."""
+    """Set up a cluster, show its state, and manage its nodes."""
+
+
+cluster.add_command(init)
 
 
 # Status -------------------------------------------------------------------------------------------

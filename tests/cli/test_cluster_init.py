@@ -1,0 +1,103 @@
+"""`zbroker cluster init`. `tests/system/test_plant.py` runs its folders."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sysconfig
+
+import pytest
+from click.testing import CliRunner
+from support.tools import need
+
+from zbroker import config
+from zbroker.cli.cluster import cluster
+from zbroker.security.keys import read_cluster_key
+
+THREE = "--node", "hall=10.0.0.1", "--node", "007=store.lan:6000", "--node", "no=[fd00::3]"
+
+
+def init(folder, *words):
+    done = CliRunner().invoke(cluster, ["init", str(folder), *words])
+    return done.exit_code, done.output + str(done.exception or "")
+
+
+def files(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def test_each_folder_is_whole_wherever_it_is_put(tmp_path):
+    status, said = init(tmp_path / "my plant", *THREE, "--name", "2024")
+    assert status == 0, said
+    assert f"scp -rp '{tmp_path}/my plant/hall' 10.0.0.1:" in said
+    assert "On store.lan, with the TCP ports 6000 to 6003 open" in said
+    keys = set()
+    for name in ("hall", "007", "no"):
+        moved = shutil.move(tmp_path / "my plant" / name, tmp_path / name)
+        found = config.load(moved / "node.yaml")
+        assert (found.node, found.data, found.cluster.key) == (name, moved / "data", moved / "cluster.key")
+        assert found.cluster.name == "2024"
+        assert [node.address for node in found.cluster.nodes] == [
+            ("10.0.0.1", 5550),
+            ("store.lan", 6000),
+            ("fd00::3", 5550),
+        ]
+        assert found.cluster.key.stat().st_mode & 0o077 == 0
+        key = read_cluster_key(found.cluster.key)
+        keys.add((key.pair.public, key.servers))
+        for file in ("node.yaml", "cluster.yaml"):
+            (moved / file).write_text(re.sub(r"(?m)^# (\w+: )", r"\1", (moved / file).read_text()))
+        assert config.load(moved / "node.yaml").cluster.topics == {"partitions": 4}
+    assert [servers for _, servers in keys] == ["10.0.0.1:5550,store.lan:6000,[fd00::3]:5550"]
+
+
+@pytest.mark.tools
+def test_systemd_accepts_the_unit_and_its_path_has_the_command(tmp_path, monkeypatch):
+    scripts = tmp_path / 'a "b" 100%'
+    scripts.symlink_to(sysconfig.get_path("scripts"))
+    init(tmp_path / "usual", *THREE)
+    path = re.search(r'Environment="PATH=(.*)"', (tmp_path / "usual/hall/zbroker-hall.service").read_text())[1]
+    assert shutil.which("zbroker", path=path)
+    monkeypatch.setattr(sysconfig, "get_path", lambda _: str(scripts))
+    init(tmp_path / "odd", *THREE)
+    for unit in (tmp_path / "usual/hall/zbroker-hall.service", tmp_path / "odd/007/zbroker-007.service"):
+        done = subprocess.run([need("systemd-analyze"), "verify", unit], capture_output=True, text=True)
+        assert (done.returncode, [line for line in done.stderr.splitlines() if unit.name in line]) == (0, [])
+
+
+@pytest.mark.parametrize("again", [THREE, ("--node", "fourth=10.0.0.4")])
+def test_nothing_is_overwritten_and_no_second_cluster_is_mixed_in(tmp_path, again):
+    init(tmp_path, *THREE)
+    before = files(tmp_path)
+    status, said = init(tmp_path, *again)
+    assert (status, files(tmp_path)) == (1, before)
+    assert "exists, and nothing was written" in said
+
+
+def test_the_key_of_an_earlier_cluster_is_kept(tmp_path):
+    init(tmp_path / "old", *THREE)
+    init(tmp_path / "new", "--node", "a=10.0.0.9", "--key", str(tmp_path / "old/hall/cluster.key"))
+    old, new = (read_cluster_key(tmp_path / folder / "cluster.key") for folder in ("old/hall", "new/a"))
+    assert (new.pair.public, new.servers) == (old.pair.public, "10.0.0.9:5550")
+
+
+@pytest.mark.parametrize(
+    ("nodes", "sentence"),
+    [
+        (["10.0.0.1"], "expected NAME=HOST or NAME=HOST:PORT"),
+        (["../a=10.0.0.1"], "found '../a', expected a name"),
+        (["a=10.0.0.1", "A=10.0.0.2"], "given twice"),
+        (["a=10.0.0.1", "b=10.0.0.1"], "expected one at least 4 away from 5550 of a"),
+        (["a=0.0.0.0"], "an address that others can connect to"),
+        (["a=fd00::1"], "in brackets"),
+        (["a=10.0.0.1:65535"], "expected at most 65532"),
+        (["a=localhost", "b=10.0.0.2"], "other machines cannot reach a"),
+    ],
+)
+def test_nodes_that_make_no_cluster_are_refused(tmp_path, nodes, sentence):
+    status, said = init(tmp_path / "plant", *(word for node in nodes for word in ("--node", node)))
+    assert status
+    assert sentence in said
+    assert os.listdir(tmp_path) == []
