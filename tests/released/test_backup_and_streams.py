@@ -9,7 +9,10 @@ import pytest
 from released.programs import shop
 from released.releases import HERE, SECOND
 
-from zbroker.backup import restore
+from zbroker import Admin, Producer
+from zbroker.backup import backup, restore
+from zbroker.security.keys import cluster_key
+from zbroker.streams import App
 from zbroker.testing.nodes import running_node
 
 pytestmark = [
@@ -41,3 +44,24 @@ def test_an_app_goes_on_with_its_state(expected, tmp_path, state):
         found = shop.run_round(node.servers, tmp_path / state, 1)
     assert found == expected["app"]
     assert '["ann", [1, 5, 6]]' in found["baskets"]  # the input has lost the first of these
+
+
+@pytest.mark.tools
+def test_a_backup_of_the_second_release_says_what_it_lacks(install, tmp_path, monkeypatch):
+    cluster_key(key := tmp_path / "cluster.key").write()
+    monkeypatch.setenv("ZBROKER_KEY", str(key))
+    app = App("words", state_dir=tmp_path / "state")
+    app.stream("lines", str).to("copies")
+    with running_node(tmp_path / "old", key=key) as old, running_node(tmp_path / "new", key=key) as new:
+        with Admin(old.servers) as admin, Producer(old.servers) as producer:
+            for topic in ("lines", "copies"):
+                admin.create_topic(topic)
+            producer.send("lines", b"one")
+        app.run(old.servers, until_end=True)
+        install(SECOND).python("-m", "zbroker", "backup", tmp_path / "saved", "--servers", old.servers)
+        lacks_app, lacks_users = restore(new.servers, tmp_path / "saved").notes
+        assert "stream app words cannot go on where it was" in lacks_app
+        assert "the backup lacks the users" in lacks_users
+        with Admin(new.servers) as admin:
+            assert admin.offsets("copies") == {0: 1}
+        assert backup(old.servers, tmp_path / "saved").apps == ["words"]  # the next run adds what it lacks

@@ -55,6 +55,11 @@ def topic_folder(name: str, topic_id: str) -> str:
     return f"{'_' if _DEVICE.match(name) else ''}{name[:NAME_CHARACTERS]}-{topic_id[:8]}"
 
 
+def partition_folder(name: str, topic_id: str, number: int) -> str:
+    """The folder of a partition's first copy."""
+    return f"{manifests.TOPICS}/{topic_folder(name, topic_id)}/{number}"
+
+
 class BackupFolder:
     """A backup's folder, which is locked while it is open."""
 
@@ -219,6 +224,12 @@ class BackupFolder:
             last.size += len(batches)
             last.records += records
             last.end_offset = end_offset
+
+    def make_readable(self) -> None:
+        """Lets `read` find what was appended. It need not be on disk yet."""
+        with self._writing():
+            for file in self._open.values():
+                file.flush()
 
     def _is_damaged(self, path: Path, file: SavedFile) -> bool:
         return path not in self._open and bool(_find_missing(path, file))

@@ -1,7 +1,7 @@
 """`backup`: saves what a cluster has committed in a folder, and in later runs only what is new.
 
-Groups' offsets are read before the records, so that none points behind the last saved record. What the cluster has
-deleted stays in the folder until `prune`. A backup changes nothing in the cluster.
+Groups' offsets are read before the records, so that none points behind the last saved record, and stream apps
+in between. What the cluster has deleted stays in the folder until `prune`. A backup changes nothing in the cluster.
 """
 
 from __future__ import annotations
@@ -11,10 +11,13 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
-from zbroker.backup.backup_folder import BackupFolder, topic_folder
-from zbroker.backup.manifest import TOPICS, Manifest, SavedOffset, SavedPartition, SavedTopic
+from zbroker.backup.app_backup import AppBackup
+from zbroker.backup.app_logs import app_of
+from zbroker.backup.backup_folder import BackupFolder, partition_folder
+from zbroker.backup.manifest import Manifest, SavedOffset, SavedPartition, SavedTopic
 from zbroker.backup.parallel import run_parallel
 from zbroker.backup.partition_copier import BackupReport, PartitionCopier, Progress, now_ms
+from zbroker.backup.users import save_users
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.topic_patterns import matches
 from zbroker.errors import (
@@ -43,7 +46,7 @@ def backup(
     timeout: float = 10.0,
     progress: Progress = lambda _size, _done, _count: None,
 ) -> BackupReport:
-    """Saves a cluster's records, topics and committed offsets in a folder. Later runs add what is new.
+    """Saves a cluster's records, topics, offsets, stream apps and users in a folder. Later runs add what is new.
 
     The backup on disk is whole at any moment. After an error or Ctrl-C it has what was copied before.
 
@@ -78,6 +81,8 @@ class BackupJob:
         self._copier = PartitionCopier(client, folder, manifest, self.report, progress)
         self._has_user = False
         self._timeouts = 0
+        self._failed: set[str] = set()
+        """The topics that are not saved to their ends."""
         self._restored_from: set[str] = set()
         """Ids of saved topics that a restore is reading. They are kept, although the cluster has deleted them."""
 
@@ -127,11 +132,10 @@ class BackupJob:
             if topic.restoring
         ]
         chosen = [topic for topic in chosen if not topic.restoring]
-        groups = self._committed_offsets({topic.topic_id for topic in chosen})
-        jobs = [job for topic in chosen for job in self._partition_jobs(topic)]
-        self._copier.count = len(jobs)
+        groups = self._committed_offsets({topic.topic_id for topic in chosen if not app_of(topic.name)})
+        save_users(self._client, cluster, manifest, report)
         try:
-            run_parallel(jobs, self._client.close)
+            self._save_topics(chosen, found, patterns)
         except BaseException:
             # After a second Ctrl-C, other threads may still append. The lock keeps each piece whole.
             with contextlib.suppress(OSError, BackupError), self._copier.lock:
@@ -147,6 +151,27 @@ class BackupJob:
         self._count_totals()
         report.damaged = folder.find_missing(manifest)
         return report
+
+    def _save_topics(self, chosen: list[messages.Topic], found: list[messages.Topic], patterns: list[str]) -> None:
+        jobs = {topic.name: list(self._partition_jobs(topic)) for topic in chosen if not app_of(topic.name)}
+        self._copier.count = sum(map(len, jobs.values()))
+        apps = AppBackup(self._client, self._folder, self._manifest, self.report, self._copier)
+        apps.cut(topic for topic in chosen if app_of(topic.name))
+        # Results come before the inputs: one that a restore leaves out can then be computed again.
+        outputs = apps.outputs
+        for are_results in (True, False):
+            run_parallel(
+                [job for name, some in jobs.items() if (name in outputs) == are_results for job in some],
+                self._client.close,
+            )
+        names = {topic.name for topic in found}
+        apps.finish(
+            {topic.name: len(topic.partitions) for topic in chosen},
+            self._failed,
+            lambda name: name in names or self._refusal(name) is not None,
+            {topic.topic_id for topic in found},
+            patterns,
+        )
 
     def _save(self, *, prune: bool) -> None:
         if prune:
@@ -193,7 +218,7 @@ class BackupJob:
         saved.settings = dict(topic.settings)
         self.report.topics += 1
         for part in topic.partitions:
-            folder = f"{TOPICS}/{topic_folder(topic.name, topic.topic_id)}/{part.partition}"
+            folder = partition_folder(topic.name, topic.topic_id, part.partition)
             if part.partition >= len(saved.partitions):
                 saved.partitions.append(SavedPartition(part.partition, folder))
             elif max(map(len, saved.partitions[part.partition].folder.split("/"))) > FILE_NAME_MAX:
@@ -220,6 +245,7 @@ class BackupJob:
             elif self._timeouts >= TIMEOUTS_MAX:
                 raise problem
             else:
+                self._failed.add(topic.name)
                 self.report.problems.append(f"partition {topic.name}/{number} was not saved to its end: {problem}")
             copier.done += 1
             copier.advance(0)
@@ -292,10 +318,12 @@ class BackupJob:
     def _count_totals(self) -> None:
         report = self.report
         report.groups = len(self._manifest.groups)
+        living = {app_of(topic.name) for topic in self._manifest.topics if not topic.deleted}
+        report.apps = [app for app in self._manifest.apps if app in living]
         for topic in self._manifest.topics:
             for copy in topic.partitions:
                 present = [] if topic.deleted else copy.files_from(copy.log_start)
                 size = sum(file.size for file in copy.files)
-                report.records += sum(file.records for file in copy.files)
+                report.records += 0 if app_of(topic.name) else sum(file.records for file in copy.files)
                 report.bytes += size
                 report.removed_bytes += size - sum(file.size for file in present)

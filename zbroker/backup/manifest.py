@@ -3,7 +3,7 @@
 Only what the manifest lists belongs to the backup. Files that it does not name, and bytes beyond a listed size, were
 left behind by an interrupted run. This module makes and reads the manifest's bytes, and touches no file.
 
-    manifest.json                      the cluster, its topics with settings, their files, the groups' positions
+    manifest.json                      the cluster, its topics with settings, their files, groups, users
     lock                               held by the backup or restore that runs; `lock.held` if the disk has no locks
     topics/NAME-ID/PARTITION/BASE.log  batches back to back, as in a node's segments: `zbroker log show` reads them
 
@@ -17,6 +17,7 @@ import msgspec
 
 from zbroker.errors import BackupError, UnsupportedVersion
 from zbroker.protocol.batch import crc32c
+from zbroker.protocol.messages import User
 from zbroker.version import __version__, written_by
 
 NAME = "manifest.json"
@@ -96,6 +97,8 @@ class Manifest(msgspec.Struct):
         topics: in the order in which they were first saved.
         groups: committed offsets by the groups' names.
         replaced: folders of old copies. The cluster then had other records than these, and was copied anew.
+        users: None if they were never saved. `cluster_keys`: the cluster's public keys when they were.
+        apps: the stream apps that can go on from their saved topics.
         software: the version of zbroker that began the backup, or gave it its format.
     """
 
@@ -108,6 +111,9 @@ class Manifest(msgspec.Struct):
     groups: dict[str, list[SavedOffset]] = {}
     replaced: list[str] = []
     software: str = __version__
+    users: list[User] | None = None
+    cluster_keys: list[str] = []
+    apps: list[str] = []
 
     def topic(self, topic_id: str) -> SavedTopic | None:
         """The topic of that id."""

@@ -47,7 +47,8 @@ class BackupReport(msgspec.Struct):
 
     Attributes:
         topics, partitions: how many this run saved.
-        groups, records, bytes: how much is saved in all.
+        groups, records, bytes, users: how much is saved in all. The internal records of apps are not counted.
+        apps: the stream apps that can go on from the backup.
         new_records, new_bytes: how much this run added.
         removed_bytes: how much of the backup the cluster no longer has. `prune` removes it.
         notes: sentences about what is worth knowing.
@@ -66,6 +67,8 @@ class BackupReport(msgspec.Struct):
     notes: list[str] = []
     problems: list[str] = []
     damaged: list[str] = []
+    users: int = 0
+    apps: list[str] = []
 
 
 class _HistoryReplaced(Exception):
@@ -116,7 +119,7 @@ class PartitionCopier:
                 pass
             except _HistoryReplaced as reason:
                 difference = str(reason)
-            copy = SavedPartition(number, _next_folder(copy.folder))
+            copy = SavedPartition(number, next_folder(copy.folder))
             self._folder.remove(copy.folder)
         else:
             raise NotReady("it is compacted faster than it is read; give the topic a longer tombstone_grace")
@@ -161,12 +164,7 @@ class PartitionCopier:
         except OffsetOutOfRange as error:
             if (following := offset_behind(error, offset)) is None:
                 raise _HistoryReplaced(f"its log ends before offset {offset}") from None
-            if copy.files:
-                self._report.notes.append(
-                    f"offsets {offset} to {following - 1} of {name} were removed in the cluster before they were saved"
-                )
-            else:
-                copy.start_offset = copy.log_start = following
+            self._on_removed(name, copy, following)
         except Diverged:
             raise _HistoryReplaced(f"those before offset {offset} are of another history") from None
         except DataDamaged as error:
@@ -175,6 +173,16 @@ class PartitionCopier:
             self._report.problems.append(f"offsets {offset} to {following - 1} of {name} were not saved: {error}")
         copy.end_offset, copy.epoch = following, -1
         return None
+
+    def _on_removed(self, name: str, copy: SavedPartition, following: int, /) -> None:
+        """The cluster has removed the records from the copy's end to an offset."""
+        if copy.files:
+            self._report.notes.append(
+                f"offsets {copy.end_offset} to {following - 1} of {name} were removed in the cluster before they were "
+                "saved"
+            )
+        else:
+            copy.start_offset = copy.log_start = following
 
     def _append(self, copy: SavedPartition, chunk: FetchedBatches) -> None:
         size = len(chunk.batches)
@@ -212,7 +220,7 @@ def _lacks_tombstones(copy: SavedPartition, chunk: FetchedBatches, grace: int) -
     return chunk.tombstones > copy.tombstones and not in_time
 
 
-def _next_folder(folder: str) -> str:
+def next_folder(folder: str) -> str:
     """The folder of a partition's next copy: `…/0`, `…/0.2`, `…/0.3`."""
     head, _, name = folder.rpartition("/")
     number, _, copy = name.partition(".")

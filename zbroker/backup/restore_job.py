@@ -27,9 +27,12 @@ from pathlib import Path
 import msgspec
 
 from zbroker._util.text import command_line
+from zbroker.backup.app_logs import app_of, is_registry
+from zbroker.backup.app_restore import AppRestore
 from zbroker.backup.backup_folder import BackupFolder
 from zbroker.backup.manifest import Manifest, SavedFile, SavedOffset, SavedPartition, SavedTopic
 from zbroker.backup.parallel import run_parallel
+from zbroker.backup.users import users_to_restore
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.topic_patterns import matches
 from zbroker.errors import (
@@ -84,6 +87,7 @@ class RestoreReport(msgspec.Struct):
         cluster: the name of the cluster that was backed up.
         saved: when the last complete backup ended, in ms since the epoch. -1 if there was none.
         groups, records, bytes: how much there is to restore, without topics that are `done`.
+        users: how many are added. `apps`: the stream apps that go on without a reset.
         notes: sentences about what is worth knowing.
         damaged: with `dry_run`, a sentence about each file that is damaged or missing.
         refused: with `dry_run`, why nothing would be restored. Empty if it would be.
@@ -98,6 +102,8 @@ class RestoreReport(msgspec.Struct):
     notes: list[str] = []
     damaged: list[str] = []
     refused: str = ""
+    users: int = 0
+    apps: list[str] = []
 
 
 class _Plan(msgspec.Struct):
@@ -137,7 +143,8 @@ def restore(
     """Restores topics as they were at the last backup into a cluster that has no topics of these names.
 
     Records keep their offsets and times, and groups go on where they were. Other clients cannot use a topic until it is
-    whole. After an interruption, the same call goes on with the restore.
+    whole. After an interruption, the same call goes on with the restore. Stream apps go on if all their topics are
+    restored. Without `topics`, a new cluster gets the users too.
 
     Args:
         topics: names, or patterns such as `sensors.*`. If left out, all topics that the cluster had at the last backup.
@@ -195,14 +202,18 @@ class _RestoreJob:
             plans = self._prepare(report, chosen, offered, replicas, checked=dry_run)
             groups = _offsets_in(manifest, {plan.saved.topic_id for plan in plans})
             self._check_rights(plans, groups)
+            apps = self._prepare_apps(report, manifest, chosen)
+            users = [] if patterns else users_to_restore(self._client, manifest, report.notes, is_repeated=not plans)
         except ZBrokerError as error:
             if not dry_run:
                 raise
             report.refused = str(error)
             return report
-        report.groups = len(groups)
+        report.groups, report.users = len(groups), len(users)
         if not dry_run:
-            self._restore(plans, groups)
+            self._restore(plans, groups, apps)
+            if users:
+                self._client.restore_users(users)
         return report
 
     # Before anything is changed ---
@@ -258,9 +269,18 @@ class _RestoreJob:
             )
         for plan in plans:
             plan.topic.records = self._checks[plan.saved.topic_id].records
-        report.records = sum(plan.topic.records for plan in plans)
         report.bytes = sum(plan.topic.bytes for plan in plans)
         return plans
+
+    def _prepare_apps(self, report: RestoreReport, manifest: Manifest, chosen: list[SavedTopic]) -> AppRestore:
+        topics = {saved.topic_id: topic for saved, topic in zip(chosen, report.topics, strict=True)}
+        apps = AppRestore(self._folder, manifest, chosen, {topic_id: one.state for topic_id, one in topics.items()})
+        report.apps = apps.going_on
+        report.notes += apps.notes
+        for topic_id, count in apps.left_out.items():
+            topics[topic_id].records = max(0, topics[topic_id].records - count)
+        report.records = sum(topic.records for topic in report.topics if app_of(topic.name) not in apps.going_on)
+        return apps
 
     def _check_rights(self, plans: list[_Plan], groups: dict[str, list[SavedOffset]]) -> None:
         """Raises `Forbidden` now, and not when half of the topics are made; a dry run would never meet it."""
@@ -328,11 +348,13 @@ class _RestoreJob:
 
     # Changes of the cluster ---
 
-    def _restore(self, plans: list[_Plan], groups: dict[str, list[SavedOffset]]) -> None:
+    def _restore(self, plans: list[_Plan], groups: dict[str, list[SavedOffset]], apps: AppRestore) -> None:
         self._done_size, self._total_size = 0, sum(plan.topic.bytes for plan in plans)
         made = {plan.saved.topic_id: self._create_topic(plan) for plan in plans}
+        ids = {one.restored_from: one.topic_id for one in (*self._client.metadata().topics, *made.values())}
+        size = min(PIECE, self._client.frame_max())
         jobs = [
-            partial(self._restore_partition, made[plan.saved.topic_id], copy)
+            partial(self._restore_partition, made[plan.saved.topic_id], copy, apps.batches(plan.saved, copy, size, ids))
             for plan in plans
             for copy in plan.saved.partitions
         ]
@@ -340,7 +362,7 @@ class _RestoreJob:
         for group, offsets in groups.items():
             for part in _split_offsets(offsets, made):
                 self._client.commit(group, part)
-        for plan in plans:
+        for plan in sorted(plans, key=_opening_order):
             wanted = {"max_batch": plan.topic.settings["max_batch"]}
             self._client.end_restore(made[plan.saved.topic_id], wanted)
 
@@ -352,13 +374,14 @@ class _RestoreJob:
             settings["max_batch"] = largest
         return self._client.begin_restore(plan.saved.name, settings, plan.saved.topic_id)
 
-    def _restore_partition(self, topic: messages.Topic, copy: SavedPartition) -> None:
+    def _restore_partition(
+        self, topic: messages.Topic, copy: SavedPartition, pieces: Iterator[tuple[memoryview, int]]
+    ) -> None:
         """Sends the records that a partition lacks, and makes it begin and end where the saved one does."""
         number = copy.partition
         end = self._client.restore(topic, number, b"", 0)
         after = 0
-        size = min(PIECE, self._client.frame_max())
-        for piece, following in self._folder.batches(copy, copy.start_offset, size):
+        for piece, following in pieces:
             if following > max(end, copy.start_offset):
                 end = self._client.restore(topic, number, piece, after)
                 after = following
@@ -398,6 +421,12 @@ def _choose_topics(manifest: Manifest, patterns: list[str], *, removed: bool) ->
                 f"no topic in the backup matches {pattern!r}{meant}; name one that it has: {_join_names([*names])}"
             )
     return [found[name] for name in sorted(found)]
+
+
+def _opening_order(plan: _Plan) -> tuple[bool, bool]:
+    """An app's topics come after those that it uses, and the one that it reads first comes last."""
+    is_internal = bool(app_of(plan.saved.name))
+    return is_internal, is_internal and is_registry(plan.saved.name)
 
 
 def _offsets_in(manifest: Manifest, topic_ids: set[str]) -> dict[str, list[SavedOffset]]:

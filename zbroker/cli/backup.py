@@ -44,9 +44,9 @@ def backup(
 ) -> None:
     """Back up a running cluster to a folder.
 
-    DIR gets all records, topics and groups' offsets. The next run adds what is new. If a backup is interrupted,
-    `zbroker restore` has everything that was saved by then, and the next run continues. With --prune, the command asks
-    first on a terminal.
+    DIR gets all records, topics, groups' offsets and stream apps, and from an administrator the users. The next run
+    adds what is new. If a backup is interrupted, `zbroker restore` has everything that was saved by then, and the next
+    run continues. With --prune, the command asks first on a terminal.
 
     The exit status is 1 if something could not be saved, or if files in DIR are missing or cut short. To check all that
     is in the files, use `zbroker restore DIR --dry-run`.
@@ -67,13 +67,19 @@ def backup(
         raise SystemExit(1)
 
 
+def _apps_and_users(report: BackupReport | RestoreReport) -> str:
+    counts = (len(report.apps), "stream app"), (report.users, "user")
+    return "".join(f", {format_count(count, noun)}" for count, noun in counts if count)
+
+
 def _print_backup(folder: Path, report: BackupReport) -> None:
     for sentence in report.notes:
         print_info(sentence)
     for sentence in report.problems:
         print_error(sentence)
     print_info(
-        f"saved {format_count(report.topics, 'topic')} and {format_count(report.groups, 'group')} in {folder}: "
+        f"saved {format_count(report.topics, 'topic')}{_apps_and_users(report)} and "
+        f"{format_count(report.groups, 'group')} in {folder}: "
         f"{format_count(report.new_records, 'new record')}, {report.records:,} in all"
     )
     if report.removed_bytes:
@@ -128,6 +134,8 @@ def restore(
     and groups keep their offsets. DIR is checked first, and topics that exist are never changed. Clients cannot use a
     topic until it is complete. After an interruption, the same command continues.
 
+    Stream apps go on where they were. With the same cluster key, the users' key files work as before.
+
     With --dry-run, the exit status is 1 if a file in DIR is damaged. Run that now and then against the cluster that you
     back up.
     """
@@ -153,7 +161,7 @@ def _print_restore(folder: Path, names: tuple[str, ...], report: RestoreReport, 
         print_info(sentence)
     topics = sum(topic.state != "done" for topic in report.topics)
     what = (
-        f"{format_count(topics, 'topic')} with {format_count(report.records, 'record')}, and "
+        f"{format_count(topics, 'topic')} with {format_count(report.records, 'record')}{_apps_and_users(report)}, and "
         f"{format_count(report.groups, 'group')}"
     )
     if not dry_run:

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
+from zbroker.client.admin import user_operations
 from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.operations import Operation, ask, encode_settings, expect_reply, metadata, new_request_id
 from zbroker.client.admin.requests import AdminRequest, AdminRequests, GroupCoordinator
@@ -129,6 +130,10 @@ class BatchClient(Admin):
             settings=encode_settings(settings), restored=True,
         )  # fmt: skip
         self._run(ask(message, messages.AlterTopicReply))
+
+    def restore_users(self, users: Sequence[messages.User]) -> None:
+        """Adds users with their keys. One whose name exists by now is left out."""
+        self._run(user_operations.alter(lambda known: {user.name: user for user in users} | known))
 
     def committed(self, group: str) -> list[messages.GroupOffset]:
         """All offsets that a group has committed."""

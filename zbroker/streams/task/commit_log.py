@@ -141,8 +141,8 @@ class CommitLog:
             await self.catch_up()
         if self.checkpoint.first_topic_id != topic_id:
             raise failure(
-                f"the commit log {self.partition.name} was restored from a backup, which does not save all topics at "
-                "the same instant; run `zbroker app reset` to compute the results again"
+                f"the commit log {self.partition.name} is from a backup that has no consistent copy of the app; "
+                "run `zbroker app reset` to compute the results again"
             )
         self._epoch = (self.get(OPEN, tuple[int, bytes]) or (0,))[0] + 1
         if self._epoch >= 1 << 31:

@@ -1,0 +1,255 @@
+"""Stream apps across a backup and a restore. The app runs at chosen moments of the backup, as it would under load."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import shutil
+
+import pytest
+
+from zbroker import Admin, Consumer, InvalidApp, Producer
+from zbroker.backup import app_backup, backup, restore
+from zbroker.backup.partition_copier import PartitionCopier
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.errors import NotLeader
+from zbroker.streams import App, State
+from zbroker.streams.task.outbox import Outbox
+from zbroker.testing.nodes import running_node, wait_for
+
+pytestmark = pytest.mark.slow
+
+KEYS = 3
+_names = itertools.count()
+
+
+def number(value, state: State):
+    state.value = (state.value or 0) + 1
+    return [value, state.value]
+
+
+class Shop:
+    """An app that numbers each key's values behind a repartition. A value that is processed twice shifts the rest."""
+
+    def __init__(self, old, new, folder):
+        self.old, self.new, self.folder, self.saved = old, new, folder, folder / "backup"
+        self.name = f"shop{next(_names)}"
+        self.input, self.output = f"{self.name}.in", f"{self.name}.out"
+        self.topics = [f"{self.name}.*", f"_streams.{self.name}.*"]
+        self.sent = 0
+        with Admin(old) as admin:
+            for topic in (self.input, self.output):
+                admin.create_topic(topic)
+
+    def app(self):
+        app = App(self.name, state_dir=self.folder / "state")
+        app.stream(self.input).key(lambda value: value % KEYS).process(number).to(self.output)
+        return app
+
+    def send(self, servers, count=6):
+        with Producer(servers, serializer="json") as producer:
+            producer.send_many(self.input, list(range(self.sent, self.sent + count)))
+        self.sent += count
+
+    def run(self, servers, count=6):
+        self.send(servers, count)
+        with self.app().started(servers):
+            wait_for(lambda: len(self.read(servers, self.output)) >= len(self.read(servers, self.input)), 30)
+
+    def read(self, servers, topic):
+        with Consumer(servers, topic, start="earliest", until_end=True, deserializer="json") as consumer:
+            return [record.value for record in consumer]
+
+    def back_up(self):
+        return backup(self.old, self.saved, self.topics)
+
+    def check_goes_on(self):
+        self.run(self.new)
+        values, counts = self.read(self.new, self.input), [itertools.count(1) for _ in range(KEYS)]
+        assert sorted(self.read(self.new, self.output)) == [[value, next(counts[value % KEYS])] for value in values]
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory):
+    with running_node(tmp_path_factory.mktemp("old")) as old, running_node(tmp_path_factory.mktemp("new")) as new:
+        yield old.servers, new.servers
+
+
+@pytest.fixture
+def shop(nodes, tmp_path):
+    return Shop(*nodes, tmp_path)
+
+
+@contextlib.contextmanager
+def before_copy(suffix, action, *, times=1):
+    """Calls a function before the n-th time that a topic is read."""
+    update, calls = PartitionCopier.update, itertools.count(1)
+
+    def hooked(self, topic, *arguments):
+        if topic.name.endswith(suffix) and next(calls) == times:
+            action()
+        update(self, topic, *arguments)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(PartitionCopier, "update", hooked)
+        yield
+    assert next(calls) > times
+
+
+def test_results_that_are_newer_than_the_saved_state_are_there_once(shop):
+    shop.run(shop.old)
+    with before_copy(".out", lambda: shop.run(shop.old)):
+        assert shop.back_up().apps == [shop.name]
+    report = restore(shop.new, shop.saved)
+    assert (report.apps, report.records) == ([shop.name], 12 + 6)
+    assert report.notes == [f"topic {shop.output} is restored without 6 results that its app computes again"]
+    shop.check_goes_on()
+
+
+@pytest.mark.parametrize("suffix", [".commits", ".repartition"])
+def test_an_app_that_works_and_deletes_between_two_of_its_topics_goes_on(shop, suffix):
+    def work():
+        shop.run(shop.old)
+        shop.run(shop.old)  # at its start, a task deletes what it has processed
+
+    shop.run(shop.old)
+    with before_copy(suffix, work, times=4 if suffix == ".commits" else 2):
+        report = shop.back_up()
+    assert (report.notes, report.problems) == ([], [])
+    restore(shop.new, shop.saved)
+    shop.check_goes_on()
+
+
+@pytest.mark.parametrize("is_delivered", [False, True])
+def test_results_that_are_committed_and_not_known_as_delivered_are_there_once(shop, is_delivered, monkeypatch):
+    shop.run(shop.old)
+    send, stuck = Outbox._send_first, []
+
+    async def stop_at_results(self, name):
+        if not name.startswith(shop.output):
+            return await send(self, name)
+        if is_delivered:
+            await send(self, name)
+        stuck.append(name)
+        return await self._scheduler.until(lambda: False)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Outbox, "_send_first", stop_at_results)
+        shop.send(shop.old)
+        with shop.app().started(shop.old):
+            wait_for(lambda: stuck, 30)
+            shop.back_up()
+    assert restore(shop.new, shop.saved).notes == []
+    assert (len(shop.read(shop.new, shop.output)) > 6) == is_delivered
+    shop.check_goes_on()
+
+
+def test_a_backup_that_fails_keeps_the_earlier_state_of_the_app(shop):
+    def fail():
+        raise NotLeader("no node leads")
+
+    shop.run(shop.old)
+    shop.back_up()
+    shop.run(shop.old)
+    with before_copy(".in", fail):
+        report = shop.back_up()
+    assert f"stream app {shop.name} stays in the backup as it was: topic {shop.input} was" in report.problems[1]
+    restore(shop.new, shop.saved)
+    shop.check_goes_on()
+
+
+def test_an_app_that_begins_during_a_backup_is_reported(shop):
+    with before_copy(".out", lambda: shop.run(shop.old)):
+        (problem,) = backup(shop.old, shop.saved, [f"*{shop.name}.*"]).problems
+    assert problem == f"stream app {shop.name} was not saved: it began while the backup ran; run the backup again"
+
+
+def test_internal_topics_raise_no_alarm_and_keep_only_what_is_live(shop):
+    shop.run(shop.old)
+    shop.back_up()
+    shop.run(shop.old, 3000)
+    shop.run(shop.old)
+    report = shop.back_up()
+    assert (report.notes, report.new_records, report.records) == ([], 2 * 3006, 2 * 3012)
+    sizes = [
+        sum(file.stat().st_size for file in shop.saved.glob(f"topics/{pattern}*/*/*")) for pattern in ("_", "shop")
+    ]
+    assert sizes[0] < 4000 < sizes[1] / 10
+
+
+def test_an_interrupted_restore_and_a_second_disaster_are_survived(shop, tmp_path, monkeypatch):
+    end_restore = BatchClient.end_restore
+
+    def interrupted(self, topic, settings):
+        if topic.name.endswith(".commits"):
+            raise KeyboardInterrupt
+        end_restore(self, topic, settings)
+
+    shop.run(shop.old)
+    with before_copy(".out", lambda: shop.run(shop.old)):
+        shop.back_up()
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+        patch.setattr(BatchClient, "end_restore", interrupted)
+        restore(shop.new, shop.saved)
+    assert restore(shop.new, shop.saved).apps == [shop.name]
+    assert backup(shop.new, tmp_path / "second", shop.topics).apps == [shop.name]
+    with running_node(tmp_path / "third") as third:
+        shop.new = third.servers
+        restore(shop.new, tmp_path / "second")
+        shop.check_goes_on()
+
+
+def test_a_worker_that_keeps_running_waits_for_the_restore(tmp_path, caplog):
+    with running_node(tmp_path / "node") as node:
+        shop = Shop(node.servers, node.servers, tmp_path)
+        with shop.app().started(node.servers):
+            shop.send(node.servers)
+            wait_for(lambda: len(shop.read(node.servers, shop.output)) == 6, 30)
+            shop.back_up()
+            node.kill()
+            shutil.rmtree(node.data)
+            node.start()
+            wait_for(lambda: "restore" in caplog.text or "joining again" in caplog.text, 30)
+            restore(node.servers, shop.saved)
+            shop.send(node.servers)
+            wait_for(lambda: len(shop.read(node.servers, shop.output)) >= 12, 30)
+        shop.check_goes_on()
+
+
+def test_an_app_without_its_topics_says_so_and_writes_nothing(shop):
+    shop.run(shop.old)
+    with before_copy(".out", lambda: shop.run(shop.old)):
+        shop.back_up()
+    (note,) = restore(shop.new, shop.saved, [shop.topics[1]], dry_run=True).notes
+    assert f"stream app {shop.name} cannot go on where it was: topic {shop.input} is not restored with it" in note
+    assert restore(shop.new, shop.saved, [shop.output]).records == 12
+    report = restore(shop.new, shop.saved)
+    assert f"topic {shop.output} was restored without it, and has newer results" in report.notes[-1]
+    with pytest.raises(InvalidApp, match="app reset"):
+        shop.app().run(shop.new, until_end=True)
+
+
+def test_a_backup_of_a_part_of_an_app_says_so(shop):
+    shop.run(shop.old)
+    report = backup(shop.old, shop.saved, [shop.topics[1], shop.input])
+    assert report.notes == [
+        f"stream app {shop.name} will need a reset after a restore: topic {shop.output} is not saved with it"
+    ]
+    assert report.apps == restore(shop.new, shop.saved).apps == []
+
+
+def test_commit_logs_are_read_against_the_flow(shop, monkeypatch):
+    orders = []
+    readers_first = app_backup.AppBackup._readers_first
+    monkeypatch.setattr(
+        app_backup.AppBackup, "_readers_first", lambda self: orders.append(readers_first(self)) or orders[-1]
+    )
+    shop.run(shop.old)
+    later = App(f"{shop.name}z", state_dir=shop.folder / "state")
+    with Admin(shop.old) as admin:
+        admin.create_topic(f"{shop.name}.copy")
+    later.stream(shop.output).to(f"{shop.name}.copy")
+    later.run(shop.old, until_end=True)
+    assert backup(shop.old, shop.saved, [f"*{shop.name}.*", f"*{shop.name}z.*"]).apps == [shop.name, later.name]
+    stages = shop.app().pipelines()[0].stages
+    assert orders[-1] == [later.pipelines()[0].stages[0].commit_log, stages[1].commit_log, stages[0].commit_log]

@@ -1,0 +1,63 @@
+"""Users across a backup and a restore."""
+
+from __future__ import annotations
+
+import pytest
+
+from zbroker import Admin, Producer
+from zbroker.backup import backup, restore
+from zbroker.security.keys import cluster_key
+from zbroker.testing.nodes import running_node
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def old(tmp_path, monkeypatch):
+    """A node with two users, and its backup."""
+    monkeypatch.chdir(tmp_path)
+    cluster_key(tmp_path / "cluster.key").write()
+    monkeypatch.setenv("ZBROKER_KEY", "cluster.key")
+    with running_node(tmp_path / "old", key="cluster.key") as node, Admin(node.servers) as admin:
+        admin.create_topic("readings")
+        admin.add_user("oven", "oven.key", write="readings", rate="1MiB/s")
+        admin.add_user("nightly", "nightly.key", read="*", group="*")
+        assert backup(node.servers, "saved").users == 2
+        yield node, admin
+
+
+def test_key_files_work_in_the_new_cluster_and_a_removed_user_stays_so(old, tmp_path):
+    assert "secret" not in (tmp_path / "saved/manifest.json").read_text()
+    with running_node(tmp_path / "new", key="cluster.key") as node, Admin(node.servers) as admin:
+        assert (restore(node.servers, "saved", dry_run=True).users, admin.users()) == (2, [])
+        assert (restore(node.servers, "saved", ["readings"]).users, admin.users()) == (0, [])
+        assert (restore(node.servers, "saved").users, admin.users()) == (2, old[1].users())
+        with Producer(node.servers, key="oven.key") as producer:
+            assert producer.send("readings", b"21").result(30).offset == 0
+        admin.remove_user("oven")
+        assert restore(node.servers, "saved").notes[-1] == "users that were removed since the restore stay so: oven"
+    old[1].remove_user("oven")
+    old[1].delete_topic("readings")
+    assert restore(old[0].servers, "saved").users == 0
+
+
+def test_a_backup_without_the_right_to_the_users_says_so(old, tmp_path, monkeypatch):
+    monkeypatch.setenv("ZBROKER_KEY", "nightly.key")
+    kept, lacking = backup(old[0].servers, "saved"), backup(old[0].servers, "other")
+    assert (kept.users, kept.problems, lacking.users, lacking.problems) == (2, [], 0, [])
+    assert "the users stay in the backup as they were" in kept.notes[0]
+    assert "the users were not saved: that takes the cluster's key" in lacking.notes[0]
+
+
+def test_another_cluster_key_and_a_name_that_is_taken_are_named(old, tmp_path, monkeypatch):
+    cluster_key(tmp_path / "other.key").write()
+    monkeypatch.setenv("ZBROKER_KEY", "other.key")
+    with running_node(tmp_path / "new", key="other.key") as node, Admin(node.servers) as admin:
+        nightly = admin.add_user("nightly", "nightly2.key")
+        taken, other = restore(node.servers, "saved").notes
+        assert taken.endswith("they stay so: nightly")
+        assert nightly in admin.users()
+        assert "zbroker key refresh" in other
+        admin.refresh_key("oven.key")
+        with Producer(node.servers, key="oven.key") as producer:
+            producer.send("readings", b"21").result(30)

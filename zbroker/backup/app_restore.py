@@ -1,0 +1,250 @@
+"""Makes the saved state of stream apps that of the restored topics, so that the apps go on as after a crash.
+
+============================================= =====================================================================
+in the backup                                 in the cluster
+============================================= =====================================================================
+topic ids in commits and in the registry      those of the restored topics
+a task's producer id, epochs and sequences    none: it takes new ones, as at its first start
+results that a commit has, and their topic    they count as delivered
+results that only a commit has                the task sends them
+results that are newer than the last commit   are left out, and their offsets stay empty: the task computes them again
+============================================= =====================================================================
+
+An app that cannot go on is restored as it was saved. It then notices the other topic ids, and asks for a reset.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping
+
+import msgspec
+
+from zbroker._util.text import command_line
+from zbroker.backup.app_logs import (
+    UNREADABLE,
+    SavedTask,
+    app_of,
+    is_commit_log,
+    is_registry,
+    pack,
+    saved_batches,
+    saved_records,
+)
+from zbroker.backup.backup_folder import BackupFolder
+from zbroker.backup.manifest import Manifest, SavedPartition, SavedTopic
+from zbroker.errors import InvalidApp
+from zbroker.protocol.batch import iter_batches, read_header
+from zbroker.streams.task.commit_log import IDENTITY, OPEN, OUTPUT, PROGRESS
+from zbroker.streams.task.progress import OutputProgress, Progress, StateFormat
+from zbroker.streams.worker.registry import PipelineEntry
+
+Place = tuple[str, int]
+"""A topic's id in the backup, and a partition."""
+
+
+class _Task(msgspec.Struct):
+    """A task as of its last saved commit.
+
+    Attributes:
+        spans: how many records each undelivered batch has, by its key in the commit log.
+    """
+
+    producer_id: int
+    progress: Progress
+    spans: dict[bytes, list[int]]
+
+
+class AppRestore:
+    """The apps of one run of `restore`.
+
+    Attributes:
+        going_on: the names of those that need no reset. `notes`: sentences about them and the others.
+        left_out: how many results are, by topic id.
+    """
+
+    def __init__(
+        self, folder: BackupFolder, manifest: Manifest, chosen: list[SavedTopic], states: Mapping[str, str]
+    ) -> None:
+        """Reads what is needed.
+
+        Args:
+            states: of the chosen topics, by id: `new`, or `begun` or `done` by an earlier restore.
+        """
+        self.going_on: list[str] = []
+        self.notes: list[str] = []
+        self.left_out: Counter[str] = Counter()
+        self._folder, self._manifest, self._states = folder, manifest, states
+        self._chosen = {topic.topic_id: topic for topic in chosen}
+        self._registries: dict[str, dict[bytes, PipelineEntry]] = {}
+        self._tasks: dict[Place, _Task | None] = {}
+        self._ahead: dict[Place, dict[int, int]] = defaultdict(dict)
+        """The batches to leave out: the number of records by base offset."""
+        for app in sorted({app_of(topic.name) for topic in chosen if states[topic.topic_id] != "done"} - {""}):
+            try:
+                self._prepare(app)
+                self.going_on.append(app)
+            except UNREADABLE as error:
+                self.notes.append(
+                    f"stream app {app} cannot go on where it was: {error}; after `{command_line('app reset', app)}` it "
+                    "computes its results again, also those that its topics have"
+                )
+        for (topic_id, _), ahead in self._ahead.items():
+            self.left_out[topic_id] += sum(ahead.values())
+        self.notes += self._note_left_out()
+
+    def _prepare(self, app: str) -> None:
+        """Raises one of `UNREADABLE` if the app cannot go on; then nothing of it is changed."""
+        if app not in self._manifest.apps:
+            raise InvalidApp(
+                "the backup lacks a consistent copy of it: an older zbroker made it, or of only some topics"
+            )
+        registry = next(
+            (one for one in self._chosen.values() if app_of(one.name) == app and is_registry(one.name)), None
+        )
+        if registry is None:
+            raise InvalidApp("its list of pipelines is not restored with it")
+        entries = {key: _entry(value) for _, key, value in saved_records(self._folder, registry.partitions[0]) if value}
+        tasks: dict[Place, _Task | None] = {}
+        for name, (topic_id, _) in (item for entry in entries.values() for item in entry.topics.items()):
+            if self._is_restored(name, topic_id) and is_commit_log(name):
+                tasks |= {(topic_id, one.partition): self._read_task(one) for one in self._chosen[topic_id].partitions}
+        begun = list(filter(None, tasks.values()))
+        for task in begun:
+            for position in task.progress.positions.values():
+                self._is_restored(position.topic, position.topic_id)
+        written = {(one.topic, one.topic_id) for task in begun for one in task.progress.outputs.values()}
+        ahead = {
+            (topic_id, copy.partition): self._compare(topic_id, copy, begun)
+            for name, topic_id in sorted(written)
+            if self._is_restored(name, topic_id)
+            for copy in self._chosen[topic_id].partitions
+        }
+        for (topic_id, _), batches in ahead.items():
+            if batches and (self._states[topic_id], self._states[registry.topic_id]) == ("done", "new"):
+                raise InvalidApp(f"topic {self._chosen[topic_id].name} was restored without it, and has newer results")
+        self._registries[registry.topic_id] = entries
+        self._tasks |= tasks
+        for place, batches in ahead.items():
+            self._ahead[place] |= batches
+
+    def _is_restored(self, name: str, topic_id: str) -> bool:
+        """False for a topic that the cluster had deleted: the app deals with that as it would have there."""
+        saved = self._manifest.topic(topic_id)
+        if topic_id not in self._chosen and saved is not None and not saved.deleted:
+            raise InvalidApp(f"topic {name} is not restored with it")
+        return topic_id in self._chosen
+
+    def _read_task(self, copy: SavedPartition) -> _Task | None:
+        task, spans = SavedTask(), {}
+        for _, key, value in saved_records(self._folder, copy):
+            task.take(key, value)
+            if key.startswith(OUTPUT) and value:
+                spans[key] = [read_header(batch).span for batch in msgspec.msgpack.decode(value, type=list[bytes])]
+        if (progress := task.progress()) is None:
+            return None
+        if any(one.key not in spans for output in progress.outputs.values() for one in output.queue):
+            raise InvalidApp("its commit log lacks results that it has committed")
+        return _Task(task.producer_id, progress, spans)
+
+    def _compare(self, topic_id: str, copy: SavedPartition, tasks: list[_Task]) -> dict[int, int]:
+        """Takes what a partition has out of the tasks' queues. Returns its batches that no saved commit has."""
+        writers: dict[int, tuple[_Task, OutputProgress]] = {}
+        for task in tasks:
+            of_topic = {one.partition: one for one in task.progress.outputs.values() if one.topic_id == topic_id}
+            if of_topic and task.producer_id >= 0:
+                writers[task.producer_id] = task, of_topic.get(copy.partition) or OutputProgress("", "", 0)
+        start = min((output.offset for _, output in writers.values()), default=copy.end_offset)
+        ahead = {}
+        for _, _, header in saved_batches(self._folder, copy, max(start, copy.start_offset)):
+            if header.producer_id in writers:
+                task, output = writers[header.producer_id]
+                while (
+                    header.producer_epoch == output.epoch and output.queue and output.sequence <= header.last_sequence
+                ):
+                    _pop(output, task.spans)
+                if (header.producer_epoch, header.base_sequence) >= (output.epoch, output.sequence):
+                    ahead[header.base_offset] = header.span
+        return ahead
+
+    def _note_left_out(self) -> Iterator[str]:
+        for topic_id, count in self.left_out.items():
+            if count and not app_of(name := self._chosen[topic_id].name):
+                results = f"{count:,} result{'s' * (count != 1)}"
+                yield f"topic {name} is restored without {results} that its app computes again"
+        twice = {
+            one.topic
+            for task in filter(None, self._tasks.values())
+            for one in task.progress.positions.values()
+            if any(offset < one.offset for offset in self._ahead.get((one.topic_id, one.partition), ()))
+        }
+        for name in sorted(twice):
+            yield f"apps write and read topic {name} in a circle, so some of its last records may be processed twice"
+
+    def batches(
+        self, topic: SavedTopic, copy: SavedPartition, size: int, ids: Mapping[str, str]
+    ) -> Iterator[tuple[memoryview, int]]:
+        """What to restore of any partition, as `BackupFolder.batches` yields it.
+
+        Args:
+            ids: the ids of the restored topics, by those in the backup.
+        """
+        place, time = (topic.topic_id, copy.partition), self._manifest.started
+        if topic.topic_id in self._registries:
+            entries = self._registries[topic.topic_id].items()
+            yield from pack(((key, msgspec.json.encode(_moved_entry(entry, ids))) for key, entry in entries), time)
+        elif place in self._tasks:
+            yield from pack(self._commit_log(copy, self._tasks[place], ids), time)
+        else:
+            ahead = self._ahead.get(place)
+            for piece, following in self._folder.batches(copy, copy.start_offset, size):
+                if not ahead or following <= min(ahead):
+                    yield piece, following
+                elif kept := [(at, header) for at, header in iter_batches(piece) if header.base_offset not in ahead]:
+                    yield memoryview(b"".join(piece[at : at + one.size] for at, one in kept)), kept[-1][1].next_offset
+
+    def _commit_log(
+        self, copy: SavedPartition, task: _Task | None, ids: Mapping[str, str]
+    ) -> Iterator[tuple[bytes, bytes]]:
+        queued = {one.key for output in task.progress.outputs.values() for one in output.queue} if task else set()
+        for _, key, value in saved_records(self._folder, copy):
+            is_left = (
+                key in (OPEN, PROGRESS) or key.startswith(IDENTITY) or (key.startswith(OUTPUT) and key not in queued)
+            )
+            if value is not None and not is_left:
+                yield key, value
+        if task is not None:
+            yield PROGRESS, msgspec.msgpack.encode(_moved_progress(task.progress, ids))
+
+
+def _entry(value: bytes) -> PipelineEntry:
+    msgspec.json.decode(value, type=StateFormat).check("its list of pipelines")
+    return msgspec.json.decode(value, type=PipelineEntry)
+
+
+def _pop(output: OutputProgress, spans: Mapping[bytes, list[int]]) -> None:
+    first = output.queue[0]
+    output.sequence += spans[first.key][first.delivered]
+    first.delivered += 1
+    if first.delivered == len(spans[first.key]):
+        del output.queue[0]
+
+
+def _moved_entry(entry: PipelineEntry, ids: Mapping[str, str]) -> PipelineEntry:
+    return msgspec.structs.replace(
+        entry,
+        topics={name: (ids.get(topic_id, topic_id), count) for name, (topic_id, count) in entry.topics.items()},
+        starts={ids.get(topic_id, topic_id): offsets for topic_id, offsets in entry.starts.items()},
+    )
+
+
+def _moved_progress(progress: Progress, ids: Mapping[str, str]) -> Progress:
+    for position in progress.positions.values():
+        position.topic_id, position.epoch = ids.get(position.topic_id, position.topic_id), -1
+    for output in progress.outputs.values():
+        output.topic_id = ids.get(output.topic_id, output.topic_id)
+        output.epoch, output.sequence, output.offset = 0, 0, -1
+        for undelivered in output.queue:
+            undelivered.offset = 0
+    progress.rest = None
+    return progress

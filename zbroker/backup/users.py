@@ -1,0 +1,69 @@
+"""Users in a backup: their public keys, rights and rates. A backup has no secret key.
+
+They are restored last. Until then, running devices and apps are kept out of the new cluster, and keep trying.
+"""
+
+from __future__ import annotations
+
+from zbroker.backup.manifest import Manifest
+from zbroker.backup.partition_copier import BackupReport
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.errors import ClientClosed, Forbidden, ZBrokerError
+from zbroker.protocol.messages import MetadataReply, User
+
+
+def save_users(client: BatchClient, cluster: MetadataReply, manifest: Manifest, report: BackupReport) -> None:
+    """Puts the users into the manifest. If they cannot be read, those that it has stay."""
+    stays = "stay in the backup as they were" if manifest.users else "were not saved"
+    try:
+        manifest.users = client.users() if cluster.cluster_keys else []
+        manifest.cluster_keys = list(cluster.cluster_keys)
+    except Forbidden:
+        report.notes.append(f"the users {stays}: that takes the cluster's key, or a user with --admin")
+    except ClientClosed:
+        raise
+    except ZBrokerError as error:
+        report.problems.append(f"the users {stays}: {error}")
+    report.users = len(manifest.users or ())
+
+
+def users_to_restore(client: BatchClient, manifest: Manifest, notes: list[str], *, is_repeated: bool) -> list[User]:
+    """The saved users that the cluster lacks. None that was removed on purpose comes back.
+
+    Args:
+        notes: gets sentences about the others.
+        is_repeated: an earlier restore has opened all topics.
+    """
+    cluster = client.metadata()
+    if cluster.cluster_id == manifest.cluster_id or manifest.users == []:
+        return []
+    if manifest.users is None:
+        if cluster.cluster_keys:
+            notes.append(
+                "the backup lacks the users, since an older zbroker made it, or a user without --admin; their key "
+                "files are refused until `zbroker user add` has made new ones"
+            )
+        return []
+    if not cluster.cluster_keys:
+        notes.append("the users are not restored, since this cluster has no keys")
+        return []
+    try:
+        present = {user.name: user for user in client.users()}
+    except Forbidden:
+        notes.append("the users are not restored: run the command again with the cluster's key")
+        return []
+    keys = {key for user in present.values() for key in user.keys}
+    unknown = [user for user in manifest.users if keys.isdisjoint(user.keys)]
+    if taken := [user.name for user in unknown if user.keys and user.name in present]:
+        notes.append(f"the cluster has users of these names with other keys, and they stay so: {', '.join(taken)}")
+    missing = [user for user in unknown if user.name not in present]
+    if is_repeated and len(unknown) < len(manifest.users):
+        if missing:
+            notes.append(f"users that were removed since the restore stay so: {', '.join(one.name for one in missing)}")
+        return []
+    if missing and set(cluster.cluster_keys).isdisjoint(manifest.cluster_keys):
+        notes.append(
+            "this cluster has another key than the saved one, so each key file needs "
+            "`zbroker key refresh FILE --key cluster.key`"
+        )
+    return missing
