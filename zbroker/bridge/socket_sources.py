@@ -5,19 +5,22 @@ from __future__ import annotations
 import contextlib
 import socket as plain
 from collections import deque
-from time import monotonic
+from time import monotonic, sleep
 
 import zmq
 
 from zbroker import Delivery
 from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll
 from zbroker.bridge.endpoint import TICK_S, Job, Source
+from zbroker.bridge.settings import HWM
 from zbroker.bridge.sockets import BridgeSocket, split_frames
 from zbroker.bridge.topic_writer import TopicWriter
 from zbroker.errors import ZBrokerError
 
 TICK_MS = int(TICK_S * 1000)
 STEP_MESSAGES = 1000
+GATHER_S = 0.001
+"""The pause after a step that found ZeroMQ's queue far from full. To wake for a message costs more than to store it."""
 ANSWERS_MAX = 100_000
 """Answers that are kept for one sender that does not read them. Older ones are forgotten."""
 
@@ -29,6 +32,7 @@ class SocketSource(Source):
         self._job = job
         self._writer = writer
         self._own: BridgeSocket | None = None
+        self._few = min(job.settings.hwm or HWM, STEP_MESSAGES) // 4
 
     def open(self) -> None:
         settings = self._job.settings
@@ -45,24 +49,24 @@ class SocketSource(Source):
         self._socket = self._own.socket
 
     def step(self) -> None:
-        if poll([(self._socket, POLLIN)], TICK_MS):
-            self._receive()
+        if poll([(self._socket, POLLIN)], TICK_MS) and self._receive() < self._few:
+            sleep(GATHER_S)
 
-    def _receive(self) -> bool:
-        """Stores some messages. Returns whether the socket has no more."""
+    def _receive(self) -> int:
+        """Stores messages, and returns how many: fewer than `STEP_MESSAGES` if the socket has no more."""
         # A Frame knows whether more follow. Asking the socket takes five times as long as receiving.
         recv, store = self._socket.recv, self._store
-        for _ in range(STEP_MESSAGES):
+        for count in range(STEP_MESSAGES):
             try:
                 frame = recv(NOBLOCK, copy=False)
             except zmq.Again:
-                return True
+                return count
             frames = [frame.bytes]
             while frame.more:
                 frame = recv(NOBLOCK, copy=False)
                 frames.append(frame.bytes)
             store(frames)
-        return False
+        return STEP_MESSAGES
 
     def _store(self, frames: list[bytes]) -> None:
         if len(frames) == 1:
@@ -73,7 +77,7 @@ class SocketSource(Source):
     def finish(self) -> None:
         # A sender may never pause, and the other half of the time is for storing what was taken.
         until = self._job.deadline - self._job.settings.timeout / 2
-        while not self._receive():
+        while self._receive() == STEP_MESSAGES:
             if monotonic() >= until:
                 self._job.unfinished = "messages were still arriving, and those on their way are lost"
                 break

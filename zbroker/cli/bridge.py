@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import math
 import os
 import threading
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -33,6 +35,8 @@ if TYPE_CHECKING:
     from zbroker.bridge.endpoint import Job
     from zbroker.bridge.settings import BridgeSettings, End
 
+GC_THRESHOLD = 50_000
+"""Records make many tuples and no cycles. By default, Python would search them after every 700."""
 CLOSING_S = 3.0
 """Time beyond --timeout in which a bridge commits and leaves its group."""
 
@@ -194,6 +198,8 @@ def bridge(ctx: click.Context, /, config: Path | None, **options: Any) -> None:
     for settings in bridges.values():
         check_extras(settings)
     log_to_stderr()
+    ctx.call_on_close(partial(gc.set_threshold, *gc.get_threshold()))
+    gc.set_threshold(GC_THRESHOLD)
     ctx.exit(run_all(bridges))
 
 

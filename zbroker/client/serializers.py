@@ -82,6 +82,9 @@ def checked_headers(headers: Any) -> Headers:
     checked = []
     try:
         for name, content in pairs:
+            if type(name) is str and type(content) is bytes and name.isascii():
+                checked.append((name, content))
+                continue
             if not isinstance(name, str):
                 raise SerializationError(f"a header's name is a str, not {name!r}")
             text = name.encode().decode()  # refuses lone surrogates, and makes a plain str of a subclass
