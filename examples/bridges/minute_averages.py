@@ -1,0 +1,9 @@
+"""Each sensor's average temperature of each minute, from messages such as {"celsius": 21.5}."""
+
+from zbroker.streams import App, count, mean, tumbling
+
+app = App("minute-averages")
+app.stream("readings").window(tumbling("1m")).aggregate(celsius=mean("celsius"), readings=count()).to("averages")
+
+if __name__ == "__main__":
+    app.run()
