@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import zmq
 from support.bridges import PATIENCE, count, fill, numbers, stored, tcp, values
 
@@ -46,9 +47,10 @@ def test_the_sink_decides_where_to_go_on_and_deleted_records_are_counted(servers
     assert values(servers, f"{topic}.copy")[13:] == [b"of the new topic"]
 
 
-def test_a_record_that_the_sink_refuses_stops_the_copy_without_a_gap(servers, admin, topic, run):
+@pytest.mark.parametrize("size", [100_000, 900_000])
+def test_a_record_that_the_sink_refuses_stops_the_copy_without_a_gap(size, servers, admin, topic, run):
     admin.create_topic(f"{topic}.copy", max_batch="64KiB")
-    contents = [b"before", bytes(100_000), b"after"]
+    contents = [b"before", bytes(size), b"after"]
     fill(servers, topic, contents)
     command = (f"topic:{topic}", "topic:{topic}.copy", "--until-end", "--group", topic)
     status, said = run(*command)

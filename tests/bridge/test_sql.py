@@ -48,11 +48,15 @@ def test_fields_become_columns_and_values_stay_as_they_are(servers, topic, url, 
     fill(servers, topic, as_json(first), [b"oven"], timestamp=1_700_000_000_123)
     status, said = load()
     assert (status, "s3cret" in said) == (0, False)
-    fill(servers, topic, [b'\xef\xbb\xbf{"temp": 20.5, "tags": 7, "later": 0.25}', None], [b"\xff\0", None])
+    fill(
+        servers, topic, [b'\xef\xbb\xbf{"temp": 20.500000000000004, "tags": 7, "later": 0.25}', None], [b"\xff\0", None]
+    )
     assert load()[1].endswith("2 messages, 0 dropped\n")
-    assert query(url, f"select _key, _partition, _offset, temp, id, ok, tags, later from {topic} order by _offset") == [
+    assert query(
+        url, f"select _key, _partition, _offset, cast(temp as float), id, ok, tags, later from {topic} order by _offset"
+    ) == [
         ("oven", 0, 0, 20, 2**53 + 1, True, '{"a":[1,"ä"]}', None),
-        (r"\xff\x00", 0, 1, 20.5, None, None, "7", 0.25),
+        (r"\xff\x00", 0, 1, 20.500000000000004, None, None, "7", 0.25),
         (None, 0, 2, None, None, None, None, None),
     ]
     with sa.create_engine(url, poolclass=sa.NullPool).connect() as connection:
@@ -79,6 +83,20 @@ def test_a_record_that_does_not_fit_stops_the_bridge_or_is_set_aside(servers, ad
     assert [record.value for record in aside] == bad
     assert dict(aside[4].headers)["zbroker.offset"] == b"5"
     assert b"check constraint" in dict(aside[4].headers)["zbroker.error"].lower()
+
+
+def test_a_table_of_ones_own_gets_values_in_its_types(servers, admin, topic, postgres, run):
+    query(postgres.url, f"create table {topic} (doc jsonb, day date, at timestamp, code varchar(2))")
+    good = [{"doc": "7", "day": "2026-01-02", "at": 60_000, "code": "ab"}, {"doc": {"a": 1}}]
+    fill(servers, topic, as_json(*good, {"day": 7}, {"code": "abc"}, {"code": "\0"}))
+    admin.create_topic(errors := f"{topic}.errors")
+    url = f"sql:{postgres.url}?options=-ctimezone%3DAsia/Tokyo"
+    assert run(f"topic:{topic}", url, "--table", topic, "--group", topic, "--until-end", "--errors-to", errors)[0] == 0
+    assert query(postgres.url, f"select doc, cast(day as text), at, code from {topic} order by _offset") == [
+        ("7", "2026-01-02", datetime(1970, 1, 1, 0, 1), "ab"),
+        ({"a": 1}, None, None, None),
+    ]
+    assert [dict(record.headers)["zbroker.offset"] for record in stored(servers, errors)] == [b"2", b"3", b"4"]
 
 
 def test_upsert_keeps_one_row_for_each_key(servers, topic, url, load):

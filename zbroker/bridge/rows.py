@@ -15,7 +15,7 @@ import msgspec
 if TYPE_CHECKING:
     from zbroker import Record
 
-Kind = Literal["boolean", "integer", "number", "float", "text", "time", "other"]
+Kind = Literal["boolean", "integer", "number", "float", "text", "json", "time", "other"]
 """What a column holds. `number` keeps whole numbers exact and takes fractions, since 20 may be followed by 20.5."""
 
 OWN_COLUMNS: dict[str, Kind] = {"_key": "text", "_timestamp": "time", "_partition": "integer", "_offset": "integer"}
@@ -103,8 +103,8 @@ def parse_object(value: bytes) -> dict[str, Any]:
 
 def _cell(field: str, value: Any, kind: Kind) -> Any:
     found = type(value)
-    if kind in ("text", "other"):
-        if found is str or (kind == "other" and found in _KINDS):
+    if kind in ("text", "json", "other"):
+        if (found is str and kind != "json") or (kind == "other" and found in _KINDS):
             return value
         return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
     if found is float and (kind in ("float", "number") or (kind == "integer" and value.is_integer())):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import warnings
 from collections.abc import Iterator, Sequence
+from decimal import Decimal
 from typing import Any, Literal
 
 import sqlalchemy as sa
@@ -49,7 +50,7 @@ _KINDS: dict[type, Kind] = {
     sa.Float: "float",
     sa.Numeric: "number",
     sa.String: "text",
-    sa.JSON: "text",
+    sa.JSON: "json",
     sa.DateTime: "time",
 }
 SCHEMA_ATTEMPTS = 3
@@ -70,6 +71,20 @@ class AddColumn(ExecutableDDLElement):
 def _compile_add_column(element: AddColumn, compiler: Any, **_options: Any) -> str:
     table = compiler.preparer.format_table(element.column.table)
     return f"ALTER TABLE {table} ADD COLUMN {compiler.process(CreateColumn(element.column))}"
+
+
+class ExactNumber(sa.TypeDecorator[Any]):
+    """PostgreSQL keeps only 15 digits of a double that it puts into a NUMERIC."""
+
+    impl = sa.Numeric
+    cache_ok = True
+
+    def process_bind_param(self, value: Any, _dialect: sa.Dialect) -> Any:
+        return Decimal(repr(value))
+
+
+class RowRefused(Exception):
+    """The database refuses one of a transaction's rows, and does not say which."""
 
 
 class SqlSink(Sink):
@@ -112,7 +127,7 @@ class SqlSink(Sink):
 
     @contextlib.contextmanager
     def _transaction(self, *, of_rows: bool = False) -> Iterator[sa.Connection]:
-        """Turns the database's errors into `Away` and `BridgeError`, but for those that rows have caused."""
+        """Turns the database's errors into `Away` and `BridgeError`, or with `of_rows` into `RowRefused`."""
         sink, is_connected = self._job.settings.sink, False
         try:
             with self._engine.begin() as connection:
@@ -120,14 +135,14 @@ class SqlSink(Sink):
                 if connection.dialect.name == "postgresql":
                     # A bridge that froze within a transaction would keep its locks from its successor.
                     limit = str(int(max(self._job.settings.timeout, 1) * 1000))
-                    connection.execute(
-                        sa.select(sa.func.set_config("idle_in_transaction_session_timeout", limit, True))
-                    )
+                    local = {"idle_in_transaction_session_timeout": limit, "timezone": "UTC"}
+                    connection.execute(sa.select(*(sa.func.set_config(*pair, True) for pair in local.items())))
                 yield connection
         except exc.DBAPIError as error:
             self._known = None
-            if of_rows and isinstance(error, exc.DataError | exc.IntegrityError):
-                raise
+            is_mismatch = getattr(error.orig, "sqlstate", None) == "42804"
+            if of_rows and (is_mismatch or isinstance(error, exc.DataError | exc.IntegrityError)):
+                raise RowRefused(_reason(error)) from None
             sentence = f"{sink}: {_reason(error)}"
             if _may_pass(error, is_connected=is_connected):
                 raise Away(sentence) from None
@@ -182,8 +197,8 @@ class SqlSink(Sink):
         positions = {(record.topic, record.partition): record.offset + 1 for record in records}
         try:
             self._commit(rows, misfits, positions, columns)
-        except (exc.DataError, exc.IntegrityError) as error:
-            self._narrow(records, _reason(error))
+        except RowRefused as refusal:
+            self._narrow(records, str(refusal))
             return 0
         self._positions |= positions
         self._job.messages += len(rows)
@@ -240,7 +255,7 @@ class SqlSink(Sink):
             self._set_aside(misfits)
 
     def _narrow(self, records: Sequence[Record], reason: str) -> None:
-        """The database has refused one of the records, and does not say which."""
+        """Halves the next transaction, until the record that the database refuses is alone."""
         if len(records) == 1 and self._limit is not None:
             self._refused[records[0].topic, records[0].partition, records[0].offset] = reason
         self._limit = (len(records) + 1) // 2
@@ -248,9 +263,11 @@ class SqlSink(Sink):
     def _insert(self, connection: sa.Connection, rows: list[tuple[Record, dict[str, Any]]], columns: Columns) -> None:
         # Keys of their own, since a field's name may have characters that a parameter's must not.
         keys = {name: f"c{number}" for number, name in enumerate(columns.kinds)}
+        types: dict[Kind, sa.types.TypeEngine[Any]] = {"time": TYPES["time"]}  # other values pass as they are
+        if connection.dialect.name == "postgresql":
+            types["number"] = ExactNumber()
         table = self._table(
-            sa.Column(name, TYPES["time"] if kind == "time" else None, key=keys[name], quote=True)
-            for name, kind in columns.kinds.items()
+            sa.Column(name, types.get(kind), key=keys[name], quote=True) for name, kind in columns.kinds.items()
         )
         if self._job.settings.upsert:
             latest = {row["_key"]: (record, row) for record, row in rows}

@@ -52,6 +52,9 @@ class TopicSink(Sink):
         self._routes: dict[str, tuple[str, bytes]] = {}
         """By source topic: the sink's name, and the source's id."""
         self._deliveries: list[Delivery] = []
+        self._begun: set[str] = set()
+        """The source topics of which a record has arrived. Before that, the producer may not know the sink's
+        `max_batch`, and would let later records pass one that is too large. So the first record goes alone."""
 
     def open(self, topics: Sequence[str]) -> None:
         self._is_same_cluster = self._source.cluster().id == self._admin.cluster().id
@@ -131,7 +134,7 @@ class TopicSink(Sink):
 
     def write(self, records: Sequence[Record]) -> int:
         with contextlib.suppress(BufferFull):
-            self._send(records[self.in_flight :])
+            self._send(records[self.in_flight :] if records[0].topic in self._begun else records[self.in_flight : 1])
         with contextlib.suppress(WaitTimedOut):
             self._producer.flush(TICK_S)
         done = 0
@@ -143,15 +146,19 @@ class TopicSink(Sink):
                 self._producer.close(0)
                 raise self._failed(records[done], error)
             done += 1
+        if done:
+            self._begun.add(records[0].topic)
         del self._deliveries[:done]
         self.in_flight -= done
         self._job.messages += done
         return done
 
     def _send(self, records: Sequence[Record]) -> None:
-        send, deliveries = self._producer.send, self._deliveries
+        send, deliveries, begun = self._producer.send, self._deliveries, self._begun
         try:
             for record in records:
+                if deliveries and record.topic not in begun:
+                    return
                 name, source_id = self._routes[record.topic]
                 headers: Headers = ((SOURCE_HEADER, b"%b/%d/%d" % (source_id, record.partition, record.offset)),)
                 if record.headers:
