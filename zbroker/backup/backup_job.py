@@ -160,10 +160,8 @@ class BackupJob:
         # Results come before the inputs: one that a restore leaves out can then be computed again.
         outputs = apps.outputs
         for are_results in (True, False):
-            run_parallel(
-                [job for name, some in jobs.items() if (name in outputs) == are_results for job in some],
-                self._client.close,
-            )
+            if phase := [job for name, some in jobs.items() if (name in outputs) == are_results for job in some]:
+                run_parallel(phase, self._client.close)
         names = {topic.name for topic in found}
         apps.finish(
             {topic.name: len(topic.partitions) for topic in chosen},
