@@ -11,6 +11,7 @@ import pytest
 import zmq
 from gateway.kafka_clients import member, rdkafka, take
 from security.lab import PATIENCE, Lab
+from support.rawclient import batch
 
 from zbroker import Consumer, Producer, User
 from zbroker.backup import backup
@@ -53,7 +54,9 @@ def slowed(lab, key):
     return {(one.user, one.direction) for one in lab.raw(key).ask(messages.Status()).slowed}
 
 
-@pytest.mark.parametrize("options", [{}, {"acks": "leader", "request_timeout": 0.3}, {"compression": "zstd"}], ids=str)
+@pytest.mark.parametrize(
+    "options", [{}, {"acks": "leader", "request_timeout": 0.3}, {"compression": "zstd"}, {"acks": "none"}], ids=str
+)
 def test_writing_is_slowed_and_every_record_is_there_once_in_order(lab, options):
     topic, key, began = lab.topic(), lab.user(write="*", rate=RATE), time.monotonic()
     send(lab, topic, key, **options)
@@ -62,9 +65,17 @@ def test_writing_is_slowed_and_every_record_is_there_once_in_order(lab, options)
     assert slowed(lab, key) == {(key.stem, "write")}
 
 
+def test_the_time_for_which_a_producer_is_slowed_does_not_count_against_its_records(lab):
+    topic, key = lab.topic(), lab.user(write="*", rate=RATE // 2)
+    send(lab, topic, key, delivery_timeout=2.5)  # they take 4 s, most of it in `close`
+    assert stored(lab, topic) == VALUES
+
+
 def test_writing_without_acknowledgements_loses_nothing(lab):
     topic, key, began = lab.topic(), lab.user(write="*", rate=RATE), time.monotonic()
-    send(lab, topic, key, acks="none")
+    raw = lab.raw(key)
+    for first in range(0, len(VALUES), 50):
+        raw.send(messages.Produce(topic=topic, acks="none"), batch(*VALUES[first : first + 50]))
     assert stored(lab, topic) == VALUES
     assert time.monotonic() - began > 1.3
 

@@ -86,6 +86,7 @@ class HelloReply(Message, tag_field="op", tag="hello"):
     max_in_flight: Annotated[int, Meta(description="requests a client may have unanswered")] = 0
     software: Annotated[str, Meta(description="the node's software and version")] = ""
     cluster_keys: ClusterKeys = []
+    rate: Annotated[Uint, Meta(description="the user's rate in bytes a second; 0: it has none")] = 0
 
 
 class Node(msgspec.Struct, omit_defaults=True, kw_only=True):
@@ -241,6 +242,7 @@ class ProduceReply(Message, tag_field="op", tag="produce"):
     ] = "written"
     copies: Annotated[int, Meta(description="a lower bound of the replicas with that durability; always 1")] = 1
     duplicate: Annotated[bool, Meta(description="the batch had been appended before, at this offset")] = False
+    slowed: Annotated[bool, Meta(description="the batch has waited because of its user's rate")] = False
 
 
 class RestoreRecords(Message, tag_field="op", tag="restore_records"):

@@ -143,7 +143,7 @@ class AdminHandler:
         reply = messages.HelloReply(
             version=messages.PROTOCOL_VERSION, cluster_id=cluster, node=settings.node,
             max_frame_bytes=settings.frame_max, max_in_flight=settings.in_flight_max,
-            software=settings.software, cluster_keys=list(settings.cluster_keys),
+            software=settings.software, cluster_keys=list(settings.cluster_keys), rate=to.principal.rate,
         )  # fmt: skip
         self._reply(to, reply)
 

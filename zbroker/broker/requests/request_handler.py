@@ -40,7 +40,7 @@ from zbroker.broker.requests.produce_handler import (
     restore,
     unpacking_cost,
 )
-from zbroker.broker.requests.throttled import ThrottledFetch, add_write
+from zbroker.broker.requests.throttled import ThrottledFetch, add_write, as_slowed
 from zbroker.errors import (
     CorruptBatch,
     Forbidden,
@@ -324,7 +324,7 @@ class RequestHandler:
             waited = bucket.now - now
             request.timeout = max(0, request.timeout - waited)
             try:
-                handle(to, request, batch, bucket.now, wall + waited)
+                handle(as_slowed(to) if waited else to, request, batch, bucket.now, wall + waited)
             except ZBrokerError as error:
                 if wants_reply:
                     self._refuse(to, error, bucket.now)

@@ -14,7 +14,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from zbroker.broker.interfaces import RequestContext, Respond
+from msgspec.structs import replace
+
+from zbroker.broker.interfaces import RequestContext, Respond, Response
 from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.quotas import FetchQuota
 from zbroker.broker.requests.fetch_handler import PendingFetch
@@ -23,7 +25,7 @@ from zbroker.errors import Overloaded, ZBrokerError
 from zbroker.log.events import ReadDone
 from zbroker.protocol.batch import HEADER_SIZE, read_header
 from zbroker.protocol.frames import Frame
-from zbroker.protocol.messages import Fetch, Produce, RestoreRecords
+from zbroker.protocol.messages import Fetch, Produce, ProduceReply, RestoreRecords
 from zbroker.units import format_rate
 
 WRITE_WAIT_MS, FETCH_WAIT_MS = 5000, 1000
@@ -54,6 +56,15 @@ def add_write(
     give_up = None if respond is None else partial(_refuse, respond, to.principal.name, bucket.rate)
     lane = to.client, request.topic_id or request.topic, request.partition
     bucket.add(lane, Request(max(size, min(unpacked, COST_MAX)), size, deadline, start, give_up), now)
+
+
+def as_slowed(to: RequestContext) -> RequestContext:
+    """The context of a write that has waited. Its reply says so: producers do not count that time against theirs."""
+
+    def mark(response: Response) -> Response:
+        return replace(response, slowed=True) if isinstance(response, ProduceReply) else response
+
+    return to if to.screen else replace(to, screen=mark)
 
 
 def _refuse(respond: Respond, user: str, rate: int) -> None:

@@ -171,7 +171,12 @@ class AsyncProducer:
         if deadline is None:
             return
         try:
-            await self._flush(deadline - monotonic())
+            while True:
+                try:
+                    await self._flush(deadline - monotonic())
+                    break
+                except WaitTimedOut as error:
+                    deadline = self._producer._extend_close(timeout, error)
             linger = min(CLOSE_LINGER, deadline - monotonic())
         except WaitTimedOut:
             pass  # records that were not sent are reported in the log

@@ -494,6 +494,11 @@ class Accumulator:
             for batch in self.incomplete:
                 batch.deadline += seconds
 
+    def last_deadline(self) -> float:
+        """When every batch has its outcome at the latest."""
+        with self.lock:
+            return max((batch.deadline for batch in self.incomplete), default=0.0)
+
     def oldest_deadline(self) -> float | None:
         """When the oldest open batch is sealed, even if it cannot be sent."""
         first = next(iter(list(self._open_batches)), None)

@@ -275,7 +275,12 @@ class Producer(BaseClient):
         if deadline is None:
             return
         try:
-            self._flush(deadline - monotonic())
+            while True:
+                try:
+                    self._flush(deadline - monotonic())
+                    break
+                except WaitTimedOut as error:
+                    deadline = self._extend_close(timeout, error)
             linger = min(CLOSE_LINGER, deadline - monotonic())
         except ZBrokerError:
             pass  # records that were not sent are reported in the log
@@ -292,6 +297,13 @@ class Producer(BaseClient):
         self._closed_reason = "the producer was closed"
         self._accumulator.close(self._closed_reason)
         return monotonic() + (self._delivery_timeout + 1 if timeout is None else timeout)
+
+    def _extend_close(self, timeout: float | None, error: WaitTimedOut) -> float:
+        """Until when `close` goes on waiting: records get more time while their user's rate slows them."""
+        deadline = self._accumulator.last_deadline() + 1
+        if timeout is not None or deadline <= monotonic():
+            raise error
+        return deadline
 
     def _stop(self, linger: float) -> None:
         """Ends the client's thread; pending records fail."""

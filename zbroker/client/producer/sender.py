@@ -36,6 +36,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from math import inf
 from typing import Literal
 
 import msgspec
@@ -70,6 +71,8 @@ OUT_OF_ORDER_CONFIRMATIONS = 3
 """Refusals in a row, as out of order, after which a batch behind a gap is certainly not in the log."""
 CONFIRMATION_PAUSE = 0.1
 """Seconds between them."""
+SLOWED_MIN, SLOWED_MAX = 0.25, 8.0
+"""Seconds from one extension of deadlines to the next, and between two answers of a node that slows all the time."""
 REPLY_MARGIN = 2.0
 """Seconds that a reply may take in addition to the time that the node was given."""
 
@@ -108,6 +111,18 @@ class SenderContext:
         self.stalled = StalledPartitions()
         self.finished: list[ProducerBatch] = []
         """Batches that have their outcome since the last `ProducerLoop.after_step`, in order."""
+        self._slowed_at = -inf
+
+    def on_slowed(self, now: float) -> None:
+        """A node holds batches back for the user's rate. The buffer takes longer to drain, and that is no fault."""
+        if (passed := now - self._slowed_at) >= SLOWED_MIN:
+            self._slowed_at = now
+            self.accumulator.extend_deadlines(passed if passed <= SLOWED_MAX else SLOWED_MIN)
+
+    def acks(self) -> messages.Acks:
+        """What to ask for. Only waiting for answers slows a producer to its user's rate."""
+        acks = self.settings.acks
+        return "leader" if acks == "none" and any(hello.rate for hello in self.network.connected.values()) else acks
 
     def fail(self, batch: ProducerBatch, error: ZBrokerError) -> None:
         """Ends a batch whose records are not delivered."""
@@ -280,15 +295,16 @@ class Sender:
                 del self._requests[batch]
                 self._on_reply(batch, outcome, at)
 
+        message = self._new_request()
         self._requests[batch] = self._context.network.send(
-            address, self._new_request(), answered, now=now, timeout=settings.request_timeout + REPLY_MARGIN,
-            body=batch.encoded, oneway=settings.acks == "none",
+            address, message, answered, now=now, timeout=settings.request_timeout + REPLY_MARGIN,
+            body=batch.encoded, oneway=message.acks == "none",
         )  # fmt: skip
 
     def _new_request(self) -> messages.Produce:
         settings = self._context.settings
         return messages.Produce(
-            topic=self.tp.topic, topic_id=self.topic_id, partition=self.tp.partition, acks=settings.acks,
+            topic=self.tp.topic, topic_id=self.topic_id, partition=self.tp.partition, acks=self._context.acks(),
             timeout=int(settings.request_timeout * 1000),
         )  # fmt: skip
 
@@ -326,8 +342,12 @@ class Sender:
 
     def _on_reply(self, batch: ProducerBatch, outcome: ReplyOrError, now: float) -> None:
         if isinstance(outcome, ZBrokerError):
+            if "rate" in outcome.details:
+                self._context.on_slowed(now)
             self._on_error(batch, outcome, now)
         else:
+            if isinstance(outcome, messages.ProduceReply) and outcome.slowed:
+                self._context.on_slowed(now)
             self._on_appended(batch, outcome)
 
     def _on_appended(self, batch: ProducerBatch, reply: messages.Reply) -> None:
