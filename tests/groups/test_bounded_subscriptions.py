@@ -71,3 +71,16 @@ def test_partitions_that_a_member_only_claims_are_not_kept():
     epoch = harness.beat("a", 0, "t").member_epoch
     harness.beat("a", epoch, owned=[("t", number) for number in range(5000)])
     assert harness.coordinator.sessions.find("g", "a").reported_owned == {("id-t", 0)}
+
+
+def test_patterns_that_become_too_costly_with_new_topics_are_not_matched_and_their_member_is_told():
+    harness = CoordinatorHarness(t=1)
+    patterns = [f"*{number}*" for number in range(200)]
+    harness.beat("greedy", 0, *patterns)
+    harness.beat("modest", 0, "*.temp")
+    harness.set_topics(topics := catalog(**TOPICS))
+    harness.tick(500)
+    members = harness.coordinator.state.groups["g"].members
+    assert {name: len(member.assigned) for name, member in members.items()} == {"modest": 200}
+    assert topics.comparisons < 1000
+    assert "80,200 comparisons" in str(harness.beat("greedy", 0, *patterns))

@@ -216,3 +216,11 @@ def test_a_pushed_head_of_another_version_is_not_read() -> None:
 def test_a_cluster_change_is_told_from_a_push_by_its_subject() -> None:
     change = ClusterChange(cluster_id="c" * 32, metadata_offset=9, node="node1", topics=["a"])
     assert frames.decode_cluster_change(frames.encode(change)) == change
+
+
+def test_only_a_members_heartbeat_may_have_a_longer_head() -> None:
+    owned = [{"topic_id": f"{number:032}", "partitions": [0]} for number in range(2000)]
+    assert len(frames.decode_request(head(op="group_heartbeat", owned=owned)).owned) == 2000
+    for fields in ({"owned": owned * 10}, {"owned": owned, "classic_members": [{}]}):
+        with pytest.raises(errors.MessageTooLarge):
+            frames.decode_request(head(op="group_heartbeat", **fields))

@@ -21,6 +21,7 @@ leave (-1)                                  the member is removed; a new target 
 leave for a restart (-2)                    a static member keeps its place for its session, but not what it releases
 a session or a release times out            the member is removed; a new target is due
 topics are created, deleted or extended     a new target is due in the groups that subscribe to them
+  ...so that patterns cost too much         the members with the costliest ones are removed
 the last member leaves                      the group is empty from that moment on
 =========================================== ==========================================================================
 """
@@ -82,7 +83,7 @@ class GroupCoordinator:
         self.state = state
         self.result = CoordinatorResult(state)
         self.sessions = Sessions(now)
-        self.targets = TargetAssignments(self.result, self.sessions, catalog)
+        self.targets = TargetAssignments(self.result, self.sessions, catalog, self._is_too_costly)
         for group in state.groups.values():
             for name, member in group.members.items():
                 session = self.sessions.add(group.name, name, member.value.session_timeout)
@@ -147,6 +148,7 @@ class GroupCoordinator:
             self._check_subscription(request, group, member)
         session = self.targets.session(group, member)
         self.targets.answer_pending(session, group, member)
+        session.kafka_member = request.kafka_member
         if request.classic_members is not None and member.value.assignor == classic.CLASSIC:
             session.classic_members = request.classic_members
         if resubscribes:
@@ -224,6 +226,31 @@ class GroupCoordinator:
                 "begin with *"
             )
 
+    def _costs(self, name: str) -> dict[tuple[str, ...], int]:
+        """What each of the different subscriptions of a group's members costs with today's topics."""
+        group = self.state.groups.get(name)
+        members = () if group is None else group.members.values()
+        different = dict.fromkeys(tuple(member.value.subscribed_topics) for member in members)
+        return {topics: self.targets.catalog.cost(topics) for topics in different}
+
+    def _is_too_costly(self, name: str) -> bool:
+        return sum(self._costs(name).values()) > COMPARISONS_MAX
+
+    def _expel_costly(self, name: str, run_time: int) -> None:
+        """Removes the members whose patterns cost most. When they join again, they are told why."""
+        costs = self._costs(name)
+        total, dropped = sum(costs.values()), set()
+        for topics in sorted(costs, key=costs.__getitem__, reverse=True):
+            if total > COMPARISONS_MAX:
+                total -= costs[topics]
+                dropped.add(topics)
+        if name in self.targets.runtimes:
+            self.targets.request(name)
+        group = self.state.groups.get(name)
+        for member in [] if group is None else list(group.members.values()):
+            if group is not None and tuple(member.value.subscribed_topics) in dropped:
+                self._expel(self.targets.session(group, member), "its patterns fit too many topics", run_time)
+
     def _check_memory(self, growth: int) -> None:
         if growth > 0 and self.state.size + growth > SHARD_BYTES_MAX:
             raise Overloaded(
@@ -269,6 +296,7 @@ class GroupCoordinator:
         self.result.write_member(group, former.id, None)
         self.result.write_member(group, request.member_id, value)
         session = self.sessions.add(group.name, request.member_id, value.session_timeout)
+        session.kafka_member = request.kafka_member
         before = former.value
         if (value.subscribed_topics, value.assignor, value.rack) != (
             before.subscribed_topics, before.assignor, before.rack,
@@ -406,6 +434,8 @@ class GroupCoordinator:
             self._expel(session, "silent", run_time)
         for session in self.sessions.overdue_releases():
             self._expel(session, "did not release", run_time)
+        if self.targets.too_costly:
+            self._expel_costly(self.targets.too_costly.popitem()[0], run_time)
         self.targets.make_due()
 
     def _expel(self, session: MemberSession, reason: str, run_time: int) -> None:

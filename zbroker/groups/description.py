@@ -70,6 +70,7 @@ def _member(
         state=_member_state(member, target_partitions.keys(), session), subscribed_topics=value.subscribed_topics,
         assignment=group_by_topic(member.assigned, catalog), target=group_by_topic(target_partitions, catalog),
         since_heartbeat=0 if session is None else clock - session.heard_at,
+        rack=value.rack, kafka_member=None if session is None else session.kafka_member,
     )  # fmt: skip
 
 

@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 from zbroker.groups.state import TopicIdPartition
-from zbroker.protocol.messages import GroupMember
+from zbroker.protocol.messages import GroupMember, KafkaMember
 
 CLOCK_STEP_MAX_MS = 1000
 """Ms by which the clock advances at most from one reading to the next."""
@@ -45,6 +45,7 @@ class MemberSession(msgspec.Struct):
         is_restarting: it left for a restart that keeps its place.
         is_removed: the member is removed; entries in queues that point here are stale.
         classic_members: for a Kafka gateway, the members that it stands for; None until it has named them.
+        kafka_member: as in its last heartbeat.
     """
 
     group: str
@@ -59,6 +60,7 @@ class MemberSession(msgspec.Struct):
     is_restarting: bool = False
     is_removed: bool = False
     classic_members: list[GroupMember] | None = None
+    kafka_member: KafkaMember | None = None
 
 
 class Sessions:

@@ -17,7 +17,7 @@ a member releases partitions  the members that are to have them take their next 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 
 import msgspec
 
@@ -69,10 +69,15 @@ class TargetAssignments:
         catalog: the topics.
         runtimes: by group.
         rebalances: targets made, of all groups.
+        too_costly: groups whose patterns are not matched until the coordinator has removed members.
     """
 
-    def __init__(self, result: CoordinatorResult, sessions: Sessions, catalog: TopicCatalog) -> None:
+    def __init__(
+        self, result: CoordinatorResult, sessions: Sessions, catalog: TopicCatalog, is_too_costly: Callable[[str], bool]
+    ) -> None:
         self.catalog = catalog
+        self.too_costly: dict[str, None] = {}
+        self._is_too_costly = is_too_costly
         self.runtimes: dict[str, GroupRuntime] = {}
         self.rebalances = 0
         self._result = result
@@ -97,7 +102,7 @@ class TargetAssignments:
     @property
     def is_idle(self) -> bool:
         """Whether no target is due, and so no member waits to join."""
-        return not (self._due or self._unchecked)
+        return not (self._due or self._unchecked or self.too_costly)
 
     def target(self, group: str) -> TargetAssignment | None:
         """A group's target."""
@@ -126,7 +131,7 @@ class TargetAssignments:
         members, most = 0, self.catalog.comparisons + COMPARISONS_PER_TICK
         for name in list(self._due):
             runtime = self.runtimes[name]
-            if runtime.due_at is not None and runtime.due_at <= self._sessions.clock:
+            if runtime.due_at is not None and runtime.due_at <= self._sessions.clock and self._is_affordable(name):
                 del self._due[name]
                 runtime.due_at = None
                 members += self._make(name, runtime)
@@ -147,9 +152,16 @@ class TargetAssignments:
             group, runtime = self._result.state.groups.get(name), self.runtimes.get(name)
             if group is None or runtime is None or runtime.target is None or runtime.due_at is not None:
                 continue
+            if not self._is_affordable(name):
+                continue
             values = {each: member.value for each, member in group.members.items()}
             if rebalance.subscribed_topics(values, catalog) != runtime.target.partition_counts:
                 self.request(name)
+
+    def _is_affordable(self, name: str) -> bool:
+        if name not in self.too_costly and self._is_too_costly(name):
+            self.too_costly[name] = None
+        return name not in self.too_costly
 
     # How ---
 
@@ -180,8 +192,9 @@ class TargetAssignments:
             )  # fmt: skip
         for member in list(group.members.values()):
             self._reconcile(group, target, member)
-        for each, (requester, _) in joining.items():
+        for each, (requester, request) in joining.items():
             self._add_member(group, target, each, joined[each], requester)
+            self.session(group, group.members[each]).kafka_member = request.kafka_member
         return len(values)
 
     def _add_member(
@@ -264,7 +277,12 @@ class TargetAssignments:
     def _is_spare(self, group: Group, member: Member) -> bool:
         """Whether others are to have all that the member has subscribed to, and all of that is there."""
         target, topics = self.target(group.name), member.value.subscribed_topics
-        if target is None or self.is_due(group.name) or target.by_member.get(member.id):
+        if (
+            target is None
+            or self.is_due(group.name)
+            or group.name in self.too_costly
+            or target.by_member.get(member.id)
+        ):
             return False
         known = {self.catalog.by_id[each].name for each in self.catalog.matching(topics)}
         there = bool(known) and all("*" in topic or topic in known for topic in topics)

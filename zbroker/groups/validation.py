@@ -13,6 +13,10 @@ TOPICS_MAX = 1_000
 """Names and patterns that one member may subscribe to."""
 SUBSCRIPTION_MAX = 64 << 10
 """Characters that they may have together."""
+KAFKA_TOPICS_MAX, KAFKA_SUBSCRIPTION_MAX = 5_000, 256 << 10
+"""The same for a client of Kafka, whose gateway names every topic of its regular expression."""
+OWNED_MAX = 1 << 16
+"""Partitions that a member may report."""
 SESSION_MIN, SESSION_MAX = 500, 3_600_000
 RELEASE_MIN, RELEASE_MAX = 500, 86_400_000
 
@@ -40,12 +44,15 @@ def check_heartbeat(request: GroupHeartbeat) -> None:
         raise InvalidRequest("member_id: found nothing, expected 1 to 64 characters chosen at random")
     if request.instance_id == "":
         raise InvalidRequest("instance_id: found nothing, expected nil or 1 to 255 characters")
+    if (owned := sum(len(topic.partitions) for topic in request.owned or ())) > OWNED_MAX:
+        raise InvalidRequest(f"owned: found {owned} partitions, expected at most {OWNED_MAX}")
     if not request.subscribed_topics:
         return
-    if len(request.subscribed_topics) > TOPICS_MAX or sum(map(len, request.subscribed_topics)) > SUBSCRIPTION_MAX:
+    count, size = (KAFKA_TOPICS_MAX, KAFKA_SUBSCRIPTION_MAX) if request.kafka_member else (TOPICS_MAX, SUBSCRIPTION_MAX)
+    if len(request.subscribed_topics) > count or sum(map(len, request.subscribed_topics)) > size:
         raise InvalidRequest(
             f"subscribed_topics: found {len(request.subscribed_topics)} names and patterns, expected at most "
-            f"{TOPICS_MAX}, of {SUBSCRIPTION_MAX} characters together"
+            f"{count}, of {size} characters together"
         )
     if not all(request.subscribed_topics):
         raise InvalidRequest("subscribed_topics: found an empty name, expected names and patterns")

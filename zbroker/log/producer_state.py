@@ -87,11 +87,12 @@ class ProducerStates:
     def __len__(self) -> int:
         return len(self._producers)
 
-    def check(self, header: BatchHeader) -> DuplicateBatch | None:
+    def check(self, header: BatchHeader, any_sequence: bool = False) -> DuplicateBatch | None:
         """Checks a batch before it is appended. Returns None for a new batch.
 
         Raises:
-            UnknownProducer: the producer is not known, and the batch does not begin at sequence 0.
+            UnknownProducer: the producer is not known, and the batch does not begin at sequence 0, which
+                `any_sequence` allows.
             OutOfOrderSequence: the batch does not continue the producer's sequence, and is no remembered duplicate.
             ProducerFenced: the producer has written with a newer epoch.
         """
@@ -99,7 +100,8 @@ class ProducerStates:
             return None
         entries = self._producers.get(header.producer_id)
         if entries is None or self.last_run_time - entries[-1].run_time > self.expiry:
-            self._check_unknown(header)
+            if not any_sequence:
+                self._check_unknown(header)
             return None
         last = entries[-1]
         sequence, epoch = header.base_sequence, header.producer_epoch

@@ -99,6 +99,13 @@ class TopicAltered(msgspec.Struct, tag_field="kind", tag="topic_altered", frozen
     pending_min_insync: int = 0
 
 
+class KafkaConfigsChanged(msgspec.Struct, tag_field="kind", tag="kafka_configs_changed", frozen=True):
+    """All that a topic keeps of what Kafka's clients have set; see `zbroker.kafka_configs`."""
+
+    topic_id: str
+    configs: dict[str, str]
+
+
 class TopicDeleted(msgspec.Struct, tag_field="kind", tag="topic_deleted", frozen=True):
     """A topic was deleted. Nodes delete a topic's files only after this record."""
 
@@ -266,6 +273,7 @@ MetadataRecord = (
     | DiskTokenRenewed
     | TopicCreated
     | TopicAltered
+    | KafkaConfigsChanged
     | TopicDeleted
     | LeaderChanged
     | IsrChanged

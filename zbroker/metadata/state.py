@@ -24,6 +24,7 @@ from zbroker.metadata.records import (
     FeatureLevelRaised,
     IsrChanged,
     IsrConfirmed,
+    KafkaConfigsChanged,
     LeaderChanged,
     LogEndReported,
     MetadataRecord,
@@ -125,6 +126,7 @@ class TopicState(msgspec.Struct):
     restored_from: str = ""
     restoring: bool = False
     pending_min_insync: int = 0
+    kafka_configs: dict[str, str] = {}
 
 
 class ClusterState:
@@ -219,6 +221,9 @@ class ClusterState:
                 self._topic_created(record)
             case TopicAltered():
                 self._topic_altered(record)
+            case KafkaConfigsChanged():
+                self.topics[record.topic_id].kafka_configs = record.configs
+                self.changed_partitions.add(record.topic_id)
             case TopicDeleted():
                 self._topic_deleted(record)
             case LeaderChanged():

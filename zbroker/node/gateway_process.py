@@ -1,8 +1,8 @@
 """Runs a node's Kafka gateway as a child process, and starts it again when it ends or hangs.
 
 The node binds the port and passes the socket on. So a port that is taken stops the node's start, and clients that come
-during a restart of the gateway wait instead of being refused. The gateway regularly writes a byte to its standard
-output, and ends when its standard input closes, so it never outlives the node.
+during a restart of the gateway wait instead of being refused. The gateway regularly writes a byte or its metrics to
+its standard output, and ends when its standard input closes, so it never outlives the node.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import msgspec
 
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.errors import AddressInUse
+from zbroker.kafka_metrics import DOWN, Counts, decode_line, exposition
 from zbroker.kafka_settings import GatewaySettings, check_installed, open_listener, tls_context
 
 SILENCE_MAX_S = 10
@@ -41,11 +42,16 @@ class GatewayProcess:
             sys.executable, "-P", "-m", "zbroker", "kafka", "--log-format", log_format, "--log-level", log_level,
             "--for-node", str(self._listener.fileno()), msgspec.json.encode(settings).decode(),
         ]  # fmt: skip
+        self._counts: Counts = DOWN
         self._report = report
         self._stopping = threading.Event()
         self._process: subprocess.Popen[bytes] | None = None
         self._thread = threading.Thread(target=self._keep_running, name="kafka gateway", daemon=True)
         self._thread.start()
+
+    def metrics(self) -> bytes:
+        """Its latest metrics in Prometheus's format."""
+        return exposition(self._counts)
 
     def close(self) -> None:
         """Stops the gateway and waits for that."""
@@ -64,6 +70,7 @@ class GatewayProcess:
                 reason = self._run_once()
             except OSError as error:
                 reason = f"could not be started ({error.strerror})"
+            self._counts = DOWN
             if reason and not self._stopping.is_set():
                 self._report("gateway_failed", reason=reason)
             pause = (
@@ -81,11 +88,14 @@ class GatewayProcess:
             assert process.stdout is not None
             selector.register(process.stdout, selectors.EVENT_READ)
             patience = START_MAX_S  # counts waits, so that a pause of the whole machine is one second at most
+            unread = b""
             while patience:
                 if not selector.select(1.0):
                     patience -= 1
-                elif os.read(process.stdout.fileno(), 1024):
+                elif data := os.read(process.stdout.fileno(), 1 << 16):
                     patience = SILENCE_MAX_S
+                    *lines, unread = (unread + data).split(b"\n")
+                    self._counts = (lines and decode_line(lines[-1])) or self._counts
                 else:
                     return f"ended with status {process.returncode}" if process.wait() else ""
             process.kill()

@@ -118,6 +118,9 @@ def run_node(config: Config, *, log_format: event_log.LogFormat = "human", log_l
         disk_monitor = DiskMonitor(folder)
         stack.callback(disk_monitor.close)
         metrics_cache = _MetricsCache(broker, listener, peer_transport, disk_monitor)
+        gateway = None if config.kafka is None else GatewayProcess(config.kafka, log_format, log_level, report)
+        if gateway is not None:
+            stack.callback(gateway.close)
         if config.http is not None:
             from zbroker.node.monitoring.http import HttpServer  # it brings ssl and email, which are slow to load
 
@@ -127,11 +130,10 @@ def run_node(config: Config, *, log_format: event_log.LogFormat = "human", log_l
                 metrics_cache.get,
                 names=_http_names(config),
                 report=report,
+                more_metrics=bytes if gateway is None else gateway.metrics,
             )
             stack.callback(server.close)
             report("http", address=str(config.http))
-        if config.kafka is not None:
-            stack.callback(GatewayProcess(config.kafka, log_format, log_level, report).close)
         signals = stack.enter_context(Signals(report))
         listener.push_meter.throttle = broker.authorizer.throttle
         reactor = Reactor(

@@ -23,6 +23,10 @@ BASE_LEVEL = 2
 ADDED: dict[str, int] = {
     "User.rate": 3,
     "AlterUsers.with_rates": 3,
+    "AlterTopic.kafka_configs": 3,
+    "CreateTopic.kafka_configs": 3,
+    "KafkaConfigsChanged": 3,
+    "TopicState.kafka_configs": 3,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 

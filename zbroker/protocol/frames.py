@@ -12,10 +12,12 @@ import msgspec
 
 from zbroker.errors import MalformedMessage, MessageTooLarge, UnknownOperation, ZBrokerError, error_from_code
 from zbroker.protocol.batch import DECODE_ERRORS, STAMP_AT, Buffer, crc32c
-from zbroker.protocol.messages import PROTOCOL_VERSION, ClusterChange, ErrorReply, Push, Reply, Request
+from zbroker.protocol.messages import PROTOCOL_VERSION, ClusterChange, ErrorReply, GroupHeartbeat, Push, Reply, Request
 
 HEAD_MAX = 64 * 1024
 """Largest request head, bytes."""
+HEARTBEAT_MAX = 512 * 1024
+"""The same for a member's heartbeat, which cannot be divided, and names all its topics."""
 FRAMES_MAX = 4
 """Most frames in a request, with delimiter, head and bodies."""
 ROUTING_FRAMES_MAX, ROUTING_FRAME_MAX = 4, 255
@@ -90,7 +92,7 @@ def decode_request(head: Frame) -> Request:
     Raises:
         MalformedMessage, UnknownOperation, MessageTooLarge: the sentence names the field.
     """
-    if len(head) > HEAD_MAX:
+    if len(head) > HEAD_MAX and not is_long_heartbeat(head):
         raise MessageTooLarge(f"a head has at most {HEAD_MAX} bytes, and this one has {len(head)}")
     try:
         return _decode_request(head)
@@ -101,6 +103,15 @@ def decode_request(head: Frame) -> Request:
         raise MalformedMessage(f"the head does not fit its operation: {_shorten(error)}") from None
     except DECODE_ERRORS as error:
         raise MalformedMessage(f"the head is not one MessagePack map: {_shorten(error)}") from None
+
+
+def is_long_heartbeat(head: Frame) -> bool:
+    """Whether a head may exceed `HEAD_MAX`."""
+    try:
+        request = _decode_request(head) if len(head) <= HEARTBEAT_MAX else None
+    except DECODE_ERRORS:
+        return False
+    return isinstance(request, GroupHeartbeat) and not request.classic_members
 
 
 def _operation_error(op: str | None) -> ZBrokerError:

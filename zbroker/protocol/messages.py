@@ -38,6 +38,9 @@ TopicId = Annotated[str, Meta(description="the topic's id", max_length=64)]
 RequestId = Annotated[str, Meta(description="chosen by the client, the same in each retry", max_length=255)]
 ExpectedTopicId = Annotated[Id | None, Meta(description="refused when the topic has another id by now")]
 Settings = Annotated[dict[str, SettingText], Meta(description="settings by name, as people write them")]
+KafkaConfigs = Annotated[
+    dict[str, str], Meta(description="configs as Kafka's clients have set them, where the settings do not tell")
+]
 GroupName = Annotated[str, Meta(description="the group's name", max_length=255)]
 RestoredFrom = Annotated[
     str, Meta(description="the id that the topic had when the backup was made from which it is restored", max_length=64)
@@ -146,6 +149,7 @@ class Partition(msgspec.Struct, omit_defaults=True, kw_only=True):
     lost_from: Annotated[
         int, Meta(description="committed records from this offset on may be missing; -1 where none are")
     ] = -1
+    target: Annotated[list[str], Meta(description="while it moves: the nodes that have a replica afterwards")] = []
 
 
 class Topic(msgspec.Struct, omit_defaults=True, kw_only=True):
@@ -164,6 +168,7 @@ class Topic(msgspec.Struct, omit_defaults=True, kw_only=True):
         Meta(description="the `min_insync` that holds once every partition has so many replicas in sync; 0: as it is"),
     ] = 0
     error: Annotated[str | None, Meta(description="error code, when the topic could not be described")] = None
+    kafka_configs: KafkaConfigs = {}
 
 
 class Metadata(Message, tag_field="op", tag="metadata"):
@@ -228,6 +233,12 @@ class Produce(Message, tag_field="op", tag="produce"):
     acks: Annotated[Acks, Meta(description="all: committed; leader: in the leader's log; none: no reply")] = "all"
     timeout: Annotated[Uint, Meta(description="ms that the node may take to answer")] = 30_000
     body_crc: BodyCrc = -1
+    any_sequence: Annotated[
+        bool, Meta(description="a producer that the partition does not know may begin at any sequence, as in Kafka")
+    ] = False
+    kafka_size: Annotated[
+        Uint, Meta(description="of a Kafka gateway: bytes as its client sent them, which count for `max_batch` instead")
+    ] = 0
 
 
 class ProduceReply(Message, tag_field="op", tag="produce"):
@@ -370,6 +381,13 @@ class FindCoordinatorReply(Message, tag_field="op", tag="find_coordinator"):
     leader_epoch: LeaderEpoch = -1
 
 
+class KafkaMember(msgspec.Struct, omit_defaults=True, kw_only=True):
+    """What a gateway knows of a member that is a client of Kafka."""
+
+    host: Annotated[str, Meta(description="the IP address that it connects from", max_length=255)] = ""
+    regex: Annotated[str, Meta(description="the regular expression that it has subscribed to", max_length=1000)] = ""
+
+
 class GroupHeartbeat(Message, tag_field="op", tag="group_heartbeat"):
     """Joins a group, stays in it, reports the member's partitions, or leaves; only the coordinator takes it.
 
@@ -421,6 +439,9 @@ class GroupHeartbeat(Message, tag_field="op", tag="group_heartbeat"):
     classic_members: Annotated[
         list[GroupMember] | None,
         Meta(description="of a Kafka gateway: the members that it stands for, to be shown; nil: as said before"),
+    ] = None
+    kafka_member: Annotated[
+        KafkaMember | None, Meta(description="of a Kafka gateway, which names all topics of a regular expression")
     ] = None
 
 
@@ -520,6 +541,8 @@ class GroupMember(msgspec.Struct, omit_defaults=True, kw_only=True):
     assignment: Annotated[list[TopicPartitions], Meta(description="what it may read now")] = []
     target: Annotated[list[TopicPartitions], Meta(description="what it is to have in the end")] = []
     since_heartbeat: Annotated[int, Meta(description="ms since its last heartbeat")] = 0
+    rack: Annotated[str | None, Meta(description="node or rack that it is near")] = None
+    kafka_member: Annotated[KafkaMember | None, Meta(description="as in its last heartbeat")] = None
 
 
 class DescribeGroup(Message, tag_field="op", tag="describe_group"):
@@ -595,6 +618,7 @@ class CreateTopic(Message, tag_field="op", tag="create_topic"):
             max_length=64,
         ),
     ] = ""
+    kafka_configs: KafkaConfigs = {}
 
 
 class CreateTopicReply(Message, tag_field="op", tag="create_topic"):
@@ -613,12 +637,25 @@ class AlterTopic(Message, tag_field="op", tag="alter_topic"):
     restored: Annotated[
         bool, Meta(description="all records of a backup are restored: the topic is open to everybody")
     ] = False
+    kafka_configs: Annotated[dict[str, str | None], Meta(description="those that change; nil removes one")] = {}
 
 
 class AlterTopicReply(Message, tag_field="op", tag="alter_topic"):
     """The topic after the change."""
 
     topic: Annotated[Topic, Meta(description="the topic, every setting resolved")]
+
+
+class ValidateTopic(Message, tag_field="op", tag="validate_topic"):
+    """Changes nothing, and is refused as `create_topic` or `alter_topic` would be now; any node answers."""
+
+    name: Annotated[TopicName, Meta(description="the topic's name")] = ""
+    settings: Settings = {}
+    alter: Annotated[bool, Meta(description="it stands for `alter_topic`")] = False
+
+
+class ValidateTopicReply(Message, tag_field="op", tag="validate_topic"):
+    """Nothing speaks against the change."""
 
 
 class DeleteTopic(Message, tag_field="op", tag="delete_topic"):
@@ -911,7 +948,7 @@ Request = (
     Hello | Metadata | InitProducerId | Produce | RestoreRecords | Fetch | ListOffsets
     | CreateTopic | AlterTopic | DeleteTopic | ReassignPartitions | DrainNode | ForgetNode | ChangeVoters
     | RecoverQuorum
-    | AcceptLoss | DeleteRecords | Stats | Status
+    | AcceptLoss | ValidateTopic | DeleteRecords | Stats | Status
     | FindCoordinator | GroupHeartbeat | CommitOffsets | FetchOffsets
     | DescribeGroup | ListGroups | DeleteGroup | DescribeUsers | AlterUsers
 )  # fmt: skip
@@ -919,8 +956,8 @@ Reply = (
     HelloReply | MetadataReply | InitProducerIdReply | ProduceReply | RestoreRecordsReply
     | FetchReply | ListOffsetsReply
     | CreateTopicReply | AlterTopicReply | DeleteTopicReply | ReassignPartitionsReply
-    | DrainNodeReply | ForgetNodeReply | ChangeVotersReply | RecoverQuorumReply | AcceptLossReply | DeleteRecordsReply
-    | StatsReply | StatusReply
+    | DrainNodeReply | ForgetNodeReply | ChangeVotersReply | RecoverQuorumReply | AcceptLossReply
+    | ValidateTopicReply | DeleteRecordsReply | StatsReply | StatusReply
     | FindCoordinatorReply | GroupHeartbeatReply | CommitOffsetsReply | FetchOffsetsReply
     | DescribeGroupReply | ListGroupsReply | DeleteGroupReply | DescribeUsersReply | AlterUsersReply | ErrorReply
 )  # fmt: skip

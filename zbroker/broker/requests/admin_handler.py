@@ -394,7 +394,7 @@ def _describe_topic(state: ClusterState, topic: TopicState) -> messages.Topic:
     partitions = [
         messages.Partition(
             partition=number, leader=partition.leader, leader_epoch=partition.epoch, replicas=partition.replicas,
-            isr=partition.isr, unclean=partition.unclean, lost_from=partition.lost_from,
+            isr=partition.isr, unclean=partition.unclean, lost_from=partition.lost_from, target=partition.target or [],
             waiting_for=unclean_recovery.waiting_for(state, partition),
             lost_disks=unclean_recovery.lost_disks(state, partition),
         )
@@ -403,4 +403,5 @@ def _describe_topic(state: ClusterState, topic: TopicState) -> messages.Topic:
     return messages.Topic(
         name=topic.name, topic_id=topic.topic_id, partitions=partitions, settings=topic.settings.to_strings(),
         restored_from=topic.restored_from, restoring=topic.restoring, insync_later=topic.pending_min_insync,
+        kafka_configs=topic.kafka_configs,
     )  # fmt: skip

@@ -253,5 +253,5 @@ def _is_management(request: Any, need: Need) -> bool:
         return isinstance(request, messages.DeleteGroup) or (
             isinstance(request, messages.CommitOffsets) and not request.member_id
         )
-    changes = need in ("manage", "admin") and not isinstance(request, messages.DescribeUsers)
+    changes = need in ("manage", "admin") and not isinstance(request, messages.DescribeUsers | messages.ValidateTopic)
     return changes and getattr(request, "accept", True)

@@ -31,12 +31,23 @@ from zbroker.protocol.timestamps import check_timestamp_max
 from zbroker.replication.leader import Leader
 
 
-def produce(intake: Intake, batch: Frame, acks: Acks, deadline: int, respond: Respond, has_keys: bool = False) -> None:
+def produce(
+    intake: Intake,
+    batch: Frame,
+    acks: Acks,
+    deadline: int,
+    respond: Respond,
+    has_keys: bool = False,
+    max_length: int = 0,
+    any_sequence: bool = False,
+) -> None:
     """Checks one batch, and adds it to an intake; answers when it is as safe as asked, and never for `acks` none.
 
     Args:
         deadline: ms, monotonic, by which it is answered in any case.
         has_keys: `check_keys` has passed the batch.
+        max_length: most bytes of the batch; 0: the topic's `max_batch`.
+        any_sequence: as in `Produce`.
     """
     partition = intake.partition
     settings = partition.settings
@@ -44,7 +55,7 @@ def produce(intake: Intake, batch: Frame, acks: Acks, deadline: int, respond: Re
     if acks == "all" and len(intake.leader.isr) < settings.min_insync:
         raise partition.not_enough_replicas_error()
     try:
-        header = validate_batch(batch, max_length=settings.max_batch)
+        header = validate_batch(batch, max_length=max_length or settings.max_batch)
         if intake.needs_keys and not has_keys:
             require_keys(batch, header)
     except (MessageTooLarge, InvalidRecord):
@@ -54,11 +65,13 @@ def produce(intake: Intake, batch: Frame, acks: Acks, deadline: int, respond: Re
             raise
         header = read_header(batch)
     check_timestamp_max(header.max_timestamp)
-    if header.producer_id < 0 or _is_next_in_sequence(intake, header, acks, deadline, respond):
+    if header.producer_id < 0 or _is_next_in_sequence(intake, header, acks, deadline, respond, any_sequence):
         intake.add(batch, acks, deadline, respond)
 
 
-def _is_next_in_sequence(intake: Intake, header: BatchHeader, acks: Acks, deadline: int, respond: Respond) -> bool:
+def _is_next_in_sequence(
+    intake: Intake, header: BatchHeader, acks: Acks, deadline: int, respond: Respond, any_sequence: bool
+) -> bool:
     """Whether an idempotent batch is to be appended. If not, its answer is seen to."""
     if acks != "all":
         raise InvalidRequest(f"an idempotent batch (producer_id {header.producer_id}) needs acks all, not {acks}")
@@ -66,7 +79,7 @@ def _is_next_in_sequence(intake: Intake, header: BatchHeader, acks: Acks, deadli
     if header.producer_id in intake.producers:
         intake.append()  # only the log tells duplicates and gaps
     try:
-        duplicate = partition.log.producers.check(header)
+        duplicate = partition.log.producers.check(header, any_sequence)
     except ZBrokerError as error:
         # To a producer it means that an earlier batch is not there, and it may send that once more.
         partition.refuse_as_leader(respond, error)
@@ -111,10 +124,10 @@ def unpacking_cost(batch: Frame) -> int:
     return BATCH_US + read_header(batch).uncompressed_size // BYTES_A_US
 
 
-def check_keys(partition: Partition, batch: Frame) -> Job:
+def check_keys(partition: Partition, batch: Frame, max_length: int) -> Job:
     """Checks in steps what `produce` would of a batch for a compacted topic."""
     try:
-        header = validate_batch(batch, max_length=partition.settings.max_batch)
+        header = validate_batch(batch, max_length=max_length)
         yield unpacking_cost(batch)
         for size in iter_key_checks(batch, header):
             yield min(header.span, CHUNK_RECORDS) * ITEM_US + size * ITEM_US // 100

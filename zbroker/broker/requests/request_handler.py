@@ -54,6 +54,7 @@ from zbroker.errors import (
     UnknownTopic,
     ZBrokerError,
 )
+from zbroker.kafka_configs import unpacked_limit
 from zbroker.metadata.controller import partition_leaders, unclean_recovery
 from zbroker.metadata.controller.node_removal import forget_node
 from zbroker.metadata.controller.reassignment import drain_node, reassign_partitions
@@ -68,6 +69,8 @@ from zbroker.protocol.messages import DeleteRecords, Fetch, ListOffsets, Produce
 from zbroker.topics import check_not_internal
 
 RAISE_LEVEL_MS = 1000
+VALIDATION_US = 5000
+"""About what it costs to place the partitions of a large topic."""
 METADATA_ERRORS = (UnknownTopic, UnknownPartition, TopicChanged, MessageTooLarge, InvalidRecord)
 """Errors that metadata may be the reason of: what topics there are, and how they are set."""
 
@@ -157,6 +160,7 @@ class RequestHandler:
             # Changes of the cluster, which the controller decides ---
             messages.CreateTopic: Api("manage", admin.change_topic, controller.create_topic),
             messages.AlterTopic: Api("manage", admin.change_topic, controller.alter_topic),
+            messages.ValidateTopic: Api("manage", self._validate_topic),
             messages.DeleteTopic: Api(
                 "manage", admin.change_cluster, lambda state, _, request: delete_topic(state, request)
             ),
@@ -355,6 +359,25 @@ class RequestHandler:
 
         self._controller_channel.when_caught_up(caught_up, now)
 
+    def _validate_topic(self, to: RequestContext, request: messages.ValidateTopic, now: int, _wall: int) -> None:
+        """Makes the controller's decision on this node's metadata, once they are as new as the request."""
+        change = (messages.AlterTopic if request.alter else messages.CreateTopic)(
+            name=request.name, settings=request.settings
+        )
+        decide = self.apis[type(change)].decide
+
+        def answer(error: ZBrokerError | None) -> None:
+            assert decide is not None
+            try:
+                decide(self._quorum.cluster_state, self._settings.node, change)
+            except ZBrokerError as refusal:
+                error = error or refusal
+            self._request_channel.reply(to, error or messages.ValidateTopicReply())
+
+        self._controller_channel.when_caught_up(
+            lambda error: self._backlog.call(to.client, partial(answer, error), VALIDATION_US), now
+        )
+
     # Records ---
 
     def _produce(self, to: RequestContext, request: Produce, batch: Frame, now: int, wall: int) -> None:
@@ -369,7 +392,8 @@ class RequestHandler:
             self._add_job(to, partition, len(batch), steps, now, wall, wants_reply=request.acks != "none")
             return
         try:
-            produce(intake, batch, request.acks, now + request.timeout, partial(self._reply, to))
+            respond, limit = partial(self._reply, to), request.kafka_size and self._batch_limit(request, partition)
+            produce(intake, batch, request.acks, now + request.timeout, respond, False, limit, request.any_sequence)
         finally:
             if not self._is_in_turn:  # it has waited for its user's rate
                 self._end_intakes()
@@ -396,13 +420,27 @@ class RequestHandler:
     ) -> Job:
         compacts = partition.settings.compacts
         if compacts:
-            yield from check_keys(partition, batch)
+            yield from check_keys(partition, batch, self._batch_limit(request, partition))
         respond, wall = partial(self._request_channel.reply, to), self._backlog.wall
         yield unpacking_cost(batch)
         intake = Intake(partition, wall)
-        produce(intake, batch, request.acks, deadline, respond, has_keys=compacts)
+        produce(
+            intake,
+            batch,
+            request.acks,
+            deadline,
+            respond,
+            compacts,
+            self._batch_limit(request, partition),
+            request.any_sequence,
+        )
         intake.append()
         self._clients.on_write(to.client, partition.topic, self._backlog.now)
+
+    def _batch_limit(self, request: Produce, partition: Partition) -> int:
+        """A batch that Kafka's client has kept within `max_batch` may be larger here, as far as a frame takes it."""
+        limit = partition.settings.max_batch
+        return unpacked_limit(limit, self._settings.batch_max) if 0 < request.kafka_size <= limit else limit
 
     def _add_job(
         self, to: RequestContext, partition: Partition, size: int, steps: Job, now: int, wall: int, *, wants_reply: bool

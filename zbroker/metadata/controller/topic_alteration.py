@@ -11,11 +11,12 @@ import msgspec
 
 from zbroker import topics
 from zbroker.errors import InvalidSetting
+from zbroker.kafka_configs import altered_configs
 from zbroker.metadata.controller.placement import place_replicas
 from zbroker.metadata.controller.placement_candidates import first_leaders, placement_candidates
 from zbroker.metadata.controller.reassignment import start_reassignment
 from zbroker.metadata.controller.topic_lifecycle import find_topic
-from zbroker.metadata.records import MetadataRecord, TopicAltered
+from zbroker.metadata.records import KafkaConfigsChanged, MetadataRecord, TopicAltered
 from zbroker.metadata.state import ClusterState, PartitionState, TopicState
 from zbroker.protocol.messages import AlterTopic
 from zbroker.topics import TopicSettings
@@ -30,7 +31,7 @@ def alter_topic(state: ClusterState, request: AlterTopic) -> list[MetadataRecord
     """
     topics.check_not_internal(request.name)
     topic = find_topic(state, request.name, request.topic_id)
-    if not request.settings and not request.restored:
+    if not (request.settings or request.restored or request.kafka_configs):
         raise InvalidSetting(f"no setting of topic {request.name!r} was named to change")
     defaults = topics.parse_settings(state.topic_defaults or {})
     # The settings once all replicas are in place.
@@ -38,9 +39,13 @@ def alter_topic(state: ClusterState, request: AlterTopic) -> list[MetadataRecord
     settings = topics.altered_settings(
         intended, topics.parse_settings(request.settings), defaults, nodes=len(state.nodes)
     )
-    if settings == intended and not (request.restored and topic.restoring):
-        return []
-    return change_topic(state, topic, settings, restored=request.restored)
+    configs = altered_configs(topic.kafka_configs, request.kafka_configs, intended, settings)
+    records: list[MetadataRecord] = []
+    if settings != intended or (request.restored and topic.restoring):
+        records += change_topic(state, topic, settings, restored=request.restored)
+    if configs != topic.kafka_configs:
+        records.append(KafkaConfigsChanged(topic.topic_id, configs))
+    return records
 
 
 def change_topic(

@@ -11,10 +11,12 @@ from collections.abc import Iterator, Mapping
 
 from zbroker import topics
 from zbroker.errors import InvalidRequest, TopicChanged, TopicExists, UnknownTopic
+from zbroker.kafka_configs import parse_config
 from zbroker.metadata.controller.placement import place_replicas
 from zbroker.metadata.controller.placement_candidates import first_leaders, placement_candidates
 from zbroker.metadata.records import (
     ClusterCreated,
+    KafkaConfigsChanged,
     MetadataRecord,
     ProducerIdsAllocated,
     RunTimeAdvanced,
@@ -77,6 +79,7 @@ def create_topic(state: ClusterState, request: CreateTopic, topic_id: str) -> li
     settings = topics.new_settings(topics.parse_settings(request.settings), defaults, nodes=len(state.nodes))
     candidates = placement_candidates(state, settings.replicas, settings.min_insync)
     replicas = place_replicas(candidates, settings.partitions, settings.replicas)
+    configs = {name: parse_config(name, text) for name, text in request.kafka_configs.items()}
     return [
         TopicCreated(
             topic_id=topic_id,
@@ -87,6 +90,7 @@ def create_topic(state: ClusterState, request: CreateTopic, topic_id: str) -> li
             restored_from=request.restored_from,
         ),
         *first_leaders(state, topic_id, 0, replicas),
+        *([KafkaConfigsChanged(topic_id, configs)] if configs else []),
     ]
 
 

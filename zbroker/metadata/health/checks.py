@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from zbroker.metadata.health.cluster_checks import (
     ClusterFacts,
     files_differ,
+    kafka_configs_differ,
     no_controller,
     nodes_down,
     not_in_sync,
@@ -72,6 +73,9 @@ CLUSTER_CHECKS = (
     Check("not_in_sync", True, "a node copies what it missed", not_in_sync),
     Check("one_copy", False, "topics with one replica, on several nodes", topics_with_one_copy),
     Check("files_differ", False, "the nodes' files differ in what is the cluster's", files_differ),
+    Check(
+        "kafka_configs_differ", False, "a config of Kafka's clients does not hold as it was set", kafka_configs_differ
+    ),
 )
 
 

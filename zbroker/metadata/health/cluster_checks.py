@@ -6,7 +6,10 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from zbroker._util.text import command_line
+from zbroker.kafka_configs import differences
 from zbroker.metadata import cluster_settings
 from zbroker.metadata.controller.node_removal import topics_on
 from zbroker.metadata.controller.unclean_recovery import waiting_for
@@ -186,6 +189,24 @@ def topics_with_one_copy(facts: ClusterFacts) -> Iterator[Problem]:
         f"there is only one replica of {which}: if a disk fails, its records are lost",
         command_line("topic alter", *shown, replicas=min(3, len(state.nodes))),
     )
+
+
+def kafka_configs_differ(facts: ClusterFacts) -> Iterator[Problem]:
+    """Configs that Kafka's clients have set and read back, but that do not hold as in Kafka."""
+    names: dict[str, list[str]] = {}
+    for topic in facts.state.topics.values():
+        if topic.kafka_configs:
+            settings = replace(topic.settings, min_insync=topic.pending_min_insync or topic.settings.min_insync)
+            for difference in differences(topic.kafka_configs, settings):
+                names.setdefault(difference, []).append(topic.name)
+    found = [f"{difference} in {_some(sorted(topics))}" for difference, topics in sorted(names.items())]
+    if found:
+        yield Problem("", f"configs that Kafka's clients have set do not hold as in Kafka: {_some(found, '; ')}")
+
+
+def _some(texts: list[str], separator: str = ", ") -> str:
+    more = len(texts) - MAX_KEYS_SHOWN
+    return separator.join(texts[:MAX_KEYS_SHOWN]) + (f" and {more:,} more" if more > 0 else "")
 
 
 def _listed(names: Iterable[str]) -> str:

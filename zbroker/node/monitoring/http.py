@@ -38,8 +38,9 @@ class _Server(HttpPort):
         latest_metrics: Callable[[], NodeMetrics],
         names: Collection[str],
         report: ReportEvent,
+        more_metrics: Callable[[], bytes],
     ) -> None:
-        self.latest_metrics = latest_metrics
+        self.latest_metrics, self.more_metrics = latest_metrics, more_metrics
         self._names = frozenset(host_name(name) for name in names)
         self._report = report
         self._lock = threading.Lock()
@@ -84,7 +85,7 @@ class _Handler(Handler):
                 return
         path = self.path.partition("?")[0]
         if path == "/metrics":
-            self._respond(HTTPStatus.OK, CONTENT_TYPE, self.server.rendered_metrics())
+            self._respond(HTTPStatus.OK, CONTENT_TYPE, self.server.rendered_metrics() + self.server.more_metrics())
         elif path == "/health":
             snapshot = self.server.latest_metrics()
             # The status is about this node alone: one that serves is not to be restarted for what others lack.
@@ -134,17 +135,19 @@ class HttpServer:
         *,
         names: Collection[str],
         report: ReportEvent,
+        more_metrics: Callable[[], bytes] = bytes,
     ) -> None:
         """
         Args:
             names: host names that are answered to, beside `localhost`, the machine's own and IP addresses.
             report: is told of names that were refused, at most once a minute.
+            more_metrics: those of the Kafka gateway, in Prometheus's format.
 
         Raises:
             AddressInUse: the port is taken.
         """
         listener = bind_address.open_server_socket(host, port, BACKLOG, setting="http")
-        self._server = _Server(listener, latest_metrics, names, report)
+        self._server = _Server(listener, latest_metrics, names, report, more_metrics)
 
     def close(self) -> None:
         """Stops serving."""
