@@ -113,6 +113,25 @@ def values_in(partition: Any) -> list[bytes]:
     return [record.value for each in batches_in(partition.records) for record in each]
 
 
+def create(client: RawClient, name: str, configs: dict[str, object], partitions: int = 1) -> None:
+    listed = [{"name": config, "value": str(value)} for config, value in configs.items()]
+    wanted = {"name": name, "num_partitions": partitions, "replication_factor": 1, "configs": listed}
+    (found,) = client.ask("CreateTopics", topics=[wanted]).topics
+    assert found.error_code == 0, found.error_message
+
+
+def set_configs(client: RawClient, name: str, configs: dict[str, str | None], **fields: Any) -> int:
+    """None deletes a config. Returns the error code."""
+    listed = [{"name": each, "value": text, "config_operation": text is None} for each, text in configs.items()]
+    resource = {"resource_type": 2, "resource_name": name, "configs": listed}
+    return client.ask("IncrementalAlterConfigs", resources=[resource], **fields).responses[0].error_code
+
+
+def own_configs(client: RawClient, name: str) -> dict[str, str]:
+    (found,) = client.ask("DescribeConfigs", resources=[{"resource_type": 2, "resource_name": name}]).results
+    return {each.name: each.value for each in found.configs if each.config_source == 1}
+
+
 def frame(key: int, version: int, body: bytes, correlation_id: int = 0) -> bytes:
     return struct.pack(">ihhih4s", 14 + len(body), key, version, correlation_id, 4, b"test") + body
 

@@ -2,7 +2,9 @@
 
 import asyncio
 import random
+import socket
 import threading
+from collections import Counter
 from contextlib import closing
 from types import SimpleNamespace
 
@@ -154,3 +156,24 @@ def test_an_expression_has_a_limit_and_is_matched_once_with_each_topic(monkeypat
     assert tried == ["a1", "b1", "a2"]
     assert topics(["a2", "b1"], subscribed_topic_regex="b") == ["b1"]
     assert topics(["a2", "b1"], subscribed_topic_regex="", subscribed_topic_names=["c"]) == ["c"]
+
+
+def test_sockets_that_are_ready_at_once_are_served_over_many_turns():
+    async def turns_of_callbacks():
+        loop, turn, served = asyncio.get_running_loop(), 0, []
+
+        def on_end(ours):
+            served.append(turn)
+            loop.remove_reader(ours)
+            ours.close()
+
+        for ours, theirs in [socket.socketpair() for _ in range(MANY)]:
+            loop.add_reader(ours, on_end, ours)
+            theirs.close()
+        while len(served) < MANY:
+            turn += 1
+            await asyncio.sleep(0)
+        return served
+
+    with asyncio.Runner(loop_factory=pacing.new_event_loop) as runner:
+        assert max(Counter(runner.run(turns_of_callbacks())).values()) == pacing.EVENTS_MAX

@@ -8,9 +8,11 @@ import signal
 import socket
 import subprocess
 import sys
+import urllib.request
 
 import pytest
-from gateway.kafka_clients import WAIT, RawClient, batch, batches_in, gateway_pid
+from gateway.kafka_clients import WAIT, RawClient, batch, batches_in, create, gateway_pid
+from prometheus_client.parser import text_string_to_metric_families
 
 from zbroker import config, kafka_settings
 from zbroker.errors import AddressInUse, ConfigError
@@ -123,3 +125,38 @@ def test_a_host_with_too_many_connections_loses_its_idlest(node):
             idle.append(stack.enter_context(RawClient(address)))
             assert idle[-1].ask("ApiVersions") == busy.ask("ApiVersions")
         assert idle[0].read_frame() == b""
+
+
+def metrics(port):
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(f"http://127.0.0.1:{port}/metrics") as response:
+        families = text_string_to_metric_families(response.read().decode())
+    return {(each.name, *each.labels.values()): each.value for family in families for each in family.samples}
+
+
+@pytest.mark.slow
+def test_a_gateway_has_metrics_at_its_node_and_by_itself(tmp_path):
+    port, data = free_ports(2), batch(b"a", b"b")
+    options = ["--listen", f"127.0.0.1:{port}", "--http", f"127.0.0.1:{port + 1}", "--servers"]
+    with (
+        running_node(tmp_path, kafka={}, http=True) as node,
+        subprocess.Popen([sys.executable, "-m", "zbroker", "kafka", *options, node.servers]) as process,
+        contextlib.ExitStack() as stack,
+    ):
+        stack.callback(process.kill)
+        wait_for(lambda: listens(f"127.0.0.1:{port + 1}"), WAIT)
+        for address, http in ((node.kafka, node.http_port), (f"127.0.0.1:{port}", port + 1)):
+            raw, topic = stack.enter_context(RawClient(address, node.key)), f"t{http}"
+            create(raw, topic, {})
+            raw.produce(topic, data)
+            raw.produce(topic, data[:-1])
+            raw.fetch(topic)
+            expected = {
+                ("zbroker_kafka_up",): 1,
+                ("zbroker_kafka_connections",): 1,
+                ("zbroker_kafka_requests_total", "Produce"): 2,
+                ("zbroker_kafka_produced_records_total",): 2,
+                ("zbroker_kafka_refused_batches_total", "INVALID_RECORD"): 1,
+                ("zbroker_kafka_fetched_bytes_total",): len(data),
+            }
+            wait_for(lambda http=http, expected=expected: metrics(http).items() >= expected.items(), WAIT)

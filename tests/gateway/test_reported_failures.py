@@ -247,13 +247,13 @@ def test_sequences_wrap(node, connect, raw, topic):
     assert reconnected.produce(topic, batch(b"next", base_sequence=1, **producer)).base_offset == 2**31 + 1
 
 
-def test_a_producer_that_was_forgotten_can_renew_its_epoch(raw, topic):
-    """redpanda#22670. A second UNKNOWN_PRODUCER_ID would be fatal to librdkafka."""
+def test_a_producer_that_was_forgotten_goes_on_and_can_renew_its_epoch(raw, topic):
+    """redpanda#22670"""
     producer = raw.new_producer()
     for sequence in (7, 8):
         raw.send_produce(topic, batch(b"x", base_sequence=sequence, **producer))
-    assert [raw.produced().error_code for _ in range(2)] == [Code.UNKNOWN_PRODUCER_ID, Code.NOT_LEADER_OR_FOLLOWER]
-    assert raw.produce(topic, batch(b"x", base_sequence=0, **producer | {"producer_epoch": 1})).base_offset == 0
+    assert [raw.produced().base_offset for _ in range(2)] == [0, 1]
+    assert raw.produce(topic, batch(b"x", base_sequence=0, **producer | {"producer_epoch": 1})).base_offset == 2
 
 
 def test_there_are_no_fetch_sessions(raw, topic):

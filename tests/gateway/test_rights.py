@@ -95,3 +95,27 @@ def test_a_dry_run_needs_the_right_of_the_real_change(admin, topic, user):
     admin.allow(topic, manage=f"{topic}*")
     assert codes() == [0] * 4
     assert admin.topics() == before
+
+
+def test_rights_are_listed_as_acls_for_administrators(admin, raw, user, name):
+    def acls(client, **filters):
+        every = dict.fromkeys(("resource_type_filter", "pattern_type_filter", "operation", "permission_type"), 1)
+        reply = client.ask("DescribeAcls", **every | {"principal_filter": f"User:{name}"} | filters)
+        return reply.error_code or {
+            (each.resource_type, each.resource_name, each.pattern_type): [acl.operation for acl in each.acls]
+            for each in reply.resources
+        }
+
+    admin.allow(name, write="sensors.*")
+    assert acls(user) == Code.CLUSTER_AUTHORIZATION_FAILED
+    assert acls(raw) == {(2, name, 3): [3, 10], (2, "sensors.", 4): [4, 10], (3, name, 3): [3, 6]}
+    assert acls(raw, resource_name_filter="sensors.a", pattern_type_filter=2, operation=4) == {(2, "sensors.", 4): [4]}
+    assert acls(raw, resource_name_filter="sensors.a") == acls(raw, permission_type=2) == {}
+
+
+def test_members_are_removed_only_with_the_right_on_their_group(raw, user, topic):
+    group = f"{topic}-other"
+    fields = {"group_id": group, "member_id": "m", "rebalance_timeout_ms": 1000, "subscribed_topic_names": [topic]}
+    raw.ask("ConsumerGroupHeartbeat", **fields)
+    reply = user.ask("LeaveGroup", group_id=group, members=[{"member_id": "m"}])
+    assert (reply.error_code, len(raw.group(group).members)) == (Code.GROUP_AUTHORIZATION_FAILED, 1)

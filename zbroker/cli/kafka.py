@@ -50,6 +50,7 @@ def _parse_listen(text: str) -> Address:
 @click.option(
     "--open", is_flag=True, help="Let everybody in, though others can reach the gateway and there are no keys."
 )
+@click.option("--http", metavar="HOST:PORT", type=ParsedText(_parse_listen), help="Serve /metrics for Prometheus here.")
 @click.option("--for-node", type=(int, str), hidden=True)
 @client_options
 @log_options
@@ -63,6 +64,7 @@ def kafka(
     are `user` and `secret` of their key file.
     """
     check_system()
+    http = given.pop("http")
     if for_node:
         threading.Thread(target=_exit_when_stdin_closes, name="stdin", daemon=True).start()
     import socket
@@ -88,7 +90,7 @@ def kafka(
     with socket.socket(fileno=for_node[0]) if for_node else kafka_settings.open_listener(settings.listen) as listener:
         stderr_writer.replace_stderr()
         event_log.configure(log_format, log_level)
-        run_gateway(settings, listener, timeout)
+        run_gateway(settings, listener, timeout, http)
 
 
 def _exit_when_stdin_closes() -> None:

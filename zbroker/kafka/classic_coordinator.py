@@ -23,7 +23,7 @@ from zbroker.kafka.consumer_protocol import CONSUMER, read_assignment
 from zbroker.kafka.errors import Code, KafkaError
 from zbroker.kafka.log import warn
 from zbroker.protocol.frames import encode
-from zbroker.protocol.messages import NO_TOPICS, GroupHeartbeat, GroupMember, TopicPartitions
+from zbroker.protocol.messages import NO_TOPICS, GroupHeartbeat, GroupMember, KafkaMember, TopicPartitions
 
 SESSION_TIMEOUT = 6.0
 """Seconds after which the groups of a dead gateway are free for another."""
@@ -135,6 +135,7 @@ class HeldGroup:
             member_epoch=group.generation, state=self._member_state,
             subscribed_topics=sorted(member.join.topics or ()), assignment=assignment, target=assignment,
             since_heartbeat=int((monotonic() - member.heard_at) * 1000),
+            kafka_member=KafkaMember(host=member.join.host),
         )  # fmt: skip
 
 

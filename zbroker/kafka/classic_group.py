@@ -7,6 +7,7 @@ state               on                                            next          
 =================== ============================================= =================== ================================
 Empty               a member joins                                PreparingRebalance  others get `INITIAL_DELAY`
 PreparingRebalance  all have joined, or the rebalance times out   CompletingRebalance a new generation without the late
+PreparingRebalance  static members are late                       CompletingRebalance they stay, and get their share
 PreparingRebalance  the last member is gone                       Empty
 CompletingRebalance the leader brings the assignments             Stable              members get theirs
 CompletingRebalance a member joins, changes or is gone            PreparingRebalance  those that wait must join again
@@ -150,10 +151,12 @@ class ClassicGroup:
         """Removes the members that are silent or late."""
         self._invited = {name: until for name, until in self._invited.items() if now < until}
         is_overdue = self.state != "Stable" and now >= self._deadline
-        idle = [member for member in self.members.values() if member.waiting is None]
-        self._remove(
-            [member for member in idle if is_overdue or now >= member.heard_at + member.join.session_timeout], now
-        )
+
+        def is_out(member: Member) -> bool:
+            is_spared = member.join.instance_id is not None and self.state == "PreparingRebalance"  # KIP-345
+            return (is_overdue and not is_spared) or now >= member.heard_at + member.join.session_timeout
+
+        self._remove([member for member in self.members.values() if member.waiting is None and is_out(member)], now)
 
     def abandon(self, now: float) -> None:
         """This gateway no longer coordinates the group."""
@@ -226,15 +229,17 @@ class ClassicGroup:
         members = self.members.values()
         if not members:
             self.state = "Empty"
-        if (
-            self.state != "PreparingRebalance"
-            or now < self._not_before
-            or not all(member.waiting for member in members)
+        if self.state != "PreparingRebalance" or now < self._not_before:
+            return
+        joined = [member.id for member in members if member.waiting]
+        may_be_absent = now >= self._deadline
+        if not joined or not all(
+            member.waiting or (may_be_absent and member.join.instance_id is not None) for member in members
         ):
             return
         self._begin("CompletingRebalance", now)
         self.generation += 1
-        self.leader = self.leader if self.leader in self.members else next(iter(self.members))
+        self.leader = self.leader if self.leader in joined else joined[0]
         common = set.intersection(*(set(member.join.protocols) for member in members))
         votes = Counter(next(name for name in member.join.protocols if name in common) for member in members)
         self.protocol = votes.most_common(1)[0][0]

@@ -47,7 +47,7 @@ def decompress(codec: int, data: memoryview, limit: int) -> list[Buffer]:
     if codec not in STORED_AS:
         raise KafkaError(Code.UNSUPPORTED_COMPRESSION_TYPE, f"there is no compression type {codec}")
     if codec == NONE:
-        _check_size(len(data), limit)
+        check_size(len(data), limit)
         return [data]
     try:
         return _snappy(data, limit) if codec == SNAPPY else _frames(_DECOMPRESSORS[codec], data, limit)
@@ -60,7 +60,7 @@ def _frames(new_decompressor: Callable[[], Any], data: Buffer, limit: int) -> li
     for _ in range(_FRAMES_MAX):
         decompressor = new_decompressor()
         pieces.append(decompressor.decompress(data, limit - size + 1))
-        _check_size(size := size + len(pieces[-1]), limit)
+        check_size(size := size + len(pieces[-1]), limit)
         if not decompressor.eof:
             raise ValueError("a frame is cut short")
         if not (data := decompressor.unused_data):
@@ -79,13 +79,15 @@ def _snappy(data: memoryview, limit: int) -> list[Buffer]:
                 raise ValueError("a block is cut short, or there are too many")
             blocks.append(data[at + 4 : end])
             at = end
-    _check_size(sum(map(cramjam.snappy.decompress_raw_len, blocks)), limit)
+    check_size(sum(map(cramjam.snappy.decompress_raw_len, blocks)), limit)
     return [memoryview(cramjam.snappy.decompress_raw(block)) for block in blocks]
 
 
-def _check_size(size: int, limit: int) -> None:
+def check_size(size: int, limit: int) -> None:
+    """Raises `KafkaError` if a batch has too many bytes, uncompressed."""
     if size > limit:
         raise KafkaError(
             Code.MESSAGE_TOO_LARGE,
-            f"uncompressed, the batch has more than the {limit} bytes that the topic takes (max.message.bytes)",
+            f"uncompressed, the batch has more than the {limit} bytes that a node takes for this topic; send smaller "
+            "batches, or raise max.message.bytes and the nodes' `limits: frame`",
         )

@@ -27,6 +27,8 @@ PRODUCE_MAX, REQUEST_MAX, LOGIN_MAX = 100 << 20, 8 << 20, 4 << 10
 READ_AHEAD = 256 << 10
 PIPELINE_MAX, PIPELINE_BYTES = 128, 8 << 20
 """Produce requests of one connection that may wait for their leaders."""
+USER_PIPELINE_BYTES = 32 << 20
+"""Beyond so many, a user's connections have one each: one whose rate holds it up leaves memory to the others."""
 GREETING_TIMEOUT, IDLE_TIMEOUT = 30.0, 600.0
 """Seconds for the login, and without progress afterwards."""
 TURN = 0.002
@@ -85,6 +87,7 @@ class Connection(asyncio.Protocol):
         self._gateway.memory -= self.memory
         self._chunks.clear()
         self._pipeline.clear()
+        self._count_pipeline(-self._pipeline_bytes)
         if self._transport is not None:
             self._transport.abort()
         if self._task is not None:
@@ -137,6 +140,11 @@ class Connection(asyncio.Protocol):
             self._gateway.memory += self.memory - before
             if self._gateway.memory > MEMORY_MAX:
                 max(self._connections, key=lambda other: other.memory).close("memory is short, and it holds the most")
+
+    def _count_pipeline(self, size: int) -> None:
+        self._pipeline_bytes += size
+        if self.session.login is not None:
+            self.session.login.producing += size
 
     async def _until(self, condition: Callable[[], object]) -> None:
         while not condition():
@@ -224,10 +232,13 @@ class Connection(asyncio.Protocol):
 
     def _has_room(self) -> bool:
         is_full = len(self._pipeline) >= PIPELINE_MAX or self._pipeline_bytes >= PIPELINE_BYTES
+        if self._pipeline and self._gateway.settings.key:
+            is_full |= self.session.client.producing >= USER_PIPELINE_BYTES
         return not (self._is_blocked or is_full or (self._pipeline and self._gateway.is_short_of_memory))
 
     async def _handle(self, key: int, version: int, correlation_id: int, reader: wire.Reader) -> None:
         api = APIS[key]
+        self._gateway.counts["requests_total"][api.name] += 1
         if key != PRODUCE:
             await self._until(lambda: not self._pipeline)
         if not api.min_version <= version <= api.max_version:
@@ -247,7 +258,7 @@ class Connection(asyncio.Protocol):
         self._is_waiting = False
         if key == PRODUCE:
             self._pipeline.append(_PendingProduce(response, version, correlation_id, self._handling))
-            self._pipeline_bytes += self._handling
+            self._count_pipeline(self._handling)
             self._has_produce.set()
         else:
             await self._respond(api.name, version, correlation_id, response)
@@ -270,7 +281,7 @@ class Connection(asyncio.Protocol):
         pending = self._pipeline[0]
         await self._respond("Produce", pending.version, pending.correlation_id, await pending.response())
         self._pipeline.popleft()
-        self._pipeline_bytes -= pending.size
+        self._count_pipeline(-pending.size)
         if not self._wanted:  # else the next request waits only for its bytes
             self._changed.set()
 

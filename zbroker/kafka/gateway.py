@@ -7,24 +7,24 @@ import contextlib
 import itertools
 import os
 import socket
+from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from time import monotonic
+from time import monotonic, process_time
 from typing import TypeVar
 
 from zbroker.kafka.classic_coordinator import ClassicCoordinator
-from zbroker.kafka.client.cluster_client import ClusterClient
+from zbroker.kafka.client.cluster_client import READERS_MAX, ClusterClient
 from zbroker.kafka.client.logins import Logins
-from zbroker.kafka.log import warn
+from zbroker.kafka.log import totals, warn
 from zbroker.kafka.monitor import Monitor
 from zbroker.kafka.sequences import Sequences
 from zbroker.kafka.subscriptions import Subscriptions
+from zbroker.kafka_metrics import DOWN, METRICS, Counts, encode_line
 from zbroker.kafka_settings import GatewaySettings
 
 MEMORY_MAX = 512 << 20
 """Bytes of requests and responses that all connections may hold. Beyond that, the one with the most is closed."""
-READERS_MAX = 32
-"""Fetches that read from the nodes at a time."""
 LONG_TURN = 0.01
 """Seconds of work after which the other connections' work waits for the next turn of the event loop."""
 LIFE_INTERVAL = 0.25
@@ -67,6 +67,8 @@ class Gateway:
         client: with the gateway's own key. If there is a key, no client's request goes through it.
         memory: bytes that the connections hold.
         fetched: bytes that fetches have collected for their responses.
+        counts: the metrics that requests add to.
+        measured: all metrics as of the last `measure`; never changed, so other threads can read them.
         turns: for the work on records.
         decoding: for large requests and responses without records, so that records do not queue behind them.
     """
@@ -82,6 +84,8 @@ class Gateway:
         self.memory = self.fetched = 0
         self.readers = asyncio.Semaphore(READERS_MAX)
         self.turns, self.decoding = Turns(), Turns()
+        self.counts: Counts = {name: defaultdict(int) for name in METRICS}
+        self.measured = DOWN
         self.session_ids = itertools.count()
         self._life_due = 0.0
 
@@ -89,13 +93,31 @@ class Gateway:
         """Tells the node that its gateway does not hang. A timer alone comes too late if thousands of requests wait."""
         if self.settings.node and (now := monotonic()) >= self._life_due:
             self._life_due = now + LIFE_INTERVAL
-            with contextlib.suppress(BrokenPipeError):  # the node has died, and the gateway is about to end
-                os.write(1, b".")
+            _tell_node(b".")
+
+    def measure(self, connections: int) -> None:
+        """Brings the metrics up to date, and sends them to the node."""
+        gauges = {
+            "up": 1,
+            "connections": connections,
+            "buffered_bytes": self.memory + self.fetched,
+            "classic_groups": len(self.classic.groups),
+            "cpu_seconds_total": process_time(),
+        }
+        counts = self.counts | {name: {"": value} for name, value in gauges.items()}
+        self.measured = {name: dict(samples) for name, samples in counts.items()} | {"warnings_total": dict(totals)}
+        if self.settings.node:
+            _tell_node(encode_line(self.measured))
 
     @property
     def is_short_of_memory(self) -> bool:
         """Whether connections should take one request at a time, and get small responses."""
         return self.memory + self.fetched > MEMORY_MAX // 4
+
+
+def _tell_node(data: bytes) -> None:
+    with contextlib.suppress(BrokenPipeError, BlockingIOError):  # the node has died, or is frozen
+        os.write(1, data)
 
 
 class Session:

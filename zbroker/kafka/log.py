@@ -13,6 +13,8 @@ BURST, WINDOW = 5, 10.0
 LINE_MAX = 1000
 
 logger = logging.getLogger("zbroker.kafka")
+totals: Counter[str] = Counter()
+"""All warnings since the start, by kind."""
 _windows: dict[str, float] = {}
 _counts: Counter[str] = Counter()
 
@@ -24,5 +26,6 @@ def warn(event: str, sentence: str) -> None:
         if (skipped := _counts.pop(event, 0) - BURST) > 0:
             sentence += f" (and {skipped} similar warnings before)"
     _counts[event] += 1
+    totals[event] += 1
     if _counts[event] <= BURST:
         logger.warning("Kafka gateway: %s", escape_text(sentence[:LINE_MAX]), extra={"event": f"kafka_{event}"})

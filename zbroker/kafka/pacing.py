@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import selectors
+from collections import deque
 from collections.abc import AsyncIterator, Iterable
 from time import monotonic
 from typing import TypeVar
 
 TURN = 0.003
 """Seconds."""
+EVENTS_MAX = 32
+"""Sockets that are served in one turn."""
 
 T = TypeVar("T")
 
@@ -21,3 +25,26 @@ async def paced(items: Iterable[T]) -> AsyncIterator[T]:
             await asyncio.sleep(0)
             turn_ends = monotonic() + TURN
         yield item
+
+
+class _FewAtATime(selectors.DefaultSelector):
+    """Reports ready sockets in portions. Thousands are ready at once when a client closes all its connections."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._ready: deque[tuple[selectors.SelectorKey, int]] = deque()
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        if not self._ready:
+            found = super().select(timeout)
+            if len(found) <= EVENTS_MAX:
+                return found
+            self._ready.extend(found)
+        portion = [self._ready.popleft() for _ in range(min(EVENTS_MAX, len(self._ready)))]
+        # One whose registration has changed meanwhile is reported again if it is still ready.
+        return [(key, events) for key, events in portion if self.get_map().get(key.fd) is key]
+
+
+def new_event_loop() -> asyncio.AbstractEventLoop:
+    """An event loop whose turns are short however many sockets are ready."""
+    return asyncio.SelectorEventLoop(_FewAtATime())

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import chain, islice
 from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple
@@ -12,18 +12,20 @@ import msgspec
 from aiokafka.errors import CorruptRecordException
 from aiokafka.record.default_records import DefaultRecordBatch, DefaultRecordBatchBuilder
 
+from zbroker.errors import InvalidTimestamp
 from zbroker.kafka import codecs
 from zbroker.kafka.errors import NO_TRANSACTIONS, Code, KafkaError
 from zbroker.protocol import batch as native
 from zbroker.protocol.batch import BatchHeader, Buffer, crc32c
 from zbroker.protocol.chunks import HEADERS_MAX, SLICE_BYTES, Batch
-from zbroker.protocol.timestamps import check_timestamp_max
+from zbroker.protocol.timestamps import TIMESTAMP_MAX, check_timestamp_max
 
 HEADER = struct.Struct(">qiibIhiqqqhii")
 MAGIC = 2
 LENGTH_END, MAGIC_AT, CRC_AT, CRC_END = 12, 16, 17, 21
 CODEC_MASK, APPEND_TIME, TRANSACTIONAL, CONTROL = 0x07, 0x08, 0x10, 0x20
 RECORD_ERRORS_MAX = 1000
+ANY_TIME = range(TIMESTAMP_MAX + 1)
 SHORT_BYTES = 64 << 10
 """Of records, uncompressed, that are transcoded within a turn of the event loop."""
 
@@ -79,19 +81,40 @@ def read_header(data: memoryview) -> KafkaHeader:
     return header
 
 
-def from_kafka(data: memoryview, header: KafkaHeader, *, sequence: int, limit: int, wall: int) -> bytearray:
+def from_kafka(
+    data: memoryview,
+    header: KafkaHeader,
+    *,
+    sequence: int,
+    limit: int,
+    wall: int,
+    times: range | None = ANY_TIME,
+) -> bytearray:
     """zbroker's batch for one that has passed `read_header`.
 
     Args:
         sequence: the base sequence without Kafka's wrap-around.
-        limit: most bytes of the decompressed records.
+        limit: most bytes of the decompressed records, in Kafka's encoding and in zbroker's.
         wall: the timestamp for records without one, ms since the epoch.
+        times: the timestamps that the topic takes; None if it ignores them for the time of the append.
 
     Raises:
         KafkaError, InvalidTimestamp: the records are malformed or too large.
     """
+    try:
+        return _encode(_decode(data, header, limit), header, sequence, limit, wall, times or ANY_TIME)
+    except InvalidTimestamp:
+        if times is not None:
+            raise
+    slices = ([(0, *row[1:]) for row in rows] for rows in _decode(data, header, limit))
+    return _encode(slices, header._replace(base_timestamp=wall), sequence, limit, wall, ANY_TIME)
+
+
+def _encode(
+    slices: Iterator[list[Any]], header: KafkaHeader, sequence: int, limit: int, wall: int, allowed: range
+) -> bytearray:
     batch, base, latest = bytearray(native.HEADER_SIZE) + native.array_head(header.record_count), -1, -1
-    for rows in _decode(data, header, limit):
+    for rows in slices:
         if base < 0:
             (base,) = _times(rows[:1], header.base_timestamp, wall)
         deltas = set(map(itemgetter(0), rows))
@@ -101,7 +124,13 @@ def from_kafka(data: memoryview, header: KafkaHeader, *, sequence: int, limit: i
             deltas = set(map(itemgetter(0), rows))
         latest = max(latest, base + max(deltas))  # some clients put a wrong one into the header
         check_timestamp_max(latest)
+        if (earliest := base + min(deltas)) not in allowed or latest not in allowed:
+            raise InvalidTimestamp(
+                f"found timestamps from {earliest} to {latest}, and the topic takes {allowed[0]} to {allowed[-1]} "
+                "(message.timestamp.before.max.ms, message.timestamp.after.max.ms)"
+            )
         batch += memoryview(_encode_stored(rows))[len(native.array_head(len(rows))) :]
+        codecs.check_size(len(batch), limit)
     producer = (header.producer_id, header.producer_epoch, sequence) if header.producer_id >= 0 else (-1, -1, -1)
     codec = codecs.STORED_AS[header.attributes & CODEC_MASK]
     return native.finish_batch(
@@ -110,10 +139,21 @@ def from_kafka(data: memoryview, header: KafkaHeader, *, sequence: int, limit: i
     )  # fmt: skip
 
 
-def without_keys(data: memoryview, header: KafkaHeader, *, limit: int) -> list[int]:
-    """The indexes of the first records without a key, in a batch that has passed `from_kafka`."""
+def indexes_of(is_wrong: Callable[[Any], bool], data: memoryview, header: KafkaHeader, *, limit: int) -> list[int]:
+    """The indexes of a batch's first wrong records. Raises `KafkaError`."""
     rows = chain.from_iterable(_decode(data, header, limit))
-    return list(islice((index for index, row in enumerate(rows) if row[1] is None), RECORD_ERRORS_MAX))
+    return list(islice((index for index, row in enumerate(rows) if is_wrong(row)), RECORD_ERRORS_MAX))
+
+
+def has_no_key(row: Any) -> bool:
+    """For `indexes_of`."""
+    return row[1] is None
+
+
+def has_wrong_time(header: KafkaHeader, times: range | None, row: Any) -> bool:
+    """For `indexes_of`. `times` is that of `from_kafka`."""
+    time: int = header.base_timestamp + (-1 if row[0] is None else row[0])
+    return time != -1 and time not in (times or ANY_TIME)
 
 
 def _decode(data: memoryview, header: KafkaHeader, limit: int) -> Iterator[list[Any]]:
@@ -174,7 +214,7 @@ def _times(rows: list[Any], base: int, wall: int) -> list[int]:
     """The records' timestamps. Those that have none get the time `wall`."""
     times = [base + (-1 if row[0] is None else row[0]) for row in rows]
     if min(times) < -1:
-        raise KafkaError(Code.INVALID_TIMESTAMP, f"found the timestamp {min(times)}, expected none before 1970")
+        raise InvalidTimestamp(f"found the timestamp {min(times)}, expected none before 1970")
     return [wall if time == -1 else time for time in times]
 
 

@@ -6,6 +6,10 @@ node's refusal how often they have wrapped.
 When a Kafka broker fails, all batches in flight fail together. Behind a gateway, later batches may reach the next
 leader, which finds a gap. Clients take that for lost records: they stop, or begin a new epoch and write batches twice.
 So after a batch that has to be repeated, those that were sent behind it get the same advice.
+
+A partition that does not know a producer takes whatever sequence comes first. A batch must not pass for the first one
+while an earlier one may still arrive. With several gateways, that could be on its way through another. Clients repeat a
+batch only behind all earlier ones, so there it has to come twice.
 """
 
 from __future__ import annotations
@@ -32,6 +36,9 @@ class _Position(msgspec.Struct, gc=False):
     """A recent sequence, unwrapped."""
     behind_failure: int = -1
     """Kafka's sequence of the batch behind one that has to be repeated."""
+    in_flight: int = 0
+    was_unknown: bool = False
+    """Whether the partition has refused a batch as that of an unknown producer, and taken none since."""
 
 
 class Sequences:
@@ -46,18 +53,30 @@ class Sequences:
         position.near = _nearest(sequence, position.near)
         return position.near
 
-    def settle(self, writer: Writer, sequence: int, count: int, code: Code, expected: int | None = None) -> Code:
+    def begin(self, writer: Writer, sequence: int, *, is_only_gateway: bool) -> bool:
+        """Notes a batch that is to be settled. Returns whether it may be the first of its producer."""
+        position = self._position(writer)
+        is_next = not position.in_flight and position.behind_failure != sequence % WRAP
+        position.in_flight += 1
+        return is_next and (is_only_gateway or position.was_unknown)
+
+    def settle(
+        self, writer: Writer, sequence: int, count: int, code: Code, expected: int | None = None, *, first: bool = False
+    ) -> Code:
         """The code to answer with. Called for each batch in the order of the requests.
 
         Args:
             sequence: as it was sent to the node.
             expected: the sequence that the node has asked for instead.
+            first: what `begin` has returned. Only an older node refuses such a batch for its unknown producer.
         """
         position = self._position(writer)
         is_behind = position.behind_failure == sequence % WRAP
+        position.in_flight = max(0, position.in_flight - 1)
+        position.was_unknown = code == Code.UNKNOWN_PRODUCER_ID or (position.was_unknown and code != Code.NONE)
         if expected is not None and _nearest(sequence % WRAP, expected) != sequence:
             position.near, code = expected, Code.NOT_LEADER_OR_FOLLOWER
-        elif is_behind and code in _GAPS:
+        elif (is_behind and code in _GAPS) or (code == Code.UNKNOWN_PRODUCER_ID and not first):
             code = Code.NOT_LEADER_OR_FOLLOWER
         elif is_behind and code == Code.NONE:
             code = Code.REQUEST_TIMED_OUT  # librdkafka would acknowledge the failed batch too, without its offset

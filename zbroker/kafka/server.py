@@ -20,8 +20,11 @@ from zbroker.kafka.client.cluster_client import ClusterClient
 from zbroker.kafka.connection import Connection
 from zbroker.kafka.gateway import Gateway
 from zbroker.kafka.log import logger, warn
+from zbroker.kafka.pacing import new_event_loop, paced
+from zbroker.kafka_metrics import registry
 from zbroker.kafka_settings import GatewaySettings, tls_context
 from zbroker.security.keys import find_key
+from zbroker.units import Address
 
 CONNECTIONS_MAX = 4096
 TLS_BUFFER = 32 << 10
@@ -34,8 +37,10 @@ GC_THRESHOLD = 200_000
 """Each record is a few objects for a moment. At Python's default, collections would take longer than transcoding."""
 
 
-def run_gateway(settings: GatewaySettings, listener: socket.socket, timeout: float) -> None:
-    """Serves Kafka's clients on a listening socket until SIGTERM or Ctrl-C.
+def run_gateway(
+    settings: GatewaySettings, listener: socket.socket, timeout: float, http: Address | None = None
+) -> None:
+    """Serves Kafka's clients on a listening socket until SIGTERM or Ctrl-C, and its metrics at `http`.
 
     Raises:
         ZBrokerError: the key or the certificate is wrong, a schema is missing, or no node answered within `timeout`
@@ -46,18 +51,25 @@ def run_gateway(settings: GatewaySettings, listener: socket.socket, timeout: flo
     asyncio.sslproto.SSLProtocol.max_size = TLS_BUFFER
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
-    with contextlib.suppress(asyncio.CancelledError):
-        asyncio.run(_run(settings, listener, timeout))
+    if settings.node:
+        os.set_blocking(1, False)
+    with contextlib.suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=new_event_loop) as runner:
+        runner.run(_run(settings, listener, timeout, http))
 
 
-async def _run(settings: GatewaySettings, listener: socket.socket, timeout: float) -> None:
+async def _run(settings: GatewaySettings, listener: socket.socket, timeout: float, http: Address | None) -> None:
     server = _Server(Gateway(settings, ClusterClient(settings.servers, find_key(settings.key))))
     work = asyncio.gather(server.tick(), server.gateway.monitor.run(), server.serve(listener, timeout))
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         if signal.getsignal(number) is not signal.SIG_IGN:
             asyncio.get_running_loop().add_signal_handler(number, work.cancel)
     try:
-        await work
+        with contextlib.ExitStack() as stack:
+            if http is not None:
+                from zbroker._util.metrics_port import open_metrics_port
+
+                stack.callback(open_metrics_port(http, registry(lambda: server.gateway.measured)).close)
+            await work
     finally:
         await server.close()
 
@@ -106,7 +118,7 @@ class _Server:
             ((busiest, count),) = Counter(connection.session.host for connection in self._connections).most_common(1)
             of_host = (connection for connection in self._connections if connection.session.host == busiest)
             idlest = sorted(of_host, key=lambda other: (other.session.login is not None, other.active_at))
-            for victim in idlest[: 1 + count // 16]:  # in a flood, a search for each new connection would take too long
+            for victim in idlest[: 1 + count // 64]:  # in a flood, a search for each new connection would take too long
                 victim.close(f"its host has {count} of the gateway's {self._connections_max} connections")
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -117,7 +129,8 @@ class _Server:
         while gateway.client.error is None:
             gateway.show_life()
             now = monotonic()
-            for connection in list(self._connections):
+            gateway.measure(len(self._connections))
+            async for connection in paced(list(self._connections)):
                 if gateway.monitor.is_cut_off:
                     connection.close()
                 connection.on_tick(now)

@@ -13,10 +13,10 @@ from typing import Any, Literal
 import msgspec
 import re2
 
-from zbroker.client.network.request_size import names_fit
 from zbroker.kafka.errors import Code, KafkaError
 from zbroker.kafka.pacing import paced
 from zbroker.kafka.wire import Message
+from zbroker.protocol.frames import HEARTBEAT_MAX
 from zbroker.protocol.messages import NO_TOPICS, TopicPartitions
 
 SESSION_TIMEOUT = 45.0
@@ -76,9 +76,8 @@ class Subscriptions:
         if beat.server_assignor not in (None, *ASSIGNORS):
             raise KafkaError(Code.UNSUPPORTED_ASSIGNOR, f"group.remote.assignor is {' or '.join(ASSIGNORS)}")
         names = beat.subscribed_topic_names
-        if not names_fit(
-            [*(names or ()), *filter(None, (beat.subscribed_topic_regex, beat.instance_id, beat.rack_id))]
-        ):
+        texts = (*(names or ()), beat.instance_id or "", beat.rack_id or "")
+        if sum(map(len, texts)) + len(texts) > HEARTBEAT_MAX:
             raise KafkaError(Code.INVALID_REQUEST, "the subscription is too large")
         _check_regex(beat.subscribed_topic_regex or "")
         changes = {

@@ -1,105 +1,60 @@
-"""Kafka's topic configs, and the settings of zbroker that they stand for. Pure."""
+"""What a change of Kafka's configs asks of a topic. Pure. `zbroker.kafka_configs` has the table of them all."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Mapping
+from typing import NamedTuple
 
 from zbroker import topics
-from zbroker.errors import InvalidSetting
-from zbroker.kafka.errors import Code, KafkaError
-from zbroker.protocol.messages import SettingText
+from zbroker.kafka_configs import CONFIGS, parse_config, to_configs
+from zbroker.protocol.messages import SettingText, Topic
 
-STRING, INT, LONG, DOUBLE, LIST = 2, 3, 5, 6, 7
-"""Kafka's types of configs."""
-YEAR = 365 * topics.DAY
-LONG_MAX = str(2**63 - 1)
+ANY_NODES = 255
+"""The size of the cluster for settings that are in force already."""
 
 
-class Config(NamedTuple):
-    """A config: its setting, Kafka's text as zbroker's, and zbroker's parsed value as Kafka's text."""
+class Change(NamedTuple):
+    """The fields of `AlterTopic`."""
 
-    setting: str
-    type: int
-    read: Callable[[str], SettingText]
-    write: Callable[[Any], str] = lambda value: str(-1 if value is None else value)
+    settings: dict[str, SettingText]
+    kafka_configs: dict[str, str | None]
 
 
-def _duration(text: str) -> str:
-    """Tools write the largest number for "never"."""
-    return f"{min(int(text), 10 * YEAR)}ms"
+class TopicConfigs:
+    """A topic's configs.
 
-
-def _retention(text: str) -> str:
-    return "forever" if int(text) == -1 or int(text) > 100 * YEAR else f"{int(text) or 1}ms"
-
-
-_TIMESTAMPS = {"CreateTime": "create", "LogAppendTime": "append"}
-
-CONFIGS = {
-    "cleanup.policy": Config("cleanup", LIST, str),
-    "delete.retention.ms": Config("tombstone_grace", LONG, _duration),
-    "max.message.bytes": Config("max_batch", INT, int),
-    "message.timestamp.type": Config(
-        "timestamp", STRING, _TIMESTAMPS.__getitem__, {ours: name for name, ours in _TIMESTAMPS.items()}.__getitem__
-    ),
-    "min.cleanable.dirty.ratio": Config(
-        "min_dirty", DOUBLE, lambda text: round(float(text) * 100) or 1, lambda percent: str(percent / 100)
-    ),
-    "min.insync.replicas": Config("min_insync", INT, int),
-    "retention.bytes": Config("retention_size", LONG, lambda text: text if 0 <= int(text) <= 1 << 60 else "unlimited"),
-    "retention.ms": Config("retention", LONG, _retention),
-    "segment.bytes": Config("segment_size", INT, int),
-    "segment.ms": Config("segment_age", LONG, _duration),
-}
-
-IGNORED = {
-    "compression.type": "producer",
-    "file.delete.delay.ms": "0",
-    "flush.messages": LONG_MAX,
-    "flush.ms": LONG_MAX,
-    "index.interval.bytes": "4096",
-    "max.compaction.lag.ms": LONG_MAX,
-    "message.downconversion.enable": "false",
-    "message.format.version": "3.0-IV1",
-    "message.timestamp.after.max.ms": LONG_MAX,
-    "message.timestamp.before.max.ms": LONG_MAX,
-    "message.timestamp.difference.max.ms": LONG_MAX,
-    "min.compaction.lag.ms": "0",
-    "preallocate": "false",
-    "segment.index.bytes": "10485760",
-    "segment.jitter.ms": "0",
-    "unclean.leader.election.enable": "false",
-}
-"""Configs that tools set or expect, and that have no effect here. They are always described with these values."""
-
-
-def to_settings(configs: Mapping[str, str | None]) -> dict[str, SettingText]:
-    """The settings for configs. Raises `KafkaError`.
-
-    >>> to_settings({"retention.ms": "-1", "flush.ms": "5"})
-    {'retention': 'forever'}
+    Attributes:
+        values: all of them, as they were set.
+        defaults: those of a new topic with as many replicas.
     """
-    settings = {}
-    for name, text in configs.items():
-        if name in IGNORED:
-            continue
-        if name not in CONFIGS:
-            raise KafkaError(Code.INVALID_CONFIG, f"unknown config {name!r}{topics.did_you_mean(name[:60], CONFIGS)}")
-        config = CONFIGS[name]
-        try:
-            settings[config.setting] = config.read((text or "").strip())
-            topics.parse_setting(config.setting, settings[config.setting])
-        except (KeyError, ValueError, OverflowError):
-            raise KafkaError(Code.INVALID_CONFIG, f"{name} cannot be {text!r}") from None
-        except InvalidSetting as error:
-            raise KafkaError(Code.INVALID_CONFIG, f"{name}, which is zbroker's {error}") from None
-    return settings
 
+    def __init__(self, topic: Topic, cluster_defaults: Mapping[str, SettingText]) -> None:
+        self._topic, self._settings = topic, resolve(topic.settings, {}, ANY_NODES)
+        self.defaults = to_configs(resolve({"replicas": self._settings.replicas}, cluster_defaults, ANY_NODES))
+        self.values = to_configs(self._settings) | {
+            name: text for name, text in topic.kafka_configs.items() if name in CONFIGS
+        }
 
-def to_configs(settings: topics.TopicSettings) -> dict[str, str]:
-    """All configs of a topic."""
-    return {name: config.write(getattr(settings, config.setting)) for name, config in CONFIGS.items()} | IGNORED
+    def is_set(self, name: str) -> bool:
+        """Whether a config is the topic's own."""
+        return name in self._topic.kafka_configs or self.values[name] != self.defaults[name]
+
+    def change(self, given: Mapping[str, str | None], batch_max: int) -> Change:
+        """The nearest settings for configs, and what the topic has to keep beside them. None deletes a config.
+
+        Raises:
+            InvalidSetting: Kafka would refuse a value.
+        """
+        texts = {name: parse_config(name, text) for name, text in given.items() if text is not None}
+        wanted = {name: texts.get(name, self.defaults[name]) for name in given if name in CONFIGS}
+        settings = {CONFIGS[name].setting: CONFIGS[name].nearest(text) for name, text in wanted.items()}
+        settings.pop("", None)
+        for setting, most in (("max_batch", batch_max), ("min_insync", self._settings.replicas)):
+            if setting in settings:
+                settings[setting] = min(int(settings[setting]), most)
+        told = to_configs(resolve(self._topic.settings | settings, {}, ANY_NODES))
+        kept = {name: text for name, text in texts.items() if text != told[name] or text == self.defaults[name]}
+        return Change(settings, {name: kept.get(name) for name in wanted if name in kept | self._topic.kafka_configs})
 
 
 def resolve(given: Mapping[str, SettingText], defaults: Mapping[str, SettingText], nodes: int) -> topics.TopicSettings:

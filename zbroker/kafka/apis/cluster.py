@@ -6,6 +6,7 @@ import contextlib
 import secrets
 
 from zbroker.errors import Forbidden, TopicExists, UnknownTopic, ZBrokerError
+from zbroker.kafka.apis.acls import CLUSTER, TOPIC, authorized_operations
 from zbroker.kafka.brokers import Brokers
 from zbroker.kafka.errors import Code, KafkaError, failure
 from zbroker.kafka.gateway import Session
@@ -33,15 +34,20 @@ async def metadata(session: Session, request: Message) -> Fields:
             await _auto_create(session, unknown)
     brokers = session.gateway.monitor.brokers
     down = {node.name for node in client.metadata.nodes if not node.alive}
+    allowed = {
+        "topic_authorized_operations": authorized_operations(
+            session, TOPIC, request.include_topic_authorized_operations
+        )
+    }
     async for name in paced(names):
         try:
             topic = client.find(name, unknown)
             partitions = [_describe_partition(partition, brokers, down) for partition in topic.partitions]
-            topics.append({"name": name, "topic_id": topic.topic_id, "partitions": partitions})
+            topics.append({"name": name, "topic_id": topic.topic_id, "partitions": partitions, **allowed})
         except ZBrokerError as error:
             error.__traceback__ = None  # it is kept in `unknown`, and would keep frames until a long collection
-            topics.append({"name": name, **failure(error, Code.LEADER_NOT_AVAILABLE)})
-    return {**_describe_brokers(session), "topics": topics}
+            topics.append({"name": name, **allowed, **failure(error, Code.LEADER_NOT_AVAILABLE)})
+    return {**_describe_brokers(session, request), "topics": topics}
 
 
 async def _names_asked_for(session: Session, wanted: list[Message]) -> tuple[list[str], list[Fields]]:
@@ -89,19 +95,22 @@ def _describe_partition(partition: messages.Partition, brokers: Brokers, down: s
     }
 
 
-def _describe_brokers(session: Session) -> Fields:
+def _describe_brokers(session: Session, request: Message) -> Fields:
     brokers, found = session.gateway.monitor.brokers, session.client.metadata
     return {
         "brokers": [{**broker._asdict(), "broker_id": broker.node_id} for broker in brokers.live.values()],
         "cluster_id": found.cluster_id,
         "controller_id": brokers.for_node(found.controller or "").node_id,
+        "cluster_authorized_operations": authorized_operations(
+            session, CLUSTER, request.include_cluster_authorized_operations
+        ),
     }
 
 
 async def describe_cluster(session: Session, request: Message) -> Fields:
     if request.endpoint_type != BROKER_ENDPOINTS:
-        return failure(KafkaError(Code.INVALID_REQUEST, "this is a broker's endpoint; use bootstrap.servers"))
-    return _describe_brokers(session)
+        return failure(KafkaError(Code.MISMATCHED_ENDPOINT_TYPE, "this is a broker's endpoint; use bootstrap.servers"))
+    return _describe_brokers(session, request)
 
 
 async def sasl_handshake(session: Session, request: Message) -> Fields:

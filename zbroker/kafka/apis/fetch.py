@@ -32,6 +32,7 @@ GAP_DELAY = 0.005
 """Seconds by which a response with nothing but a gap is late. kafka-go rounds its deadline down."""
 RECHECK = 1.0
 """Seconds after which a waiting fetch looks whether its leaders still push."""
+STATS_TIMEOUT = 2.0
 WAVE_MIN, WAVE_MAX = 8, 64
 """Partitions that are read at a time. Reading all at once could bring far more than the response takes."""
 
@@ -56,20 +57,22 @@ class _Part:
         self.max_bytes: int = wanted.partition_max_bytes
         self.batches: list[Buffer] = []
         self.code = Code.NONE
+        self.gap: list[Buffer] = []
         self.high_watermark = self.log_start_offset = -1
 
     @property
     def ends_with_gap(self) -> bool:
         return self.batches_end < self.offset and not self.code
 
-    def response(self) -> Fields:
+    def response(self, isolation_level: int) -> Fields:
         return {
             "partition_index": self.number,
             "error_code": self.code,
             "high_watermark": self.high_watermark,
             "last_stable_offset": self.high_watermark,
             "log_start_offset": self.log_start_offset,
-            "records": self.batches + ([records.gap(self.batches_end, self.offset)] if self.ends_with_gap else []),
+            "aborted_transactions": [] if isolation_level else None,
+            "records": self.batches + self.gap,
         }
 
 
@@ -83,7 +86,8 @@ class _Fetch:
         # A client that does not wait may want to see its own write, whose push could be on its way.
         self._uses_tails = request.max_wait_ms > 0 and request.min_bytes > 0 and self._codec == codec
         self._max_bytes = min(request.max_bytes, RESPONSE_MAX)
-        self._size = 0
+        self._size = self._unpacked = 0
+        """Bytes of Kafka's batches in the response, and of the stored ones that they were made of, uncompressed."""
         self._is_urgent = False
         """Whether there is an error, or more than the response takes."""
         self._parts: list[_Part] = []
@@ -103,11 +107,17 @@ class _Fetch:
         await self._find_parts(unknown)
         try:
             await self._collect()
+            await self._find_watermarks()
+            async for part in paced(self._parts):
+                if part.ends_with_gap and self._has_room(part, records.HEADER.size):
+                    part.gap = [records.gap(part.batches_end, part.offset)]
+                    self._count(records.HEADER.size)
         finally:
             self._session.gateway.fetched -= self._size
+        self._session.gateway.counts["fetched_bytes_total"][""] += self._size
         by_topic: dict[str, list[Fields]] = {}
         async for part in paced(self._parts):
-            by_topic.setdefault(part.name, []).append(part.response())
+            by_topic.setdefault(part.name, []).append(part.response(self._request.isolation_level))
         return {"responses": [{"topic": name, "partitions": parts} for name, parts in by_topic.items()]}
 
     async def _collect(self) -> None:
@@ -124,6 +134,28 @@ class _Fetch:
                 break
             if not any(part.offset < part.high_watermark for part in self._parts):
                 await self._wait(min(left, RECHECK))
+
+    async def _find_watermarks(self) -> None:
+        """Asks the leaders for the ends of the partitions that were not read, since the response was full."""
+        unread: dict[tuple[str, str], list[_Part]] = {}
+        async for part in paced([part for part in self._parts if part.high_watermark < 0 and not part.code]):
+            part.code = Code.NOT_LEADER_OR_FOLLOWER  # unless its leader answers
+            topic = self._client.topics.get(part.name)
+            if topic and topic.topic_id == part.topic_id and (leader := topic.partitions[part.number].leader):
+                unread.setdefault((part.topic_id, leader), []).append(part)
+        asked = []
+        async for (topic_id, leader), parts in paced(unread.items()):
+            stats = messages.Stats(topic=parts[0].name, topic_id=topic_id)
+            asked.append((parts, self._client.send(stats, leader, timeout=STATS_TIMEOUT)))
+            if len(asked) >= WAVE_MAX:
+                await asked[-WAVE_MAX][1]
+        async for parts, sent in paced(asked):
+            reply, _ = await sent
+            logs = {log.partition: log for log in reply.partitions} if isinstance(reply, messages.StatsReply) else {}
+            for part in parts:
+                if log := logs.get(part.number):
+                    part.code = Code.NONE
+                    part.high_watermark, part.log_start_offset = log.high_watermark, log.log_start_offset
 
     def _tail(self, part: _Part) -> Tail | None:
         return self._client.tails.by_id.get((part.topic_id, part.number))
@@ -150,16 +182,16 @@ class _Fetch:
         for batch in found:
             if not self._has_room(part, len(batch)):
                 break
-            self._add(part, batch, len(batch))
+            self._add(part, batch)
         return True
 
     async def _read_from_leaders(self, parts: list[_Part]) -> None:
         width = WAVE_MIN
-        while parts and not (self._is_urgent and self._size > self._max_bytes // 2):
+        while parts and not (self._is_urgent and (self._size > self._max_bytes // 2 or self._unpacked > RESPONSE_MAX)):
             wave, parts, before = parts[:width], parts[width:], self._size
             share = max(1, (self._max_bytes - self._size) // len(wave))
             allowance = Allowance(RESPONSE_MAX)
-            async with self._session.gateway.readers:
+            async with self._client.readers, self._session.gateway.readers:
                 for part, sent in [(part, self._send(part, min(share, self._room(part)), allowance)) for part in wave]:
                     await self._on_reply(part, await sent)
                     if part.batches and len(wave) > 1:
@@ -182,10 +214,15 @@ class _Fetch:
         asked_for = part.offset
         try:
             async for at, header in paced(iter_batches(chunk or b"")):
-                if not self._has_room(part, header.uncompressed_size):
+                # Transcoding is not worth a try if the batch would not fit at half its size.
+                least = header.uncompressed_size // 2 if self._codec == codecs.NONE else records.HEADER.size
+                if not self._has_room(part, least):
                     return
                 batch = await self._transcode(partial(records.to_kafka, chunk or b"", at, header, self._codec), header)
-                self._add(part, batch, header.uncompressed_size)
+                if not self._has_room(part, len(batch)):
+                    return
+                self._unpacked += header.uncompressed_size
+                self._add(part, batch)
         except ZBrokerError as error:
             self._fail(part, CorruptBatch(str(error)))
             return
@@ -198,18 +235,20 @@ class _Fetch:
             self._client.tails.follow(part.name, part.topic_id, part.number, monotonic())
 
     def _has_room(self, part: _Part, size: int) -> bool:
-        """A partition's first batch may exceed the partition's limit: uncompressed, it may be larger than in Kafka."""
-        fits = not self._size or size <= (self._room(part) if part.batches else self._max_bytes - self._size)
+        """Only the first batch of a response may exceed a limit (KIP-74). Clients take their partitions in turn."""
+        fits = not self._size or (size <= self._room(part) and self._unpacked <= 2 * RESPONSE_MAX)
         self._is_urgent |= not fits
         return fits
 
-    def _add(self, part: _Part, batch: Buffer, size: int) -> None:
+    def _add(self, part: _Part, batch: Buffer) -> None:
         part.offset = records.next_offset(batch)
-        if len(batch) == records.HEADER.size:
-            return
-        part.batches.append(batch)
-        part.batches_end = part.offset
-        part.max_bytes -= size
+        if len(batch) > records.HEADER.size:
+            part.batches.append(batch)
+            part.batches_end = part.offset
+            part.max_bytes -= len(batch)
+            self._count(len(batch))
+
+    def _count(self, size: int) -> None:
         self._size += size
         self._session.gateway.fetched += size
         if self._session.gateway.is_short_of_memory:

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from zbroker.errors import Forbidden, UnknownTopic
+from zbroker.kafka.apis.acls import GROUP, authorized_operations
 from zbroker.kafka.apis.membership import describe, group_name
 from zbroker.kafka.classic_group import ClassicGroup
 from zbroker.kafka.consumer_protocol import (
@@ -26,6 +27,8 @@ from zbroker.topics import GROUPS_TOPIC
 CLASSIC_STATES = {"empty": "Empty", "stable": "Stable", "assigning": "PreparingRebalance"}
 CONSUMER_STATES = CLASSIC_STATES | {"assigning": "Reconciling"}
 CONSUMER_MEMBER = 1
+AWAY = -2
+"""The epoch of a static member between two starts."""
 
 
 async def _for_each(
@@ -38,6 +41,11 @@ async def _for_each(
         except REFUSALS as error:
             results.append({"group_id": name, **group_failure(error)})
     return results
+
+
+def _with_operations(session: Session, request: Message, groups: list[Fields]) -> Fields:
+    allowed = {"authorized_operations": authorized_operations(session, GROUP, request.include_authorized_operations)}
+    return {"groups": [group if "error_code" in group else group | allowed for group in groups]}
 
 
 async def list_groups(session: Session, request: Message) -> Fields:
@@ -75,12 +83,12 @@ def _listing(session: Session, found: messages.GroupListing) -> Fields:
         "group_id": found.group,
         "group_type": "classic" if is_classic else "consumer",
         "group_state": held.group.state if held and held.is_held else state,
-        "protocol_type": held.group.protocol_type if held and held.is_held else CONSUMER,
+        "protocol_type": held.group.protocol_type if held and held.is_held else CONSUMER if found.assignor else "",
     }
 
 
 async def describe_groups(session: Session, request: Message) -> Fields:
-    return {"groups": await _for_each(session, request.groups, _describe_as_classic)}
+    return _with_operations(session, request, await _for_each(session, request.groups, _describe_as_classic))
 
 
 async def _describe_as_classic(session: Session, name: str) -> Fields:
@@ -97,6 +105,7 @@ async def _describe_as_classic(session: Session, name: str) -> Fields:
             "member_id": member.member_id,
             "group_instance_id": member.instance_id,
             "client_id": member.client_id,
+            "client_host": _host_of(member),
             "member_metadata": encode_subscription(_topics_of(member)),
             "member_assignment": encode_assignment({topic.topic: topic.partitions for topic in member.assignment}),
         }
@@ -104,7 +113,7 @@ async def _describe_as_classic(session: Session, name: str) -> Fields:
     ]
     return {
         "group_state": CLASSIC_STATES[group.state],
-        "protocol_type": CONSUMER,
+        "protocol_type": CONSUMER if group.group_epoch else "",
         "protocol_data": _assignor(group),
         "members": members,
     }
@@ -119,7 +128,7 @@ def _describe_held(group: ClassicGroup) -> Fields:
             "client_id": member.join.client_id,
             "client_host": f"/{member.join.host}",
             "member_metadata": member.join.protocols.get(protocol, b""),
-            "member_assignment": member.assignment if protocol else b"",
+            "member_assignment": member.assignment,
         }
         for member in group.members.values()
     ]
@@ -150,7 +159,7 @@ async def _hide_unreadable(session: Session, group: str, members: list[Fields]) 
 
 
 async def consumer_group_describe(session: Session, request: Message) -> Fields:
-    return {"groups": await _for_each(session, request.group_ids, _describe_as_consumer)}
+    return _with_operations(session, request, await _for_each(session, request.group_ids, _describe_as_consumer))
 
 
 async def _describe_as_consumer(session: Session, name: str) -> Fields:
@@ -161,10 +170,13 @@ async def _describe_as_consumer(session: Session, name: str) -> Fields:
         {
             "member_id": member.member_id,
             "instance_id": member.instance_id,
-            "member_epoch": member.member_epoch,
+            "member_epoch": AWAY if member.state == "away" else member.member_epoch,
             "member_type": CONSUMER_MEMBER,
             "client_id": member.client_id,
+            "client_host": _host_of(member),
+            "rack_id": member.rack,
             "subscribed_topic_names": _topics_of(member),
+            "subscribed_topic_regex": member.kafka_member.regex if member.kafka_member else "",
             "assignment": _assignment(member.assignment),
             "target_assignment": _assignment(member.target),
         }
@@ -173,10 +185,14 @@ async def _describe_as_consumer(session: Session, name: str) -> Fields:
     epochs = {"group_epoch": group.group_epoch, "assignment_epoch": group.group_epoch}
     return {
         "group_state": CONSUMER_STATES[group.state],
-        "assignor_name": _assignor(group),
+        "assignor_name": _assignor(group) or "uniform",
         "members": members,
         **epochs,
     }
+
+
+def _host_of(member: messages.GroupMember) -> str:
+    return f"/{member.kafka_member.host}" if member.kafka_member else ""
 
 
 def _topics_of(member: messages.GroupMember) -> list[str]:

@@ -1,4 +1,4 @@
-"""ListOffsets: the first offset of a partition, its end, or the first offset from a time on."""
+"""ListOffsets: the first offset of a partition, its end, the first offset from a time on, or the latest record."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from zbroker.kafka.errors import Code, failure
 from zbroker.kafka.gateway import Session
 from zbroker.kafka.wire import Fields, Message
 from zbroker.protocol import messages
+from zbroker.protocol.timestamps import TIMESTAMP_MAX
 
-LATEST, EARLIEST = -1, -2
+LATEST, EARLIEST, MAX_TIMESTAMP = -1, -2, -3
 
 
 async def list_offsets(session: Session, request: Message) -> Fields:
@@ -25,26 +26,49 @@ async def list_offsets(session: Session, request: Message) -> Fields:
             for asked in topic.partitions
         }.items()
     )
+    least = MAX_TIMESTAMP if session.version >= 7 else EARLIEST
     by_topic: dict[str, list[Fields]] = {}
     for at in range(0, len(wanted), WAVE_MAX):
         wave = wanted[at : at + WAVE_MAX]
-        found = await asyncio.gather(*(_find_offset(client, unknown, *partition, time) for partition, time in wave))
+        found = await asyncio.gather(
+            *(_find_offset(client, unknown, *partition, time, least) for partition, time in wave)
+        )
         for ((name, number), _), result in zip(wave, found, strict=True):
             by_topic.setdefault(name, []).append({"partition_index": number, **result})
     return {"topics": [{"name": name, "partitions": parts} for name, parts in by_topic.items()]}
 
 
 async def _find_offset(
-    client: ClusterClient, unknown: dict[str, ZBrokerError], name: str, number: int, time: int
+    client: ClusterClient, unknown: dict[str, ZBrokerError], name: str, number: int, time: int, least: int
 ) -> Fields:
-    if time < EARLIEST:
+    if time < least:
         return {"error_code": Code.UNSUPPORTED_VERSION}
     message = messages.ListOffsets(topic=name, partition=number, timestamp=max(time, 0))
     message.at = "latest" if time == LATEST else "earliest" if time == EARLIEST else "time"
     try:
         client.find(name, unknown, number)
         reply = await client.ask(message, (name, number))
+        if time == MAX_TIMESTAMP:
+            reply = await _find_latest(client, name, reply)
     except ZBrokerError as error:
         return failure(error, Code.NOT_LEADER_OR_FOLLOWER)
     # If no record is as late, zbroker answers with the end and Kafka with -1.
-    return {} if time >= 0 and reply.timestamp < 0 else {"offset": reply.offset, "timestamp": reply.timestamp}
+    is_missing = message.at == "time" and reply.timestamp < 0
+    return {} if is_missing else {"offset": reply.offset, "timestamp": reply.timestamp}
+
+
+async def _find_latest(client: ClusterClient, name: str, found: messages.ListOffsetsReply) -> messages.ListOffsetsReply:
+    """The first record with the largest timestamp, by bisection from the first record on.
+
+    A node answers from memory while no record is as late, and every other answer raises the lower bound.
+    """
+    low, high = found.timestamp, TIMESTAMP_MAX
+    while 0 <= low < high:
+        time = (low + high + 1) // 2
+        message = messages.ListOffsets(topic=name, partition=found.partition, at="time", timestamp=time)
+        reply = await client.ask(message, (name, found.partition))
+        if reply.timestamp < time:
+            high = time - 1
+        else:
+            found, low = reply, reply.timestamp
+    return found

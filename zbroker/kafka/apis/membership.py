@@ -171,21 +171,50 @@ async def heartbeat(session: Session, request: Message) -> Fields:
 
 
 async def leave_group(session: Session, request: Message) -> Fields:
+    named = request.members if session.version >= 3 else [Message(member_id=request.member_id, group_instance_id=None)]
+    results = []
     try:
-        held = await held_group(session, request.group_id)
+        held, others = await _members_of(session, request.group_id)
+        async for member in paced(named):
+            try:
+                if held is None:
+                    await _remove_member(session, request.group_id, others, member)
+                else:
+                    held.group.leave(member.member_id, member.group_instance_id, monotonic())
+                results.append(vars(member))
+            except KafkaError as error:
+                results.append(vars(member) | group_failure(error))
     except REFUSALS as error:
         return group_failure(error)
-    results = []
-    async for member in paced(
-        request.members if session.version >= 3 else [Message(member_id=request.member_id, group_instance_id=None)]
-    ):
-        try:
-            held.group.leave(member.member_id, member.group_instance_id, monotonic())
-            results.append(vars(member))
-        except KafkaError as error:
-            results.append(vars(member) | group_failure(error))
-    await held.renew()  # the group can be reset or deleted as soon as its last member has closed
+    if held is not None:
+        await held.renew()  # the group can be reset or deleted as soon as its last member has closed
     return {"members": results} if session.version >= 3 else results[0]
+
+
+async def _members_of(session: Session, name: str) -> tuple[HeldGroup | None, dict[str, messages.GroupMember]]:
+    """The classic group, or else the members of the consumer protocol by id."""
+    try:
+        return await held_group(session, name), {}
+    except KafkaError as error:
+        if error.code != Code.UNKNOWN_MEMBER_ID:
+            raise
+    group = await describe(session, name)
+    return None, {} if group is None or group.gateway else {member.member_id: member for member in group.members}
+
+
+async def _remove_member(
+    session: Session, group: str, members: dict[str, messages.GroupMember], named: Message
+) -> None:
+    """An administrator removes a member of the consumer protocol, a static one by its instance."""
+    member = members.get(named.member_id)
+    if named.group_instance_id is not None:
+        member = next((each for each in members.values() if each.instance_id == named.group_instance_id), None)
+    if member is None:
+        raise KafkaError(Code.UNKNOWN_MEMBER_ID)
+    if named.member_id not in ("", member.member_id):
+        raise KafkaError(Code.FENCED_INSTANCE_ID)
+    await session.client.ask(messages.GroupHeartbeat(group=group, member_id=member.member_id, member_epoch=-1))
+    del members[member.member_id]
 
 
 # The consumer protocol, which is zbroker's own ---
@@ -217,6 +246,8 @@ async def _native_heartbeat(session: Session, key: tuple[str, str, str], request
     if request.member_epoch < 0:
         session.gateway.subscriptions.forget(key)
         return beat
+    if request.member_epoch == 0 and request.subscribed_topic_names is request.subscribed_topic_regex is None:
+        raise KafkaError(Code.INVALID_REQUEST, "a member joins with topics or a regular expression")
     if request.member_epoch == 0 and request.instance_id is not None:
         await _check_instance(session, beat, request.instance_id)
     found = session.gateway.subscriptions.update(key, request, monotonic())
@@ -226,6 +257,7 @@ async def _native_heartbeat(session: Session, key: tuple[str, str, str], request
     # zbroker counts from its decision. The member needs one heartbeat to learn of that, and one to confirm.
     beat.rebalance_timeout = min(found.rebalance_timeout + 2 * HEARTBEAT_INTERVAL_MS, REBALANCE_TIMEOUT_MAX_MS)
     beat.client_id, beat.owned = session.client_id, found.owned
+    beat.kafka_member = messages.KafkaMember(host=session.host, regex=found.regex)
     if request.topic_partitions is not None:
         beat.owned = [messages.TopicPartitions(**vars(topic)) async for topic in paced(request.topic_partitions)]
     return beat

@@ -123,9 +123,13 @@ async def offset_delete(session: Session, request: Message) -> Fields:
             if member.join.topics is None:
                 raise KafkaError(Code.NON_EMPTY_GROUP)
             in_use |= member.join.topics & named
+        await session.client.refresh()
         in_use -= await session.client.unreadable(request.group_id, in_use & named)  # the node refuses these
+        counts = {name: len(topic.partitions) for name, topic in session.client.topics.items() if name in in_use}
         codes = {
             (offset.topic, offset.partition): Code.GROUP_SUBSCRIBED_TO_TOPIC
+            if 0 <= offset.partition < counts.get(offset.topic, 0)
+            else Code.UNKNOWN_TOPIC_OR_PARTITION
             async for offset in paced(offsets)
             if offset.topic in in_use
         }

@@ -6,10 +6,10 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
-from zbroker.errors import InvalidRecord, NotEnoughReplicas, ZBrokerError
-from zbroker.kafka import records
+from zbroker.errors import InvalidRecord, InvalidTimestamp, NotEnoughReplicas, Overloaded, ZBrokerError
+from zbroker.kafka import codecs, records
 from zbroker.kafka.client.cluster_client import Outcome
 from zbroker.kafka.errors import NO_TRANSACTIONS, REFUSALS, CloseConnection, Code, KafkaError, Refusal, failure
 from zbroker.kafka.gateway import Session
@@ -17,10 +17,12 @@ from zbroker.kafka.pacing import paced
 from zbroker.kafka.records import SHORT_BYTES
 from zbroker.kafka.sequences import Writer
 from zbroker.kafka.wire import Fields, Message
+from zbroker.kafka_configs import LONG_MAX, unpacked_limit
 from zbroker.protocol import messages
 from zbroker.units import parse_size
 
 TIMEOUT_MIN_MS, TIMEOUT_MAX_MS = 1000, 30_000
+OVERLOAD_PAUSE = 0.05
 
 ACKS: dict[int, messages.Acks] = {-1: "all", 1: "leader", 0: "leader"}
 """The gateway waits for the leader even if the client does not: that slows a fast client down, and shows losses."""
@@ -32,6 +34,8 @@ _parse_size = lru_cache(maxsize=64)(parse_size)
 
 async def init_producer_id(session: Session, request: Message) -> Fields:
     try:
+        if request.transactional_id == "":
+            raise KafkaError(Code.INVALID_REQUEST, "transactional.id is empty")
         if request.transactional_id is not None:
             raise KafkaError(Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, NO_TRANSACTIONS)
         reply = await session.client.ask(messages.InitProducerId())
@@ -77,22 +81,32 @@ class _Append:
         self._data: memoryview = partition.records or memoryview(b"")
         self._header: records.KafkaHeader | None = None
         self._sequence = -1
+        self._may_be_first = False
         self._settings: dict[str, messages.SettingText] = {}
         self._sent: asyncio.Future[Outcome] | Fields = {}
+        self._send_again: Callable[[], asyncio.Future[Outcome]] | None = None
 
     async def send(self, request: Message, unknown: dict[str, ZBrokerError]) -> None:
-        client = self._session.client
+        client, gateway = self._session.client, self._session.gateway
         try:
             _check_request(request, self._session.version)
             header = self._header = records.read_header(self._data)
             if header.producer_id >= 0 and header.base_sequence >= 0:
-                self._sequence = self._session.gateway.sequences.unwrap(self._writer(header), header.base_sequence)
+                writer, is_only = self._writer(header), len(gateway.monitor.brokers.configured) == 1
+                self._sequence = gateway.sequences.unwrap(writer, header.base_sequence)
+                self._may_be_first = gateway.sequences.begin(writer, self._sequence, is_only_gateway=is_only)
             topic = client.find(self.name, unknown, self._number)
             self._settings = topic.settings
+            _check_batch(topic, header, len(self._data), self._session.version)
             wall = time.time_ns() // 1_000_000
+            times = _times_taken(topic, wall)
             batch = await self._unpack(
-                partial(records.from_kafka, self._data, header, sequence=self._sequence, wall=wall)
+                partial(records.from_kafka, self._data, header, sequence=self._sequence, wall=wall, times=times)
             )
+        except InvalidTimestamp as error:
+            named = await self._name_records(partial(records.has_wrong_time, header, times), str(error))
+            self._sent = self._failure(error) | named
+            return
         except REFUSALS as error:
             self._sent = self._failure(error)
             return
@@ -100,12 +114,15 @@ class _Append:
             topic=self.name, topic_id=topic.topic_id, partition=self._number,
             acks="all" if header.producer_id >= 0 else ACKS[request.acks],
             timeout=min(max(request.timeout_ms, TIMEOUT_MIN_MS), TIMEOUT_MAX_MS),
+            any_sequence=self._may_be_first, kafka_size=len(self._data),
         )  # fmt: skip
-        self._sent = client.send(message, (self.name, self._number), batch)
+        send = partial(client.send, message, (self.name, self._number), batch)
+        self._sent, self._send_again = send(), None if request.acks else send
 
     async def _unpack(self, work: Callable[..., T]) -> T:
-        """Does work on the records, up to the topic's `limit`. Only a try shows whether compressed ones are many."""
-        turns, limit = self._session.gateway.turns, _parse_size(self._settings["max_batch"])
+        """Does work on the records, up to a `limit`. Only a try shows whether compressed ones are many."""
+        turns = self._session.gateway.turns
+        limit = unpacked_limit(_parse_size(self._settings["max_batch"]), self._session.client.batch_max)
         if len(self._data) <= SHORT_BYTES:
             try:
                 return await turns.run(partial(work, limit=min(limit, SHORT_BYTES)))
@@ -115,15 +132,27 @@ class _Append:
         return await turns.run(partial(work, limit=limit), is_long=True)
 
     async def result(self) -> Fields:
-        result = self._sent if isinstance(self._sent, dict) else await self._result_of(await self._sent)
+        result = self._sent if isinstance(self._sent, dict) else await self._result_of(await self._outcome(self._sent))
         if self._header is not None and self._sequence >= 0:
             result["error_code"] = self._session.gateway.sequences.settle(
                 self._writer(self._header), self._sequence, self._header.record_count, result["error_code"],
-                result.get("expected"),
+                result.get("expected"), first=self._may_be_first,
             )  # fmt: skip
         if result["error_code"]:
             result["base_offset"] = -1
+            self._session.gateway.counts["refused_batches_total"][Code(result["error_code"]).name] += 1
+        elif self._header is not None:
+            self._session.gateway.counts["produced_records_total"][""] += self._header.record_count
+            self._session.gateway.counts["produced_bytes_total"][""] += len(self._data)
         return result
+
+    async def _outcome(self, sent: asyncio.Future[Outcome]) -> Outcome:
+        """A client with acks=0 repeats nothing, so the gateway does while a node is only busy."""
+        outcome, deadline = await sent, time.monotonic() + TIMEOUT_MAX_MS / 1000
+        while self._send_again and isinstance(outcome[0], Overloaded) and time.monotonic() < deadline:
+            await asyncio.sleep(OVERLOAD_PAUSE)
+            outcome = await self._send_again()
+        return outcome
 
     def _writer(self, header: records.KafkaHeader) -> Writer:
         return self._session.id, self.name[:255], self._number, header.producer_id, header.producer_epoch
@@ -131,10 +160,8 @@ class _Append:
     async def _result_of(self, outcome: Outcome) -> Fields:
         reply, _ = outcome
         if isinstance(reply, InvalidRecord) and not reply.outcome_unknown and self._header is not None:
-            indexes = await self._unpack(partial(records.without_keys, self._data, self._header))
             sentence = "a record of a compacted topic needs a key"
-            errors = [{"batch_index": index, "batch_index_error_message": sentence} for index in indexes]
-            return self._failure(reply) | {"record_errors": errors}
+            return self._failure(reply) | await self._name_records(records.has_no_key, sentence)
         if isinstance(reply, ZBrokerError):
             return self._failure(reply)
         assert isinstance(reply, messages.ProduceReply)
@@ -144,6 +171,15 @@ class _Append:
             "base_offset": reply.base_offset,
             "log_append_time_ms": reply.append_time if self._settings["timestamp"] == "append" else -1,
         }
+
+    async def _name_records(self, is_wrong: Callable[[Any], bool], sentence: str) -> Fields:
+        """The records for which the batch is refused."""
+        assert self._header is not None
+        try:
+            indexes = await self._unpack(partial(records.indexes_of, is_wrong, self._data, self._header))
+        except KafkaError:  # those behind them are malformed
+            return {}
+        return {"record_errors": [{"batch_index": index, "batch_index_error_message": sentence} for index in indexes]}
 
     def _failure(self, error: Refusal) -> Fields:
         # Without a log start offset, Java repeats a batch of an unknown producer for ever, and never renews its epoch.
@@ -157,6 +193,27 @@ class _Append:
         elif error.outcome_unknown:
             result["error_code"] = Code.REQUEST_TIMED_OUT
         return result | {"expected": error.details.get("expected")}
+
+
+def _check_batch(topic: messages.Topic, header: records.KafkaHeader, size: int, version: int) -> None:
+    """Checks what Kafka does before it unpacks a batch."""
+    limit = min(_parse_size(topic.settings["max_batch"]), int(topic.kafka_configs.get("max.message.bytes", LONG_MAX)))
+    if size > limit:
+        raise KafkaError(
+            Code.MESSAGE_TOO_LARGE, f"the batch has {size} bytes, and the topic takes {limit} (max.message.bytes)"
+        )
+    if header.attributes & records.CODEC_MASK == codecs.ZSTD and version < 7:
+        raise KafkaError(Code.UNSUPPORTED_COMPRESSION_TYPE, "zstd needs version 7 of Produce")
+
+
+def _times_taken(topic: messages.Topic, wall: int) -> range | None:
+    if topic.settings["timestamp"] == "append":
+        return None
+    if not (configs := topic.kafka_configs):
+        return records.ANY_TIME
+    either = configs.get("message.timestamp.difference.max.ms", LONG_MAX)
+    before, after = (int(configs.get(f"message.timestamp.{side}.max.ms", either)) for side in ("before", "after"))
+    return range(max(0, wall - before), min(wall + after + 1, records.ANY_TIME.stop))
 
 
 def _check_request(request: Message, version: int) -> None:

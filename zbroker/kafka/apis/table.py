@@ -5,7 +5,19 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
-from zbroker.kafka.apis import cluster, fetch, groups, list_offsets, membership, offsets, produce, topics
+from zbroker.kafka.apis import (
+    acls,
+    cluster,
+    configs,
+    fetch,
+    groups,
+    inventory,
+    list_offsets,
+    membership,
+    offsets,
+    produce,
+    topics,
+)
 from zbroker.kafka.gateway import Session
 from zbroker.kafka.wire import Fields, Message, schema
 
@@ -44,7 +56,7 @@ APIS = {
     # Versions 0 to 2 are refused. Unless they are offered, librdkafka before 2.11.1 does not compress (KAFKA-18659).
     PRODUCE: Api("Produce", 0, 11, produce.produce),
     1: Api("Fetch", 4, 12, fetch.fetch),
-    2: Api("ListOffsets", 1, 6, list_offsets.list_offsets),
+    2: Api("ListOffsets", 1, 7, list_offsets.list_offsets),
     3: Api("Metadata", 0, 12, cluster.metadata),
     # Sarama 1.40 sends version 1, and version 0 of DescribeConfigs, whatever is offered.
     8: Api("OffsetCommit", 1, 9, offsets.offset_commit),
@@ -63,14 +75,18 @@ APIS = {
     20: Api("DeleteTopics", 1, 6, topics.delete_topics),
     21: Api("DeleteRecords", 0, 2, topics.delete_records),
     22: Api("InitProducerId", 0, 4, produce.init_producer_id),
-    32: Api("DescribeConfigs", 0, 4, topics.describe_configs),
-    33: Api("AlterConfigs", 0, 2, topics.alter_configs),
+    29: Api("DescribeAcls", 1, 3, acls.describe_acls),
+    32: Api("DescribeConfigs", 0, 4, configs.describe_configs),
+    33: Api("AlterConfigs", 0, 2, configs.alter_configs),
+    35: Api("DescribeLogDirs", 1, 4, inventory.describe_log_dirs),
     36: Api("SaslAuthenticate", 0, 2, cluster.sasl_authenticate, needs_login=False),
     37: Api("CreatePartitions", 0, 3, topics.create_partitions),
     42: Api("DeleteGroups", 0, 2, groups.delete_groups),
-    44: Api("IncrementalAlterConfigs", 0, 1, topics.incremental_alter_configs),
+    44: Api("IncrementalAlterConfigs", 0, 1, configs.incremental_alter_configs),
+    46: Api("ListPartitionReassignments", 0, 0, inventory.list_partition_reassignments),
     47: Api("OffsetDelete", 0, 0, offsets.offset_delete),
     60: Api("DescribeCluster", 0, 1, cluster.describe_cluster),
+    66: Api("ListTransactions", 0, 1, inventory.list_transactions),
     68: Api("ConsumerGroupHeartbeat", 0, 1, membership.consumer_group_heartbeat),
     69: Api("ConsumerGroupDescribe", 0, 1, groups.consumer_group_describe),
 }

@@ -25,6 +25,7 @@ from zbroker.kafka.client.request_loop import Allowance, Call, Completed, Event,
 from zbroker.kafka.client.tails import Tails
 from zbroker.kafka.pacing import paced
 from zbroker.protocol import messages
+from zbroker.protocol.frames import HEAD_MAX
 from zbroker.security.keys import KeyFile
 from zbroker.topics import NAME_MAX, check_name
 from zbroker.units import Address
@@ -33,6 +34,9 @@ TIMEOUT = 10.0
 """Seconds for a call. Kafka's clients wait for 30 or more."""
 NAMES_PER_REQUEST = 200
 PUSHES_QUEUED_MAX = 64
+FRAME_DEFAULT = 8 << 20
+READERS_MAX = 32
+"""Fetches that read from the nodes at a time."""
 
 Outcome = tuple[ReplyOrError, Body]
 
@@ -45,6 +49,8 @@ class ClusterClient:
         topics: their topics by name.
         error: why the client has ended, such as a key that was removed.
         used_at: when a call was last made, monotonic.
+        readers: this user's share of the fetches that read at a time. One with a rate keeps the nodes' replies waiting.
+        producing: bytes of this user's Produce requests that wait for their leaders.
     """
 
     def __init__(self, servers: tuple[Address, ...], key: KeyFile | None) -> None:
@@ -52,6 +58,8 @@ class ClusterClient:
         self.topics: dict[str, messages.Topic] = {}
         self.error: ZBrokerError | None = None
         self.used_at = monotonic()
+        self.readers = asyncio.Semaphore(READERS_MAX if key is None else READERS_MAX // 4)
+        self.producing = 0
         self.tails = Tails(self._subscribe)
         self._loop = asyncio.get_running_loop()
         self._core = RequestLoop(servers, self._deliver)
@@ -60,6 +68,7 @@ class ClusterClient:
         self._pending: set[asyncio.Future[Outcome]] = set()
         self._refreshing = asyncio.Lock()
         self._refreshed_at = 0.0
+        self._frame_max = 0
         self._checking: asyncio.Task[None] | None = None
         self._has_key = key is not None
         self._connection.start()
@@ -68,6 +77,12 @@ class ClusterClient:
     def topic_defaults(self) -> dict[str, str]:
         """The cluster's own defaults for new topics."""
         return {name.removeprefix("topics."): value for name, value in self.metadata.settings.items()}
+
+    @property
+    def batch_max(self) -> int:
+        """The largest batch that fits into a frame, at all nodes to which this client is connected."""
+        frames = [hello.max_frame_bytes for hello in list(self._core.network.connected.values())]
+        return min(filter(None, frames), default=self._frame_max or FRAME_DEFAULT) - HEAD_MAX
 
     def close(self) -> None:
         """Ends the client without waiting. Its calls fail."""
@@ -106,6 +121,8 @@ class ClusterClient:
         called_at = monotonic()
         async with self._refreshing:
             if self._refreshed_at <= called_at:
+                if not self._frame_max:  # a node that does not serve yet refuses the hello of a new connection
+                    self._frame_max = (await self.ask(messages.Hello(), timeout=timeout)).max_frame_bytes
                 asked_at = monotonic()
                 await self.ask(messages.Metadata(), timeout=max(1.0, called_at + timeout - asked_at))
                 self._refreshed_at = asked_at

@@ -23,7 +23,7 @@ from zbroker.client.network.network_client import (
 )
 from zbroker.errors import InvalidRequest, NotLeader, ZBrokerError
 from zbroker.protocol import messages
-from zbroker.protocol.frames import HEAD_MAX, encode, subject
+from zbroker.protocol.frames import HEAD_MAX, HEARTBEAT_MAX, encode, subject
 from zbroker.units import Address
 
 Partition = tuple[str, int]
@@ -166,7 +166,8 @@ class RequestLoop(LoopHandler):
 
     def _route(self, call: Call, now: float) -> None:
         message = call.message
-        if len(encode(message)) > HEAD_MAX - ID_BYTES:  # the node's refusal would not say which request it means
+        limit = HEARTBEAT_MAX if getattr(message, "kafka_member", None) else HEAD_MAX
+        if len(encode(message)) > limit - ID_BYTES:  # the node's refusal would not say which request it means
             self._events.append(Completed(call.token, InvalidRequest("the request is too large for a node"), None))
             return
         has_all_topics = isinstance(message, messages.Metadata) and message.topics is None

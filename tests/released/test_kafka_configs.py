@@ -1,0 +1,31 @@
+"""Kafka's configs in a cluster that still has a node of the second release."""
+
+import pytest
+from gateway.kafka_clients import RawClient, create, own_configs, set_configs
+from released.releases import SECOND
+from released.test_rolling_upgrade import TODAY, MixedCluster
+
+from zbroker.testing.nodes import wait_for
+
+pytestmark = [pytest.mark.tools, pytest.mark.processes, pytest.mark.keyless("it is about feature levels")]
+
+
+def test_configs_hold_beside_an_old_node_and_read_back_once_it_is_upgraded(install, tmp_path):
+    cluster = MixedCluster(tmp_path, 2, session_timeout="5s", kafka={})
+    try:
+        cluster.spawn("node1", TODAY)
+        cluster.spawn("node2", install(SECOND).folder)
+        wait_for(cluster._all_serve, 60)
+        configs = {"max.message.bytes": "10485760", "cleanup.policy": "delete"}
+        with RawClient(cluster.nodes["node1"].kafka) as raw:
+            create(raw, "orders", configs)
+            assert set_configs(raw, "orders", {"compression.type": "lz4"}) == 0
+            assert set_configs(raw, "orders", {"retention.ms": "5"}, validate_only=True) == 0
+            assert own_configs(raw, "orders") == {"max.message.bytes": "8323072"}
+        assert "cannot keep max.message.bytes, cleanup.policy as set" in cluster.nodes["node1"].said()
+        cluster.stop("node2")
+        cluster.bring_back("node2", TODAY)
+        with RawClient(cluster.nodes["node1"].kafka) as raw:
+            wait_for(lambda: set_configs(raw, "orders", configs) == 0 and own_configs(raw, "orders") == configs, 60)
+    finally:
+        cluster.close()
