@@ -22,7 +22,7 @@ import click
 import msgspec
 import pytest
 
-from zbroker import errors, topics
+from zbroker import errors, kafka_metrics, topics
 from zbroker.cli.root import cli
 from zbroker.kafka.errors import Code
 from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS
@@ -53,7 +53,7 @@ NOT_OURS = {
         deleteTopicRecords DeliveryGuarantee.AT_LEAST_ONCE DNS EXACTLY_ONCE exactly_once_v2 fromBeginning
         heartbeat.interval.ms partitioner read_committed resetOffsets SASL_PLAINTEXT security.protocol setOffsets
         socket.timeout.ms topic.heartbeat.prefix transactional.id TransactionalIdAuthorizationException
-        UnsupportedVersionException
+        UnsupportedVersionException fetch.max.bytes max.partition.fetch.bytes mm2 properties
     """,
     "monitoring.md": "LimitNOFILE local",
     "performance.md": "sync_interval",
@@ -154,6 +154,7 @@ def with_members(thing: object) -> Iterator[str]:
 def for_users() -> frozenset[str]:
     names = {*on_the_wire(), *dir(builtins), *kwlist, "__all__", *literals("zbroker/**/*.py")}
     names |= {f"zbroker_{name}" for name in literals("zbroker/node/monitoring/metrics.py")}
+    names |= {f"zbroker_kafka_{name}" for name in kafka_metrics.METRICS}
     names |= set(tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["optional-dependencies"])
     names |= set(Code.__members__)
     for module, offered in public_names().items():
