@@ -23,7 +23,8 @@ HALT_AFTER = 0.2
 class Halt:
     """Tells functions that run that the worker is to stop. Any thread may set it, and so may a signal handler."""
 
-    is_set = False
+    def __init__(self) -> None:
+        self.is_set = False
 
 
 class Context(Protocol):

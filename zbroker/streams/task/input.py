@@ -90,7 +90,8 @@ class Input:
     async def run(self, scheduler: Scheduler, *, skips_deleted: bool) -> None:
         """Keeps the buffer filled."""
         while self.error is None:
-            await scheduler.until(lambda: self._buffered < self.buffer_limit)
+            if self._buffered >= self.buffer_limit:  # else the next fetch leaves now, before the task computes
+                await scheduler.until(lambda: self._buffered < self.buffer_limit)
             try:
                 await self._fetch(scheduler)
             except TOPIC_GONE:
