@@ -11,6 +11,7 @@ import argparse
 import contextlib
 import itertools
 import multiprocessing
+import os
 import statistics
 import sys
 import tempfile
@@ -53,6 +54,7 @@ CASES = (
 
 def flood(key: Path, batch_bytes: int, moved: SynchronizedArray[int]) -> None:
     """Writes and reads until it is killed, and counts the bytes that were read."""
+    os.nice(19)  # a device has its own processor
 
     def read() -> None:
         while True:
@@ -147,6 +149,9 @@ def main() -> int:
     for case, (times, wrote, read) in found.items():
         figures = f"{statistics.median(times):8.2f}{p99[case]:8.2f}{p99[case] / p99[CASES[0]]:9.2f}"
         print(f"{case.name:30}{figures}{wrote:13.1f}{read:12.1f}")
+    if statistics.median(found[CASES[0]][0]) > INTERVAL * 1000:
+        print("the machine is too busy for the quiet client alone, so these figures mean nothing")
+        return 2
     return any(p99[case] > LIMIT * p99[CASES[0]] for case in CASES if case.has_rate)
 
 
