@@ -4,16 +4,28 @@ from __future__ import annotations
 
 import contextlib
 import shutil
+from collections import Counter
 from functools import partial
+from typing import TypeVar
 
 import msgspec
 
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.client.records import GroupDescription
-from zbroker.errors import ClientClosed, InvalidApp, KeyRefused, UnknownGroup, UnknownTopic, ZBrokerError
-from zbroker.streams.task.commit_log import SKIP, read_progress
+from zbroker.errors import (
+    ClientClosed,
+    InvalidApp,
+    KeyRefused,
+    UnknownGroup,
+    UnknownPartition,
+    UnknownTopic,
+    ZBrokerError,
+)
+from zbroker.protocol import messages
+from zbroker.protocol.batch import DECODE_ERRORS
+from zbroker.streams.task.commit_log import SKIP, read_progress, read_progress_as
 from zbroker.streams.task.partition import RemotePartition, describe, partitions_of
-from zbroker.streams.task.progress import Position, Progress
+from zbroker.streams.task.progress import Place, Progress, ProgressSummary
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import check_app_name, commit_log_topic, internal_topic, is_internal
 from zbroker.streams.worker.host import ClusterHost
@@ -22,6 +34,12 @@ from zbroker.streams.worker.worker import state_folder
 
 MARKERS_MAX = 1000
 """Up to this lag in a repartition topic, watermarks are told from records."""
+POSITIONS_BYTES_MAX, TEXT_MAX = 1 << 20, 8000
+"""What is described of a task's progress, in which the app's user can write anything."""
+INPUTS_MAX, READS_MAX = 1000, 32
+"""The topics that are listed for a task, and how many of its inputs may be the same partition."""
+
+T = TypeVar("T")
 
 
 class TaskDescription(msgspec.Struct, frozen=True):
@@ -33,6 +51,7 @@ class TaskDescription(msgspec.Struct, frozen=True):
         watermark: ms since the epoch; None before the first record, and for a stage without time.
         error: the latest error; `stopped` says whether it has stopped the task.
         inputs: the topics that the task reads.
+        late_topics, error_topics: those to which it writes late and failed records.
     """
 
     stage: str
@@ -50,6 +69,8 @@ class TaskDescription(msgspec.Struct, frozen=True):
     error: str
     stopped: bool
     inputs: tuple[str, ...] = ()
+    late_topics: tuple[str, ...] = ()
+    error_topics: tuple[str, ...] = ()
 
 
 class _MayBeUnreadable(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -102,20 +123,26 @@ class AppAdmin(StreamsClient):
             tuple(task): member.client for member in (group.members if group else ()) for task in member.assignment
         }
         stages = _stages(name, registry)
+        inputs: dict[str, messages.Topic] = {}
 
         async def describe_task(scheduler: Scheduler, log: RemotePartition) -> TaskDescription:
-            progress, lag = Progress(), None
+            progress, lag = ProgressSummary(), None
+            places: list[Place] = []
+            late = failed = tuple[str, ...]()
             try:
-                progress = await read_progress(log)
-                if progress.positions:
-                    lag = sum([await _lag(scheduler, position) for position in progress.positions.values()])
+                progress = await read_progress_as(log, ProgressSummary)
+                places = [*_decode(log, progress.positions, dict[str, Place], POSITIONS_BYTES_MAX).values()]
+                late = _decode(log, progress.late_topics, tuple[str, ...], TEXT_MAX)
+                failed = _decode(log, progress.error_topics, tuple[str, ...], TEXT_MAX)
+                lag = await _total_lag(scheduler, log, places, inputs) if places else None
             except ZBrokerError as error:
                 progress.waiting = str(error)
             return TaskDescription(
                 stages[log.topic.name], log.number, owners.get((log.topic.name, log.number)), lag,
                 progress.watermark if progress.watermark >= 0 else None, **msgspec.structs.asdict(progress.counts),
-                waiting=progress.waiting, error=progress.error, stopped=progress.stopped,
-                inputs=tuple(sorted({position.topic for position in progress.positions.values()})),
+                waiting=progress.waiting[:TEXT_MAX], error=progress.error[:TEXT_MAX], stopped=progress.stopped,
+                inputs=tuple(sorted({place.topic for place in places})[:INPUTS_MAX]),
+                late_topics=late, error_topics=failed,
             )  # fmt: skip
 
         async def describe_tasks(scheduler: Scheduler) -> list[TaskDescription]:
@@ -207,8 +234,36 @@ async def _check_write_right(log: RemotePartition, scheduler: Scheduler) -> None
     await RemotePartition(scheduler, log.topic, log.number).check_write_right()
 
 
-async def _lag(scheduler: Scheduler, position: Position) -> int:
-    partition = await find_partition(scheduler, position.topic, position.partition)
+def _forged(log: RemotePartition, why: object) -> InvalidApp:
+    return InvalidApp(f"{log.name} cannot be read ({why}); only the app may write to it")
+
+
+def _decode(log: RemotePartition, encoded: msgspec.Raw, kind: type[T], limit: int) -> T:
+    if len(encoded) > limit:
+        raise _forged(log, f"a field of its progress has {len(encoded):,} bytes, and at most {limit:,} are read")
+    try:
+        return msgspec.msgpack.decode(encoded, type=kind)
+    except DECODE_ERRORS as error:
+        raise _forged(log, error) from None
+
+
+async def _total_lag(
+    scheduler: Scheduler, log: RemotePartition, places: list[Place], topics: dict[str, messages.Topic]
+) -> int:
+    """Takes a few requests for each partition that exists, whatever the places say. Adds the topics that it finds."""
+    if max(Counter((place.topic, place.partition) for place in places).values()) > READS_MAX:
+        raise _forged(log, f"it reads one partition more than {READS_MAX} times")
+    lag = 0
+    for place in places:
+        if place.topic not in topics:
+            topics[place.topic] = (await find_partition(scheduler, place.topic)).topic
+        if not 0 <= place.partition < len(topics[place.topic].partitions):
+            raise UnknownPartition(f"topic {place.topic} has no partition {place.partition}")
+        lag += await _lag(RemotePartition(scheduler, topics[place.topic], place.partition), place)
+    return lag
+
+
+async def _lag(partition: RemotePartition, position: Place) -> int:
     ends = await partition.offsets()
     first = max(position.offset if position.topic_id == partition.topic.topic_id else 0, ends.log_start_offset)
     if not is_internal(position.topic) or ends.offset - first > MARKERS_MAX:

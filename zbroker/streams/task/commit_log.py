@@ -194,6 +194,11 @@ class CommitLog:
 
 async def read_progress(partition: RemotePartition) -> Progress:
     """The progress of a task's last commit, without restoring its state. Raises `InvalidApp` if it is malformed."""
+    return await read_progress_as(partition, Progress)
+
+
+async def read_progress_as(partition: RemotePartition, kind: type[T]) -> T:
+    """The same, as a struct with some of the fields."""
     ends = await partition.offsets()
     first, back, latest = ends.offset, 1, b""
 
@@ -205,9 +210,9 @@ async def read_progress(partition: RemotePartition) -> Progress:
         first, back = max(ends.log_start_offset, ends.offset - back), back * 4
         await partition.scan(first, ends.offset, on_records)
     if not latest:
-        return Progress()
+        return kind()
     try:
         msgspec.msgpack.decode(latest, type=StateFormat).check(f"the commit log {partition.name}")
-        return msgspec.msgpack.decode(latest, type=Progress)
+        return msgspec.msgpack.decode(latest, type=kind)
     except DECODE_ERRORS as error:
         raise InvalidApp(f"{partition.name} cannot be read ({error}); only the app may write to it") from None

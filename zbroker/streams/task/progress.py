@@ -196,6 +196,7 @@ class Progress(msgspec.Struct):
         error: the latest error, and `stopped` whether it has stopped the task.
         first_format: the format with which the task began. It decides how keys are encoded.
         strays: by the operator's prefix, some keys that have reached it although their hash names another task.
+        late_topics, error_topics: where the program writes late and failed records, for people.
     """
 
     fingerprint: str = ""
@@ -218,6 +219,30 @@ class Progress(msgspec.Struct):
     first_format: int = 1
     rest: Rest | None = None
     strays: dict[bytes, list[bytes]] = {}
+    late_topics: tuple[str, ...] = ()
+    error_topics: tuple[str, ...] = ()
+
+
+class Place(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The beginning of a `Position`."""
+
+    topic: str
+    topic_id: str
+    partition: int
+    offset: int
+
+
+class ProgressSummary(msgspec.Struct):
+    """What people are shown of a `Progress`. An app's user can write anything there, so collections stay encoded."""
+
+    positions: msgspec.Raw = msgspec.Raw(b"\x80")
+    watermark: int = NO_TIME
+    counts: Counts = msgspec.field(default_factory=Counts)
+    waiting: str = ""
+    error: str = ""
+    stopped: bool = False
+    late_topics: msgspec.Raw = msgspec.Raw(b"\x90")
+    error_topics: msgspec.Raw = msgspec.Raw(b"\x90")
 
 
 class StateFormat(msgspec.Struct):

@@ -259,7 +259,7 @@ class Task:
             progress.skipped.append(skip.name)
         elif skip is not None and skip.kind == "sequences":
             progress.serial += 1 << 32  # beyond the lost commits, or the next stage would take new batches for repeats
-        entries = (*progress.skipped, *progress.outputs, *progress.positions, *progress.clocks)
+        entries = (*progress.skipped, *progress.outputs, *progress.positions, *progress.clocks, *self.stage.outputs)
         reserved = PROGRESS_BYTES + len(progress.fingerprint) + sum(ENTRY_BYTES + 2 * len(name) for name in entries)
         reserved += sum(planned.step.is_keyed for planned in self.stage.steps) * ENTRY_BYTES
         self._pending = PendingStore(self._log.local)
@@ -270,6 +270,10 @@ class Task:
             commit_bytes=max_batch(self._log.partition.topic) - reserved, placement=self._placement, halt=self._halt,
         )  # fmt: skip
         progress.stopped, progress.skip, progress.waiting = False, None, ""
+        pipeline = self.stage.pipeline
+        late = (planned.step.late or pipeline.late for planned in self.stage.steps if planned.step.timed)
+        progress.late_topics = tuple(dict.fromkeys(filter(None, late)))
+        progress.error_topics = (pipeline.on_error,) if pipeline.on_error else ()
         if not self._settings.until_end:
             progress.goal, progress.finished = NO_GOAL, False
         await self._commit({} if skip is None else {SKIP: None}, {})
