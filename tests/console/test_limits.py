@@ -7,7 +7,7 @@ import tracemalloc
 
 import msgpack
 import pytest
-from console.visitors import PATIENCE
+from console.visitors import PATIENCE, Visitor
 
 from zbroker import Producer
 from zbroker.client.records import TopicPartition
@@ -103,3 +103,17 @@ def test_idle_connections_shut_nobody_out_and_end_no_page(console, visitor, topi
         assert idle[0].recv(1) == b""
         producer.send(topic, b"still here")
         assert events.next("tail")["rows"][0]["value"]["text"] == "still here"
+
+
+def test_unfinished_tls_handshakes_count_as_connections(lab, shared):
+    visitor = Visitor(shared).sign_in(lab.key)
+    with contextlib.ExitStack() as stack:
+        events = stack.enter_context(visitor.stream("mesh"))
+        idle = [
+            stack.enter_context(socket.create_connection(("127.0.0.1", shared.port), PATIENCE))
+            for _ in range(connection.CONNECTIONS_MAX)
+        ]
+        assert visitor.get("session").json["signed_in"]
+        assert idle[0].recv(1) == b""  # asyncio alone would wait for 60 s
+        topic = lab.topic()
+        assert events.next("cluster", lambda cluster: topic in [one["name"] for one in cluster["topics"]])

@@ -16,22 +16,39 @@ READ_BYTES = 4 << 10
 HEAD_LINES_MAX = 200
 
 _numbers = itertools.count()
+_opening: dict[Connection, asyncio.Task[Any]] = {}
 
 
 class Connection(H11Protocol, asyncio.BufferedProtocol):
     """See the module."""
 
-    def connection_made(self, transport: Any) -> None:
+    def __init__(self, *args: Any, **options: Any) -> None:
+        """Called as soon as a connection is accepted. With TLS, `connection_made` follows only after the handshake."""
+        super().__init__(*args, **options)
         self._buffer, self._head_lines, self._number = memoryview(bytearray(READ_BYTES)), 0, next(_numbers)
-        if len(self.connections) >= CONNECTIONS_MAX:
-            oldest = min((other for other in self.connections if isinstance(other, Connection)), key=Connection._rank)
-            self.connections.remove(oldest)
-            oldest.transport.abort()
+        if len(self.connections) + len(_opening) >= CONNECTIONS_MAX:
+            made = (other for other in self.connections if isinstance(other, Connection))
+            min(itertools.chain(made, _opening), key=Connection._rank)._end()
+        # asyncio opens each connection in a task, and closes the socket if that is cancelled.
+        if task := asyncio.current_task():
+            _opening[self] = task
+            task.add_done_callback(lambda _: _opening.pop(self, None))
+
+    def connection_made(self, transport: Any) -> None:
+        _opening.pop(self, None)
         super().connection_made(transport)
 
     def _rank(self) -> tuple[bool, bool, int]:
         """Those go first that are not being answered, and then those that do not read their answer."""
-        return self.conn.their_state not in (h11.IDLE, h11.SEND_BODY), not self.flow.write_paused, self._number
+        reads = self in _opening or not self.flow.write_paused
+        return self.conn.their_state not in (h11.IDLE, h11.SEND_BODY), reads, self._number
+
+    def _end(self) -> None:
+        if task := _opening.pop(self, None):
+            task.cancel()
+        else:
+            self.connections.remove(self)
+            self.transport.abort()
 
     def get_buffer(self, _sizehint: int) -> memoryview:
         return self._buffer
