@@ -53,9 +53,23 @@ def traffic(cluster: ClusterProcesses) -> Iterator[None]:
         thread.join()
 
 
+def fill_ovens(cluster: ClusterProcesses) -> None:
+    """An hour of readings, with one peak, and one oven that has gone silent."""
+    cluster.admin.create_topic("ovens", 2, fsync="never")
+    start = int(time.time()) - 3600
+    with Producer(cluster.servers) as producer:
+        for second, oven in itertools.product(range(3600), range(1, 5)):
+            celsius = 56 + 8 * oven + 4 * math.sin(second / 190 + oven) + random.gauss(0, 0.3)
+            celsius, at = round(112.5 if (second, oven) == (1400, 2) else celsius, 1), (start + second) * 1000
+            value = {"sensor": f"oven-{oven}", "celsius": celsius, "batch": 4100 + second // 600, "measured_at": at}
+            if oven != 3 or second < 2500:
+                producer.send("ovens", json.dumps(value | {"door": {"open": False}}), f"oven-{oven}", timestamp=at)
+
+
 def save(page: Page, name: str) -> None:
     for scheme in ("light", "dark"):
         page.emulate_media(color_scheme=scheme)
+        page.wait_for_timeout(500)  # a plot is drawn again
         page.screenshot(path=Path(__file__).with_name(f"{name}-{scheme}.png"))
 
 
@@ -77,10 +91,16 @@ def main() -> None:
         save(page, "console-mesh")
         cluster.restart(victim)
         cluster.wait_until_healed()
-        page.goto(f"{console.url}/topic?name=orders&contains=shipped")
+        fill_ovens(cluster)
+        page.goto(f"{console.url}/topic?name=ovens&where=celsius > 70 and door.open = false")
         page.get_by_text("200 matching records").wait_for()
         page.wait_for_timeout(2000)
         save(page, "console-topic")
+        page.set_viewport_size({"width": 1360, "height": 900})
+        page.goto(f"{console.url}/topic?name=ovens&tab=plot")
+        page.get_by_text("112.5").wait_for()
+        page.wait_for_timeout(2000)
+        save(page, "console-plot")
 
 
 if __name__ == "__main__":

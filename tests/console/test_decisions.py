@@ -11,11 +11,18 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from zbroker import GroupDescription, GroupOffset, Record
+from zbroker.client.records import (
+    ClusterDescription,
+    ClusterOverview,
+    NodeDescription,
+    PartitionDescription,
+    TopicDescription,
+)
 from zbroker.console.access import IDLE_S, VISITS_MAX, Visits
 from zbroker.console.forms import PREVIEW_BYTES, detail_of
 from zbroker.console.search import ROWS_MAX, Chunk, Scan, Search
 from zbroker.console.tail import Tail
-from zbroker.console.views import GroupsView, to_json
+from zbroker.console.views import ClusterView, GroupsView, RateMeter, to_json
 
 
 def record(partition: int, offset: int, timestamp: int = 0, value: bytes | None = b"") -> Record:
@@ -111,3 +118,16 @@ def test_visits_are_limited_and_end_when_idle() -> None:
     assert visits.find(newest.cookie, newest.proof, 100) is newest
     visits.end_idle(IDLE_S + 50)
     assert [one for one in (*others, newest) if not one.ended.is_set()] == [newest]
+
+
+def test_the_first_page_leaves_internal_topics_out_of_rates_and_sizes() -> None:
+    def topic(name: str, rate: float) -> TopicDescription:
+        part = PartitionDescription(0, "a", 0, ("a", "b"), ("a", "b"), size=int(rate) * 100, records_rate=rate)
+        return TopicDescription(name, name, {"replicas": 2}, (part,))
+
+    cluster = ClusterDescription("id", "lab", "a", 1, (NodeDescription("a", "h", 1), NodeDescription("b", "h", 2)))
+    view = ClusterView(RateMeter())
+    view.on_figures(ClusterOverview(cluster, (topic("ovens", 8), topic("__groups", 6), topic("_streams.a.b", 80))), 1)
+    found = view.describe("")
+    assert [(node["rate"], node["stored"], node["leading"]) for node in found["nodes"]] == [(8, 800, 3), (0, 800, 0)]
+    assert found["links"] == [("a", "b", 8)]

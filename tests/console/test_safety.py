@@ -34,6 +34,7 @@ def test_the_installed_package_has_all_files_and_they_name_no_other_host() -> No
     texts = {one.name: one.read_text(encoding="utf-8") for one in (files("zbroker.console") / "static").iterdir()}
     assert texts.keys() == {one.name for one in (Path(__file__).parents[2] / "zbroker/console/static").iterdir()}
     del texts["licenses.txt"]
+    texts["uplot.js"] = re.sub(r"(?m)(// |^\* ).*https?://.*", "", texts["uplot.js"])  # links in its comments
     assert set(re.findall(r"//[\w.-]+\.\w+[^\"]*", "".join(texts.values()))) == {"//www.w3.org/2000/svg"}
     del texts["preact.js"]
     assert not re.search(r"innerHTML|\beval\b|new Function|new RegExp", "".join(texts.values()), re.IGNORECASE)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from console.visitors import PATIENCE, Person
+from console.visitors import CUT_OFF, PATIENCE, SCREENSHOTS, Person
 from security.lab import Lab
 
 from zbroker import Admin, Consumer, Producer
@@ -22,9 +22,6 @@ from zbroker.testing.nodes import ClusterProcesses, NodeProcess, wait_for
 
 pytestmark = [pytest.mark.soak, pytest.mark.slow, pytest.mark.timeout(600)]
 
-SCREENSHOTS = Path(__file__).parents[2] / "screenshots"
-CUT_OFF = """() => [...document.querySelectorAll("html, .card, dialog")]
-    .filter(one => one.scrollWidth > one.clientWidth + 1).map(one => one.textContent.slice(0, 60))"""
 VISIBILITY = """hidden => {
     Object.defineProperty(document, "hidden", { value: hidden, configurable: true });
     document.dispatchEvent(new Event("visibilitychange"));

@@ -15,6 +15,9 @@ from zbroker.testing.console import ConsoleProcess
 
 PATIENCE = 40.0
 HOSTILE = ("<img src=x onerror=alert(1)>", "</script><script>alert(1)</script>")
+SCREENSHOTS = Path(__file__).parents[2] / "screenshots"
+CUT_OFF = """() => [...document.querySelectorAll("html, .card, dialog")]
+    .filter(one => one.scrollWidth > one.clientWidth + 1).map(one => one.textContent.slice(0, 60))"""
 
 
 class Answer(NamedTuple):

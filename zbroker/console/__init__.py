@@ -1,22 +1,27 @@
 """The console: live web pages of a cluster, served by `zbroker console`. It is a client like any other.
 
-============ ====================================================================
-module       owns
-============ ====================================================================
-`server`     the listening socket, TLS and the process's end
-`connection` the limits of one connection
-`app`        the addresses, and the checks that every request passes
-`access`     who is signed in, and with which key
-`feed`       the one stream of server-sent events that an open page has
-`actions`    everything that changes the cluster
-`reading`    the fetches of searches, tails and exports
-`client`     the connections to the cluster
-`search`     which offsets a page of records needs; pure
-`tail`       which new records a page gets, and how often; pure
-`query`      the filter and the position in a page's address; pure
-`views`      the cluster as pages get it; pure
-`forms`      a record as text, JSON, MessagePack and hex; pure
-============ ====================================================================
+============= ====================================================================
+module        owns
+============= ====================================================================
+`server`      the listening socket, TLS and the process's end
+`connection`  the limits of one connection
+`app`         the addresses, and the checks that every request passes
+`access`      who is signed in, and with which key
+`feed`        the one stream of server-sent events that an open page has
+`actions`     everything that changes the cluster
+`reading`     the fetches of searches, tails and exports
+`plot_reader` the fetches of a plot
+`client`      the connections to the cluster
+`search`      which offsets a page of records needs; pure
+`tail`        which new records a page gets, and how often; pure
+`query`       the filter and the position in a page's address; pure
+`filters`     the filter language; pure
+`fields`      the fields of a value, and the numbers and times in them; pure
+`plot`        a field over time, with its peaks, in bounded memory; pure
+`users`       users and their clients, from what each node remembers; pure
+`views`       the cluster as pages get it; pure
+`forms`       a record as text, JSON, MessagePack and hex; pure
+============= ====================================================================
 
 The pages themselves are in `static/`, as ES modules without a build step.
 """

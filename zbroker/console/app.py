@@ -35,6 +35,7 @@ from zbroker.console.access import Visit, Visits
 from zbroker.console.actions import ACTIONS, Name
 from zbroker.console.client import Clients
 from zbroker.console.feed import Feed, Subscription, problem_of
+from zbroker.console.plot import PlotQuery
 from zbroker.console.query import Query, parse_number
 from zbroker.console.views import to_json
 from zbroker.errors import (
@@ -58,7 +59,7 @@ COOKIE_BYTES_MAX = 32 << 10
 SIGN_IN_BYTES_MAX = 4 << 10
 INCOMPLETE = b"this export is incomplete: it was cut off here\n"
 """Behind a proxy that asks by HTTP/1.0, a cut connection looks like the file's end. This line is no JSON on purpose."""
-PAGES = ("/", "/topics", "/topic", "/groups", "/cluster")
+PAGES = ("/", "/topics", "/topic", "/groups", "/clients", "/cluster")
 HEADERS = {
     "content-security-policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
@@ -230,13 +231,14 @@ class Console:
 
     async def _stream(self, request: Request) -> Response:
         visit, wanted = self._visit(request), _parameters(request, Subscription)
-        query = _parameters(request, Query) if wanted.records else None
+        query = _parameters(request, Query) if wanted.records or wanted.plot else None
+        plot = _parameters(request, PlotQuery) if wanted.plot else None
 
         async def feed(write: Write) -> None:
             async with self._clients.open(visit.key) as client:
                 with contextlib.suppress(KeyRefused, ClusterMismatch):  # the page was told, and connects again
                     await Feed(self._clients, client, visit.meter, wanted, write).run(
-                        query, request.headers.get("last-event-id", "")
+                        query, plot, request.headers.get("last-event-id", "")
                     )
 
         return LongResponse(visit, feed, {"content-type": "text/event-stream", "x-accel-buffering": "no"})

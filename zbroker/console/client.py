@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from functools import partial
 from typing import NamedTuple
 
-from zbroker.client.admin.operations import ask, find_topic
+from zbroker.client.admin.operations import Operation, ask, find_topic, optional_request
 from zbroker.client.aio.admin import AsyncAdmin
 from zbroker.client.network.network_client import Body
 from zbroker.client.records import NodeDescription, Record, TopicPartition
@@ -47,6 +47,14 @@ class ConsoleClient(AsyncAdmin):
         """A topic's id and leaders."""
         return (await self._call(find_topic(name)))[1]
 
+    async def client_lists(self) -> tuple[bool, dict[str, messages.StatusReply | None]]:
+        """Whether the cluster has keys, and each node's clients; None of a node that does not answer."""
+        return await self._call(_client_lists())
+
+    async def user_list(self) -> list[messages.User]:
+        """All users. It asks once, and does not wait long for a controller."""
+        return (await self._call(ask(messages.DescribeUsers(), messages.DescribeUsersReply, attempts=1))).users
+
     async def ends(self, topic: messages.Topic, partition: int, time: int | None = None) -> messages.ListOffsetsReply:
         """A partition's ends, and the offset of the first record that is not before a time (ms since the epoch)."""
         message = messages.ListOffsets(
@@ -76,6 +84,13 @@ class ConsoleClient(AsyncAdmin):
             gap = _gap(error, partition, offset)
             return Fetched(True, lambda: gap)
         return Fetched(reply.next_offset > offset, partial(_decode, place, batches, offset, reply))
+
+
+def _client_lists() -> Operation[tuple[bool, dict[str, messages.StatusReply | None]]]:
+    reply = yield from ask(messages.Metadata(topics=[]), messages.MetadataReply)
+    outcomes = yield [optional_request(messages.Status(include_clients=True), node) for node in reply.nodes]
+    statuses = [one if isinstance(one, messages.StatusReply) else None for one in outcomes]
+    return bool(reply.user), {node.name: status for node, status in zip(reply.nodes, statuses, strict=True)}
 
 
 def _gap(error: ZBrokerError, partition: int, offset: int) -> Chunk:

@@ -7,7 +7,10 @@ cluster   nodes and topics: when a node pushes a change, and with new figures ev
 history   new events of the time line; with `first`, all of them
 groups    the consumer groups
 apps      the stream apps
-begin     the page drops its records, and a search begins. The event's id has the end of each partition
+clients   users and their clients
+choices   which fields can be plotted, and which are
+plot      what has changed in the plot. Its numbers are not text
+begin     the page drops its records or its plot. For a search, the event's id has the end of each partition
 page      the search's records so far, and which offsets it has read
 tail      new records. The event's id has the position in each partition
 note      a sentence about offsets that cannot be read
@@ -28,8 +31,11 @@ from typing import Any, Literal
 import msgspec
 
 from zbroker.console.client import CLIENT_ID, Clients, ConsoleClient
+from zbroker.console.plot import PlotQuery
+from zbroker.console.plot_reader import PlotReader
 from zbroker.console.query import Query, parse_positions
-from zbroker.console.reading import TailReader, event_id, open_scans, read_page, together
+from zbroker.console.reading import TAIL_PARTITIONS_MAX, TailReader, event_id, open_scans, read_page, together
+from zbroker.console.users import describe_clients
 from zbroker.console.views import ClusterView, GroupsView, RateMeter, to_json
 from zbroker.errors import (
     ClusterMismatch,
@@ -40,7 +46,7 @@ from zbroker.errors import (
     OffsetOutOfRange,
     ZBrokerError,
 )
-from zbroker.protocol.messages import Topic
+from zbroker.protocol.messages import Topic, User
 from zbroker.streams.admin import AppAdmin
 from zbroker.streams.topology import internal_topic, is_internal
 from zbroker.streams.worker.registry import REGISTRY
@@ -48,20 +54,20 @@ from zbroker.streams.worker.registry import REGISTRY
 RETRY_S = 1.0
 FORBIDDEN_RETRY_S = 30.0
 """Each refusal is a line in the node's audit log."""
-APPS_PAUSE_S = {"groups": 5.0, "topics": 60.0}
+APPS_PAUSE_S = {"groups": 5.0, "mesh": 30.0, "topics": 60.0}
 GROUPS_EVERY = {"groups": 2, "topics": 8}
 """The pages that show groups, and with which look at the figures they ask for them again."""
-TAIL_PARTITIONS_MAX = 512
-"""Each has a fetch that waits, and a node takes 1000 requests of a client at a time."""
+CLIENTS_PAUSE_S = 2.0
 
 
 class Subscription(msgspec.Struct, frozen=True):
     """What a page shows. `name` is its topic or group, and `live` asks for the tail."""
 
-    page: Literal["mesh", "topics", "topic", "groups", "cluster"]
+    page: Literal["mesh", "topics", "topic", "groups", "clients", "cluster"]
     name: str = ""
     records: bool = False
     live: bool = False
+    plot: bool = False
 
 
 def problem_of(error: ZBrokerError) -> dict[str, Any]:
@@ -87,14 +93,16 @@ class Feed:
         self._last_id = ""
         self._has_page = False
 
-    async def run(self, query: Query | None, last_id: str) -> None:
+    async def run(self, query: Query | None, plot: PlotQuery | None, last_id: str) -> None:
         """Sends events until it is cancelled. Raises the errors after which its client is of no more use."""
         self._last_id, self._has_page = last_id, bool(last_id)
         sources: dict[str, Callable[[], Awaitable[None]]] = {"changes": self._changes, "figures": self._figures}
         if self._wanted.page in APPS_PAUSE_S and not self._wanted.name:
             sources["apps"] = self._apps
+        if self._wanted.page == "clients":
+            sources["clients"] = self._users_and_clients
         if query is not None:
-            sources["records"] = lambda: self._records(query)
+            sources["records"] = lambda: self._records(query, plot)
         try:
             await together(itertools.starmap(self._keep_running, sources.items()))
         except ZBrokerError as error:
@@ -104,7 +112,7 @@ class Feed:
     async def _emit(self, name: str, data: Any, new_id: str = "") -> None:
         self._last_id = new_id or self._last_id
         head = f"event: {name}\nid: {new_id}\n" if new_id else f"event: {name}\n"
-        await self._write(b"%bdata: %b\n\n" % (head.encode(), to_json(data)))
+        await self._write(b"%bdata: %b\n\n" % (head.encode(), data if isinstance(data, bytes) else to_json(data)))
 
     async def _keep_running(self, source: str, run: Callable[[], Awaitable[None]]) -> None:
         while True:
@@ -154,6 +162,22 @@ class Feed:
             await self._works("figures")
             await asyncio.sleep(self._view.pause + len(found.groups) / 20)
 
+    async def _users_and_clients(self) -> None:
+        may_list = True
+        users: list[User] = []
+        while True:
+            has_keys, statuses = await self._client.client_lists()
+            try:
+                users = await self._client.user_list() if has_keys and may_list else []
+            except Forbidden:  # each refusal is a line in the node's audit log
+                may_list = False
+            except ZBrokerError:  # it takes a controller, and the clients matter most when there is none
+                pass
+            found = describe_clients(statuses, users)
+            await self._emit("clients", found | {"has_keys": has_keys, "only_own": not may_list})
+            await self._works("clients")
+            await asyncio.sleep(CLIENTS_PAUSE_S + len(found["clients"]) / 500)
+
     # Stream apps ---
 
     def _app_names(self) -> list[str]:
@@ -188,18 +212,25 @@ class Feed:
 
     # Records ---
 
-    async def _records(self, query: Query) -> None:
-        """Reads a page and follows its tail. Begins again when other partitions can be read."""
+    async def _records(self, query: Query, plot: PlotQuery | None) -> None:
+        """Reads a page or a plot, and follows its tail. Begins again when other partitions can be read."""
         while True:
             topic = await self._client.find(query.name)
             await self._works("records")
             try:
-                await together([self._read(topic, query), self._raise_when_changed(topic)])
+                read = self._read(topic, query) if plot is None else self._plot(topic, query, plot)
+                await together([read, self._raise_when_changed(topic)])
             except _PartitionsChanged:
                 self._has_page = False
             except OffsetOutOfRange:  # an unclean election has cut the log
                 self._has_page = False
                 raise
+
+    async def _plot(self, topic: Topic, query: Query, plot: PlotQuery) -> None:
+        wanted = query.partitions(len(topic.partitions))
+        led = [number for number in wanted if topic.partitions[number].leader]
+        await self._emit("begin", {"offline": sorted({*wanted} - {*led})})
+        await PlotReader(self._client, topic, query, led, self._emit).run(plot)
 
     async def _read(self, topic: Topic, query: Query) -> None:
         wanted = query.partitions(len(topic.partitions))

@@ -9,13 +9,14 @@ import codecs
 import json
 import re
 from collections.abc import Callable, Sized
-from itertools import accumulate
+from itertools import accumulate, islice
 from typing import Any, Literal, TypeVar
 
 import msgpack
 import msgspec
 
 from zbroker.client.records import Record
+from zbroker.console import fields
 from zbroker.errors import InvalidRequest
 
 PREVIEW_BYTES = 4 << 10
@@ -29,12 +30,13 @@ ITEMS_MAX = 50_000
 STRUCTURE_BYTES_MAX = 256 << 10
 """Of typed JSON that becomes objects."""
 HEADERS_MAX = 100
+CELLS_MAX, CELL_CHARACTERS = 30, 120
 
 Encoding = Literal["text", "hex", "msgpack", "null"]
 T = TypeVar("T", bound=Sized)
 
 _BINARY = re.compile(r"[\x00-\x08\x0e-\x1a]")
-_INVISIBLE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u200b\u202a-\u202e\u2066-\u2069\ufeff]")
+_INVISIBLE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u200b\u202a-\u202e\u2066-\u2069\ud800-\udfff\ufeff]")
 _BRACKET_OR_STRING = re.compile(r'[][{}]|"(?:[^"\\]|\\.)*+"')
 _NESTING = {"[": 1, "{": 1, "]": -1, "}": -1}
 _NOT_THIS_FORM = (ValueError, TypeError, RecursionError, msgpack.UnpackException, msgspec.DecodeError)
@@ -49,8 +51,26 @@ class Shown(msgspec.Struct, frozen=True):
     cut: bool
 
 
+class Cell(msgspec.Struct, frozen=True, array_like=True):
+    """A field in a list. `time` is the one that it holds, in ms since the epoch."""
+
+    name: str
+    kind: Literal["number", "text", "other"]
+    text: str
+    time: float | None
+
+
+class _Digits(str):
+    """A number as its JSON has it."""
+
+    __slots__ = ()
+
+
+_EXACT = json.JSONDecoder(parse_float=_Digits, parse_int=_Digits, parse_constant=_Digits)
+
+
 class Row(msgspec.Struct, frozen=True):
-    """A record in a list. None is a missing key, or a tombstone."""
+    """A record in a list. None is a missing key, or a tombstone. A value that is an object has `cells`."""
 
     partition: int
     offset: int
@@ -58,12 +78,53 @@ class Row(msgspec.Struct, frozen=True):
     key: Shown | None
     value: Shown | None
     headers: int
+    cells: list[Cell]
 
 
 def row_of(record: Record) -> Row:
     """A record with the beginning of its key and value."""
     key, value = preview(record.key, KEY_PREVIEW_BYTES), preview(record.value, PREVIEW_BYTES)
-    return Row(record.partition, record.offset, record.timestamp, key, value, len(record.headers))
+    return Row(
+        record.partition, record.offset, record.timestamp, key, value, len(record.headers), cells_of(record.value)
+    )
+
+
+def cells_of(value: bytes | None) -> list[Cell]:
+    """The first fields of a small object.
+
+    >>> [(cell.name, cell.text) for cell in cells_of(b'{"total": 17.50, "to": {"city": "Ulm"}, "tags": [1.0, "a"]}')]
+    [('total', '17.50'), ('to.city', 'Ulm'), ('tags', '[1.0, "a"]')]
+    """
+    try:
+        found = fields.decode(value, _EXACT) if value and len(value) <= INDENT_BYTES_MAX else None
+        return [_cell(*one) for one in islice(fields.flatten(found), CELLS_MAX)] if type(found) is dict else []
+    except _NOT_THIS_FORM:
+        return []
+
+
+def _cell(name: str, value: Any) -> Cell:
+    text = value if isinstance(value, str) else _as_json(value, CELL_CHARACTERS)
+    return Cell(
+        visible(name[: fields.NAME_MAX]),
+        "number" if type(value) in (_Digits, int, float) else "text" if isinstance(value, str) else "other",
+        visible(text[:CELL_CHARACTERS]) + "…" * (len(text) > CELL_CHARACTERS),
+        fields.time_in(name[: fields.NAME_MAX], value),
+    )
+
+
+def _as_json(value: Any, limit: int) -> str:
+    """Text of which the first `limit` characters are right."""
+    if type(value) is _Digits:
+        return value
+    if not isinstance(value, dict | list):
+        return json.dumps(value, ensure_ascii=False, default=str)
+    text = ""
+    for item in value:
+        if len(text) >= limit:
+            break
+        name, inner = (f"{_as_json(item, limit)}: ", value[item]) if isinstance(value, dict) else ("", item)
+        text += f"{', ' * bool(text)}{name}{_as_json(inner, limit - len(text) - 1)}"
+    return f"{{{text}}}" if isinstance(value, dict) else f"[{text}]"
 
 
 def preview(data: bytes | None, limit: int) -> Shown | None:
@@ -77,9 +138,9 @@ def preview(data: bytes | None, limit: int) -> Shown | None:
     size = len(data)
     text = _attempt(lambda: codecs.getincrementaldecoder("utf-8")().decode(data[:limit], size <= limit))
     if text is not None and not _BINARY.search(text):
-        return Shown("text", _visible(text), size, size > limit)
+        return Shown("text", visible(text), size, size > limit)
     if 1 < size <= INDENT_BYTES_MAX and (text := _attempt(lambda: _from_msgpack(data, limit))):
-        return Shown("MessagePack", _visible(text[:limit]), size, len(text) > limit)
+        return Shown("MessagePack", visible(text[:limit]), size, len(text) > limit)
     return Shown("hex", data[: limit // 3].hex(" "), size, size > limit // 3)
 
 
@@ -91,7 +152,7 @@ def detail_of(record: Record, *, whole: bool) -> dict[str, Any]:
         "row": row_of(record),
         "key": all_forms(record.key, limit),
         "value": all_forms(record.value, limit),
-        "headers": [(_visible(name[:KEY_PREVIEW_BYTES]), preview(value, PREVIEW_BYTES)) for name, value in headers],
+        "headers": [(visible(name[:KEY_PREVIEW_BYTES]), preview(value, PREVIEW_BYTES)) for name, value in headers],
     }
 
 
@@ -107,7 +168,7 @@ def all_forms(data: bytes | None, limit: int) -> list[Shown] | None:
         "hex": _hex_dump(data[: limit // 4]),
     }
     return [
-        Shown(form, _visible(text[:limit]), len(data), len(text) > limit)
+        Shown(form, visible(text[:limit]), len(data), len(text) > limit)
         for form, text in texts.items()
         if text is not None
     ]
@@ -135,7 +196,8 @@ def _attempt(convert: Callable[[], str]) -> str | None:
         return None
 
 
-def _visible(text: str) -> str:
+def visible(text: str) -> str:
+    """Text with escapes for the characters that cannot be seen or sent."""
     return _INVISIBLE.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 

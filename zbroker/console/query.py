@@ -1,15 +1,18 @@
-"""Which records of a topic a page wants, as its address says. Pure. A filter is data: bytes that are compared."""
+"""Which records of a topic a page wants, as its address says. Pure."""
 
 from __future__ import annotations
 
 import re
+from itertools import islice
 from typing import Annotated, Literal
 
 import msgspec
 
 from zbroker.client.producer.partitioner import partition_of
 from zbroker.client.records import Record
-from zbroker.console.forms import to_bytes
+from zbroker.console.fields import MISSING, FieldReader, flatten, look_up
+from zbroker.console.filters import parse_filter
+from zbroker.console.forms import to_bytes, visible
 from zbroker.errors import InvalidRequest, UnknownPartition
 
 POSITIONS_MAX = 4096
@@ -25,6 +28,7 @@ class Query(msgspec.Struct, frozen=True):
     Attributes:
         partition: a number, `all`, or empty: the key's partition if there is a key, else all.
         key: the whole key. `contains`: a part of the key, the value or a header.
+        where: a filter of `filters`.
         seek: where the first page is; `at` is the offset, or the time in ms since the epoch.
         before, after: the positions at which a later page ends or begins.
     """
@@ -38,11 +42,17 @@ class Query(msgspec.Struct, frozen=True):
     at: str = ""
     before: str = ""
     after: str = ""
+    where: str = ""
+
+    @property
+    def field_names(self) -> tuple[str, ...]:
+        """The fields that the filter looks at. Raises `InvalidRequest` if it is malformed."""
+        return parse_filter(self.where).names if self.where.strip() else ()
 
     @property
     def filters(self) -> bool:
         """Whether some records may not match."""
-        return bool(self.key or self.contains)
+        return bool(self.key or self.contains or self.where.strip())
 
     @property
     def backward(self) -> bool:
@@ -51,7 +61,7 @@ class Query(msgspec.Struct, frozen=True):
 
     def partitions(self, count: int) -> list[int]:
         """The partitions to read, of a topic with so many."""
-        key = self._key()
+        key, _ = self._key(), self.field_names  # a malformed filter is refused even if there are no records
         if key is not None and not self.partition:
             return [partition_of(key, count)]
         if self.partition in ("", "all"):
@@ -66,7 +76,21 @@ class Query(msgspec.Struct, frozen=True):
             records = [record for record in records if record.key == key]
         if part := self.contains.encode():
             records = [record for record in records if _contains(record, part)]
+        if self.where.strip():
+            test, names = parse_filter(self.where)
+            read = FieldReader(names).read
+            records = [record for record in records if test(read(record.value) if names else {}, record.key)]
         return records
+
+    def misspelt(self, sample: list[Record]) -> str:
+        """A sentence about a field of the filter that none of some records has, or nothing."""
+        found = [FieldReader(self.field_names).read(record.value) for record in sample]
+        for name in self.field_names if sample else ():
+            if all(look_up(one, name) is MISSING for one in found):
+                names = [*dict.fromkeys(other[:60] for one in found for other, _ in islice(flatten(one), 12))][:12]
+                others = f"it has {', '.join(names)}" if names else "its values are no objects in JSON or MessagePack"
+                return visible(f"A sample of the records has no field {name}; {others}.")
+        return ""
 
     def _key(self) -> bytes | None:
         return to_bytes(self.key, self.encoding, "key") if self.key else None

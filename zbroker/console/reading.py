@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -26,6 +27,10 @@ Emit = Callable[..., Awaitable[None]]
 
 FETCHES_MAX = 8
 """Partitions that a search reads at a time."""
+TAIL_PARTITIONS_MAX = 512
+"""Each has a fetch that waits, and a node takes 1000 requests of a client at a time."""
+SAMPLE_RECORDS, SAMPLE_BYTES = 20, 32 << 10
+"""Of the records in which a misspelt field is looked for."""
 PROGRESS_S = 0.25
 GATHER_S = 0.1
 """How long before a tail's next update its partitions are fetched again."""
@@ -62,7 +67,7 @@ async def open_scans(client: ConsoleClient, topic: Topic, query: Query, partitio
     return await together(map(open_scan, partitions))
 
 
-async def _fetch_next(client: ConsoleClient, topic: Topic, partition: int, offset: int, size: int) -> Fetched:
+async def fetch_next(client: ConsoleClient, topic: Topic, partition: int, offset: int, size: int) -> Fetched:
     """Fetches at an offset that is known to be committed. A new leader may not know that yet."""
     deadline = monotonic() + client.timeout
     while monotonic() < deadline:
@@ -75,14 +80,16 @@ async def _fetch_next(client: ConsoleClient, topic: Topic, partition: int, offse
 async def read_page(client: ConsoleClient, topic: Topic, query: Query, scans: list[Scan], emit: Emit) -> None:
     """Sends a page of records, and now and then what there is of it so far."""
     search, report_at = Search(scans, backward=query.backward), monotonic() + PROGRESS_S
+    sample: deque[Record] = deque(maxlen=SAMPLE_RECORDS)
 
     def take(scan: Scan, fetched: Fetched) -> str:
         chunk = fetched.decode()
         scan.on_chunk(chunk, query.matching(chunk.records))
+        sample.extend(one for one in chunk.records[-SAMPLE_RECORDS:] if len(one.value or b"") <= SAMPLE_BYTES)
         return chunk.problem
 
     async def advance(scan: Scan) -> None:
-        fetched = await _fetch_next(client, topic, scan.partition, scan.offset, scan.fetch_bytes)
+        fetched = await fetch_next(client, topic, scan.partition, scan.offset, scan.fetch_bytes)
         if problem := await aside(partial(take, scan, fetched)):
             await emit("note", problem)
 
@@ -93,6 +100,8 @@ async def read_page(client: ConsoleClient, topic: Topic, query: Query, scans: li
         unfinished.sort(key=lambda scan: abs(scan.position - scan.origin))
         await together(map(advance, unfinished[:FETCHES_MAX]))
         search.merge()
+    if not any(scan.rows for scan in scans) and (hint := await aside(partial(query.misspelt, [*sample]))):
+        await emit("note", hint)
     await emit("page", search.page(newest_first=query.seek == "newest"))
 
 
@@ -187,6 +196,6 @@ async def export(client: ConsoleClient, query: Query) -> AsyncIterator[bytes]:
     for scan in await open_scans(client, topic, query, query.partitions(len(topic.partitions))):
         offset = scan.origin
         while offset < scan.end:
-            fetched = await _fetch_next(client, topic, scan.partition, offset, FETCH_BYTES_MAX)
+            fetched = await fetch_next(client, topic, scan.partition, offset, FETCH_BYTES_MAX)
             lines, offset = await aside(partial(to_lines, fetched, scan.end))
             yield lines

@@ -14,6 +14,8 @@ from msgspec.structs import asdict, replace
 
 from zbroker.client.catch_up import estimate_catch_up
 from zbroker.client.records import ClusterOverview, GroupDescription, PartitionDescription, TopicDescription
+from zbroker.streams.topology import is_internal as is_of_app
+from zbroker.topics import is_internal
 
 RATE_SPAN_S_MIN, RATE_SPAN_S_MAX = 0.9, 30
 CATCH_UP_SAMPLES = 6
@@ -90,19 +92,22 @@ class ClusterView:
         cluster, measured = self.newest.cluster, self._measured or self.newest
         topics = [self._with_figures(topic) for topic in self.newest.topics]
         partitions = [part for topic in topics for part in topic.partitions]
+        own = [part for topic in topics if not _is_internal(topic.name) for part in topic.partitions]
         figures = {node.name: node for node in measured.cluster.nodes if node.alive}
         nodes = [
             asdict(
                 replace(figures.get(node.name, node), voter=node.voter, drained=node.drained) if node.alive else node
             )
-            | {"rate": _rate(led := [part for part in partitions if part.leader == node.name]), "leading": len(led)}
+            | {"rate": _rate(part for part in own if part.leader == node.name)}
+            | {"leading": sum(part.leader == node.name for part in partitions)}
+            | {"stored": sum(part.size or 0 for part in own if node.name in part.replicas)}
             | {"silent": bool(self._measured) and node.name in figures and figures[node.name].uptime is None}
             for node in cluster.nodes
         ]
         return {
             "id": cluster.id, "name": cluster.name, "controller": _controller(cluster.controller, nodes),
             "user": self.newest.user,
-            "nodes": nodes, "links": _links(partitions), "topics": [_summary(topic) for topic in topics],
+            "nodes": nodes, "links": _links(own), "topics": [_summary(topic) for topic in topics],
             "topic": next((topic for topic in topics if topic.name == topic_name), None),
             "findings": measured.cluster.findings, "can_lose": measured.cluster.can_lose,
             "limited_by": measured.cluster.limited_by, "settings": measured.settings, "measured_at": self._measured_at,
@@ -119,6 +124,11 @@ class ClusterView:
             for part in topic.partitions
         )
         return replace(topic, partitions=tuple(partitions))
+
+
+def _is_internal(topic: str) -> bool:
+    """Whether its records are the cluster's or an app's bookkeeping, which nobody thinks of as sent."""
+    return is_internal(topic) or is_of_app(topic)
 
 
 def _controller(name: str | None, nodes: list[dict[str, Any]]) -> str | None:

@@ -56,3 +56,14 @@ export function parseTime(text) {
 
 // Offsets are shown with commas, so they may be pasted with them.
 export const digits = (text = "") => text.replace(/[,\s]/g, "");
+
+// A time that is typed into a filter is meant in the chosen zone. In an address it has its zone, to mean the same anywhere.
+const TYPED_TIME = /(["'])(\d{4}-\d\d-\d\d[ T]\d\d:\d\d(?::\d\d(?:\.\d+)?)?)(Z|[+-]\d\d:\d\d)?\1/g;
+function zoneAt(time) {
+  const minutes = state.utc ? 0 : -new Date(time.replace(" ", "T")).getTimezoneOffset();
+  return minutes ? `${minutes < 0 ? "-" : "+"}${new Date(Math.abs(minutes) * 60000).toISOString().slice(11, 16)}` : "Z";
+}
+const withTimes = (text, suffix) => text.replace(TYPED_TIME, (all, quote, time, given, at) =>
+  (/contains\s*$/i.test(text.slice(0, at)) ? all : `${quote}${time}${suffix(zoneAt(time), given)}${quote}`));
+export const zonedFilter = (text) => withTimes(text.trim(), (own, given) => given ?? own);
+export const shownFilter = (text = "") => withTimes(text, (own, given = "Z") => (given === own ? "" : given));

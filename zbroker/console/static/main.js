@@ -2,14 +2,15 @@
 import { html, render, useEffect, useErrorBoundary, useLayoutEffect, useState } from "./preact.js";
 import { Badge, Field, Form, Problem } from "./parts.js";
 import { get, navigate, post, signedOut, state, update } from "./store.js";
+import { ClientsPage } from "./clients.js";
 import { ClusterPage } from "./cluster.js";
 import { GroupsPage } from "./groups.js";
 import { MeshPage } from "./mesh.js";
 import { TopicPage } from "./topic.js";
 import { TopicsPage } from "./topics.js";
 
-const PAGES = { "/": MeshPage, "/topics": TopicsPage, "/topic": TopicPage, "/groups": GroupsPage, "/cluster": ClusterPage };
-const MENU = { "/": "Mesh", "/topics": "Topics", "/groups": "Groups", "/cluster": "Cluster" };
+const PAGES = { "/": MeshPage, "/topics": TopicsPage, "/topic": TopicPage, "/groups": GroupsPage, "/clients": ClientsPage, "/cluster": ClusterPage };
+const MENU = { "/": "Mesh", "/topics": "Topics", "/groups": "Groups", "/clients": "Clients", "/cluster": "Cluster" };
 
 async function signIn(body) {
   localStorage.setItem("proof", (await post("sign-in", body)).proof);

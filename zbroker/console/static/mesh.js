@@ -3,6 +3,7 @@ import { html, useLayoutEffect, useRef, useState } from "./preact.js";
 import { count, isInternal, number, rate, size, sum } from "./format.js";
 import { Badge, Card, Check, Empty, Figure, Sparkline, Time, TopicLink, topicColor } from "./parts.js";
 import { state, useFeed } from "./store.js";
+import { SetAside } from "./groups.js";
 import { NodeState, health } from "./cluster.js";
 
 // In px. `HEAD` and `FOOT` are the room above and below a node's partitions.
@@ -75,7 +76,7 @@ const Node = ({ node, layout }) => html`
     <div class="rate"><b>${rate(isUp(node) ? node.rate : null)}</b><${Sparkline} of="nodes ${node.name}" /></div>
     <footer>
       <span>leads ${number(node.leading)}</span>
-      ${node.size && html`<span>${size(node.size)} · ${size(node.disk_free)} free</span>`}
+      ${node.size && html`<span>${size(node.stored)} · ${size(node.disk_free)} free</span>`}
     </footer>
   </article>`;
 
@@ -146,6 +147,7 @@ export function MeshPage() {
         ${topics.every((one) => one.size) ? stored : topics.some((one) => one.size) ? `≥ ${stored}` : "–"}
       <//>
     </dl>
+    ${state.apps?.map((app) => html`<${SetAside} key=${app.name} app=${app} named />`)}
     <div class="split">
       <${Card} title="Mesh" aside=${html`<small>A square is a partition, on its leader.${cluster.nodes.length > 1 && " Lines show replication."}</small>`}>
         <${Mesh} cluster=${cluster} />

@@ -28,6 +28,11 @@ export const Field = ({ label, hint, wide, children }) => html`
 
 export const Input = (props) => html`<input autocomplete="off" autocapitalize="off" spellcheck=${false} ...${props} />`;
 
+export const FilterField = ({ text }) => html`
+  <label class="field widest">
+    <span>Filter</span><${Input} name="where" class="mono" defaultValue=${text} placeholder=${'celsius > 90 and sensor = "oven-1"'} />
+  </label>`;
+
 // `options` are pairs of a value and its text.
 export const Select = ({ options, initial, ...props }) => html`
   <select ...${props}>${options.map(([value, text]) => html`<option key=${value} value=${value} defaultSelected=${value === initial}>${text}</option>`)}</select>`;

@@ -1,18 +1,22 @@
-// One topic: its records with search and live tail, and its partitions.
+// One topic: its records with search and live tail, its plot, and its partitions.
 import { Component, html, useLayoutEffect, useMemo, useRef, useState } from "./preact.js";
-import { ago, count, digits, exactTime, number, parseTime, rate, size, zone } from "./format.js";
-import { Badge, Bar, Card, Change, Empty, Field, Heading, Input, List, Problem, Select, Table, Time, fieldsOf } from "./parts.js";
+import { ago, count, digits, exactTime, number, parseTime, rate, shownFilter, size, zone, zonedFilter } from "./format.js";
+import { Badge, Bar, Card, Change, Empty, Field, FilterField, Heading, Input, List, Problem, Select, Table, Time, fieldsOf } from "./parts.js";
 import { address, download, navigate, state, update, useFeed } from "./store.js";
+import { COLUMNS_MAX, Cells, columnsOf } from "./columns.js";
+import { PlotCard } from "./plot.js";
 import { Bytes, ENCODINGS, Produce, RecordDialog, partitionOptions } from "./record.js";
 import { AlterTopic, DeleteTopic, TopicHealth } from "./topics.js";
 
 const ROWS_MAX = 200;
+const NO_COLUMNS = [];
+const isFiltered = (query) => query.key || query.contains || query.where;
 const SEEKS = [["newest", "newest"], ["oldest", "oldest"], ["time", "a time"], ["offset", "an offset"]];
 
 // The records of one query: those that the search has found, below those that the tail has brought.
 class Records {
   constructor(live) {
-    Object.assign(this, { live, stopped: false });
+    Object.assign(this, { live, stopped: false, columns: [] });
     this.begin({ offline: [] }, "");
   }
 
@@ -33,6 +37,7 @@ class Records {
   set(changes) {
     const isShown = "id" in this;
     Object.assign(this, changes);
+    this.columns = columnsOf(this.rows, this.columns);
     if (isShown) update();
   }
 
@@ -67,7 +72,7 @@ function Filter({ query, partitions, onSearch }) {
     try {
       const at = seek === "time" ? parseTime(fields.at) : digits(fields.at);
       setError();
-      onSearch({ ...fields, contains, at, seek: seek !== "newest" && seek, encoding: fields.encoding !== "text" && fields.encoding });
+      onSearch({ ...fields, where: zonedFilter(fields.where), contains, at, seek: seek !== "newest" && seek, encoding: fields.encoding !== "text" && fields.encoding });
     } catch (error) {
       setError(error);
     }
@@ -76,6 +81,7 @@ function Filter({ query, partitions, onSearch }) {
   return html`
     <form class="body" role="search" ref=${form} onSubmit=${onSubmit}>
       <div class="row">
+        <${FilterField} text=${shownFilter(query.where)} />
         <${Field} label="Contains" wide><${Input} name="part" defaultValue=${query.contains ?? ""} placeholder="any text" /><//>
         <${Field} label="Key is" wide><${Input} name="key" defaultValue=${query.key ?? ""} placeholder="the whole key" /><//>
         <${Field} label="Key as"><${Select} name="encoding" initial=${query.encoding} options=${ENCODINGS} /><//>
@@ -94,11 +100,11 @@ function Filter({ query, partitions, onSearch }) {
 }
 
 class Row extends Component {
-  shouldComponentUpdate({ row, age, utc }) {
-    return row !== this.props.row || age !== this.props.age || utc !== this.props.utc;
+  shouldComponentUpdate({ row, age, utc, columns }) {
+    return row !== this.props.row || columns !== this.props.columns || age !== this.props.age || utc !== this.props.utc;
   }
 
-  render({ row, open }) {
+  render({ row, open, columns }) {
     return html`
       <div class="record" role="row" onClick=${() => open(row)}>
         <span role="cell">
@@ -106,7 +112,8 @@ class Row extends Component {
         </span>
         <span role="cell"><${Time} ms=${row.timestamp} /></span>
         <span role="cell" class="key"><${Bytes} shown=${row.key} limit=${80} /></span>
-        <span role="cell" class="value"><${Bytes} shown=${row.value} missing="null: tombstone" limit=${200} /></span>
+        ${columns.length && row.cells.length ? html`<${Cells} row=${row} columns=${columns} />` : html`
+          <span role="cell" class="value"><${Bytes} shown=${row.value} missing="null: tombstone" limit=${200} /></span>`}
         <small role="cell" class="right">${row.headers > 0 && `${count(row.headers, "header")} · `}${size(row.value?.size)}</small>
       </div>`;
   }
@@ -126,7 +133,7 @@ function Coverage({ records, ranges, query }) {
   const [read, all] = [total("first", "next"), total("start", "end")];
   const span = (from, to) => (from === to ? "none" : `${number(from)} to ${number(BigInt(to) - 1n)}`);
   const where = ranges.length === 1 ? `partition ${ranges[0].partition}` : count(ranges.length, "partition");
-  const noun = query.key || query.contains ? "matching record" : "record";
+  const noun = isFiltered(query) ? "matching record" : "record";
   return html`
     <details class="coverage grow">
       <summary>
@@ -138,6 +145,31 @@ function Coverage({ records, ranges, query }) {
     </details>`;
 }
 
+// The address of another tab of the same selection of records.
+const tabOf = ({ name, where, key, encoding, contains, partition }, more) => address("/topic", { name, ...more, where, key, encoding, contains, partition });
+
+function Rows({ rows, columns, query, open, pause }) {
+  const title = ({ name, numeric }) => html`
+    <span role="columnheader" class=${numeric ? "right" : ""} title=${numeric ? `Plot ${name}` : name}>
+      ${numeric ? html`<a href=${tabOf(query, { tab: "plot", field: name })}><bdi>${name}</bdi></a>` : html`<bdi>${name}</bdi>`}
+    </span>`;
+  const key = Math.min(28, Math.max(8, ...rows.map((row) => (row.key ? row.key.text.length + (row.key.form === "text" ? 0 : 12) : 0))));
+  const tracks = [key, ...columns.map((one) => one.width)].map((width) => `${Math.ceil(7.8 * width) + 12}px`).join(" ");
+  return html`
+    <div role="table" aria-label="Records" class=${columns.length ? "columns" : ""} style=${{ "--tracks": tracks, "--count": String(columns.length) }}>
+      <div>
+        <div class="record titles" role="row">
+          ${["Partition / offset", `Time (${zone()})`, "Key"].map((text) => html`<span role="columnheader">${text}</span>`)}
+          ${columns.length ? columns.map(title) : html`<span role="columnheader">Value</span>`}
+          <span role="columnheader">Size</span>
+        </div>
+        <div role="rowgroup" onKeyDown=${moveFocus} onfocusin=${pause} onMouseDown=${pause}>
+          ${rows.map((row) => html`<${Row} key="${row.partition} ${row.offset}" ...${{ row, columns, open }} age=${ago(row.timestamp)} utc=${state.utc} />`)}
+        </div>
+      </div>
+    </div>`;
+}
+
 function RecordsCard({ query, partitions }) {
   const { name } = query;
   const follows = (query.seek ?? "newest") === "newest" && !query.before && !query.after;
@@ -146,6 +178,8 @@ function RecordsCard({ query, partitions }) {
   const records = useMemo(() => new Records(follows), [location.search, round]);
   useFeed({ ...query, page: "topic", records: !records.stopped, live: records.live }, records, records);
   const [{ rows }, ranges, error] = [records, records.covered(follows), state.problems.records];
+  const [asText, setAsText] = useState(false);
+  const columns = asText ? NO_COLUMNS : records.columns;
   const to = (changes) => address("/topic", { ...query, before: "", after: "", ...changes });
   const turn = (label, side, edge, limit) => {
     const can = (records.done || records.stopped) && ranges.some((one) => one[edge] !== one[limit]);
@@ -155,7 +189,7 @@ function RecordsCard({ query, partitions }) {
   const search = (fields) => (navigate(to(fields)), setRound(round + 1));
   const toggle = () => (follows ? records.set({ live: !records.live, stopped: false }) : navigate(to({ seek: "", at: "" })));
   const pause = () => records.live && records.done && records.set({ live: false }); // or the row would move away
-  const none = query.key || query.contains ? "No record matches. Upper and lower case count." : "There are no records here.";
+  const none = isFiltered(query) ? "No record matches. Upper and lower case count." : "There are no records here.";
   return html`
     <${Card}>
       <${Filter} query=${query} partitions=${partitions} onSearch=${search} />
@@ -163,26 +197,21 @@ function RecordsCard({ query, partitions }) {
         <button class="live" aria-pressed=${records.live} onClick=${toggle}>${follows && !records.live ? "Paused" : "Live tail"}</button>
         ${ranges.length ? html`<${Coverage} records=${records} ranges=${ranges} query=${query} />` : html`<span class="grow" />`}
         ${!records.done && !records.stopped && ranges.length > 0 && html`<button onClick=${() => records.set({ stopped: true, live: false })}>Stop</button>`}
+        ${records.columns.length > 0 && html`<button aria-pressed=${!asText} onClick=${() => setAsText(!asText)}>Columns</button>`}
         ${turn("Newer", "after", "next", "end")}${turn("Older", "before", "first", "start")}
         ${!error && html`<a class="button" download="" title="All matching records, as JSON lines" href=${download("export", query)}>Export</a>`}
       </div>
       <${Problem} error=${error} />
       ${records.notes.map((text) => html`<p class="notice warn">${text}</p>`)}
+      ${columns.length === COLUMNS_MAX && html`<p class="notice">These are the first ${COLUMNS_MAX} fields. Open a record to see all.</p>`}
       ${records.live && records.behind > 100000 && html`<p class="notice warn">The tail is ${count(records.behind, "record")} behind.</p>`}
       ${query.key && !query.partition && partitions > 1 && html`
         <p class="notice">
           Only the key's partition is read. If producers choose partitions in another way, or the topic has got more partitions,${" "}
           <a href=${to({ partition: "all" })}>search all partitions</a>.
         </p>`}
-      ${rows.length ? html`
-        <div role="table" aria-label="Records">
-          <div class="record titles" role="row">
-            ${["Partition / offset", `Time (${zone()})`, "Key", "Value", "Size"].map((title) => html`<span role="columnheader">${title}</span>`)}
-          </div>
-          <div role="rowgroup" onKeyDown=${moveFocus} onfocusin=${pause} onMouseDown=${pause}>
-            ${rows.map((row) => html`<${Row} key="${row.partition} ${row.offset}" row=${row} age=${ago(row.timestamp)} utc=${state.utc} open=${open} />`)}
-          </div>
-        </div>` : !error && !state.problems.stream && !records.stopped && html`<${Empty}>${records.done ? `${none}${records.live ? " New ones appear as they come." : ""}` : "Reading…"}<//>`}
+      ${rows.length ? html`<${Rows} ...${{ rows, columns, query, open, pause }} />`
+        : !error && !state.problems.stream && !records.stopped && html`<${Empty}>${records.done ? `${none}${records.live ? " New ones appear as they come." : ""}` : "Reading…"}<//>`}
     <//>
     ${opened && html`<${RecordDialog} name=${name} row=${opened} onClose=${() => open()} />`}`;
 }
@@ -223,13 +252,15 @@ export function TopicPage({ query }) {
     <//>
     <div class="tabs">
       <nav aria-label="Topic">
-        <a href=${address("/topic", { name })} aria-current=${tab ? null : "page"}>Records</a>
-        <a href=${address("/topic", { name, tab: "partitions" })} aria-current=${tab ? "page" : null}>Partitions</a>
+        <a href=${tab === "plot" ? tabOf(query) : address("/topic", { name })} aria-current=${tab ? null : "page"}>Records</a>
+        <a href=${tabOf(query, { tab: "plot" })} aria-current=${tab === "plot" ? "page" : null}>Plot</a>
+        <a href=${address("/topic", { name, tab: "partitions" })} aria-current=${tab === "partitions" ? "page" : null}>Partitions</a>
       </nav>
       ${summary && html`
         <span class="buttons">
           <small>${count(partitions, "partition")}${summary.size && ` · ${size(summary.size)} · ${rate(summary.rate)}`}</small><${TopicHealth} topic=${summary} />
         </span>`}
     </div>
-    ${tab ? html`<${PartitionsCard} name=${name} topic=${topic} />` : html`<${RecordsCard} query=${query} partitions=${partitions} />`}`;
+    ${tab === "plot" ? html`<${PlotCard} query=${query} />`
+      : tab ? html`<${PartitionsCard} name=${name} topic=${topic} />` : html`<${RecordsCard} query=${query} partitions=${partitions} />`}`;
 }

@@ -1,0 +1,46 @@
+"""What nodes remember of their clients, and how the console joins it. No node is needed."""
+
+from zbroker.broker.client_activity import WRITERS_MAX, ClientActivity
+from zbroker.console.users import describe_clients
+from zbroker.protocol.messages import Client, Hello, Produce, Slowed, StatusReply, User
+from zbroker.security.rights import ADMIN
+
+
+def test_a_user_with_ever_new_clients_displaces_only_its_own():
+    connected = {b"oven": "10.0.0.7"}
+    activity = ClientActivity(lambda: connected)
+    activity.on_first_request(b"oven", "oven", Produce())
+    activity.on_write(b"oven", "ovens", 5)
+    for number in range(2 * WRITERS_MAX):
+        connected = {(route := b"%d" % number): "10.0.0.9"}
+        activity.on_first_request(route, "busy", Hello(client_id=f"{number}{'x' * 999}"))
+        activity.on_write(route, "noise", 10)
+    found = activity.describe(ADMIN, 25)
+    assert (len(found), max(len(one.name) for one in found), len(activity.known) < 200) == (WRITERS_MAX, 100, True)
+    assert sum(one.connections for one in found) == 1
+    assert activity.describe(User(name="oven"), 25) == [
+        Client(user="oven", address="10.0.0.7", wrote_ago=20, topic="ovens")
+    ]
+
+
+def test_the_latest_write_on_any_node_counts_and_nodes_that_cannot_tell_are_named():
+    def status(ago, topic, connections):
+        client = Client(user="oven", address="10.0.0.7", connections=connections, wrote_ago=ago, topic=topic)
+        return StatusReply(client_list=[client], slowed=[Slowed(user="oven", direction="write", ago=ago)])
+
+    statuses = {"a": status(9000, "old", 1), "b": status(500, "new", 0), "dead": None, "older": StatusReply()}
+    found = describe_clients(statuses, [User(name="oven", write=("new",), rate=1 << 20)])
+    assert [(one["nodes"], one["wrote_ago"], one["topic"]) for one in found["clients"]] == [(["a"], 0.5, "new")]
+    assert found["users"] == [
+        {
+            "name": "oven",
+            "connected": 1,
+            "wrote_ago": 0.5,
+            "topic": "new",
+            "rights": ["write new"],
+            "writes": True,
+            "rate": "1MiB/s",
+            "slowed": [{"direction": "write", "ago": 0.5}],
+        }
+    ]
+    assert (found["silent_nodes"], found["old_nodes"]) == (["dead"], ["older"])

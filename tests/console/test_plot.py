@@ -1,0 +1,98 @@
+"""What a plot keeps of its records. No node is needed."""
+
+import json
+import random
+
+import pytest
+
+from zbroker.client.records import Record
+from zbroker.console.plot import BUCKETS, LINES_MAX, Choices, Plot, PlotQuery, choices_in, with_defaults
+from zbroker.errors import InvalidRequest
+
+NOW = 1_700_000_000_000
+
+
+def record(time, value, key=b"k"):
+    return Record("t", 0, 0, time, key, value if isinstance(value, bytes) else json.dumps(value).encode(), ())
+
+
+class Page:
+    """Applies updates as the browser does."""
+
+    def __init__(self, plot):
+        self.plot, self.lines = plot, {}
+
+    def look(self):
+        self.update = update = self.plot.take()
+        before, self.lines = {} if update["fresh"] else self.lines, {}
+        for line in update["lines"]:
+            buckets = before.get(line["label"], {}) | {one[0] // update["width"]: one for one in line["buckets"]}
+            self.lines[line["label"]] = buckets
+        return {
+            label: {tuple(point) for one in buckets.values() for point in (one[:2], one[2:])}
+            for label, buckets in self.lines.items()
+        }
+
+
+@pytest.mark.parametrize("period", ["all", "1h", f"{NOW - 3_600_000}-{NOW}"])
+def test_each_bucket_has_its_lowest_and_highest_record_in_whatever_order_they_come(period):
+    chance, page = random.Random(7), Page(Plot(PlotQuery("c", period=period), NOW))
+    points = [(chance.choice("ab"), NOW - chance.randrange(10 + 400 * n), chance.gauss(0, 9)) for n in range(9000)]
+    for at in range(0, len(points), 900):
+        page.plot.add([record(time, {"c": value}, key.encode()) for key, time, value in points[at : at + 900]])
+        shown = page.look()
+    buckets = {}
+    for key, time, value in points:
+        buckets.setdefault((key, time // page.update["width"]), []).append((value, time))
+    extremes = [(key, pick(found)[::-1]) for (key, _), found in buckets.items() for pick in (min, max)]
+    assert shown == {key: {point for own, point in extremes if own == key} for key in "ab"}
+    assert BUCKETS / 2 < len(page.lines["a"]) + 100 <= BUCKETS + 101
+    assert page.update["counts"]["plotted"] == len(points)
+    assert [line["buckets"] for line in page.plot.take()["lines"]] == [[], []]
+
+
+def test_keys_past_the_limit_share_a_line_that_keeps_their_peak():
+    plot = Plot(PlotQuery("value", period="all"), NOW)
+    plot.add([record(NOW, 999 if n == 700 else 1, b"%d" % n * 200) for n in range(1000)])
+    *own, others = plot.take()["lines"]
+    assert (len(own), others["others"], others["buckets"]) == (LINES_MAX, True, [[NOW, 1, NOW, 999]])
+    assert {len(line["label"]) for line in own} == {101}
+
+
+def test_a_moving_period_forgets_what_has_left_it():
+    plot = Plot(PlotQuery("value", period="5m"), NOW)
+    for now in range(NOW, NOW + 3_000_000, 20_000):
+        plot.move_to(now)
+        plot.add([record(now, 1, b"%d" % (now // 600_000))])
+    assert [len(line["buckets"]) for line in plot.take()["lines"]] == [6, 10]
+
+
+def test_records_that_cannot_be_plotted_are_counted():
+    page = Page(Plot(PlotQuery("c", period="1h"), NOW))
+    values = [{"c": "21.5"}, {"c": True}, {"c": "hot"}, {"c": float("nan")}, {"c": 10**400}, {"d": 1}, b"\xff"]
+    page.plot.add([*(record(NOW, value) for value in values), record(NOW + 10**7, {"c": 1}), record(0, {"c": 1})])
+    assert page.look() == {"k": {(NOW, 1), (NOW, 21.5)}}
+    assert page.update["counts"] == {"plotted": 2, "without_number": 5, "ahead": 1, "without_time": 0}
+
+
+def test_time_and_line_can_come_from_fields():
+    page = Page(Plot(PlotQuery("c", by="oven", time="at", period="all"), 0))
+    values = [{"c": 1, "oven": 7, "at": NOW // 1000}, {"c": 2, "at": "2023-11-14T22:13:20Z"}, {"c": 3, "at": "soon"}]
+    page.plot.add([record(5, value) for value in values])
+    assert page.look() == {"7": {(NOW, 1)}, None: {(NOW, 2)}}
+    assert (page.update["counts"]["without_time"], page.plot.first_timestamp) == (1, None)
+
+
+def test_without_a_choice_a_measurement_is_plotted_for_a_period_that_has_records():
+    choices = choices_in(
+        [record(0, {"n": 1, "at": NOW, "oven": "a", "air": {"c": 20}}), record(0, {"air": {"c": 0.5}})]
+    )
+    assert choices == Choices(["air.c", "n"], ["at"], ["oven", "n"])
+    assert with_defaults(PlotQuery(), choices, NOW - 5000, NOW) == PlotQuery("air.c", period="1h")
+    assert with_defaults(PlotQuery(), choices, NOW - 10**7, NOW).period == "all"
+
+
+@pytest.mark.parametrize("period", ["0m", "soon", "5-5", "9" * 30 + "d"])
+def test_a_malformed_period_is_refused(period):
+    with pytest.raises(InvalidRequest, match="period: "):
+        Plot(PlotQuery("c", period=period), NOW)

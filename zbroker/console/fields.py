@@ -1,0 +1,183 @@
+"""The fields of a value in JSON or MessagePack, for filters and plots. Pure.
+
+`oven.celsius` names a field inside another. A value that is no object, such as `21.5`, has the one field `value`.
+"""
+
+from __future__ import annotations
+
+import codecs
+import json
+import re
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime, tzinfo
+from typing import Any
+
+import msgspec
+
+DECODED_BYTES_MAX = 256 << 10
+"""Of a larger value only the wanted fields are decoded, up to this size each: every few bytes can become an object."""
+NAME_MAX = 200
+DEPTH_MAX = 4
+"""Of the fields that are listed."""
+MISSING: Any = object()
+WHOLE = "value"
+
+_MESSAGEPACK_MAPS = frozenset(bytes([first]) for first in (*range(0x80, 0x90), 0xDE, 0xDF))
+_UNREADABLE = (ValueError, TypeError, OverflowError, RecursionError, msgspec.DecodeError)
+_NUMBER = re.compile(r"[-+]?(?:[0-9]{1,40}(\.[0-9]{0,40})?|(\.[0-9]{1,40}))([eE][-+]?[0-9]{1,3})?")
+_ISO_TIME = re.compile(r"\d{4}-\d\d-\d\d(?:[T ]\d\d:\d\d[\d:.,]{0,13} ?(?:Z|[+-]\d\d(?::?\d\d)?)?)?", re.ASCII)
+_WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
+_TIME_WORDS = frozenset(
+    {
+        "at",
+        "begin",
+        "created",
+        "date",
+        "datetime",
+        "end",
+        "epoch",
+        "expires",
+        "finished",
+        "modified",
+        "received",
+        "seen",
+        "sent",
+        "since",
+        "stamp",
+        "start",
+        "started",
+        "t",
+        "time",
+        "timestamp",
+        "ts",
+        "until",
+        "updated",
+        "when",
+    }
+)
+_decode_json = msgspec.json.Decoder().decode
+_decode_msgpack = msgspec.msgpack.Decoder().decode
+
+
+class FieldReader:
+    """Decodes values of which some fields are wanted."""
+
+    def __init__(self, names: Iterable[str] = ()) -> None:
+        starts = {name[: dot.start()] for name in names for dot in re.finditer(r"\.|\Z", name)}
+        # msgspec takes no other names.
+        self._starts = sorted(name for name in starts if name.isprintable() and not {'"', "\\"} & {*name})
+        self._outline: type[msgspec.Struct] | None = None
+
+    def read(self, value: bytes | None) -> dict[Any, Any]:
+        r"""A value's fields; none if it is neither JSON nor a map in MessagePack.
+
+        >>> [FieldReader().read(value) for value in (b'{"a": NaN}', b"\x81\xa1a\x01", b"21.5\n", b"on")]
+        [{'a': nan}, {'a': 1}, {'value': 21.5}, {}]
+        """
+        if not value:
+            return {}
+        try:
+            if len(value) > DECODED_BYTES_MAX:
+                return self._read_large(value)
+            try:
+                found = _decode_json(value)
+            except msgspec.DecodeError:
+                found = decode(value)
+        except _UNREADABLE:
+            return {}
+        return found if type(found) is dict else {WHOLE: found}
+
+    def _read_large(self, value: bytes) -> dict[str, Any]:
+        if self._outline is None:
+            names = {f"field{number}": name for number, name in enumerate(self._starts)}
+            self._outline = msgspec.defstruct("Outline", [(one, msgspec.Raw, b"") for one in names], rename=names)
+        codec: Any = msgspec.msgpack if value[:1] in _MESSAGEPACK_MAPS else msgspec.json
+        parts = msgspec.structs.astuple(codec.decode(value.removeprefix(codecs.BOM_UTF8), type=self._outline))
+        wanted = zip(self._starts, parts, strict=True)
+        return {name: codec.decode(part) for name, part in wanted if 0 < len(part) <= DECODED_BYTES_MAX}
+
+
+def decode(value: bytes, json_decoder: json.JSONDecoder = json.JSONDecoder()) -> Any:  # noqa: B008
+    """A map in MessagePack, or JSON as programs write it: with NaN, or a byte order mark. Raises `ValueError`."""
+    try:
+        if value[:1] in _MESSAGEPACK_MAPS:
+            msgspec.msgpack.decode(value, type=msgspec.Raw)  # no array is made as long as it only claims to be
+            return _decode_msgpack(value)
+        return json_decoder.decode(value.decode("utf-8-sig"))
+    except _UNREADABLE:
+        raise ValueError from None
+
+
+def look_up(fields: dict[Any, Any], name: str) -> Any:
+    """A field's value, or `MISSING`.
+
+    >>> look_up({"a": {"b.c": 1}}, "a.b.c")
+    1
+    """
+    found, dot = fields.get(name, MISSING), 0
+    while found is MISSING and (dot := name.find(".", dot) + 1):
+        if type(inner := fields.get(name[: dot - 1])) is dict:
+            found = look_up(inner, name[dot:])
+    return found
+
+
+def flatten(fields: dict[Any, Any], prefix: str = "", depth: int = 1) -> Iterator[tuple[str, Any]]:
+    """All fields with the names that `look_up` takes."""
+    for key, value in fields.items():
+        if type(value) is dict and value and depth < DEPTH_MAX and len(prefix) + len(str(key)) < NAME_MAX:
+            yield from flatten(value, f"{prefix}{key}.", depth + 1)
+        else:
+            yield f"{prefix}{key}", value
+
+
+def as_number(value: Any) -> int | float | None:
+    """A number, also one in quotes.
+
+    >>> [as_number(value) for value in (7, "21.5", "9007199254740993", "1_0", True)]
+    [7, 21.5, 9007199254740993, None, None]
+    """
+    if type(value) is float or type(value) is int:
+        return value
+    if isinstance(value, str) and (found := _NUMBER.fullmatch(value)):
+        return float(value) if found.lastindex else int(value)
+    return None
+
+
+def parse_time(text: str) -> datetime | None:
+    """A date or a time in ISO 8601, with or without a zone."""
+    try:
+        return datetime.fromisoformat(text) if _ISO_TIME.fullmatch(text) else None
+    except ValueError:
+        return None
+
+
+def as_time(value: Any, zone: tzinfo | None = UTC) -> float | None:
+    """Milliseconds since the epoch, of ISO 8601 or of s, ms, µs or ns between 2001 and 2096.
+
+    Args:
+        zone: that of a time which names none. With None, that is no time.
+
+    >>> [as_time(value) for value in (1700000000.5, 1700000000123456000, "2023-11-14T23:13:20+01:00", 17)]
+    [1700000000500.0, 1700000000123.456, 1700000000000.0, None]
+    """
+    if (number := as_number(value)) is not None:
+        for per_second in (1, 10**3, 10**6, 10**9):
+            if 10**9 * per_second <= number < 4 * 10**9 * per_second:
+                return number * 1000 / per_second
+        return None
+    time = value if isinstance(value, datetime) else parse_time(value) if isinstance(value, str) else None
+    if time is None or not (zone := time.tzinfo or zone):
+        return None
+    return round(time.replace(tzinfo=zone).timestamp() * 1000, 3)
+
+
+def time_in(name: str, value: Any) -> float | None:
+    """The time that a field clearly has. A number needs a fitting name, since it may be a count or a bar code.
+
+    >>> time_in("createdAt", 1700000000), time_in("ean", 1700000000123)
+    (1700000000000.0, None)
+    """
+    time = as_time(value, None)
+    if time is None or as_number(value) is None:
+        return time
+    return None if _TIME_WORDS.isdisjoint(map(str.lower, _WORD.findall(name))) else time

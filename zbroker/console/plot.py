@@ -1,0 +1,246 @@
+"""A numeric field over time, a line for each key, in bounded memory. Pure. Times are ms since the epoch.
+
+Time is cut into buckets, about one for each pixel. Of a bucket only the lowest and the highest record are kept, with
+their exact times, so a line looks as it would with all records. Buckets are merged as an open period grows.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from collections.abc import Iterable
+from typing import Annotated, Any
+
+import msgspec
+
+from zbroker.client.records import Record
+from zbroker.console import fields
+from zbroker.console.forms import preview, visible
+from zbroker.console.query import parse_number
+from zbroker.errors import InvalidRequest
+
+BUCKETS = 800
+LINES_MAX = 50
+"""Further keys share one more line, so that their peaks are seen too."""
+CHOICES_MAX = 100
+LABEL_BYTES = 100
+TIME_MAX = 253_370_764_800_000
+"""The year 9999."""
+VALUE_MAX = 1e300
+"""An axis needs the difference of two values."""
+AHEAD = 0.05
+"""The share of a moving period by which a device's clock may be ahead."""
+HOUR = 3_600_000
+
+Name = Annotated[str, msgspec.Meta(max_length=fields.NAME_MAX)]
+_UNITS = {"s": 1000, "m": 60_000, "h": HOUR, "d": 24 * HOUR}
+_OTHERS = object()
+
+
+class PlotQuery(msgspec.Struct, frozen=True):
+    """What to plot of the records that a `Query` selects.
+
+    Attributes:
+        field: the number; empty: the first that the newest records have.
+        by, time: the fields that give a record's line and time; empty: its key and its timestamp.
+        period: how far back, such as `15m`; `all`; or `START-END`. Empty: an hour, or all if that has no records.
+    """
+
+    field: Name = ""
+    by: Name = ""
+    time: Name = ""
+    period: str = ""
+
+
+class Choices(msgspec.Struct):
+    """The names of the fields that can be a plot's `field`, `time` and `by`."""
+
+    numbers: list[str]
+    times: list[str]
+    labels: list[str]
+
+
+def choices_in(records: Iterable[Record]) -> Choices:
+    """The fields of some records, in the order in which they occur; measurements before whole numbers."""
+    kinds: dict[str, str] = {}
+    reader = fields.FieldReader()
+    for record in records:
+        for name, value in fields.flatten(reader.read(record.value)):
+            if len(kinds) >= CHOICES_MAX:
+                break
+            if len(name) > fields.NAME_MAX or visible(name) != name or not name:
+                continue
+            number = fields.as_number(value)
+            if fields.time_in(name, value) is not None or (isinstance(value, str) and fields.parse_time(value)):
+                kinds[name] = "time"
+            elif isinstance(number, float):
+                kinds[name] = "float"
+            elif number is not None or isinstance(value, bool | str):
+                kinds.setdefault(name, "text" if number is None and isinstance(value, str) else "whole")
+
+    def named(*wanted: str) -> list[str]:
+        return [name for kind in wanted for name in kinds if kinds[name] == kind]
+
+    return Choices(named("float", "whole"), named("time"), named("text", "whole"))
+
+
+def with_defaults(query: PlotQuery, choices: Choices, newest: int, now: float) -> PlotQuery:
+    """The query with a field and a period, for a topic whose newest record has some timestamp."""
+    period = query.period or ("1h" if abs(now - newest) < HOUR * AHEAD or now - HOUR < newest < now else "all")
+    return msgspec.structs.replace(query, field=query.field or next(iter(choices.numbers), ""), period=period)
+
+
+class _Line:
+    """A bucket is the time and the value of its lowest record, and those of its highest."""
+
+    __slots__ = ("buckets", "changed", "label", "last_time", "last_value", "number")
+
+    def __init__(self, number: int, label: str | None) -> None:
+        self.number, self.label = number, label
+        self.buckets: dict[int, list[float]] = {}
+        self.changed: set[int] = set()
+        self.last_time = self.last_value = -1.0
+
+    def add(self, index: int, time: float, value: float) -> None:
+        if time >= self.last_time:
+            self.last_time, self.last_value = time, value
+        if (bucket := self.buckets.get(index)) is None:
+            self.buckets[index] = [time, value, time, value]
+        elif value < bucket[1]:
+            bucket[:2] = time, value
+        elif value > bucket[3]:
+            bucket[2:] = time, value
+        else:
+            return
+        self.changed.add(index)
+
+
+class Plot:
+    """One page's plot.
+
+    Attributes:
+        start, end: the period so far. `is_live`: whether records that come later can belong to it.
+    """
+
+    def __init__(self, query: PlotQuery, now: float) -> None:
+        """Raises `InvalidRequest` if the period is malformed."""
+        self._query, self._span, self._is_open = query, 0, query.period == "all"
+        self._reader = fields.FieldReader(filter(None, (query.field, query.by, query.time)))
+        self._lines: dict[Any, _Line] = {}
+        self._counts: Counter[str] = Counter()
+        self._lines_made = 0
+        self._is_fresh = True
+        self.start: float
+        self.end: float
+        if self._is_open:
+            self.start, self.end = math.inf, -math.inf
+        elif back := re.fullmatch(r"([1-9][0-9]{0,3})([smhd])", query.period):
+            self._span = int(back[1]) * _UNITS[back[2]]
+            self.start, self.end = max(0, now - self._span), now
+        elif fixed := re.fullmatch(r"([0-9]{1,15})-([0-9]{1,15})", query.period):
+            self.start, self.end = (min(parse_number(one, "period"), TIME_MAX) for one in fixed.groups())
+            if self.start >= self.end:
+                raise InvalidRequest("period: it has to end after it begins")
+        else:
+            raise InvalidRequest(f"period: found {query.period[:40]!r}, expected all, or a length such as 15m or 7d")
+        self._width = 1 if self._is_open else math.ceil((self.end - self.start) / BUCKETS)
+        self.is_live = self._is_open or self.end >= now
+
+    @property
+    def first_timestamp(self) -> int | None:
+        """No record with an earlier timestamp is needed."""
+        return None if self._is_open or self._query.time else int(self.start)
+
+    def move_to(self, now: float) -> None:
+        """Lets a period that ends now go on, and forgets what has left it."""
+        if not self._span:
+            return
+        before, self.start, self.end = self.start // self._width, max(0, now - self._span), now
+        if (first := self.start // self._width) == before:
+            return
+        last = (now + self._span * AHEAD) // self._width  # the clock may have been set back
+        for key, line in list(self._lines.items()):
+            line.buckets = {index: bucket for index, bucket in line.buckets.items() if first <= index <= last}
+            line.changed &= line.buckets.keys()
+            if not line.buckets:
+                del self._lines[key]
+
+    def add(self, records: list[Record]) -> None:
+        """Takes records, in any order."""
+        query, lines, counts, read, look_up = self._query, self._lines, self._counts, self._reader.read, fields.look_up
+        name, by, time_name, is_open = query.field, query.by, query.time, self._is_open
+        earliest, latest = (0, TIME_MAX) if is_open else (self.start, self.end + self._span * AHEAD)
+        plotted = 0
+        for record in records:
+            time: float | None = record.timestamp
+            found = None
+            if time_name:
+                time = fields.as_time(look_up(found := read(record.value), time_name))
+            if time is None or not earliest <= time <= latest:
+                counts["without_time"] += time is None or is_open
+                counts["ahead"] += time is not None and time > latest and self._span > 0
+                continue
+            if found is None:
+                found = read(record.value)
+            value = look_up(found, name)
+            if type(value) is not float:
+                value = int(value) if type(value) is bool else fields.as_number(value)
+            if value is None or not -VALUE_MAX < value < VALUE_MAX:
+                counts["without_number"] += 1
+                continue
+            if is_open and not self.start <= time <= self.end:
+                self._include(time)
+            key = _as_key(look_up(found, by)) if by else record.key
+            (lines.get(key) or self._line_of(key)).add(int(time // self._width), time, value)
+            plotted += 1
+        counts["plotted"] += plotted
+
+    def _line_of(self, key: bytes | None) -> _Line:
+        # Keys are kept, and can have megabytes.
+        kept: Any = key if key is None or len(key) <= LABEL_BYTES else hash(key)
+        if kept not in self._lines and len(self._lines) - (_OTHERS in self._lines) >= LINES_MAX:
+            kept = _OTHERS
+        if kept not in self._lines:
+            shown = None if kept is _OTHERS else preview(key, LABEL_BYTES)
+            self._lines[kept] = _Line(self._lines_made, shown and shown.text + "…" * shown.cut)
+            self._lines_made += 1
+        return self._lines[kept]
+
+    def _include(self, time: float) -> None:
+        self.start, self.end = min(self.start, time), max(self.end, time)
+        if self.end - self.start <= self._width * BUCKETS:
+            return
+        while self.end - self.start > self._width * BUCKETS:
+            self._width *= 2
+        self._is_fresh = True
+        for line in self._lines.values():
+            buckets, line.buckets, line.changed, last = line.buckets, {}, set(), (line.last_time, line.last_value)
+            for low_time, low, high_time, high in buckets.values():
+                line.add(int(low_time // self._width), low_time, low)
+                line.add(int(low_time // self._width), high_time, high)
+            line.last_time, line.last_value = last
+
+    def take(self) -> dict[str, Any]:
+        """All lines, with the buckets that have changed since the last call. With `fresh`, earlier ones are void."""
+        lines = [
+            {
+                "id": line.number,
+                "label": line.label,
+                "others": key is _OTHERS,
+                "last": [line.last_time, float(line.last_value)],
+                "buckets": [[*map(float, line.buckets[index])] for index in line.changed],
+            }
+            for key, line in self._lines.items()
+        ]
+        for line in self._lines.values():
+            line.changed = set()
+        is_fresh, self._is_fresh = self._is_fresh, False
+        period = [self.start, self.end] if self.start <= self.end else None
+        return {"fresh": is_fresh, "width": self._width, "period": period, "lines": lines, "counts": {**self._counts}}
+
+
+def _as_key(value: Any) -> bytes | None:
+    if isinstance(value, str):
+        return value.encode(errors="backslashreplace")
+    return msgspec.json.encode(value) if isinstance(value, int | float) else None
