@@ -1,6 +1,7 @@
-"""Makes the console's pictures for the README and the docs: `python docs/console_picture.py`. It takes a minute.
+"""Makes the console's pictures for the README and the docs: `python docs/console_picture.py [mesh] [data]`.
 
-Three real nodes get traffic, and the controller is killed. Needs the extras `web` and `browser`, and Chromium.
+For `mesh`, three real nodes get traffic for a minute, and the controller is killed; the machine has to be idle.
+Needs the extras `web` and `browser`, Chromium, and the font Inter.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import itertools
 import json
 import math
 import random
+import sys
 import tempfile
 import threading
 import time
@@ -73,16 +75,8 @@ def save(page: Page, name: str) -> None:
         page.screenshot(path=Path(__file__).with_name(f"{name}-{scheme}.png"))
 
 
-def main() -> None:
-    set_test_key(None)
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        ClusterProcesses(Path(folder)) as cluster,
-        traffic(cluster),
-        ConsoleProcess(Path(folder), cluster.servers) as console,
-        chromium() as browser,
-    ):
-        page = browser.new_page(viewport={"width": 1360, "height": 750}, device_scale_factor=1.5)
+def mesh(folder: Path, page: Page) -> None:
+    with ClusterProcesses(folder) as cluster, traffic(cluster), ConsoleProcess(folder, cluster.servers) as console:
         page.goto(console.link())
         page.wait_for_timeout(38_000)  # the sparklines fill
         cluster.kill(victim := cluster.controller())
@@ -91,16 +85,29 @@ def main() -> None:
         save(page, "console-mesh")
         cluster.restart(victim)
         cluster.wait_until_healed()
+
+
+def data(folder: Path, page: Page) -> None:
+    with ClusterProcesses(folder, 1) as cluster, ConsoleProcess(folder, cluster.servers) as console:
         fill_ovens(cluster)
-        page.goto(f"{console.url}/topic?name=ovens&where=celsius > 70 and door.open = false")
+        page.goto(console.link().replace("/#", "/topic?name=ovens&where=celsius > 70 and door.open = false#"))
         page.get_by_text("200 matching records").wait_for()
-        page.wait_for_timeout(2000)
+        page.wait_for_timeout(3000)
         save(page, "console-topic")
-        page.set_viewport_size({"width": 1360, "height": 900})
+        page.set_viewport_size({"width": 1360, "height": 940})
         page.goto(f"{console.url}/topic?name=ovens&tab=plot")
         page.get_by_text("112.5").wait_for()
-        page.wait_for_timeout(2000)
+        page.wait_for_timeout(3000)
         save(page, "console-plot")
+
+
+def main() -> None:
+    set_test_key(None)
+    scenes = {"mesh": mesh, "data": data}
+    for name in sys.argv[1:] or scenes:
+        with tempfile.TemporaryDirectory() as folder, chromium() as browser:
+            page = browser.new_page(viewport={"width": 1360, "height": 750}, device_scale_factor=1.5)
+            scenes[name](Path(folder), page)
 
 
 if __name__ == "__main__":

@@ -203,7 +203,7 @@ class Plot:
             kept = _OTHERS
         if kept not in self._lines:
             shown = None if kept is _OTHERS else preview(key, LABEL_BYTES)
-            self._lines[kept] = _Line(self._lines_made, shown and shown.text + "…" * shown.cut)
+            self._lines[kept] = _Line(self._lines_made, shown.text + "…" * shown.cut if shown else None)
             self._lines_made += 1
         return self._lines[kept]
 
