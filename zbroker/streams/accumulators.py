@@ -31,6 +31,14 @@ def add_to_sum(kept: Any, item: Any) -> Any:
     return [rounded, low + ((high - (rounded - taken)) + (item - taken))]
 
 
+def sum_all(items: list[Any]) -> Any:
+    """The sum of finite integers and floats."""
+    if type(whole := sum(items)) is int:
+        return whole
+    rounded = math.fsum(items)
+    return [rounded, math.fsum([*items, -rounded])]
+
+
 def merge_sums(one: Any, other: Any) -> Any:
     """The sum of two sums."""
     if type(other) is not list:

@@ -40,6 +40,7 @@ class Aggregate(msgspec.Struct, frozen=True):
         timed: whether items are added as (event time, item).
         ranks: whether items are added as (item, value).
         splits: whether merging the accumulators of parts gives that of the whole, and leaves them as they are.
+        of_all: the accumulator of a list of finite numbers, if that is quicker than to add each.
         is_sum, is_set, is_fold: whether this is `total` or `count`, `distinct`, and `fold`.
         of_updates: what the result is if later records replace earlier ones.
     """
@@ -53,6 +54,7 @@ class Aggregate(msgspec.Struct, frozen=True):
     timed: bool = False
     ranks: bool = False
     splits: bool = True
+    of_all: Callable[[list[Any]], Any] | None = None
     is_sum: bool = False
     is_set: bool = False
     is_fold: bool = False
@@ -117,6 +119,7 @@ def total(field: Field = None) -> Aggregate:
         accumulators.add_to_sum,
         accumulators.merge_sums,
         accumulators.sum_of,
+        of_all=accumulators.sum_all,
         is_sum=True,
     )
 
@@ -131,6 +134,7 @@ def mean(field: Field = None) -> Aggregate:
         add=lambda kept, item: [add_to_sum(kept[0], item), kept[1] + 1],
         merge=lambda one, other: [accumulators.merge_sums(one[0], other[0]), one[1] + other[1]],
         result=lambda kept: accumulators.sum_of(kept[0]) / kept[1] if kept[1] else None,
+        of_all=lambda items: [accumulators.sum_all(items), len(items)],
     )
 
 
@@ -175,7 +179,7 @@ def _check_order(one: str, other: str) -> None:
         raise ValueError(f"as text, {min(one, other)!r} is less than {max(one, other)!r}")
 
 
-def _extreme(kind: str, field: Field, replaces: Callable[[Any, Any], bool]) -> Aggregate:
+def _extreme(kind: str, field: Field, replaces: Callable[[Any, Any], bool], choose: Callable[..., Any]) -> Aggregate:
     def add(kept: Any, item: Any) -> Any:
         if kept is None or item is None or (type(kept) is float and kept != kept):  # earlier versions stored NaN
             return kept if item is None else item
@@ -184,7 +188,14 @@ def _extreme(kind: str, field: Field, replaces: Callable[[Any, Any], bool]) -> A
         return item if replaces(item, kept) else kept
 
     return Aggregate(
-        _describe(kind, field), getter(field), lambda: None, add, add, snapshot, of_updates="a matter of chance"
+        _describe(kind, field),
+        getter(field),
+        lambda: None,
+        add,
+        add,
+        snapshot,
+        of_all=partial(choose, default=None),
+        of_updates="a matter of chance",
     )
 
 
@@ -206,12 +217,12 @@ def _by_time(kind: str, field: Field, replaces: Callable[[int, int], bool]) -> A
 
 def least(field: Field = None) -> Aggregate:
     """The smallest value of a field."""
-    return _extreme("least", field, operator.lt)
+    return _extreme("least", field, operator.lt, min)
 
 
 def greatest(field: Field = None) -> Aggregate:
     """The largest value of a field."""
-    return _extreme("greatest", field, operator.gt)
+    return _extreme("greatest", field, operator.gt, max)
 
 
 def first(field: Field = None) -> Aggregate:

@@ -17,7 +17,7 @@ import importlib
 import numbers
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -105,9 +105,11 @@ def pack(value: Any) -> bytes:
     return new_packer()(value)
 
 
-def as_partial(pack: Callable[[Any], bytes], records: int, accumulators: list[Any]) -> Any:
-    """A value that is unpacked as a `Partial`. A version without partial aggregates stops at it."""
-    return tuple.__new__(msgpack.ExtType, (_PARTIAL, pack(["zbroker:Partial of format 2", [records, accumulators]])))
+def as_partials(rows: Iterable[tuple[Any, ...]]) -> list[Any]:
+    """Values that are unpacked as `Partial`s, from the number of records and the accumulators of each."""
+    pack, new, kind = new_packer(), tuple.__new__, msgpack.ExtType  # its own `__new__` only checks the arguments
+    # A version without partial aggregates looks for a class of this name, and so stops at the value.
+    return [new(kind, (_PARTIAL, pack(["format 2:Partial", [*row]]))) for row in rows]
 
 
 def identity(value: Any) -> bytes:
@@ -213,9 +215,10 @@ def _fields_of(kind: type) -> tuple[str, ...] | None:
 
 
 def _from_extension(depth: int, code: int, data: bytes) -> Any:
+    if code == _PARTIAL and not depth:
+        content = _unpacker(1)(data)[1]
+        return Partial(content[0], content[1:])
     name, content = _unpacker(_deeper(depth))(data)
-    if code == _PARTIAL:
-        return Partial(*content)
     if code == _STANDARD:
         return _BUILDERS[name](content)
     kind = _classes.get(name) or _find_class(name)

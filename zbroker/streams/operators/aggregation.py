@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from decimal import Decimal
 from itertools import pairwise
-from operator import add as add_integers
 from typing import Any, NamedTuple
 
 from zbroker.streams.aggregates import Aggregate
@@ -20,7 +19,6 @@ from zbroker.streams.values import from_numpy
 Accumulators = list[Any]
 """One accumulator for each aggregate."""
 NUMBERS = frozenset((type(None), bool, int, float))
-_INTEGERS = frozenset((type(None), int))
 
 
 class Column(NamedTuple):
@@ -76,11 +74,13 @@ class Aggregates:
     def add(self, targets: list[Accumulators], columns: list[Column], origins: list[Origin]) -> None:
         """Adds each event's items to its target."""
         for slot, (aggregate, (items, kinds, add)) in enumerate(zip(self.all, columns, strict=True)):
-            quick = add_integers if aggregate.is_sum and kinds <= _INTEGERS else add
+            if aggregate.get is None or (aggregate.is_sum and kinds == {int} and sum(map(abs, items)) < 1 << 99):
+                _add_integers(targets, slot, items, add)
+                continue
             for kept, item, origin in zip(targets, items, origins, strict=True):
                 if item is not None:
                     try:
-                        kept[slot] = (add if type(kept[slot]) is list else quick)(kept[slot], item)
+                        kept[slot] = add(kept[slot], item)
                     except Exception as error:
                         raise EventsFailed({origin: aggregate.explain(item, error)}) from error
 
@@ -94,6 +94,15 @@ class Aggregates:
     def result(self, kept: Accumulators) -> dict[str, Any]:
         """The results by name."""
         return {name: result(item) for (name, result), item in zip(self._results, kept, strict=True)}
+
+
+def _add_integers(targets: list[Accumulators], slot: int, items: Sequence[int], add: Callable[[Any, Any], Any]) -> None:
+    """Saves a call for each. Integers of this size cannot make a sum fail."""
+    for kept, item in zip(targets, items, strict=True):
+        try:
+            kept[slot] += item
+        except TypeError:  # the sum has floats
+            kept[slot] = add(kept[slot], item)
 
 
 def _plain(item: Any) -> Any:

@@ -2,33 +2,45 @@
 
 from __future__ import annotations
 
-from functools import partial
+import math
+from collections import defaultdict, deque
+from collections.abc import Sequence
+from functools import partial, reduce
+from itertools import count
+from typing import Any
 
 from zbroker.streams.aggregates import Aggregate
-from zbroker.streams.codec import IMMUTABLE, as_partial, new_packer
-from zbroker.streams.events import Events, apply
-from zbroker.streams.operators.aggregation import NUMBERS, Accumulators, Aggregates, Column
+from zbroker.streams.codec import IMMUTABLE, as_partials
+from zbroker.streams.events import Events, Origin
+from zbroker.streams.operators.aggregation import NUMBERS, Aggregates, Column
 from zbroker.streams.operators.base import Operator
 from zbroker.streams.windows import CalendarWindows, FixedWindows
 
 PARTIALS_MAX = 25_000
 """So many are passed on at once. The task ends a transaction by the size of the output that it sees."""
+SIZE_MAX = 1e300
+"""Numbers below this cannot make an aggregate fail."""
 
 
 class Combine(Operator):
-    """Has no state: all that a transaction has brought is passed on in its `advance`.
+    """Collects the fields of a transaction's records, and aggregates each key's at once in `advance`. Has no state.
 
-    Records that are late for any window, and fields that might not compare with those at the key's task, pass as they
-    are. That task then judges each of them.
+    Records that are late for any window, and fields that an aggregate might refuse, pass as they are. The key's task
+    then judges each of them.
     """
 
     def __init__(self, aggregates: dict[str, Aggregate], windows: FixedWindows | CalendarWindows) -> None:
         self._aggregates = Aggregates(aggregates)
         self._windows = windows
-        self._panes: dict[int, dict[bytes, Accumulators]] = {}
-        """By start and key: the accumulators, the number of records, and time and origin of the first one."""
+        self._clear()
+
+    def _clear(self) -> None:
+        self._rows: dict[int, dict[bytes, list[int]]] = defaultdict(lambda: defaultdict(list))
+        """By the pane's start and the key: the indexes of the records in the lists below."""
+        self._items: list[list[Any]] = [[] for _ in self._aggregates.all]
+        self._times: list[int] = []
+        self._origins: list[Origin] = []
         self._late: list[Events] = []
-        self._size = 0
 
     def process(self, events: Events, _side: int) -> None:
         columns = None if None in events.keys else self._aggregates.columns(events)
@@ -36,60 +48,70 @@ class Combine(Operator):
             self._flush()
             self.emit(events)
             return
-        targets = self._known_targets(events) or self._targets(events)
-        self._aggregates.add(targets, columns, events.origins)
-        for kept in targets:
-            kept[-3] += 1
-        if self._size >= PARTIALS_MAX:
+        self._group(events)
+        self._times += events.times
+        self._origins += events.origins
+        for aggregate, items, column in zip(self._aggregates.all, self._items, columns, strict=True):
+            if aggregate.get is not None:
+                items += column.items
+        if sum(map(len, self._rows.values())) >= PARTIALS_MAX:
             self._flush()
 
-    def _known_targets(self, events: Events) -> list[Accumulators] | None:
-        """The usual case, without a loop in Python: one pane, nothing late, and no new key."""
-        pane = self._windows.pane(min(events.times))
-        closes = pane.starts[0] + pane.size + self._windows.grace
-        if max(events.times) >= pane.end or (events.watermarks and max(events.watermarks) >= closes):
-            return None
-        try:
-            return list(map(self._panes[pane.start].__getitem__, events.keys))
-        except KeyError:
-            return None
-
-    def _targets(self, events: Events) -> list[Accumulators]:
-        targets: list[Accumulators] = []
+    def _group(self, events: Events) -> None:
+        first, grace, times = len(self._times), self._windows.grace, sorted(events.times)
+        start, end, starts, size = self._windows.pane(times[0])
+        closes, by_key = starts[0] + size + grace, self._rows[start]
+        if times[-1] < end and max(events.watermarks or [0]) < closes:  # the usual case, without a loop in Python
+            deque(map(list.append, map(by_key.__getitem__, events.keys), count(first)), maxlen=0)
+            return
         late = []
-        start = end = closes = 0
-        by_key: dict[bytes, Accumulators] = {}
-        initial = self._aggregates.initial
-        for key, time, watermark in zip(events.keys, events.times, events.watermarks or events.times, strict=True):
+        for row, key, time, watermark in zip(
+            count(first), events.keys, events.times, events.watermarks or events.times
+        ):
             if not start <= time < end:
                 start, end, starts, size = self._windows.pane(time)
-                closes, by_key = starts[0] + size + self._windows.grace, self._panes.setdefault(start, {})
-            if closes <= watermark:
-                late.append(len(targets))
-                kept = [*initial(), 0, time, None]  # is thrown away
-            elif key in by_key:
-                kept = by_key[key]
+                closes, by_key = starts[0] + size + grace, self._rows[start]
+            if watermark < closes:
+                by_key[key].append(row)
             else:
-                kept = by_key[key] = [*initial(), 0, time, events.origins[len(targets)]]
-                self._size += 1
-            targets.append(kept)
+                late.append(row - first)
         if late:  # they came after those of their pane that were on time, and `last` can tell
             self._late.append(events.take(late))
-        return targets
 
     def advance(self, _until: int, _limit: int) -> int:
         self._flush()
         return 0
 
     def _flush(self) -> None:
-        keys = [key for by_key in self._panes.values() for key in by_key]
-        rows = [kept for by_key in self._panes.values() for kept in by_key.values()]
-        origins, encode = [kept[-1] for kept in rows], partial(as_partial, new_packer())
-        values = apply(lambda kept: encode(kept[-3], kept[:-3]), rows, origins)
-        late, self._late, self._panes, self._size = self._late, [], {}, 0
-        for events in (Events(keys, values, [kept[-2] for kept in rows], origins), *late):
+        keys = [key for by_key in self._rows.values() for key in by_key]
+        groups = [rows for by_key in self._rows.values() for rows in by_key.values()]
+        slots = map(partial(_accumulators, groups), self._aggregates.all, self._items)
+        values = as_partials(zip(map(len, groups), *slots, strict=True))
+        times, origins = [self._times[rows[0]] for rows in groups], [self._origins[rows[0]] for rows in groups]
+        late = self._late
+        self._clear()
+        for events in (Events(keys, values, times, origins), *late):
             self.emit(events)
 
 
 def _is_plain(aggregate: Aggregate, column: Column) -> bool:
-    return column.kinds <= (IMMUTABLE if aggregate.timed else NUMBERS)
+    if aggregate.get is None:
+        return True
+    if aggregate.timed:
+        return column.kinds <= IMMUTABLE
+    try:
+        return column.kinds <= NUMBERS and math.fabs(sum(map(abs, filter(None, column.items)))) < SIZE_MAX
+    except OverflowError:
+        return False
+
+
+def _accumulators(groups: list[list[int]], aggregate: Aggregate, items: list[Any]) -> Sequence[Any]:
+    """One aggregate's accumulator for each group of rows."""
+    if aggregate.get is None:
+        return list(map(len, groups))
+    parts = [[items[row] for row in rows] for rows in groups]
+    if None in items:
+        parts = [[item for item in part if item is not None] for part in parts]
+    if aggregate.of_all is not None:
+        return list(map(aggregate.of_all, parts))
+    return [reduce(aggregate.add, part, aggregate.initial()) for part in parts]

@@ -77,6 +77,9 @@ class TimeWindowAggregation(WindowAggregation):
 
     def _process(self, events: Events, *, are_partial: bool) -> None:
         keys, indexes, late, panes = self._route(events)
+        if self._changes:
+            at = len(self.prefix) + 1
+            self._changed.update(dict.fromkeys([self.prefix + b"t" + key[at:] for key in keys]))
         if late:
             repeated = [index for index in late for _ in range(events.values[index].records if are_partial else 1)]
             self.context.report_late(events.take(repeated), self._late)
@@ -86,15 +89,22 @@ class TimeWindowAggregation(WindowAggregation):
             return
         columns = (self._aggregates.partial_columns if are_partial else self._aggregates.columns)(events)
         self.store.load(keys)
-        self._begin_panes({keys[at]: (at, pane) for at, pane in reversed(panes)}, events, columns)
+        if panes:
+            self._begin_panes({keys[at]: (at, pane) for at, pane in reversed(panes)}, events, columns)
         self._add(keys, columns, events.origins)
 
     def _route(self, events: Events) -> tuple[list[bytes], list[int], list[int], list[tuple[int, Pane]]]:
-        """The store's keys to add to, the event for each, the late events, and which of the keys are of panes."""
+        """The store's keys to add to, their events (or none if in order), the late events, and the keys of panes."""
+        times = sorted(events.times)
+        pane = self._windows.pane(times[0])
+        closes = pane.end + self.grace
+        if not self._every and times[-1] < pane.end and max(self.watermark, *(events.watermarks or [NO_TIME])) < closes:
+            window = self.index.key(closes, time_bytes(pane.start))  # the usual case: one window, and nothing late
+            return [window + key for key in events.keys], [], [], []
         keys: list[bytes] = []
         indexes: list[int] = []
         late, panes = [], []
-        pane, window, on_time_until = Pane(0, 0, range(0), 0), b"", NO_TIME
+        window, on_time_until = b"", NO_TIME
         start = end = 0
         rows = zip(events.keys, events.times, self._watermarks(events), strict=True)
         for index, (key, time, watermark) in enumerate(rows):
@@ -115,9 +125,6 @@ class TimeWindowAggregation(WindowAggregation):
                 indexes += [index] * len(found)
                 if len(found) < len(pane.starts):
                     late.append(index)
-        if self._changes:
-            at = len(self.prefix) + 1
-            self._changed.update(dict.fromkeys([self.prefix + b"t" + key[at:] for key in keys]))
         return keys, indexes, late, panes
 
     def _windows_for(self, key: bytes, pane: Pane, watermark: int) -> list[bytes]:
