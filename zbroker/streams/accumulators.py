@@ -150,6 +150,6 @@ def quantile_of(share: float, kept: list[Any]) -> float | None:
         middle = _FLOAT.unpack(_BITS.pack(size and (size << bits | (1 << bits) >> 1)))[0]
         return float(min(greatest, max(least, -middle if bucket < 0 else middle)))
 
-    position = share * (below[-1] - 1)
+    position: float = share * (below[-1] - 1)
     lower, upper = number_at(math.floor(position)), number_at(math.ceil(position))
     return lower + (upper - lower) * (position % 1)

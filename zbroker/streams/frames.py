@@ -41,7 +41,8 @@ _to_builtins = partial(msgspec.to_builtins, builtin_types=_COLUMN_TYPES, enc_hoo
 
 def to_frame(library: Any, values: list[Any]) -> Any:
     """A frame with a row for each value."""
-    rows, kind = _to_builtins(values), type(values[0])
+    rows = _to_builtins(values)
+    kind: Any = type(values[0])
     declared = _declared(kind) if len(set(map(type, values))) == 1 else None
     example = declared and _example(declared, rows, 0)
     if example:

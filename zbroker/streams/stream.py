@@ -37,6 +37,8 @@ class Builder:
         self.pipelines: list[Pipeline] = []
         self.unfinished: dict[object, str] = {}
         """Streams that nothing uses so far, each with the place in the program where it was made."""
+        self.updated_topics: set[str] = set()
+        """The topics that get results which replace each other."""
         self._app = app
         self._on_error = optional_topic(on_error)
         self._late = optional_topic(late)
@@ -70,6 +72,8 @@ class Builder:
             if source.topic in (pipeline.on_error, pipeline.late):
                 raise InvalidApp(f"{name} reads {source.topic}, so a record set aside there would come back for ever")
         self.pipelines.append(pipeline)
+        if topic is not None and has_updates(root, self.updated_topics):
+            self.updated_topics.add(topic)
         forget_classes()
 
     def check(self) -> list[Pipeline]:
@@ -181,7 +185,7 @@ class Stream:
         named: dict[str, Any] = aggregates
         ttl = None if isinstance(named.get("ttl"), Aggregate) else _optional_duration("ttl", named.pop("ttl", None))
         node, state = self._builder.use(self, by_key=True), _describe(named)
-        make = partial(RunningAggregation, named, ttl, _check_updates(node, named))
+        make = partial(RunningAggregation, named, ttl, _check_updates(node, named, self._builder.updated_topics))
         step = Step((node,), make, state=state, state_name="", timed=ttl is not None, updates=True)
         return Stream(self._builder, step, changes=step)
 
@@ -336,7 +340,9 @@ class WindowedStream:
                 raise InvalidApp(f"aggregate: every result has the window's {name}; choose another name")
             if sessions and aggregate.merge is None:
                 raise InvalidApp(f"aggregate: {name} needs merge=, because a record may join two sessions")
-        step = partial(self._step, aggregates, described, _check_updates(self._node, aggregates))
+        step = partial(
+            self._step, aggregates, described, _check_updates(self._node, aggregates, self._builder.updated_topics)
+        )
         return Stream(self._builder, step(False, self._windows.grace), changes=step(True, self._windows.grace))
 
     def _step(self, aggregates: dict[str, Aggregate], described: str, caution: str, changes: bool, grace: int) -> Step:
@@ -366,10 +372,10 @@ def _optional_duration(name: str, duration: Duration | None) -> int | None:
     return None if duration is None else milliseconds(name, duration, least=1)
 
 
-def _check_updates(node: Node, aggregates: dict[str, Aggregate]) -> str:
-    """Refuses to add up results that replace each other. Returns a warning for aggregates that may be right."""
+def _check_updates(node: Node, aggregates: dict[str, Aggregate], topics: set[str]) -> str:
+    """Refuses to add up results that replace each other. Returns a warning where the program may still be right."""
     doubtful = {name: one for name, one in aggregates.items() if one.of_updates != "right"}
-    if not doubtful or not has_updates(node):
+    if not doubtful or not has_updates(node, topics):
         return ""
     name = min(doubtful, key=lambda name: doubtful[name].of_updates != "wrong")
     sentence = (
@@ -377,9 +383,9 @@ def _check_updates(node: Node, aggregates: dict[str, Aggregate]) -> str:
         "of .changes(), or with allowed_lateness=), and takes each for a record of its own"
     )
     advice = "aggregate the original records by this key, or the final results of windows"
-    if doubtful[name].of_updates == "wrong":
+    if doubtful[name].of_updates == "wrong" and has_updates(node):  # a topic may have other writers
         raise InvalidApp(f"aggregate: {sentence}, so 1, 2, 3 would add up to 6; {advice}")
-    return f"{sentence}; it sees only those at commits, so a replay may differ; to be safe, {advice}"
+    return f"{sentence}; how many there are depends on the commits, so a replay may differ; {advice}"
 
 
 def _describe(aggregates: dict[str, Aggregate]) -> str:

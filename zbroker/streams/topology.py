@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 import math
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -225,13 +225,16 @@ class Stage(msgspec.Struct, eq=False):
         return wanted or min(senders, REPARTITIONED_TASKS_MAX)
 
 
-def has_updates(node: Node) -> bool:
-    """Whether records of a stream may replace earlier ones. A function with state is trusted to see to that."""
+def has_updates(node: Node, topics: Collection[str] = ()) -> bool:
+    """Whether records of a stream may replace earlier ones, as those of the `topics` do.
+
+    A function with state is trusted to see to that.
+    """
     if isinstance(node, Repartition):
-        return has_updates(node.input)
+        return has_updates(node.input, topics)
     if isinstance(node, Source):
-        return False
-    return node.updates if node.updates is not None else any(map(has_updates, node.inputs))
+        return node.topic in topics and not node.is_table
+    return node.updates if node.updates is not None else any(has_updates(child, topics) for child in node.inputs)
 
 
 def internal_topic(app: str, name: str) -> str:

@@ -48,7 +48,10 @@ def to_plain(value: Any, mode: str = "json") -> Any:
     if is_numpy(type(value)):
         return from_numpy(value)
     if is_model(type(value)):
-        return value.model_dump(mode=mode, by_alias=True)  # the names by which the model reads it again
+        try:
+            return value.model_dump(mode=mode, by_alias=True)  # the names by which the model reads it again
+        except ValueError:  # a field that pydantic cannot write, such as an array
+            return value.model_dump(by_alias=True)
     raise TypeError(
         f"a {type(value).__name__} cannot be written; use numbers, text, times, lists, dicts, Structs, dataclasses, "
         "NumPy's values or pydantic models"

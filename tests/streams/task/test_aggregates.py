@@ -141,6 +141,15 @@ def test_what_may_be_right_over_updates_runs():
     assert ["n=greatest(n) gets results that replace" in line for line in test.warnings] == [True]
 
 
+def test_a_total_of_totals_through_a_topic_is_warned_of():
+    app = App("app")
+    app.stream("in").aggregate(n=count()).to("counts")
+    app.stream("counts").key(lambda _: "all").aggregate(n=total("n")).to("out")
+    test = app.simulate()
+    test.send("in", 1, "k")
+    assert "n=total(n) gets results that replace" in test.warnings[0]
+
+
 def test_a_new_member_of_a_large_set_costs_a_few_bytes():
     app = App("app")
     app.stream("in").flat_map(list).aggregate(n=distinct()).to("out")

@@ -97,7 +97,8 @@ class AsOfJoin(KeyedOperator):
 
     def _find_versions(self, waiting: list[tuple[bytes, int, bytes]]) -> list[bytes]:
         """The packed right value for each record. They are in the order of time, so most share the next one's."""
-        found, known, nothing = [], {}, (NO_TIME, new_packer()(None))
+        known: dict[bytes, tuple[int, bytes]] = {}
+        found, nothing = [], (NO_TIME, new_packer()(None))
         for key, time, _ in reversed(waiting):
             if key not in known or known[key][0] > time:
                 newest = self._versions.between(key, -time, END_OF_TIME, 1)

@@ -10,7 +10,7 @@ from itertools import count
 from typing import Any
 
 from zbroker.streams.aggregates import Aggregate
-from zbroker.streams.codec import IMMUTABLE, as_partials
+from zbroker.streams.codec import IMMUTABLE, as_partials, pack
 from zbroker.streams.events import Events, Origin
 from zbroker.streams.operators.aggregation import NUMBERS, Aggregates, Column
 from zbroker.streams.operators.base import Operator
@@ -97,11 +97,11 @@ class Combine(Operator):
 def _is_plain(aggregate: Aggregate, column: Column) -> bool:
     if aggregate.get is None:
         return True
-    if aggregate.timed:
-        return column.kinds <= IMMUTABLE
     try:
-        return column.kinds <= NUMBERS and math.fabs(sum(map(abs, filter(None, column.items)))) < SIZE_MAX
-    except OverflowError:
+        if not aggregate.timed:
+            return column.kinds <= NUMBERS and math.fabs(sum(map(abs, filter(None, column.items)))) < SIZE_MAX
+        return column.kinds <= IMMUTABLE and (str not in column.kinds or bool(pack(column.items)))
+    except (OverflowError, ValueError):  # an integer beyond all floats, or text that is no Unicode
         return False
 
 

@@ -44,8 +44,8 @@ class DistinctSets:
         large = [kept for kept in sets if type(kept) is list]
         for kept in large:
             if kept[0] is None:
-                kept[0] = store.get(self._prefix + b"c") or 0
-                store.put(self._prefix + b"c", kept[0] + 1)
+                kept[0] = number = store.get(self._prefix + b"c") or 0
+                store.put(self._prefix + b"c", number + 1)
         starts = [self._range(kept[0])[0] for kept in large]
         store.load(start + member for start, kept in zip(starts, large, strict=True) for member in kept[2])
         for start, kept in zip(starts, large, strict=True):

@@ -51,6 +51,7 @@ class TimeWindowAggregation(WindowAggregation):
     def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
         super().open(context, prefix, emit)
         self._open_panes()
+        self._gone_until: int
         former, self._gone_until = self.store.get(prefix + b"h") or (0, NO_TIME)
         if former != self._lateness:  # a window that has gone must not come back with only its late records
             self._gone_until = max(self._gone_until, self.watermark - former)
