@@ -52,10 +52,15 @@ def encode_columns(
     if same_length and keys is None and headers is None and len(runs) * RUN_LENGTH_MIN <= count:
         return _join_values(values, runs)  # type: ignore[arg-type]
     payload = bytearray(HEADER_SIZE + size_hint)
+    deltas: Iterable[int]
+    if 1 < len(runs) == count and [first for first, _ in runs] == list(range(count)):  # each record has its own time
+        deltas = [delta for _, delta in runs]
+    else:
+        deltas = chain.from_iterable(repeat(delta, end - first) for first, end, delta in _iter_runs(runs, count))
     rows = list(
         map(
             PayloadRecord,
-            chain.from_iterable(repeat(delta, end - first) for first, end, delta in _iter_runs(runs, count)),
+            deltas,
             repeat(None) if keys is None else keys,
             values,
             repeat(()) if headers is None else headers,

@@ -119,13 +119,16 @@ class AsyncProducer:
     async def send_many(
         self, topic: str, values: Iterable[Any], keys: Iterable[Any] | None = None, *, partition: int | None = None,
         timestamp: int | None = None, headers: Any = (), on_delivery: OnDelivery | None = None,
+        timestamps: Iterable[int] | None = None,
     ) -> AsyncDelivery:  # fmt: skip
         """Sends many records; awaiting the result gives the list of their metadata. See `Producer.send_many`."""
         deadline = None if self._max_block is None else monotonic() + self._max_block
         while not (self._producer._connection.started or wait_for_orphans(0)):
             if not await self._wait_for_free_bytes(deadline):
                 break  # the next call says why
-        bulk_send = self._producer._bulk_send(topic, values, keys, partition, timestamp, headers, on_delivery)
+        bulk_send = self._producer._bulk_send(
+            topic, values, keys, partition, timestamp, headers, on_delivery, timestamps
+        )
         while not bulk_send.advance(monotonic() + LOOP_SLICE):
             if not bulk_send.buffer_full:
                 await asyncio.sleep(0)

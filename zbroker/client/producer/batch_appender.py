@@ -65,6 +65,8 @@ class PreparedRecords(msgspec.Struct, gc=False):
     """Bytes of the buffer that they take."""
     length: int = -1
     """The length of every value; -1 if they differ or one is None."""
+    timestamps: Sequence[int] | None = None
+    """One for each record, in place of `timestamp`."""
 
 
 def closed_appender(_record: Any) -> None:
@@ -143,7 +145,9 @@ def append_records(batch: ProducerBatch) -> Generator[Delivery | None, Any, Deli
             size += record.size
             if size >= max_bytes and index:
                 return None
-            if record.timestamp is None:
+            if record.timestamps is not None:
+                batch.mark_timestamps(index, record.timestamps)
+            elif record.timestamp is None:
                 batch.mark_time(index)
             else:
                 batch.mark_timestamp(index, record.timestamp)

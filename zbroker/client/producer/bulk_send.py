@@ -41,11 +41,17 @@ class BulkSend:
         timestamp: int | None,
         headers: Headers,
         on_delivery: OnDelivery | None,
+        timestamps: Sequence[int] | None = None,
     ) -> None:
         if keys is not None and len(keys) != len(values):
             raise InvalidRequest(
                 f"send_many takes a key for each value; found {len(keys)} keys and {len(values)} values"
             )
+        if timestamps is not None and len(timestamps) != len(values):
+            raise InvalidRequest(
+                f"send_many takes a timestamp for each value; found {len(timestamps)} and {len(values)} values"
+            )
+        self._timestamps = timestamps
         self.group = DeliveryGroup(len(values))
         self._accumulator = accumulator
         self._topic = topic
@@ -135,6 +141,9 @@ class BulkSend:
                 )
             return
         records = PreparedRecords(values, keys, self._headers, None, size, length)
+        if self._timestamps is not None:
+            records.timestamps = [self._timestamps[position] for position in positions]
+            records.timestamp = records.timestamps[0]  # a lone record may be sent without an appender
         while True:
             try:
                 first = accumulator.append_prepared(self._topic, batches, partition, records)
@@ -151,10 +160,11 @@ class BulkSend:
     def _one_by_one(self, positions: Sequence[int]) -> Iterator[None]:
         for position in positions:
             key = None if self._keys is None else self._keys[position]
+            timestamp = self._timestamp if self._timestamps is None else self._timestamps[position]
             while True:
                 try:
                     delivery = self._accumulator.append(
-                        self._topic, self._values[position], key, self._partition, self._timestamp,
+                        self._topic, self._values[position], key, self._partition, timestamp,
                         self._headers, self._on_delivery, block=0,
                     )  # fmt: skip
                 except BufferFull:

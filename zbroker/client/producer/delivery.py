@@ -201,6 +201,11 @@ class ProducerBatch:
         self.next_tick = 0.0
         self.timestamp_marks.append((index, timestamp - self.base_ms))
 
+    def mark_timestamps(self, index: int, timestamps: Sequence[int]) -> None:
+        """Gives each record from an index on a timestamp of its own."""
+        self.next_tick, base = 0.0, self.base_ms
+        self.timestamp_marks += enumerate([timestamp - base for timestamp in timestamps], index)
+
     def append(self, records: Any) -> Delivery:
         """Appends checked records to an open batch. The lock is held. Raises as appenders do."""
         assert self.appender is not None

@@ -204,10 +204,14 @@ class Producer(BaseClient):
         timestamp: int | None = None,
         headers: Any = (),
         on_delivery: OnDelivery | None = None,
+        timestamps: Iterable[int] | None = None,
     ) -> DeliveryGroup:
         """Sends many records, faster than `send` does one by one. Takes the same arguments.
 
             offsets = [metadata.offset for metadata in producer.send_many("sales", [b"17.50", b"3.20"]).result()]
+
+        Args:
+            timestamps: one for each value, in place of `timestamp`.
 
         Returns:
             The delivery of all records: `result()` is the list of their metadata, in the order of the values.
@@ -215,7 +219,7 @@ class Producer(BaseClient):
         Raises:
             BufferFull: the buffer is full; the first `details["accepted"]` records are being sent.
         """
-        bulk_send = self._bulk_send(topic, values, keys, partition, timestamp, headers, on_delivery)
+        bulk_send = self._bulk_send(topic, values, keys, partition, timestamp, headers, on_delivery, timestamps)
         deadline = None if self._max_block is None else monotonic() + self._max_block
         while not bulk_send.advance():
             try:
@@ -227,16 +231,17 @@ class Producer(BaseClient):
 
     def _bulk_send(
         self, topic: str, values: Iterable[Any], keys: Iterable[Any] | None, partition: int | None,
-        timestamp: int | None, headers: Any, on_delivery: OnDelivery | None,
+        timestamp: int | None, headers: Any, on_delivery: OnDelivery | None, times: Iterable[int] | None,
     ) -> BulkSend:  # fmt: skip
         self._check_open()
         check_destination(topic, partition, timestamp)
+        times = None if times is None else _checked_timestamps(topic, times, timestamp)
         self._start()
         return BulkSend(
             self._accumulator, topic,
             _to_bytes_list(values, self._serialize, "value"),
             None if keys is None else _to_bytes_list(keys, self._serialize_key, "key"),
-            partition, timestamp, checked_headers(headers), on_delivery,
+            partition, timestamp, checked_headers(headers), on_delivery, times,
         )  # fmt: skip
 
     # Waiting ---
@@ -353,6 +358,20 @@ def check_destination(topic: str, partition: int | None, timestamp: int | None) 
                 f"a timestamp is milliseconds since the epoch, a whole number from 0 on, not {timestamp!r}"
             )
         timestamps.check_timestamp(timestamp, time_ns() // 1_000_000)
+
+
+def _checked_timestamps(topic: str, times: Iterable[int], timestamp: int | None) -> list[int]:
+    if timestamp is not None:
+        raise InvalidRequest("send_many takes timestamp or timestamps, not both")
+    if not isinstance(times, Iterable):
+        raise InvalidRequest(f"timestamps is a list with one for each value, not {times!r}")
+    found = list(times)
+    is_usual = set(map(type, found)) == {int} and min(found) >= timestamps.LIKELY_SECONDS.stop
+    for each in [max(found)] if is_usual else found:
+        if each is None:
+            raise InvalidRequest("timestamps must have a time for each value, but has None")
+        check_destination(topic, None, each)
+    return found
 
 
 def _to_bytes_list(items: Iterable[Any], serialize: Any, what: str) -> Sequence[bytes | None]:
