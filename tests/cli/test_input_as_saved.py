@@ -140,3 +140,18 @@ def test_each_surprise_in_raw_bytes_is_said_once(data, causes, chunk):
     assert [
         cause for cause in ("byte order mark", "CR LF", "CR alone", "UTF-16") for _ in range(said.count(cause))
     ] == causes
+
+
+@pytest.mark.parametrize("cut", ['[{"val', '[{"value": "a"}', '[{"value": "a"},', '[{"value":'])
+@pytest.mark.parametrize("good", [1, 3])
+def test_a_list_that_is_cut_off_takes_no_later_line_with_it(cut, good):
+    records, problems = read(f"{cut}\n".encode() + b'{"value": "x"}\n' * good, as_json=True)
+    assert records == [(None, b"x")] * good
+    assert [problem[:2] for problem in problems] == ["1:"]
+
+
+def test_a_line_that_is_too_long_is_refused_unparsed(monkeypatch):
+    monkeypatch.setattr("zbroker.cli.text_input.json_brackets", None)
+    records, (problem,) = read(b'{"value": "' + b"x" * 2 * LIMIT + b'"}\n{"value": "y"}\n', as_json=True)
+    assert records == [(None, b"y")]
+    assert problem.startswith("1: it is too large")

@@ -7,11 +7,16 @@ written: each poll tells the consumer that the records of the poll before are do
 from __future__ import annotations
 
 import heapq
+import os
 import select
+import stat
 import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -72,6 +77,7 @@ def _read_start(text: str) -> Start:
         "zbroker consume sales --last 10",
         "zbroker consume sales --from -1h --until-end --json",
         "zbroker consume sales --from 2024-05-31T08:00 --until 2024-05-31T09:00",
+        "zbroker consume sales --from earliest --until-end --csv > sales.csv",
         "zbroker consume sales --group invoices --from earliest",
         "zbroker consume 'sensors.*' --format '%t %v\\n'",
         r"zbroker consume sales clicks --from earliest --format '%t %p %o %T %k %v %h\n'",
@@ -117,6 +123,14 @@ def _read_start(text: str) -> Start:
     help="Write each record in this format: %t topic, %p partition, %o offset, %T timestamp, %k key, %v value, "
     r"%h headers, %% percent. Escapes: \t \n \0 \xNN.",
 )
+@click.option("--csv", "as_csv", is_flag=True, help="Write a table, with a column for each field of the JSON values.")
+@click.option(
+    "--parquet",
+    metavar="FILE",
+    type=click.Path(dir_okay=False, readable=False, path_type=Path),
+    help="Write that table to a Parquet file, when the command ends.",
+)
+@click.option("--field", "fields", metavar="NAME", multiple=True, help="A field that gets a column.  [default: all]")
 @client_options
 def consume(
     topics: tuple[str, ...],
@@ -131,6 +145,9 @@ def consume(
     null: bool,
     as_json: bool,
     form: str | None,
+    as_csv: bool,
+    parquet: Path | None,
+    fields: tuple[str, ...],
     servers: str,
     timeout: float,
 ) -> None:
@@ -147,47 +164,56 @@ def consume(
     written to a pipe count as read, even if the next program fails before it has read them.
     """
     for other in ({"key_separator": separator}, {"null": null}):
-        check_exclusive(json=as_json, **other)
-        check_exclusive(format=form is not None, **other)
-    check_exclusive(json=as_json, format=form is not None)
+        check_exclusive(json=as_json, format=form is not None, csv=as_csv, parquet=parquet, **other)
+    check_exclusive(parquet=parquet, group=group)  # it would commit records that are not in the file yet
+    if fields and not (as_csv or parquet):
+        raise click.UsageError("--field needs --csv or --parquet")
     check_exclusive(group=group, partition=partition is not None)
     for name, value in (("group", group), ("from", start), ("until", until)):
         check_exclusive(last=last is not None, **{name: value is not None})
     check_separator(separator, null)
     terminal.check_output()
-    format_records = _choose_format(separator, null, as_json, form)
-    log_to_stderr()
     topics = tuple(dict.fromkeys(topics))
+    output: AbstractContextManager[FormatRecords]
+    if as_csv or parquet:
+        from zbroker.client.topic_patterns import is_pattern
+
+        with_topic = len(topics) > 1 or is_pattern(topics[0])
+        output = _to_parquet(parquet, fields, with_topic) if parquet else _to_csv(fields, with_topic)
+    else:
+        output = nullcontext(_choose_format(separator, null, as_json, form))
+    log_to_stderr()
     with open_admin(servers, timeout) as admin:  # this also checks that a server answers and has the topics
         partitions = _find_partitions(admin, topics, start, partition)
     has_end = until_end or until is not None
-    loop = ConsumeLoop(
-        format_records,
-        max_records,
-        check_servers=lambda: _check_servers(servers, timeout),
-        idle_timeout=timeout,
-        has_end=has_end,
-        topics=topics,
-    )
-    begin: Any = "latest" if start is None else start
-    if last is not None:
-        starts = {one: part.start_offset or 0 for one, part in partitions.items()}
-        records, begin = read_last(servers, starts, last, timeout)
-        loop.write(records)
-        if has_end or loop.remaining == 0:
-            return
-    from zbroker import Consumer
+    with output as format_records:
+        loop = ConsumeLoop(
+            format_records,
+            max_records,
+            check_servers=lambda: _check_servers(servers, timeout),
+            idle_timeout=timeout,
+            has_end=has_end,
+            topics=topics,
+        )
+        begin: Any = "latest" if start is None else start
+        if last is not None:
+            starts = {one: part.start_offset or 0 for one, part in partitions.items()}
+            records, begin = read_last(servers, starts, last, timeout)
+            loop.write(records)
+            if has_end or loop.remaining == 0:
+                return
+        from zbroker import Consumer
 
-    with Consumer(
-        servers,
-        *(topics if partition is None else dict.fromkeys(topic for topic, _ in partitions)),
-        group=group,
-        start=begin,
-        partitions=None if partition is None else list(partitions),
-        until_end=until_end,
-        until=None if until is None else ("time", until),
-    ) as consumer:
-        loop.run(consumer, commit=group is not None)
+        with Consumer(
+            servers,
+            *(topics if partition is None else dict.fromkeys(topic for topic, _ in partitions)),
+            group=group,
+            start=begin,
+            partitions=None if partition is None else list(partitions),
+            until_end=until_end,
+            until=None if until is None else ("time", until),
+        ) as consumer:
+            loop.run(consumer, commit=group is not None)
 
 
 def _choose_format(separator: bytes | None, null: bool, as_json: bool, form: str | None) -> FormatRecords:
@@ -201,6 +227,45 @@ def _choose_format(separator: bytes | None, null: bool, as_json: bool, form: str
         return record_format.with_format(form, terminal=on_terminal())
     except ValueError as problem:
         raise click.BadParameter(str(problem), param_hint="'--format'") from None
+
+
+@contextmanager
+def _to_csv(fields: Sequence[str], with_topic: bool) -> Iterator[FormatRecords]:
+    from zbroker.cli.files.csv_output import CsvWriter
+
+    warn = partial(print_error, kind="warning")
+    writer = CsvWriter(fields, warn, with_topic=with_topic, mark=_is_output_a_new_file(), terminal=on_terminal())
+    yield writer
+    terminal.write(writer.header(), [])  # if there was no record
+
+
+def _is_output_a_new_file() -> bool:
+    try:
+        status = os.fstat(sys.stdout.fileno())
+    except (OSError, ValueError):
+        return False
+    return stat.S_ISREG(status.st_mode) and status.st_size == 0
+
+
+@contextmanager
+def _to_parquet(path: Path, fields: Sequence[str], with_topic: bool) -> Iterator[FormatRecords]:
+    try:
+        from zbroker.cli.files.parquet_output import ParquetWriter, TooManyColumns
+    except ImportError:
+        raise click.ClickException("--parquet needs pyarrow; run pip install '.[arrow]' in zbroker's clone") from None
+    if str(path) == "-" or not path.parent.is_dir() or (path.exists() and not path.is_file()):
+        raise click.BadParameter(
+            f"found {str(path)!r}, expected a file in a folder that exists", param_hint="'--parquet'"
+        )
+    with closing(ParquetWriter(path.resolve(), fields, with_topic=with_topic)) as writer:
+        try:
+            yield writer
+        except TooManyColumns as problem:
+            raise click.ClickException(str(problem)) from None
+        except KeyboardInterrupt:  # the usual end without --until-end
+            writer.finish()
+            raise
+        writer.finish()
 
 
 def _find_partitions(

@@ -13,12 +13,13 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, BinaryIO, Literal
+from typing import TYPE_CHECKING, Any, BinaryIO, Literal
 
 import click
 
 from zbroker import units
 from zbroker.cli.errors import error_sentence, with_advice
+from zbroker.cli.files.options import check_file_options, file_options
 from zbroker.cli.formatting import escape_bytes, format_count, format_size
 from zbroker.cli.parsing import (
     SECONDS,
@@ -58,6 +59,9 @@ if TYPE_CHECKING:
 
 READ_SIZE = 1 << 20
 
+FILE_BUFFER = 16 << 20
+"""The producer's buffer for rows. Each takes several times its size while it waits, with its key and its time."""
+
 JSON_OVERHEAD_MAX = 6
 """Bytes that one byte of a record takes at most in JSON, as in `\\u0000`."""
 
@@ -95,6 +99,7 @@ Advance = Callable[[int, int], None]
         "seq 10 | zbroker produce numbers",
         r"zbroker produce sales --key-separator '\t' < sales.tsv",
         """echo '{"key": "k", "value": "v", "headers": [["a", "b"]]}' | zbroker produce sales --json""",
+        "zbroker produce readings --csv --key-field sensor --time-field time < readings.csv",
     )
 )
 @click.argument("topic", type=TopicName())
@@ -102,6 +107,9 @@ Advance = Callable[[int, int], None]
 @click.option("--null", is_flag=True, help="Records end with a NUL byte, not with a newline.")
 @click.option("--json", "as_json", is_flag=True, help="Records are JSON objects: one per line, indented, or in a list.")
 @click.option("--text", is_flag=True, help="Read text as editors and spreadsheets save it, not bytes.")
+@click.option("--csv", "as_csv", is_flag=True, help="Read a table: each row becomes a JSON object.")
+@click.option("--jsonl", is_flag=True, help="Each JSON object is a value: one per line, indented, or in a list.")
+@file_options
 @click.option(
     "--acks",
     type=click.Choice(["all", "leader", "none"]),
@@ -138,12 +146,15 @@ def produce(
     null: bool,
     as_json: bool,
     text: bool,
+    as_csv: bool,
+    jsonl: bool,
     acks: Literal["all", "leader", "none"],
     compression: Literal["none", "lz4", "zstd"],
     on_error: str,
     delivery_timeout: float,
     servers: str,
     timeout: float,
+    **how: Any,
 ) -> None:
     """Send standard input to a topic, one record per line.
 
@@ -154,12 +165,18 @@ def produce(
     partition. Bytes that are not UTF-8 are written as {"base64": …}, any other object as the value is sent as its JSON,
     and the value null is a tombstone.
 
+    With --csv and --jsonl, a row or an object is the value, with all its fields. Delimiter, encoding, header and
+    decimal mark are detected; what could mean two things is refused. A file is checked before its first record is sent.
+
     At the start, a node must answer within --timeout. After that, the command retries each record for
     --delivery-timeout, so it survives restarts of nodes. The exit status is 0 only if every record was acknowledged.
     """
     check_exclusive(json=as_json, null=null)
     check_exclusive(json=as_json, key_separator=separator)
     check_exclusive(text=text, null=null)
+    for other in ({"json": as_json}, {"text": text}, {"null": null}, {"key_separator": separator}):
+        check_exclusive(csv=as_csv, jsonl=jsonl, **other)
+    check_file_options(how, is_csv=as_csv, is_jsonl=jsonl)
     check_separator(separator, null)
     from zbroker import Producer
     from zbroker.cli.record_format import RecordSplitter
@@ -172,22 +189,28 @@ def produce(
         limit = units.parse_size(admin.describe_topic(topic).settings["max_batch"])
     if sys.stdin.isatty() and sys.stderr.isatty():
         print_info("type one record per line; Ctrl-D ends the input")
-    producer = Producer(servers, acks=acks, compression=compression, delivery_timeout=delivery_timeout)
-    sender = RecordSender(producer, topic, limit=limit, skip=on_error == "skip", report=print_info)
+    is_file = as_csv or jsonl
+    buffer = {"buffer_bytes": max(FILE_BUFFER, 2 * limit)} if is_file else {}
+    producer = Producer(servers, acks=acks, compression=compression, delivery_timeout=delivery_timeout, **buffer)
+    unit = "line" if is_file else "record"
+    sender = RecordSender(producer, topic, limit=limit, skip=on_error == "skip", report=print_info, unit=unit)
+    if is_file:
+        _run(producer, sender, partial(_send_file, sender, how, as_csv), timeout)
+        return
     # A record that the splitter cuts must still be too large without its separator, or decoded from JSON.
     longest = limit * JSON_OVERHEAD_MAX + (64 << 10) if as_json else limit + len(separator or b"")
     splitter = RecordSplitter(b"\0" if null else b"\n", longest)
     prepare = TextDecoder().feed if as_json or text else None if null else _warn_of_surprises()
     send = _choose_format(as_json, separator, text=text, longest=longest)
     send_all = partial(_send_all, sys.stdin.buffer, splitter, sender, send, prepare)
-    _run(producer, sender, send_all, timeout)
+    _run(producer, sender, lambda show: send_all(_count_progress(show)), timeout)
 
 
-def _run(producer: Producer, sender: RecordSender, send_all: Callable[[Advance], None], timeout: float) -> None:
+def _run(producer: Producer, sender: RecordSender, send_all: Callable[[ShowProgress], None], timeout: float) -> None:
     """Sends all records and waits for their acknowledgements. However that ends, it says what became of them."""
     try:
         with progress_bar(hidden=sys.stdin.isatty()) as show:
-            send_all(_count_progress(show))
+            send_all(show)
             producer.flush()
         sender.count_done()
     except KeyboardInterrupt as signal:
@@ -261,6 +284,21 @@ def _send_all(
     send(sender, number, [])
 
 
+def _send_file(sender: RecordSender, how: dict[str, Any], is_csv: bool, show: ShowProgress) -> None:
+    from zbroker.cli.files.load import load
+    from zbroker.cli.files.rows import BadInput, ReadOptions
+
+    total = _stdin_size()
+
+    def checked(size: int) -> None:
+        show(f"checking, {format_size(size)}", size, total)
+
+    try:
+        load(sys.stdin.buffer, sender, ReadOptions(**how), _count_progress(show), checked, is_csv=is_csv)
+    except BadInput as problem:
+        raise RecordFailed(str(problem)) from None
+
+
 def _warn_of_surprises() -> Callable[[bytes], bytes]:
     from zbroker.cli.text_input import SurpriseFinder
 
@@ -312,7 +350,8 @@ def _send_keyed(separator: bytes, sender: RecordSender, number: int, records: li
     keys, values, bad = split_keys(records, separator)
     if b'\n"' in b"\n".join([b"", *keys]) or keys[:1] == [b"sep="]:
         sender.note(
-            "the input looks like CSV, but is only split at the separator: quotes and header lines are sent too"
+            "the input looks like CSV, but is only split at the separator: quotes and header lines are sent too; "
+            "--csv reads a table"
         )
     start = sent = 0
     # The records before a bad one are sent first: if it ends the command, they are in the log.
@@ -350,15 +389,24 @@ class RecordSender:
         limit: the largest size of a record, in bytes.
         skip: whether to leave out a record that is refused. Otherwise it ends the command.
         report: gets a sentence about each skipped record.
+        unit: what the numbers of records count, for messages.
     """
 
     def __init__(
-        self, producer: Producer, topic: str, *, limit: int, skip: bool, report: Callable[[str], None]
+        self,
+        producer: Producer,
+        topic: str,
+        *,
+        limit: int,
+        skip: bool,
+        report: Callable[[str], None],
+        unit: str = "record",
     ) -> None:
         self._producer = producer
         self._topic = topic
         self.limit = limit
-        self._skip = skip
+        self.skips = skip
+        self._unit = unit
         self._report = report
         self._noted: set[str] = set()
         self._in_flight: deque[tuple[Sequence[int], Delivery | DeliveryGroup]] = deque()
@@ -368,16 +416,23 @@ class RecordSender:
         self.unknown = 0
         """Records that may be in the log."""
 
-    def send_many(self, numbers: Sequence[int], values: Sequence[bytes], keys: Sequence[bytes] | None) -> None:
-        """Sends records that have only a value, or a key and a value. `numbers` are the records' numbers."""
+    def send_many(
+        self,
+        numbers: Sequence[int],
+        values: Sequence[bytes],
+        keys: Sequence[bytes | None] | None,
+        times: Sequence[int] | None = None,
+    ) -> None:
+        """Sends records without headers and partitions. `numbers` are the records' numbers."""
         if not values:
             return
         largest = len(max(values, key=len))
         if keys:
-            largest += len(max(keys, key=len))
+            largest += max(map(len, filter(None, keys)), default=0)
         if largest + BATCH_OVERHEAD <= self.limit:
             try:
-                delivery = self._producer.send_many(self._topic, values, keys)
+                timed: dict[str, Any] = {"timestamps": times} if times else {}
+                delivery = self._producer.send_many(self._topic, values, keys, **timed)
             except KeyboardInterrupt:
                 self.unknown += len(values)  # some of them may be in the log
                 raise
@@ -387,7 +442,10 @@ class RecordSender:
 
         # One by one: if a record is refused, `send_many` does not say which.
         for at, number in enumerate(numbers):
-            self.send(number, InputRecord(None if keys is None else keys[at], values[at]))
+            self.send(
+                number,
+                InputRecord(None if keys is None else keys[at], values[at], timestamp=times[at] if times else None),
+            )
 
     def send(self, number: int, record: InputRecord) -> None:
         """Sends a record."""
@@ -421,8 +479,8 @@ class RecordSender:
     def reject(self, number: int, problem: str) -> None:
         """Counts a record that cannot be sent, and skips it or ends the command."""
         self.undelivered += 1
-        if not self._skip:
-            raise RecordFailed(f"record {number}: {problem}")
+        if not self.skips:
+            raise RecordFailed(f"{self._unit} {number}: {problem}")
         self._report_skipped(number, problem)
 
     def count_done(self) -> None:
@@ -462,14 +520,14 @@ class RecordSender:
         return errors
 
     def _skip_or_fail(self, number: int, error: ZBrokerError) -> None:
-        if not self._skip or not isinstance(error, RECORD_ERRORS):
-            raise RecordFailed(f"record {number}: {with_advice(error)}")
+        if not self.skips or not isinstance(error, RECORD_ERRORS):
+            raise RecordFailed(f"{self._unit} {number}: {with_advice(error)}")
         self._report_skipped(number, str(error).rstrip("."))
 
     def _report_skipped(self, number: int, problem: str) -> None:
         skipped = self.undelivered + self.unknown
         if skipped <= REPORTED_MAX:
-            self._report(f"record {number} skipped: {problem}")
+            self._report(f"{self._unit} {number} skipped: {problem}")
         elif skipped == REPORTED_MAX + 1:
             self._report("more records are skipped; they are counted at the end")
 

@@ -94,9 +94,12 @@ class JsonReader:
             line = b" " * len(indent[0].replace("\ufeff", "")) + line[len(indent[0].encode()) :]
         if not line.strip():
             return
-        if self._lines and line.startswith(b"{") and self._lines[0].lstrip().startswith(b"{"):
-            yield from self.finish()  # the object before was cut off, and must not take this one with it
+        if self._lines and line.startswith(b"{") and not self._expects_object():
+            yield from self.finish()  # what came before was cut off, and must not take this object with it
         if not self._lines:
+            if len(line) > self._limit:  # it was cut there, so parsing it would only take time
+                yield number, self._too_large()
+                return
             found = _parse(line)
             if isinstance(found, InputRecord) or not _OPENS_DOCUMENT.match(line):
                 yield number, found
@@ -111,8 +114,22 @@ class JsonReader:
         if self._depth <= 0:
             yield from self.finish()
 
+    def _expects_object(self) -> bool:
+        """Whether the document is a list that can go on with an object."""
+        is_list = self._lines[0].lstrip().startswith(b"[")
+        return is_list and (self._size > self._limit or self._lines[-1].rstrip().endswith((b",", b"[")))
+
+    def _too_large(self) -> str:
+        return f"it is too large: more than {self._limit:,} bytes of JSON; give a long list as one object per line"
+
     def finish(self) -> Iterator[tuple[int, InputRecord | str]]:
         """Ends the document that has begun, complete or not."""
+        if self._depth > 0 and len(self._lines) == 2 and b"{" in self._lines[0] and self._lines[1].startswith(b"{"):
+            # A list in one line was cut off behind a comma, and the next line only looked like its next element.
+            line, number, self._last = self._lines.pop(), self._last, self._first
+            yield from self.finish()
+            yield number, _parse(line)
+            return
         document, self._lines = b"\n".join(self._lines), []
         if document:
             lines = f" (lines {self._first} to {self._last})" if self._last > self._first else ""
@@ -121,7 +138,7 @@ class JsonReader:
 
     def _records(self, document: bytes) -> Iterator[InputRecord | str]:
         if self._size > self._limit:
-            yield f"it is too large: more than {self._limit:,} bytes of JSON; give a long list as one object per line"
+            yield self._too_large()
         elif document.lstrip().startswith(b"{"):
             yield _parse(document)
         else:

@@ -1,0 +1,311 @@
+"""`produce --csv` and `--jsonl` on files as people save them: the clean file's records, or a refusal with its cause."""
+
+import csv
+import io
+import itertools
+import json
+import os
+import random
+import threading
+from datetime import datetime
+
+import pytest
+
+from zbroker.cli.files import load
+from zbroker.cli.files.rows import BadInput, ReadOptions
+from zbroker.cli.files.times import TimeReader
+
+LIMIT = 4000
+NAMED = {"key_field": "sensor", "time_fields": ("time",)}
+
+
+class Sink:
+    """Takes the place of the `RecordSender`."""
+
+    limit = LIMIT
+
+    def __init__(self, skips=False):
+        self.skips, self.records, self.problems, self.notes = skips, [], {}, set()
+        self.note, self.reject = self.notes.add, self.problems.__setitem__
+        self.has_records = threading.Event()
+
+    def send_many(self, _lines, values, keys, times):
+        nothing = [None] * len(values)
+        self.records += zip(keys or nothing, times or nothing, values, strict=True)
+        if values:
+            self.has_records.set()
+
+    def count_done(self):
+        pass
+
+    @property
+    def values(self):
+        return [json.loads(value) for _, _, value in self.records]
+
+
+def read(data, *, is_csv=True, skips=False, sink=None, **options):
+    sink = sink or Sink(skips)
+    source = io.BytesIO(data.encode() if isinstance(data, str) else data) if isinstance(data, str | bytes) else data
+    load.load(source, sink, ReadOptions(**options), lambda *_: None, lambda _: None, is_csv=is_csv)
+    return sink
+
+
+def ms(text):
+    return round(datetime.fromisoformat(text).timestamp() * 1000)
+
+
+TABLE = [
+    ["time", "sensor", "°C", "serial", "note"],
+    ["2026-04-03T10:00:00Z", "oven-1", "81.5", "007", 'door open; "Süd", left'],
+    ["2026-04-03T10:00:30Z", "öl", "-1234.25", "12", ""],
+    ["2026-04-03T10:01:00Z", "oven-1", "", "12345678901234567890", "two\nlines"],
+]
+OBJECTS = [
+    {"time": TABLE[1][0], "sensor": "oven-1", "°C": 81.5, "serial": "007", "note": TABLE[1][4]},
+    {"time": TABLE[2][0], "sensor": "öl", "°C": -1234.25, "serial": "12", "note": None},
+    {"time": TABLE[3][0], "sensor": "oven-1", "°C": None, "serial": TABLE[3][3], "note": "two\nlines"},
+]
+RECORDS = [
+    (each["sensor"].encode(), ms(each["time"]), json.dumps(each, ensure_ascii=False, separators=(",", ":")).encode())
+    for each in OBJECTS
+]
+
+
+def written(rows=TABLE, **dialect):
+    text = io.StringIO()
+    csv.writer(text, lineterminator="\n", **dialect).writerows(rows)
+    return text.getvalue()
+
+
+SAVED = {
+    "clean": str.encode,
+    "Excel": lambda text: text.replace("\n", "\r\n").encode("utf-8-sig"),
+    "Windows-1252": lambda text: text.replace("\n", "\r\n").encode("cp1252"),
+    "CR": lambda text: text.replace("\n", "\r").encode(),
+    "UTF-16": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
+    "no last line end": lambda text: text.rstrip("\n").encode(),
+    "DOS": lambda text: text.encode() + b"\x1a",
+}
+TABLES = {
+    "clean": written(),
+    "tabs": written(delimiter="\t"),
+    "quoted": written(quoting=csv.QUOTE_ALL),
+    "German": written(delimiter=";").replace("81.5", "81,5").replace("1234.25", "1.234,25"),
+    "thousands": written().replace("-1234.25", '"-1,234.25"'),
+    "stated": "sep=|\n" + written(delimiter="|"),
+    "title": "Ovens, hall 1\nDevice,XY-7\n\n" + written(),
+    "padded title": written([["Ovens", "", "", "", ""], [""] * 5, *TABLE, [""] * 5], delimiter=";"),
+    "not at A1": written([[""] * 7, *(["", *row, ""] for row in TABLE)]),
+    "names": written([[" TIME", "Sensor\xa0", " °C ", "serial", "note"], *TABLE[1:]]),
+    "joined": written(TABLE[:2]) + "\n" + written([TABLE[0], *TABLE[2:]]),
+    "short row": written([*TABLE[:2], TABLE[2][:4], TABLE[3]]),
+}
+LISTS = {
+    "lines": "".join(json.dumps(each, ensure_ascii=False) + "\n" for each in OBJECTS),
+    "indented": "".join(json.dumps(each, ensure_ascii=False, indent=2) + "\n\n" for each in OBJECTS),
+    "list": json.dumps(OBJECTS, ensure_ascii=False) + "\n",
+    "web page": json.dumps(OBJECTS, ensure_ascii=False, indent="\xa0 ") + "\n",
+    "names": json.dumps(OBJECTS, ensure_ascii=False, indent=1).replace('"sensor"', '"Sensor"') + "\n",
+}
+
+
+@pytest.mark.parametrize("saved", SAVED)
+@pytest.mark.parametrize("chunk", [3, 1000])
+def test_each_form_gives_the_records_of_the_clean_file(saved, chunk, monkeypatch):
+    monkeypatch.setattr(load, "READ_SIZE", chunk)
+    for name, text in TABLES.items():
+        assert read(SAVED[saved](text), **NAMED).records == RECORDS, name
+    for name, text in LISTS.items():
+        assert read(SAVED[saved](text), is_csv=False, **NAMED).records == RECORDS, name
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("c\n1.10\n1e-05\n+2.5E+01\n.5\n\u22123\nn/a\n", "1.10 1e-05 2.5E+01 0.5 -3 null"),
+        ("c\n21,5\n7\n", "21.5 7"),
+        ("c,d\n1.234,x\n", "1.234"),
+        ("c;d\n1.234;0,5\n", "1234"),
+        ("c;d\n1,234;x\n0,5;x\n", "1.234 0.5"),
+        ('c,d\n"1,234",0.5\n', "1234"),
+        ("c;d\n1 234,5;x\n1'000;x\n", "1234.5 1000"),
+        ("c,d\n+4930123456,1\n12,1\n", '"+4930123456" "12"'),
+        ("c,d\n192.168.100.200,1\n", '"192.168.100.200"'),
+        ("c,d\n12E3,1\n1234,1\n", '"12E3" "1234"'),
+        ("c,d\nNA,1\nDE,1\n", '"NA" "DE"'),
+        ("c,d\nTRUE,1\nfalse,1\n,1\n", "true false null"),
+        ("c,d\n=\"007\",1\n'=A1,1\n'tis,1\n", '"007" "=A1" "\'tis"'),
+        ("c,d\n100%,1\n", '"100%"'),
+        ("Device,XY\nOperator,Bo\n\nc,d\n1,2\n3,4\n", "1 3"),
+        ("c,d\n1,2\n\nx,y\n3,4\n", None),
+        ("c,d\nx,y\n\nz,w\n", '"x" "z"'),
+        ("c,d,e\n1,,\n2,,\n3,4,5\n", "1 2 3"),
+        ("A title\nc,d,e\n1,,\n2,,\n3,,\n", "1 2 3"),
+        (",c\n0,5\n1,6\n", "5 6"),
+    ],
+)
+def test_what_a_column_holds(text, expected):
+    if expected is None:
+        with pytest.raises(BadInput, match="line 4: 'c' has 'x' among numbers"):
+            read(text)
+        return
+    values = [json.loads(value, parse_float=lambda digits: [digits])["c"] for _, _, value in read(text).records]
+    assert " ".join(value[0] if isinstance(value, list) else json.dumps(value) for value in values) == expected
+
+
+@pytest.mark.parametrize(
+    ("data", "options", "cause"),
+    [
+        ('a,b\nx,1\ny,"1,234"\n', {}, "line 3: 'b' has '1,234', which may be a fraction or thousands; give --decimal"),
+        ("a;b\nx;1.234\n", {}, "line 2: .* --decimal"),
+        ("a;b\nx;1,5\nx;2,5\nx;1.5\n", {}, "line 4: 'b' has '1.5', but its decimal mark is ','"),
+        ("a,b\nx,1\nx,2\nx,ERR\n", {}, "line 4: 'b' has 'ERR' among numbers; --text-field 'b'"),
+        ("a,b\nx,1\nx,2\nx,1,5\n", {}, "line 4: found '5' in column 3"),
+        ("a,b,c\nx,1,2\nx,1", {}, "line 3: found 'x,1', expected 3 cells"),
+        ('a,b\nx,1\n"x,2\nx,3\n', {}, "line 3: a cell begins with a quote"),
+        ("a,a\n1,2\n", {}, "line 1: 2 columns are called 'a'"),
+        ("x,1\ny,2\n", {}, "line 1: found 'x,1', expected the columns' names"),
+        ("a,,c\n1,2,3\n4,5,6\n", {}, "line 2: found '2' in column 2, which has no name"),
+        ("a,b\nx,y\nb,a\nz,w\n", {}, "line 3: .* another order"),
+        ("a,b\nx,1\n", {"key_field": "k"}, "line 1: found no field 'k'; the fields are 'a', 'b'"),
+        ("a,t\nx,\n", {"time_fields": ("t",)}, "line 2: 't' is empty"),
+        ("a,b\nx,1\ny," + "z" * LIMIT + "\n", {}, "line 3: the row is too large"),
+        ('{"a": 1}\n', {}, "use --jsonl"),
+        (b"PK\x03\x04\x14\x00", {}, "a workbook"),
+        ("a,b\nx,Печь\n".encode("cp1251"), {}, "line 2: .* --encoding"),
+        ("a,b\nü,1\n".encode() + "ü,2\n".encode("cp1252"), {}, "line 3: .* neither all UTF-8"),
+        ("a,b\n1,2\n", {"is_csv": False}, "line 1: found 'a,b', expected an object"),
+        ('{"a": 1}\n{"a": NaN}\n', {"is_csv": False}, "line 2: found NaN"),
+        ('{"a": 1}\n{\n "a": 1,\n}\n', {"is_csv": False}, "line 2: the object is not JSON"),
+        ('[{"a": 1},\n{"a": 2}', {"is_csv": False}, "the list of line 1 has no end"),
+        ('{"a": 1}\n{"b": 1}\n', {"is_csv": False, "key_field": "a"}, "line 2: found no field 'a'"),
+        ('{"a": [1]}\n', {"is_csv": False, "key_field": "a"}, "line 1: 'a' has .* expected text or a number"),
+    ],
+)
+def test_a_bad_file_is_refused_with_its_cause_before_anything_is_sent(data, options, cause):
+    sink = Sink()
+    with pytest.raises(BadInput, match=cause):
+        read(data, sink=sink, **options)
+    assert sink.records == []
+
+
+def test_the_options_that_refusals_name_decide():
+    assert read("a;b\nx;1.234\n", decimal=",").values == [{"a": "x", "b": 1234}]
+    assert read("a;b\nx;1,234\n", decimal=",").values == [{"a": "x", "b": 1.234}]
+    assert read("a\n1\n2\nERR\n", text_fields=("a",)).values == [{"a": "1"}, {"a": "2"}, {"a": "ERR"}]
+    assert read("x\nland,2025\nDE,1\n", header_line=2).values == [{"land": "DE", "2025": 1}]
+    assert read("a\nПечь\n".encode("cp1251"), encoding="cp1251").values == [{"a": "Печь"}]
+    both = read("Date;Time\n3.4.2026;12:00\n", time_fields=("date", "time"), time_zone="Europe/Berlin")
+    assert both.records[0][1] == ms("2026-04-03T10:00Z")
+
+
+def test_what_is_assumed_is_said():
+    assert [note.split(",")[0] for note in sorted(read("Title\na,b\nü,1\n".encode("cp1252")).notes)] == [
+        "the header is in line 2",
+        "the input is not UTF-8",
+    ]
+    assert read("a,b\n").notes == read("", is_csv=False).notes == {"the input has no rows"}
+
+
+def test_a_bad_row_that_is_skipped_takes_no_good_one_with_it():
+    table = read('n,t\n1,a\n"2,b\n3,c\n4,d,e\nfive,f\n6,"g"\n', skips=True)
+    assert ([row["n"] for row in table.values], list(table.problems)) == ([1, 3, 6], [3, 5, 6])
+    lines = '{"n": 1}\n{"n":\n{"n": 3}\n[{"n"\n{"n": 5}\nsix\n{\n "n": {\n  "m": ?\n }\n}\n{"n": 12}\n'
+    objects = read(lines, is_csv=False, skips=True)
+    assert ([row["n"] for row in objects.values], list(objects.problems)) == ([1, 3, 5, 12], [2, 4, 6, 7])
+
+
+def test_the_last_row_of_a_long_file_counts_for_the_first(monkeypatch):
+    monkeypatch.setattr(load, "READ_SIZE", 4096)
+    sink = read("id;x\n" + "12;1.234\n" * 3000 + "007;0,5\n")
+    assert (sink.values[0], len(sink.records)) == ({"id": "12", "x": 1234}, 3001)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_any_table_that_python_writes_is_read_back(seed, monkeypatch):
+    chance = random.Random(seed)
+    monkeypatch.setattr(load, "READ_SIZE", chance.randrange(50, 5000))
+    rows = [
+        {
+            "n": chance.randrange(-99, 99),
+            "text": "<" + "".join(chance.choices('a,;"\n\t ü%\\', k=4)) + ">",
+            "x": chance.random(),
+        }
+        for _ in range(700)
+    ]
+    for delimiter in ",;\t":
+        assert read(written([list(rows[0]), *(row.values() for row in rows)], delimiter=delimiter)).values == rows
+
+
+def test_a_pipe_that_pauses_is_streamed_and_keeps_its_types(monkeypatch):
+    monkeypatch.setattr(load, "PAUSE_S", 0.01)
+    sink, (out, into) = Sink(), os.pipe()
+
+    def instrument():
+        with open(into, "wb", buffering=0) as pipe:
+            pipe.write(b"n,x,y\n1,2,\n")
+            sink.has_records.wait(60)
+            pipe.write(b"2,2.5,a\n007,3,b\n")
+
+    writer = threading.Thread(target=instrument)
+    writer.start()
+    with open(out, "rb") as source:
+        read(source, sink=sink)
+    writer.join()
+    assert sink.values == [{"n": 1, "x": 2, "y": None}, {"n": 2, "x": 2.5, "y": "a"}]
+    assert "'n' has '007' among numbers" in sink.problems[4]
+
+
+# Times ---
+
+
+@pytest.mark.parametrize(
+    ("text", "options"),
+    [
+        *((text, {}) for text in ("2026-04-13T14:05:00Z", "2026-04-13 16:05+0200", "Mon, 13 Apr 2026 14:05:00 GMT")),
+        *((f"1776089100{more}", {}) for more in ("", ".0", "000", "000000", "000000000")),
+        *(
+            (text, {"time_zone": "Europe/Berlin"})
+            for text in ("13.04.2026 16:05", "4/13/2026 4:05:00 PM", "13/4/2026 16:05", "April 13, 2026 4:05 pm")
+        ),
+        ("13/04/26 14:05", {"time_format": "%d/%m/%y %H:%M", "time_zone": "UTC"}),
+        ("46125,5868055556", {"time_format": "excel", "time_zone": "UTC"}),
+    ],
+)
+def test_a_time_in_any_form(text, options):
+    assert TimeReader(ReadOptions(**options)).read(text) == ms("2026-04-13T14:05Z")
+
+
+@pytest.mark.parametrize(
+    ("text", "zone", "cause"),
+    [
+        ("03/04/2026 12:00", "UTC", "--time-format '%d/%m/%Y %H:%M' or '%m/%d/%Y %H:%M'"),
+        ("03.04.26", "UTC", "--time-format"),
+        ("2026-04-03 12:00", None, "--time-zone"),
+        ("46125.5", "UTC", "excel"),
+        ("2026040312", "UTC", "--time-format"),
+        ("2026-03-29 02:30", "Europe/Berlin", "skipped that time"),
+        ("2026-10-25 02:30", "Europe/Berlin", "twice; --in-order"),
+        ("1969-12-31T00:00Z", None, "1970"),
+    ],
+)
+def test_a_time_that_is_in_doubt_is_refused(text, zone, cause):
+    with pytest.raises(ValueError, match=cause):
+        TimeReader(ReadOptions(time_zone=zone)).read(text)
+
+
+@pytest.mark.parametrize("zone", ["Europe/Berlin", "America/St_Johns", "local"])
+def test_many_times_at_once_are_those_of_one_at_a_time(zone):
+    chance, reader = random.Random(zone), TimeReader(ReadOptions(time_zone=zone))
+    for day, suffix in itertools.product(("2026-03-29", "2026-07-01", "2099-12-31"), ("", "Z", "+05:30")):
+        texts = [
+            f"{day}T{hour:02}:00:59.{chance.choice((999999, 1000 * chance.randrange(1000))):06}{suffix}"
+            for hour in (0, 1, 4, 5) * 20
+        ]
+        assert reader.read_all(texts, None, range(80), {}) == [reader.read(text) for text in texts]
+
+
+def test_the_order_of_each_key_decides_the_hour_that_repeats():
+    rows = [f"2026-10-25 {time},{key}\n" for time in ("02:00", "02:30", "02:00", "02:30", "03:00") for key in "ab"]
+    sink = read("time,sensor\n" + "".join(rows), time_zone="Europe/Berlin", in_order=True, **NAMED)
+    assert [time for _, time, _ in sink.records] == [ms("2026-10-25T00:00Z") + n // 2 * 1_800_000 for n in range(10)]

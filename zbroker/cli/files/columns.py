@@ -1,0 +1,205 @@
+"""What the columns of a CSV file hold, and their cells as JSON. Pure.
+
+A column's type comes from all cells that were observed before it is decided. Numbers keep their digits, since they
+never pass through a float. Cells are handled a column at a time, as one text where they all have the usual form.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from enum import Enum, auto
+
+import msgspec
+
+from zbroker.cli.files.rows import shown
+
+
+class Kind(Enum):
+    """What a cell looks like."""
+
+    MISSING = auto()
+    WORD = auto()
+    CODE = auto()
+    """Digits that a number would spoil: `007`, a long serial number, a telephone number."""
+    BOOLEAN = auto()
+    INTEGER = auto()
+    POINT = auto()
+    """A number only with a decimal point: `1.5`, `1,234.5`."""
+    COMMA = auto()
+    POINT_OR_GROUP = auto()
+    """`1.234`"""
+    COMMA_OR_GROUP = auto()
+
+
+NUMBERS = (Kind.INTEGER, Kind.POINT, Kind.COMMA, Kind.POINT_OR_GROUP, Kind.COMMA_OR_GROUP)
+MARKS = {".": Kind.POINT, ",": Kind.COMMA}
+MISSING = frozenset(("", "-", "\u2013", "\u2014", "na", "n/a", "#n/a", "#nv", "nan", "null", "none", "\\n"))
+"""Among numbers or booleans, these are null."""
+
+_GROUPS = " '\u00a0\u202f\u2009\u2019"
+_EXPONENT = r"(?:[eE][+-]?[0-2]?[0-9]{1,2})?"
+
+
+def _number(mark: str, group: str) -> re.Pattern[str]:
+    whole = rf"(?:0|[1-9][0-9]*|[1-9][0-9]{{0,2}}(?:[{group}{_GROUPS}][0-9]{{3}})+)"
+    return re.compile(rf"[-+\u2212]?(?:{whole}(?:[{mark}][0-9]+)?|[{mark}][0-9]+){_EXPONENT}")
+
+
+_WITH_POINT, _WITH_COMMA = _number(".", ","), _number(",", ".")
+_CODE = re.compile(r'-?0[0-9]+|-?[0-9]{16,}|\+[0-9 ]{7,}|[0-9]+[eE][0-9]+|[0-9]{1,3}(\.[0-9]{1,3}){3}|="[^"]*"')
+_PARTS = re.compile(r"([-+]?)([0-9]*)(.*)")
+_INTEGER = r"-?+(?:0|[1-9][0-9]{0,14}+)"
+_INTEGERS = re.compile(rf"(?:{_INTEGER}\n)*+")
+_PLAIN = {mark: re.compile(rf"(?:(?:{_INTEGER}(?:[{mark}][0-9]++)?+)?+\n)*+") for mark in MARKS}
+_PROTECTED = re.compile(r"""="([^"]*)"|'('*\s*[-=+@].*)""", re.DOTALL)
+"""Text that was protected from a spreadsheet."""
+
+_encode_lines = msgspec.json.Encoder().encode_lines
+
+
+def kind_of(cell: str) -> Kind:
+    """What a cell looks like.
+
+    >>> [kind_of(cell).name for cell in ("12", "007", "1.234,5", "1,234", "n/a", "12a")]
+    ['INTEGER', 'CODE', 'COMMA', 'COMMA_OR_GROUP', 'MISSING', 'WORD']
+    """
+    if cell.lower() in MISSING:
+        return Kind.MISSING
+    if _CODE.fullmatch(cell):
+        return Kind.CODE
+    point, comma = _WITH_POINT.fullmatch(cell), _WITH_COMMA.fullmatch(cell)
+    if point and comma:
+        return Kind.POINT_OR_GROUP if "." in cell else Kind.COMMA_OR_GROUP if "," in cell else Kind.INTEGER
+    if point or comma:
+        return Kind.POINT if point else Kind.COMMA
+    return Kind.BOOLEAN if cell.lower() in ("true", "false") else Kind.WORD
+
+
+def unprotected(cells: Sequence[str]) -> Sequence[str]:
+    """Cells without the marks that keep a spreadsheet from changing them: `="007"` and `'=A1`."""
+    joined = "\n" + "\n".join(cells)
+    if "\n'" not in joined and '\n="' not in joined:
+        return cells
+    return [(found[1] or found[2] or "") if (found := _PROTECTED.fullmatch(cell)) else cell for cell in cells]
+
+
+class Column:
+    """One column.
+
+    Attributes:
+        holds: None until that is decided.
+        mark: the decimal mark, once it is known.
+    """
+
+    def __init__(self, name: str, *, is_text: bool, mark: str | None) -> None:
+        self.name = name
+        self.holds: type | None = str if is_text else None
+        self.mark = mark
+        self._counts: Counter[Kind] = Counter()
+        self._first: dict[Kind, tuple[int, str]] = {}
+
+    def observe(self, cells: Sequence[str], lines: Sequence[int]) -> None:
+        """Takes note of some cells."""
+        if self.holds is bool or self.holds is str or (self.holds and self.mark):
+            return
+        joined = "\n".join(cells) + "\n"
+        if joined.count("\n") == len(cells) and (common := self._common_kind(joined)) and common in self._first:
+            self._counts[common] += len(cells) - cells.count("")
+            return
+        for cell, count in Counter(cells).items():
+            kind = kind_of(cell)
+            self._counts[kind] += count
+            if kind not in self._first:
+                self._first[kind] = lines[cells.index(cell)], cell
+        if self.holds is None and (Kind.CODE in self._first or self._counts[Kind.WORD] > max(1000, 9 * self._numbers)):
+            self.holds = str
+
+    def _common_kind(self, joined: str) -> Kind | None:
+        """What plain numbers all count as."""
+        if _INTEGERS.fullmatch(joined):
+            return Kind.INTEGER
+        for mark, kind in MARKS.items():
+            if kind in self._first and _PLAIN[mark].fullmatch(joined):
+                return kind
+        return None
+
+    @property
+    def _numbers(self) -> int:
+        return sum(self._counts[kind] for kind in NUMBERS)
+
+    def decide(self) -> None:
+        """Settles what the cells so far can settle. Most cells win, and the others are problems."""
+        words, booleans = self._counts[Kind.WORD], self._counts[Kind.BOOLEAN]
+        if self.holds is None and self._numbers + words + booleans:
+            self.holds = float if self._numbers > words + booleans else str if words or self._numbers else bool
+        if self.holds is float and self.mark is None and any(kind in self._first for kind in MARKS.values()):
+            self.mark = max(MARKS, key=lambda mark: self._counts[MARKS[mark]])
+
+    def adopt(self, mark: str) -> None:
+        """Takes the decimal mark of other columns, if it has numbers that need one."""
+        if self.mark is None and (Kind.POINT_OR_GROUP in self._first or Kind.COMMA_OR_GROUP in self._first):
+            self.mark = mark
+
+    def assume_point(self) -> None:
+        """Reads `1.234` as a fraction, unless commas are in doubt too."""
+        if self.mark is None and Kind.POINT_OR_GROUP in self._first and Kind.COMMA_OR_GROUP not in self._first:
+            self.mark = "."
+
+    def problems(self) -> dict[int, str]:
+        """The first of each sort among the observed cells, by line."""
+        found: dict[int, str] = {}
+        for line, cell in self._first.values():
+            self.to_json([cell], [line], found)
+        return found
+
+    def to_json(self, cells: Sequence[str], lines: Sequence[int], problems: dict[int, str]) -> list[bytes]:
+        """Each cell as JSON. One that does not fit is added to `problems`."""
+        if self.holds is str or self.holds is None:
+            texts = unprotected(cells)
+            return _encode_lines([text or None for text in texts] if "" in texts else texts).split(b"\n")[:-1]
+        joined = "\n".join(cells) + "\n"
+        if self.holds is float and (_PLAIN[self.mark] if self.mark else _INTEGERS).fullmatch(joined):
+            numbers = joined.replace(",", ".").encode().split(b"\n")[:-1]
+            if len(numbers) == len(cells):
+                return [number or b"null" for number in numbers] if "" in cells else numbers
+        known: dict[str, bytes] = {}
+        for cell, line in zip(cells, lines, strict=True):
+            try:
+                if cell not in known:
+                    known[cell] = self._one_to_json(cell).encode()
+            except ValueError as problem:
+                problems.setdefault(line, f"{self.name!r} has {shown(cell)}{problem}")
+        return [known.get(cell, b"null") for cell in cells]
+
+    def _one_to_json(self, cell: str) -> str:
+        kind = kind_of(cell)
+        if kind is Kind.MISSING:
+            return "null"
+        if self.holds is bool and kind is Kind.BOOLEAN:
+            return cell.lower()
+        as_text = f"--text-field {self.name!r} keeps the column as text"
+        if self.holds is bool or kind not in NUMBERS:
+            among = "true and false" if self.holds is bool else "numbers"
+            raise ValueError(f" among {among}; {as_text}, and --on-error skip leaves out such rows")
+        if self.mark is None and kind is not Kind.INTEGER:
+            raise ValueError(", which may be a fraction or thousands; give --decimal point or --decimal comma")
+        if kind in MARKS.values() and kind is not MARKS[self.mark or "."]:
+            raise ValueError(f", but its decimal mark is {self.mark!r}; {as_text}")
+        plain = cell.translate({ord(","): ".", ord("."): None} if self.mark == "," else {ord(","): None})
+        parts = _PARTS.fullmatch(plain.translate({0x2212: "-", **dict.fromkeys(map(ord, _GROUPS))}))
+        assert parts is not None
+        return parts[1].strip("+") + (parts[2] or "0") + parts[3]
+
+
+def decide(columns: Sequence[Column], delimiter: str) -> None:
+    """Decides all columns. One whose numbers do not show their decimal mark takes that of the others."""
+    for column in columns:
+        column.decide()
+    marks = {column.mark for column in columns if column.holds is float and column.mark}
+    for column in columns:
+        if len(marks) == 1:
+            column.adopt(*marks)
+        elif not marks and delimiter == ",":
+            column.assume_point()

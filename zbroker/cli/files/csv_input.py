@@ -1,0 +1,259 @@
+"""The rows of a CSV file as records whose values are JSON objects. Pure."""
+
+from __future__ import annotations
+
+import csv
+import io
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+
+from zbroker.cli.files import columns
+from zbroker.cli.files.columns import Column, unprotected
+from zbroker.cli.files.csv_layout import Layout, find_layout
+from zbroker.cli.files.rows import BadInput, Note, ReadOptions, Rows, find_field, folded, shown
+from zbroker.cli.files.times import TimeReader
+
+if TYPE_CHECKING:
+    from _csv import Reader
+
+SAMPLE_SIZE = 1 << 16
+"""Characters in which the header is looked for, unless a pipe pauses before."""
+BLOCK_ROWS = 500
+"""Rows that are converted together. More would not stay in the processor's cache."""
+
+
+class Block(NamedTuple):
+    """Some rows, as a list of cells for each named column."""
+
+    lines: Sequence[int]
+    cells: list[list[str]]
+    problems: dict[int, str]
+
+
+class CsvReader:
+    """Reads one input, once or twice.
+
+    Args:
+        limit: the most bytes of a record.
+    """
+
+    def __init__(self, options: ReadOptions, limit: int, note: Note) -> None:
+        self._options = options
+        self._limit = limit
+        self._note = note
+        self._layout: Layout | None = None
+        self._columns: list[Column] = []
+        self._key: int | None = None
+        self._time: list[int] = []
+        csv.field_size_limit(max(limit, csv.field_size_limit()))
+
+    def check(self, texts: Iterable[str]) -> Iterator[dict[int, str]]:
+        """Learns the columns' types from the whole input, and yields the problems that it finds."""
+        times = TimeReader(self._options)
+        for block in self._blocks(texts, is_whole=True):
+            self._observe(block)
+            if self._time:
+                keys = self._keys(block) if self._options.in_order else None
+                times.check_all(self._times(block), keys, block.lines, block.problems)
+            yield block.problems
+        self._decide()
+        yield {line: problem for column in reversed(self._columns) for line, problem in column.problems().items()}
+
+    def read(self, texts: Iterable[str], *, is_checked: bool) -> Iterator[Rows]:
+        """The records. Without `check`, a column gets its type from the first block in which it has values."""
+        times = TimeReader(self._options)
+        for block in self._blocks(texts, is_whole=is_checked):
+            if not is_checked:
+                self._observe(block)
+                self._decide()
+            yield self._records(block, times)
+
+    def _observe(self, block: Block) -> None:
+        if block.lines:
+            for column, cells in zip(self._columns, block.cells, strict=True):
+                column.observe(cells, block.lines)
+
+    def _decide(self) -> None:
+        if self._layout:
+            columns.decide(self._columns, self._layout.delimiter)
+
+    def _keys(self, block: Block) -> list[bytes | None] | None:
+        if self._key is None:
+            return None
+        keys = list(map(str.encode, unprotected(block.cells[self._key])))
+        return [key or None for key in keys] if b"" in keys else [*keys]
+
+    def _times(self, block: Block) -> list[str]:
+        parts = [block.cells[at] for at in self._time]
+        return parts[0] if len(parts) == 1 else list(map(" ".join, zip(*parts, strict=True)))
+
+    def _records(self, block: Block, times: TimeReader) -> Rows:
+        lines, problems = block.lines, block.problems
+        if not lines:
+            return Rows(problems=problems)
+        names = (msgspec.json.encode(column.name).replace(b"%", b"%%") for column in self._columns)
+        template = b"{" + b",".join(name + b":%b" for name in names) + b"}"
+        keys = self._keys(block)
+        stamps = times.read_all(self._times(block), keys, lines, problems) if self._time else None
+        cells = [column.to_json(each, lines, problems) for column, each in zip(self._columns, block.cells, strict=True)]
+        return Rows(lines, list(map(template.__mod__, zip(*cells, strict=True))), keys, stamps, problems)
+
+    # Rows -----------------------------------------------------------------------------------------
+
+    def _blocks(self, texts: Iterable[str], *, is_whole: bool) -> Iterator[Block]:
+        """The rows of each text as soon as they are complete, so that those of a slow pipe do not wait."""
+        pending, first = "", 1
+        for text in chain(texts, [None]):
+            if text is not None and self._layout is None and is_whole and len(pending + text) < SAMPLE_SIZE:
+                pending += text
+                continue
+            lines = io.StringIO(pending + (text or "")).readlines()
+            pending = lines.pop() if text is not None and lines and not lines[-1].endswith("\n") else ""
+            if self._layout is None and (text is None or len(lines) > (self._options.header_line or 1)):
+                self._begin(lines)
+            taken = 0
+            if self._layout:
+                taken = min(len(lines), max(0, self._layout.header.end + 1 - first))
+                while taken < len(lines):
+                    block, used = self._parse(lines, taken, first, is_end=text is None)
+                    yield block
+                    if not used:
+                        break
+                    taken += used
+            pending, first = "".join(lines[taken:]) + pending, first + taken
+            if len(pending) > 2 * self._limit:
+                raise BadInput(first, f"the row has no end within {2 * self._limit:,} characters; is a quote missing?")
+
+    def _begin(self, lines: list[str]) -> None:
+        options = self._options
+        try:
+            layout = find_layout(lines, options)
+        except csv.Error:
+            raise BadInput(1, "a cell of the first rows is larger than a record can be; is a quote missing?") from None
+        if layout is None:
+            return
+        names = [*unprotected([name for name in layout.header.cells if name])]
+        named = (*options.text_fields, *options.time_fields, *filter(None, [options.key_field]))
+        try:
+            places = {name: names.index(find_field(name, names)) for name in named}
+        except ValueError as problem:
+            raise BadInput(layout.header.line, f"{problem}; if this is not the header, give --header-line") from None
+        for name, at in places.items():
+            names[at] = name
+        texts = {places[name] for name in options.text_fields}
+        self._layout = layout
+        self._columns = [Column(name, is_text=at in texts, mark=options.decimal) for at, name in enumerate(names)]
+        self._key = places[options.key_field] if options.key_field else None
+        self._time = [places[name] for name in options.time_fields]
+        if layout.title:
+            self._note(f"the header is in line {layout.header.line}, and what is above it is left out")
+
+    def _parse(self, lines: list[str], start: int, first: int, *, is_end: bool) -> tuple[Block, int]:
+        """A block from `lines[start]` on, and how many lines it took. `first` is the number of `lines[0]`."""
+        assert self._layout is not None
+        part = lines[start : start + BLOCK_ROWS]
+        if block := self._regular(part, first + start):
+            return block, len(part)
+        numbers: list[int] = []
+        rows: list[list[str]] = []
+        problems, at = {}, start
+        while at < start + len(part):
+            reader = self._reader(lines[index] for index in range(at, len(lines)))
+            try:
+                cells = self._fitted(next(reader), first + at, is_whole=lines[at + reader.line_num - 1].endswith("\n"))
+                if cells:
+                    numbers.append(first + at)
+                    rows.append(cells)
+            except csv.Error as error:
+                if "end of data" in str(error) and not is_end:
+                    break
+                problems[first + at] = _quoting_problem(error)
+                at += 1  # only this line: the quote may have taken good rows with it
+                continue
+            except BadInput:
+                raise
+            except ValueError as problem:
+                problems[first + at] = str(problem)
+            at += reader.line_num
+        return Block(numbers, [[row[at] for row in rows] for at in self._places], problems), at - start
+
+    def _reader(self, lines: Iterable[str]) -> Reader:
+        assert self._layout is not None
+        return csv.reader(lines, delimiter=self._layout.delimiter, skipinitialspace=True, strict=True)
+
+    @property
+    def _places(self) -> list[int]:
+        assert self._layout is not None
+        return [at for at, name in enumerate(self._layout.header.cells) if name]
+
+    def _split(self, lines: list[str]) -> list[list[str]] | None:
+        """The columns, if each line is a row and all are as wide. Without quotes, that takes no parser."""
+        assert self._layout is not None
+        text, mark = "".join(lines), self._layout.delimiter
+        if '"' in text:
+            try:
+                rows = list(self._reader(lines))
+                found = [list(map(str.strip, cells)) for cells in zip(*rows, strict=True)]
+            except (csv.Error, ValueError):
+                return None
+            return found if len(rows) == len(lines) else None
+        step = lines[0].count(mark) + 2
+        text = text.replace("\n", f"{mark}\n{mark}")
+        cells = text.split(mark)
+        if len(cells) != step * len(lines) + 1 or cells[step - 1 :: step].count("\n") != len(lines):
+            return None
+        found = [cells[at:-1:step] for at in range(step - 1)]
+        spaces = (f" {mark}", f"{mark} ", *"\t\v\f".replace(mark, ""))
+        if text.isascii() and text[0] != " " and not any(space in text for space in spaces):
+            return found
+        return [list(map(str.strip, each)) for each in found]
+
+    def _regular(self, lines: list[str], first: int) -> Block | None:
+        """The block, if no row needs a closer look."""
+        assert self._layout is not None
+        names, places = self._layout.header.cells, self._places
+        cells = self._split(lines)
+        if cells is None or len(cells) <= places[-1] or 8 * max(map(len, lines)) > self._limit:
+            return None
+        if any(any(each) for at, each in enumerate(cells) if at not in places):
+            return None
+        cells = [cells[at] for at in places]
+        if all("" in each for each in cells) or not set(filter(None, names)).isdisjoint(cells[0]):
+            return None
+        return Block(range(first, first + len(lines)), cells, {})
+
+    def _fitted(self, cells: list[str], line: int, *, is_whole: bool) -> list[str] | None:
+        """A cell for each column of the header. None for an empty row, and for the header of a joined file."""
+        assert self._layout is not None
+        names, delimiter = self._layout.header.cells, self._layout.delimiter
+        cells, width = [cell.strip() for cell in cells], self._places[-1] + 1
+        if not any(cells):
+            return None
+        if cells[width - 1 : width] and cells[width - 1] in names and width > 1:
+            if cells[:width] == names[:width]:
+                return None
+            if {*map(folded, cells), ""} == {*map(folded, names), ""}:
+                raise BadInput(line, "a second header has the columns in another order; load each file by itself")
+        for at, cell in enumerate(cells):
+            if cell and (at >= width or not names[at]):
+                advice = f"is a cell with {delimiter!r} not quoted?" if at >= width else "give it one"
+                raise ValueError(f"found {shown(cell)} in column {at + 1}, which has no name in the header; {advice}")
+        if len(cells) < width:
+            if len(cells) == 1 or not is_whole:
+                raise ValueError(
+                    f"found {shown(delimiter.join(cells))}, expected {width} cells separated by {delimiter!r}; "
+                    "--on-error skip leaves out such rows"
+                )
+            self._note("some rows have fewer cells than the header; their last fields are null")
+        if sum(len(cell.encode()) for cell in (*cells, *names)) > self._limit:
+            raise ValueError(f"the row is too large: the topic takes at most {self._limit:,} bytes (max_batch)")
+        return cells + [""] * (width - len(cells))
+
+
+def _quoting_problem(error: csv.Error) -> str:
+    if "limit" in str(error):
+        return "a cell is larger than a record can be (max_batch); is a quote missing?"
+    return 'a cell begins with a quote, and does not end with one; a quote inside a quoted cell is written as ""'

@@ -1,0 +1,108 @@
+"""Records as CSV that a spreadsheet can open safely. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from datetime import datetime, timedelta
+
+from zbroker.cli.files.rows import Note, shown
+from zbroker.cli.files.table import OWN_COLUMNS, as_text, fields_of, text_of
+from zbroker.cli.formatting import escape_text
+from zbroker.client.records import Record
+
+WARNINGS_MAX = 20
+
+_FORMULA = re.compile(r"'*\s*[-=+@]|[\t\r]")
+_NEEDS_QUOTES = re.compile(r'[,;"\t\r\n]|^\s|\s$|^$')
+_EPOCH = datetime(1970, 1, 1)
+
+
+def text_cell(text: str) -> str:
+    """A text as a cell. One that a spreadsheet would run as a formula gets an apostrophe in front.
+
+    >>> print(text_cell("=1+1"), text_cell('5" pipe'), text_cell(""))
+    '=1+1 "5"" pipe" ""
+    """
+    if _FORMULA.match(text):
+        text = "'" + text
+    return '"' + text.replace('"', '""') + '"' if _NEEDS_QUOTES.search(text) else text
+
+
+class CsvWriter:
+    """Formats records. The first ones decide the columns, unless `fields` names them.
+
+    Args:
+        mark: begin with a byte order mark, without which Excel does not read UTF-8.
+        terminal: replace control characters by escapes.
+    """
+
+    def __init__(self, fields: Sequence[str], warn: Note, *, with_topic: bool, mark: bool, terminal: bool) -> None:
+        self._fields = list(dict.fromkeys(fields))
+        self._is_chosen = bool(fields)
+        self._known: set[str] | None = None
+        """The fields that have a column or a warning. None before the header."""
+        self._warn = warn
+        self._with_topic = with_topic
+        self._mark = mark
+        self._terminal = terminal
+
+    def __call__(self, records: Iterable[Record]) -> bytes:
+        """The rows, behind the header if they are the first."""
+        rows = [(record, fields_of(record)) for record in records]
+        if not rows:
+            return b""
+        names = dict.fromkeys(name for _, fields in rows for name in fields)
+        header = self.header(names)
+        self._warn_of(names)
+        lines = []
+        for record, fields in rows:
+            key = as_text(record.key)
+            cells = [record.topic] if self._with_topic else []
+            cells += (
+                "" if key is None else self._text(key),
+                _time(record.timestamp),
+                str(record.partition),
+                str(record.offset),
+            )
+            cells += [self._cell(bytes(fields.get(name, b"null"))) for name in self._fields]
+            lines.append(",".join(cells) + "\n")
+        return header + "".join(lines).encode()
+
+    def header(self, names: Iterable[str] = ()) -> bytes:
+        """The header, unless it was given before."""
+        if self._known is not None:
+            return b""
+        if not self._is_chosen:
+            self._fields = list(names)
+        elif missing := [name for name in self._fields if name not in names]:
+            self._warn(f"the first records have no field {', '.join(map(shown, missing))}")
+        self._known = set(self._fields)
+        cells = (*OWN_COLUMNS[0 if self._with_topic else 1 :], *map(self._text, self._fields))
+        return ("\ufeff" * self._mark + ",".join(cells) + "\n").encode()
+
+    def _warn_of(self, names: Iterable[str]) -> None:
+        assert self._known is not None
+        for name in names:
+            if not self._is_chosen and name not in self._known and len(self._known) < len(self._fields) + WARNINGS_MAX:
+                self._known.add(name)
+                more = ", as are any further ones" * (len(self._known) == len(self._fields) + WARNINGS_MAX)
+                self._warn(
+                    f"the field {shown(name)} first appears after the header, and is left out{more}; name all columns "
+                    "with --field, or use --parquet"
+                )
+
+    def _cell(self, raw: bytes) -> str:
+        if raw[:1] in b'"{[':
+            return self._text(text_of(raw))
+        return "" if raw == b"null" else raw.decode()
+
+    def _text(self, text: str) -> str:
+        return text_cell(escape_text(text) if self._terminal else text)
+
+
+def _time(timestamp: int) -> str:
+    try:
+        return (_EPOCH + timedelta(milliseconds=timestamp)).isoformat(timespec="milliseconds") + "Z"
+    except OverflowError:
+        return str(timestamp)

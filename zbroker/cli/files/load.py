@@ -1,0 +1,119 @@
+"""Sends a table or a list of objects. A file is checked before its first record is sent; a pipe is streamed."""
+
+from __future__ import annotations
+
+import os
+import select
+import stat
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
+from typing import TYPE_CHECKING, BinaryIO
+
+from zbroker.cli.files.csv_input import CsvReader
+from zbroker.cli.files.json_input import JsonLinesReader
+from zbroker.cli.files.rows import BadInput, ReadOptions, Rows
+from zbroker.cli.files.text import read_text
+
+if TYPE_CHECKING:
+    from zbroker.cli.produce import Advance, RecordSender
+
+READ_SIZE = 1 << 18
+PIPE_CHECKED = 4 << 20
+"""Bytes at the start of a pipe that are checked like a file, unless it pauses."""
+PAUSE_S = 1.0
+
+
+def load(
+    source: BinaryIO,
+    sender: RecordSender,
+    options: ReadOptions,
+    advance: Advance,
+    checked: Callable[[int], None],
+    *,
+    is_csv: bool,
+) -> None:
+    """Sends the whole input.
+
+    Args:
+        checked: is told how many bytes are checked.
+
+    Raises:
+        BadInput: the input cannot be read on, or has a bad row that is not to be skipped.
+    """
+    reader = CsvReader(options, sender.limit, sender.note) if is_csv else JsonLinesReader(options, sender.limit)
+    if _is_file(source):
+        start = source.tell()
+        _check(reader.check(read_text(_chunks(source, checked), options.encoding, sender.note)), sender)
+        size = source.tell() - start  # an instrument may still be writing to the file
+        source.seek(start)
+        chunks, is_checked = _chunks(source, size=size), True
+    else:
+        first, is_checked = _start_of_pipe(source)
+        if is_checked:
+            _check(reader.check(read_text(filter(None, [first]), options.encoding, sender.note)), sender)
+        chunks = chain(filter(None, [first]), () if is_checked else _chunks(source))
+    texts = read_text(_counted(chunks, advance), options.encoding, sender.note)
+    is_empty = True
+    for rows in reader.read(texts, is_checked=is_checked):
+        _send(rows, sender)
+        sender.count_done()
+        advance(0, len(rows.values))
+        is_empty = is_empty and not (rows.values or rows.problems)
+    if is_empty:
+        sender.note("the input has no rows")
+
+
+def _check(findings: Iterable[dict[int, str]], sender: RecordSender) -> None:
+    for problems in findings:
+        if problems and not sender.skips:
+            raise BadInput(*min(problems.items()))
+
+
+def _send(rows: Rows, sender: RecordSender) -> None:
+    """Sends the good rows and rejects the bad ones, in the order of their lines."""
+    start = 0
+    for line in (*sorted(rows.problems), None):
+        end = len(rows.lines) if line is None else bisect_left(rows.lines, line)
+        part = slice(start, end)
+        sender.send_many(
+            rows.lines[part], rows.values[part], rows.keys and rows.keys[part], rows.times and rows.times[part]
+        )
+        if line is not None:
+            sender.reject(line, rows.problems[line])
+            start = bisect_right(rows.lines, line)
+
+
+def _is_file(source: BinaryIO) -> bool:
+    try:
+        return stat.S_ISREG(os.fstat(source.fileno()).st_mode)
+    except OSError:
+        return source.seekable()
+
+
+def _chunks(
+    source: BinaryIO, progress: Callable[[int], None] | None = None, size: int | None = None
+) -> Iterator[bytes]:
+    read: Callable[[int], bytes] = getattr(source, "read1", source.read)
+    done = 0
+    while chunk := read(READ_SIZE if size is None else min(READ_SIZE, size - done)):
+        done += len(chunk)
+        if progress:
+            progress(done)
+        yield chunk
+
+
+def _counted(chunks: Iterable[bytes], advance: Advance) -> Iterator[bytes]:
+    for chunk in chunks:
+        advance(len(chunk), 0)
+        yield chunk
+
+
+def _start_of_pipe(source: BinaryIO) -> tuple[bytes, bool]:
+    """What comes before the first pause, and whether that is all."""
+    found = bytearray()
+    for chunk in _chunks(source):
+        found += chunk
+        if len(found) >= PIPE_CHECKED or (os.name == "posix" and not select.select([source], [], [], PAUSE_S)[0]):
+            return bytes(found), False
+    return bytes(found), True

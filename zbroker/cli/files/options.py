@@ -1,0 +1,102 @@
+"""The options of `produce` for `--csv` and `--jsonl`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import click
+
+from zbroker.cli.parsing import ParsedText, WholeNumber, unescape
+
+_Command = TypeVar("_Command", bound=Callable[..., Any])
+
+ONLY_FOR_CSV = ("delimiter", "decimal", "header_line", "text_fields")
+ONLY_FOR_TIMES = ("time_format", "time_zone", "in_order")
+
+
+def _time_format(text: str) -> str:
+    from zbroker.cli.files.times import check_format
+
+    return check_format(text)
+
+
+def _time_zone(text: str) -> str:
+    from zbroker.cli.files.times import parse_zone
+
+    parse_zone(text)
+    return text
+
+
+def _encoding(text: str) -> str:
+    try:
+        " ".encode(text)
+    except (LookupError, ValueError):
+        raise ValueError(f"found {text!r}, expected an encoding such as utf-8, cp1251 or shift_jis") from None
+    return text
+
+
+def _delimiter(text: str) -> str:
+    found = "\t" if text.lower() == "tab" else unescape(text).decode(errors="replace")
+    if len(found) != 1 or found in '"\r\n':
+        raise ValueError(f"found {text!r}, expected one character, such as ';' or '\\t'")
+    return found
+
+
+def _decimal(text: str) -> str:
+    if text not in ("point", "comma", ".", ","):
+        raise ValueError(f"found {text!r}, expected point or comma")
+    return "." if text in ("point", ".") else ","
+
+
+_OPTIONS = (
+    click.option("--key-field", metavar="NAME", help="The field that is also the record's key."),
+    click.option(
+        "--time-field",
+        "time_fields",
+        metavar="NAME",
+        multiple=True,
+        help="The field that is also the record's time. Give it twice for a date and a time of day.",
+    ),
+    click.option(
+        "--time-format",
+        metavar="FORMAT",
+        type=ParsedText(_time_format),
+        help="Such as '%d/%m/%Y %H:%M'; s, ms, us or ns since 1970; or excel.",
+    ),
+    click.option(
+        "--time-zone",
+        metavar="ZONE",
+        type=ParsedText(_time_zone),
+        help="Of times without one: Europe/Berlin, UTC, +01:00 or local.",
+    ),
+    click.option(
+        "--in-order", is_flag=True, help="Each key's rows are in the order of time, which decides an hour that repeats."
+    ),
+    click.option(
+        "--encoding", metavar="NAME", type=ParsedText(_encoding), help="If not UTF-8, UTF-16 or Windows-1252."
+    ),
+    click.option("--delimiter", metavar="CHAR", type=ParsedText(_delimiter), help="Between the cells of --csv."),
+    click.option("--decimal", metavar="point|comma", type=ParsedText(_decimal), help="The decimal mark of --csv."),
+    click.option("--header-line", metavar="N", type=WholeNumber(1), help="The line of --csv with the columns' names."),
+    click.option(
+        "--text-field", "text_fields", metavar="NAME", multiple=True, help="A column of --csv that stays text."
+    ),
+)
+
+
+def file_options(command: _Command) -> _Command:
+    """Adds an option for each attribute of `ReadOptions`."""
+    for option in reversed(_OPTIONS):
+        command = option(command)
+    return command
+
+
+def check_file_options(given: dict[str, Any], *, is_csv: bool, is_jsonl: bool) -> None:
+    """Refuses options that would have no effect."""
+    for name in (name for name, value in given.items() if value):
+        option = "--" + name.removesuffix("s").replace("_", "-")
+        if not is_csv and (name in ONLY_FOR_CSV or not is_jsonl):
+            raise click.UsageError(f"{option} needs --csv{'' if name in ONLY_FOR_CSV else ' or --jsonl'}")
+        if name in ONLY_FOR_TIMES and not given["time_fields"]:
+            raise click.UsageError(f"{option} needs --time-field")

@@ -1,0 +1,124 @@
+"""Records as a Parquet file.
+
+Its schema is fixed before its first row, but a field may first appear, or first be a fraction, in the last record. So
+rows wait in a temporary file until all are known. Memory holds one row group.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import tempfile
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from zbroker.cli.files.table import OWN_COLUMNS, as_text, fields_of, text_of
+from zbroker.client.records import Record
+
+GROUP_CELLS, GROUP_BYTES = 500_000, 16 << 20
+"""A row group ends at whichever comes first."""
+COLUMNS_MAX = 5000
+
+_OWN_TYPES = (pa.string(), pa.string(), pa.timestamp("ms", "UTC"), pa.int32(), pa.int64())
+_EXACT_IN_FLOAT = 2**53
+
+Row = tuple[tuple[Any, ...], dict[str, bytes]]
+
+
+class TooManyColumns(ValueError):
+    """The fields are data, not columns."""
+
+
+def _kind_of(raw: bytes) -> str:
+    if raw[:1] in b'"{[':
+        return "text"
+    if raw[:1] in b"tf":
+        return "boolean"
+    if not raw.lstrip(b"-").isdigit():
+        return "float" if abs(float(raw)) != float("inf") else "text"
+    if len(raw) > 20 or not -(2**63) <= (number := int(raw)) < 2**63:
+        return "text"
+    return "integer" if abs(number) <= _EXACT_IN_FLOAT else "long"
+
+
+def _type_of(kinds: set[str]) -> tuple[Any, Any]:
+    """The type that holds all these kinds without a loss, and what converts JSON to it."""
+    if kinds == {"boolean"}:
+        return pa.bool_(), b"true".__eq__
+    if kinds and kinds <= {"integer", "long"}:
+        return pa.int64(), int
+    if kinds and kinds <= {"integer", "float"}:
+        return pa.float64(), float
+    return pa.string(), text_of
+
+
+class ParquetWriter:
+    """Takes records, and writes the file when it is finished. Until then, a file of that name stays as it is."""
+
+    def __init__(self, path: Path, fields: Sequence[str], *, with_topic: bool) -> None:
+        self._path = path
+        self._is_chosen = bool(fields)
+        self._kinds: dict[str, set[str]] = {name: set() for name in fields}
+        self._first_own = 0 if with_topic else 1
+        self._spool = tempfile.TemporaryFile(dir=path.parent)  # noqa: SIM115
+        self._pieces = 0
+
+    def __call__(self, records: Iterable[Record]) -> bytes:
+        """Keeps records. There is nothing for standard output."""
+        rows: list[Row] = []
+        for record in records:
+            fields = {}
+            for name, raw in fields_of(record).items():
+                if not self._is_chosen or name in self._kinds:
+                    kinds = self._kinds.setdefault(name, set())
+                    if (data := bytes(raw)) != b"null":
+                        fields[name] = data
+                        kinds.add(_kind_of(data))
+            rows.append(
+                ((record.topic, as_text(record.key), record.timestamp, record.partition, record.offset), fields)
+            )
+        if len(self._kinds) > COLUMNS_MAX:
+            raise TooManyColumns(
+                f"the records have more than {COLUMNS_MAX:,} different fields; choose some with --field"
+            )
+        self._spool.write(pickle.dumps(rows))
+        self._pieces += 1
+        return b""
+
+    def close(self) -> None:
+        """Drops the records."""
+        self._spool.close()
+
+    def finish(self) -> None:
+        """Writes the file."""
+        types = {name: _type_of(kinds) for name, kinds in self._kinds.items()}
+        own = list(zip(OWN_COLUMNS, _OWN_TYPES, strict=True))[self._first_own :]
+        schema = pa.schema([*own, *((name, kind) for name, (kind, _) in types.items())])
+        unfinished = self._path.with_name(f".{self._path.name}.{os.getpid()}")
+        try:
+            with pq.ParquetWriter(unfinished, schema, compression="zstd") as writer:
+                for rows in self._groups():
+                    columns: list[Any] = list(zip(*(row[0] for row in rows), strict=True))[self._first_own :]
+                    for name, (_, convert) in types.items():
+                        columns.append([convert(fields[name]) if name in fields else None for _, fields in rows])
+                    writer.write_table(pa.table(columns, schema=schema))
+            unfinished.replace(self._path)
+        finally:
+            unfinished.unlink(missing_ok=True)
+
+    def _groups(self) -> Iterator[list[Row]]:
+        self._spool.seek(0)
+        most = max(1, GROUP_CELLS // (len(OWN_COLUMNS) + len(self._kinds)))
+        rows: list[Row] = []
+        start = 0
+        for _ in range(self._pieces):
+            rows += pickle.load(self._spool)  # it has no name, and only this process wrote it
+            while len(rows) >= most or (rows and self._spool.tell() - start > GROUP_BYTES):
+                yield rows[:most]
+                rows, start = rows[most:], self._spool.tell()
+        if rows:
+            yield rows

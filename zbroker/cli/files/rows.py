@@ -1,0 +1,70 @@
+"""What the readers of CSV and JSON Lines are told, and what they give. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from unicodedata import normalize
+
+SHOWN_MAX = 40
+
+
+class BadInput(ValueError):
+    """The input cannot be read from a line on."""
+
+    def __init__(self, line: int, problem: str) -> None:
+        super().__init__(f"line {line}: {problem}")
+
+
+@dataclass(frozen=True)
+class ReadOptions:
+    """The options of `produce` that say how a file is read."""
+
+    key_field: str | None = None
+    time_fields: tuple[str, ...] = ()
+    time_format: str | None = None
+    time_zone: str | None = None
+    in_order: bool = False
+    encoding: str | None = None
+    delimiter: str | None = None
+    decimal: str | None = None
+    header_line: int | None = None
+    text_fields: tuple[str, ...] = ()
+
+
+@dataclass
+class Rows:
+    """Some rows as records. `problems` has the lines of the rows that are left out, and why."""
+
+    lines: Sequence[int] = ()
+    values: Sequence[bytes] = ()
+    keys: Sequence[bytes | None] | None = None
+    times: Sequence[int] | None = None
+    problems: dict[int, str] = field(default_factory=dict)
+
+
+Note = Callable[[str], None]
+"""Tells the user what was assumed."""
+
+
+def shown(text: str) -> str:
+    """A user's text in a message."""
+    return repr(text if len(text) <= SHOWN_MAX else text[:SHOWN_MAX] + "…")
+
+
+def folded(name: str) -> str:
+    """A name without what people do not see as a difference."""
+    return normalize("NFC", " ".join(name.split())).casefold()
+
+
+def find_field(wanted: str, names: Sequence[str]) -> str:
+    """The name that is meant: the same, or the only one that differs in letter case or spaces.
+
+    >>> find_field("time", ["Sensor", "TIME"])
+    'TIME'
+    """
+    found = [wanted] if wanted in names else [name for name in names if folded(name) == folded(wanted)]
+    if len(found) != 1:
+        listed = ", ".join(map(shown, (found or names)[:20])) or "none"
+        raise ValueError(f"found no field {wanted!r}; {'it could be' if found else 'the fields are'} {listed}")
+    return found[0]

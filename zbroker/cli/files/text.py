@@ -1,0 +1,97 @@
+"""A file's bytes as text with LF, whichever way it was saved. Pure."""
+
+from __future__ import annotations
+
+import codecs
+import re
+from collections.abc import Iterable, Iterator
+from itertools import chain
+
+from zbroker.cli.files.rows import BadInput, Note
+from zbroker.cli.text_input import TextDecoder
+
+_OTHER_FILES = {
+    b"PK\x03\x04": "a workbook or a ZIP archive; save the sheet as CSV, or unpack it",
+    b"\xd0\xcf\x11\xe0": "a workbook; save the sheet as CSV",
+    b"\x1f\x8b": "compressed; pipe it through zcat",
+    b"PAR1\x15": "a Parquet file; convert it to CSV or JSON Lines",
+}
+_NOT_ASCII = bytes(range(128, 256))
+_NOT_WESTERN = re.compile(rb"[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\x80-\xff]{4}|[\x81\x8d\x8f\x90\x9d]")
+"""UTF-8, words of another script, and bytes that Windows-1252 does not have."""
+_INVISIBLE = "\ufeff\x1a"
+"""Byte order marks, which joined files have in the middle, and the end-of-file mark of DOS."""
+
+
+def read_text(chunks: Iterable[bytes], encoding: str | None, note: Note) -> Iterator[str]:
+    """The text of each chunk. Without an `encoding`, it is UTF-16 or UTF-32, UTF-8, or else Windows-1252.
+
+    Raises:
+        BadInput: it is no text, or not in one of these encodings.
+    """
+    line, held, found = 1, b"", ""
+    unified, stated = TextDecoder(), codecs.getincrementaldecoder(encoding)() if encoding else None
+    for number, chunk in enumerate(chain(chunks, [b""])):
+        if number == 0:
+            _refuse_other_files(chunk)
+        try:
+            data = stated.decode(chunk, not chunk).encode() if stated else chunk
+            data = held + (unified.feed(data) if data or not chunk else b"")
+        except UnicodeError as error:
+            raise BadInput(line, f"from here on, the input is not {encoding}: {error}") from None
+        except ValueError as error:
+            raise BadInput(line, str(error)) from None
+        whole = _whole_characters(data) if chunk else len(data)
+        data, held = data[:whole], data[whole:]
+        if b"\0" in data:
+            raise BadInput(line + data.count(b"\n", 0, data.index(0)), "found a NUL byte, expected text")
+        if not found and not data.isascii():
+            found = "utf-8" if _first_not_utf8(data) is None else "cp1252"
+            if found == "cp1252" and _NOT_WESTERN.search(data) is None:
+                note("the input is not UTF-8, and is read as Windows-1252; --encoding names another")
+        text = _decode(data, found, line)
+        for mark in _INVISIBLE:
+            text = text.replace(f"\n{mark}", "\n").removeprefix(mark) if mark in text else text
+        line += text.count("\n")
+        yield text
+
+
+def _refuse_other_files(start: bytes) -> None:
+    for magic, what in _OTHER_FILES.items():
+        if start.startswith(magic):
+            raise BadInput(1, f"the input is {what}")
+
+
+def _whole_characters(data: bytes) -> int:
+    """The length without a last character that may go on in the next chunk."""
+    tail = data[-4:]
+    if ascii_part := len(tail.rstrip(_NOT_ASCII)):
+        return len(data) - len(tail) + ascii_part
+    start = max(at for at, byte in enumerate(tail) if byte >= 0xC0 or at == 0) if tail else 0
+    return len(data) - len(tail) + start
+
+
+def _first_not_utf8(data: bytes) -> int | None:
+    try:
+        data.decode()
+    except UnicodeDecodeError as error:
+        return error.start
+    return None
+
+
+def _decode(data: bytes, encoding: str, line: int) -> str:
+    if encoding == "cp1252":
+        odd = _NOT_WESTERN.search(data)
+        if odd is None:
+            return data.decode(encoding)
+        at = odd.start() if (first := _first_not_utf8(data)) is None else first
+    else:
+        try:
+            return data.decode()
+        except UnicodeDecodeError as error:
+            at = error.start
+    raise BadInput(
+        line + data.count(b"\n", 0, at),
+        f"found the byte 0x{data[at]:02x}, and the input is neither all UTF-8 nor all Windows-1252; save it as UTF-8, "
+        "or name its encoding, such as --encoding cp1251",
+    )

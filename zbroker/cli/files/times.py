@@ -1,0 +1,225 @@
+"""The times of rows, as ms since the epoch. What could mean two times is refused. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
+from decimal import Decimal
+
+from zbroker.cli.files.rows import ReadOptions, shown
+from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
+
+UNITS = {"s": Decimal(1000), "ms": Decimal(1), "us": Decimal("0.001"), "ns": Decimal("0.000001")}
+"""Milliseconds in each unit of a number since the epoch."""
+_UNIT_BY_DIGITS = {10: "s", 13: "ms", 16: "us", 19: "ns"}
+"""Of the years 2001 to 2286."""
+
+_EPOCH, _MS = datetime(1970, 1, 1, tzinfo=UTC), timedelta(milliseconds=1)
+_EXCEL_EPOCH = datetime(1899, 12, 30)
+_MONTHS = "january february march april may june july august september october november december"
+_MONTH_NUMBERS = {name[:size]: at for at, name in enumerate(_MONTHS.split(), 1) for size in (3, 4, 9)}
+
+_NUMBER = re.compile(r"([0-9]{1,20})(?:[.,][0-9]{1,20})?")
+_DATE_AND_HOUR = re.compile(r"20\d\d(0[1-9]|1[0-2])[0-3]\d[0-2]\d")
+_ISO = re.compile(r"\d{4}-\d\d-\d\d(?:[T ]\d\d:\d\d(?::\d\d(?:[.,]\d+)?)?(?:Z|[+-]\d\d(?::?\d\d)?)?)?|\d{8}T\d{6}Z?")
+_PLAIN = r"20\d\d-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d++)?+"
+_ALL_WITH_ZONE = re.compile(rf"(?:{_PLAIN}(?:Z|[+-]\d\d:\d\d)\n)*+", re.ASCII)
+_ALL_WITHOUT_ZONE = re.compile(rf"(?:{_PLAIN}\n)*+", re.ASCII)
+_ROUNDING = 0.0005
+"""Half a microsecond, in ms: more than a float of this century's seconds is off by."""
+_WRITTEN = re.compile(
+    r"(?:(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*,? )?"
+    r"(?P<a>\d{1,4}|[a-z]{3,9})(?P<mark>[-/. ]) ?(?P<b>\d\d?|[a-z]{3,9})(?:[-/. ]|[,.] )(?P<c>\d{1,4})"
+    r"(?:(?:,? |t)(?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d)(?:[.,](?P<fraction>\d+))?)?"
+    r"(?: ?(?P<half>[ap])m)? ?(?P<zone>z|utc|gmt|[+-]\d\d(?::?\d\d)?)?)?",
+    re.ASCII,
+)
+_OFFSET = re.compile(r"([+-])([01]?\d|2[0-3])(?::?([0-5]\d))?")
+
+
+def parse_zone(name: str) -> tzinfo | None:
+    """A time zone by its name or offset. None for `local`, as `datetime` has it.
+
+    >>> parse_zone("+05:30")
+    datetime.timezone(datetime.timedelta(seconds=19800))
+    """
+    if name.lower() in ("utc", "gmt", "z", "local"):
+        return None if name.lower() == "local" else UTC
+    if offset := _OFFSET.fullmatch(name):
+        return timezone(timedelta(hours=int(offset[2]), minutes=int(offset[3] or 0)) * int(offset[1] + "1"))
+    from zoneinfo import ZoneInfo
+
+    try:
+        return ZoneInfo(name)
+    except (KeyError, ValueError, OSError):
+        raise ValueError(f"found {name!r}, expected a zone such as Europe/Berlin, UTC, +01:00 or local") from None
+
+
+def check_format(form: str) -> str:
+    """Refuses a format that cannot give a day."""
+    if form not in (*UNITS, "excel") and not re.search("%[YyGcx]", form):
+        raise ValueError(
+            f"found {form!r}, expected a format with a year, such as '%d/%m/%Y %H:%M', or {', '.join(UNITS)} or excel"
+        )
+    if "%Z" in form:
+        raise ValueError("%Z would ignore the zone; write its letters in the format, and give --time-zone")
+    try:
+        datetime.strptime(_EPOCH.strftime(form), form)
+    except re.error:
+        raise ValueError(f"found {form!r}, which has a field twice; months are %m, and minutes %M") from None
+    return form
+
+
+class TimeReader:
+    """Reads the times of one input, in its order."""
+
+    def __init__(self, options: ReadOptions) -> None:
+        self._options = options
+        self._zone = parse_zone(options.time_zone) if options.time_zone else None
+        self._repeated: dict[bytes | None, datetime] = {}
+        """Each key's last time in an hour that the clocks repeat."""
+
+    def _usual(self, texts: Sequence[str]) -> list[datetime] | None:
+        """The moments, if all are plain ISO times with a zone, or between which the clocks were not changed."""
+        joined = "\n".join(texts) + "\n"
+        try:
+            if self._options.time_format or joined.count("\n") != len(texts):
+                return None
+            if _ALL_WITH_ZONE.fullmatch(joined):
+                return list(map(datetime.fromisoformat, texts))
+            if self._options.time_zone and _ALL_WITHOUT_ZONE.fullmatch(joined):
+                naive = list(map(datetime.fromisoformat, texts))
+                ends = min(naive), max(naive)
+                offsets = {
+                    end.replace(tzinfo=UTC).timestamp() - end.replace(tzinfo=self._zone, fold=fold).timestamp()
+                    for end in ends
+                    for fold in (0, 1)
+                }
+                if len(offsets) == 1 and (ends[1] - ends[0]).days < 7:
+                    zone = datetime.fromtimestamp(0, timezone(timedelta(seconds=round(offsets.pop())))).isoformat()[19:]
+                    return list(map(datetime.fromisoformat, joined.replace("\n", zone + "\n").splitlines()))
+        except ValueError:
+            pass  # such as the 30th of February, which `read` names
+        return None
+
+    def check_all(
+        self, texts: Sequence[str], keys: Sequence[bytes | None] | None, lines: Sequence[int], problems: dict[int, str]
+    ) -> None:
+        """As `read_all`, but quicker."""
+        if not self._usual(texts):
+            self.read_all(texts, keys, lines, problems)
+
+    def read_all(
+        self, texts: Sequence[str], keys: Sequence[bytes | None] | None, lines: Sequence[int], problems: dict[int, str]
+    ) -> list[int]:
+        """A time for each text. One that has none is added to `problems`."""
+        if moments := self._usual(texts):
+            return [int(seconds * 1000 + _ROUNDING) for seconds in map(datetime.timestamp, moments)]
+        times = []
+        for at, text in enumerate(texts):
+            try:
+                times.append(self.read(text, keys[at] if keys else None))
+            except (ValueError, OverflowError) as problem:
+                found = f"has {shown(text)}: {problem}" if text else "is empty, expected a time"
+                problems.setdefault(lines[at], f"{' and '.join(map(repr, self._options.time_fields))} {found}")
+                times.append(0)
+        return times
+
+    def read(self, text: str, key: bytes | None = None) -> int:
+        """One time.
+
+        >>> TimeReader(ReadOptions(time_zone="+01:00")).read("1.1.1970 01:00:02,5")
+        2500
+        """
+        form = self._options.time_format
+        number = _NUMBER.fullmatch(text)
+        if form in UNITS or form == "excel" or (number and not form):
+            if not number:
+                raise ValueError(f"expected a number, since --time-format is {form}")
+            value = Decimal(text.replace(",", "."))
+            if form == "excel":
+                found = self._in_zone(_EXCEL_EPOCH + round(value * 86_400_000) * _MS, key)
+            else:
+                found = int(value * UNITS[form or _unit_of(number[1])])
+        else:
+            moment = datetime.strptime(text, form) if form else _parse(text)
+            found = (moment - _EPOCH) // _MS if moment.tzinfo else self._in_zone(moment, key)
+        if not 0 <= found <= TIMESTAMP_MAX:
+            raise ValueError("a record's time must be between the years 1970 and 5138")
+        if found in LIKELY_SECONDS:
+            raise ValueError("that is in January 1970, and looks like seconds that were taken for ms")
+        return found
+
+    def _in_zone(self, moment: datetime, key: bytes | None) -> int:
+        if not self._options.time_zone:
+            raise ValueError("it has no time zone; give one, such as --time-zone Europe/Berlin, UTC or local")
+        first = moment.replace(tzinfo=self._zone).timestamp()
+        second = moment.replace(tzinfo=self._zone, fold=1).timestamp()
+        if first > second:
+            raise ValueError(
+                f"the clocks of {self._options.time_zone} skipped that time; for a clock that stays on winter time, "
+                "give an offset, such as --time-zone +01:00"
+            )
+        if first < second and self._is_second_time(moment, key):
+            first = second
+        return round(first * 1e6) // 1000
+
+    def _is_second_time(self, moment: datetime, key: bytes | None) -> bool:
+        if not self._options.in_order:
+            raise ValueError(
+                f"the clocks of {self._options.time_zone} showed that time twice; --in-order decides if the rows of "
+                "each key are in the order of time"
+            )
+        last = self._repeated.get(key)
+        is_second = last is not None and last.date() == moment.date() and (last.fold == 1 or moment <= last)
+        self._repeated[key] = moment.replace(fold=is_second)
+        return is_second
+
+
+def _unit_of(digits: str) -> str:
+    if len(digits) not in _UNIT_BY_DIGITS or _DATE_AND_HOUR.fullmatch(digits):
+        raise ValueError(
+            f"the number's meaning is not certain; give --time-format with {', '.join(UNITS)} (since 1970), "
+            "excel (days), or a format such as '%Y%m%d'"
+        )
+    return _UNIT_BY_DIGITS[len(digits)]
+
+
+def _parse(text: str) -> datetime:
+    if _ISO.fullmatch(text):
+        return datetime.fromisoformat(text)
+    parts = _WRITTEN.fullmatch(" ".join(text.lower().split()))
+    day = parts and _day_of(parts)
+    if not parts or not day:
+        raise ValueError(
+            "expected a time such as 2026-04-03T12:00:00Z; give another form with --time-format, such as "
+            "'%d/%m/%y %H:%M'"
+        )
+    hour = int(parts["hour"] or 0)
+    if parts["half"] and hour <= 12:
+        hour = hour % 12 + 12 * (parts["half"] == "p")
+    micros = int((parts["fraction"] or "")[:6].ljust(6, "0"))
+    zone = parse_zone(parts["zone"]) if parts["zone"] else None
+    return datetime(*day, hour, int(parts["minute"] or 0), int(parts["second"] or 0), micros, zone)
+
+
+def _day_of(parts: re.Match[str]) -> tuple[int, int, int] | None:
+    """Year, month and day. None for a year of two digits, or a word that is no month."""
+    a, b, c = (int(part) if part.isdigit() else _MONTH_NUMBERS.get(part, 0) for part in parts.group("a", "b", "c"))
+    if not (a and b) or max(a, c) < 1000:
+        return None
+    if a >= 1000:
+        return a, b, c
+    if parts["a"].isalpha() or (b > 12 and parts["mark"] != "."):
+        return c, a, b
+    if parts["b"].isalpha() or parts["mark"] == "." or a > 12 or a == b:
+        return c, b, a
+    mark = parts["mark"]
+    clock = " %I:%M" if parts["half"] else " %H:%M" if parts["hour"] else ""
+    for name, form in (("second", ":%S"), ("fraction", ".%f"), ("half", " %p"), ("zone", "%z")):
+        clock += form if parts[name] else ""
+    raise ValueError(
+        f"the day or the month may come first; give --time-format '%d{mark}%m{mark}%Y{clock}' or "
+        f"'%m{mark}%d{mark}%Y{clock}'"
+    )
