@@ -148,10 +148,9 @@ class ZBrokerServers(Servers):
     def create(self, topic: str, *, partitions: int = 1, topics: int = 1) -> None:
         """Made, led, and all replicas in sync."""
         names = [f"{topic}-{n}" for n in range(topics)] if topics > 1 else [topic]
-        for name in names:
-            self._cluster.admin.create_topic(
-                name, partitions=partitions, retention="forever", fsync=self.deployment.fsync
-            )
+        self._cluster.admin.create_topics(
+            names, partitions=partitions, retention="forever", fsync=self.deployment.fsync
+        )
         self._cluster.wait_until_healed()
 
     def delete(self, topic: str, *, topics: int = 1) -> None:

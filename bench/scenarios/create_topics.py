@@ -1,6 +1,7 @@
 """Creating topics: seconds from the first request until the system says that all of them have a leader.
 
-Kafka takes all topics in one request, and makes their files afterwards. The others take a request for each.
+Kafka takes all topics in one request, and makes their files afterwards. zbroker gets them in one call of
+`Admin.create_topics`. NATS takes a request for each.
 """
 
 from __future__ import annotations
