@@ -190,7 +190,7 @@ def produce(
     if sys.stdin.isatty() and sys.stderr.isatty():
         print_info("type one record per line; Ctrl-D ends the input")
     is_file = as_csv or jsonl
-    buffer = {"buffer_bytes": max(FILE_BUFFER, 2 * limit)} if is_file else {}
+    buffer: dict[str, Any] = {"buffer_bytes": max(FILE_BUFFER, 2 * limit)} if is_file else {}
     producer = Producer(servers, acks=acks, compression=compression, delivery_timeout=delivery_timeout, **buffer)
     unit = "line" if is_file else "record"
     sender = RecordSender(producer, topic, limit=limit, skip=on_error == "skip", report=print_info, unit=unit)

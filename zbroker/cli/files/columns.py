@@ -9,11 +9,13 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from enum import Enum, auto
+from typing import NamedTuple
 
 import msgspec
 
-from zbroker.cli.files.rows import shown
+from zbroker.cli.files.rows import DIGITS_AS_ZEROS, shown
 
 
 class Kind(Enum):
@@ -51,12 +53,25 @@ _WITH_POINT, _WITH_COMMA = _number(".", ","), _number(",", ".")
 _CODE = re.compile(r'-?0[0-9]+|-?[0-9]{16,}|\+[0-9 ]{7,}|[0-9]+[eE][0-9]+|[0-9]{1,3}(\.[0-9]{1,3}){3}|="[^"]*"')
 _PARTS = re.compile(r"([-+]?)([0-9]*)(.*)")
 _INTEGER = r"-?+(?:0|[1-9][0-9]{0,14}+)"
-_INTEGERS = re.compile(rf"(?:{_INTEGER}\n)*+")
+_INTEGERS = re.compile(rf"(?:(?:{_INTEGER})?+\n)*+")
 _PLAIN = {mark: re.compile(rf"(?:(?:{_INTEGER}(?:[{mark}][0-9]++)?+)?+\n)*+") for mark in MARKS}
 _PROTECTED = re.compile(r"""="([^"]*)"|'('*\s*[-=+@].*)""", re.DOTALL)
 """Text that was protected from a spreadsheet."""
 
+_SPECIAL = bytes(range(32)).replace(b"\n", b"") + b"\"'\\"
+"""What JSON escapes, and what protected text begins with."""
+_AS_LIST = bytes.maketrans(b",\n", b".,")
 _encode_lines = msgspec.json.Encoder().encode_lines
+
+
+def _are_plain(joined: str, mark: str | None) -> bool:
+    """Whether lines are numbers as JSON has them but for the decimal mark, or empty. Without a mark: integers."""
+    data = joined.encode()
+    shape = data.translate(DIGITS_AS_ZEROS)
+    if not shape.translate(None, b"0-\n" + (mark or "").encode()) and b"0" * 16 not in shape:
+        with suppress(msgspec.DecodeError):  # JSON's parser is several times faster than the pattern
+            return bool(msgspec.json.decode(b"[%b0]" % data.translate(_AS_LIST), type=msgspec.Raw))
+    return (_PLAIN[mark] if mark else _INTEGERS).fullmatch(joined) is not None
 
 
 def kind_of(cell: str) -> Kind:
@@ -83,6 +98,26 @@ def unprotected(cells: Sequence[str]) -> Sequence[str]:
     if "\n'" not in joined and '\n="' not in joined:
         return cells
     return [(found[1] or found[2] or "") if (found := _PROTECTED.fullmatch(cell)) else cell for cell in cells]
+
+
+class JsonCells(NamedTuple):
+    """A column's cells, which are JSON once they have `quote` on both sides."""
+
+    cells: Sequence[str]
+    quote: str = ""
+
+
+def to_objects(names: Sequence[str], columns: Sequence[JsonCells]) -> list[bytes]:
+    """A JSON object for each row. All are joined at once, which takes a third of the time."""
+    row, before = [], "{"
+    for name, column in zip(names, columns, strict=True):
+        row += [f"{before}{msgspec.json.encode(name).decode()}:{column.quote}", ""]
+        before = column.quote + ","
+    row.append(before[:-1] + "}\n")
+    parts = row * len(columns[0].cells)
+    for at, column in enumerate(columns):
+        parts[2 * at + 1 :: len(row)] = column.cells
+    return "".join(parts).encode().split(b"\n")[:-1]
 
 
 class Column:
@@ -118,10 +153,10 @@ class Column:
 
     def _common_kind(self, joined: str) -> Kind | None:
         """What plain numbers all count as."""
-        if _INTEGERS.fullmatch(joined):
+        if _are_plain(joined, None):
             return Kind.INTEGER
         for mark, kind in MARKS.items():
-            if kind in self._first and _PLAIN[mark].fullmatch(joined):
+            if kind in self._first and _are_plain(joined, mark):
                 return kind
         return None
 
@@ -154,24 +189,26 @@ class Column:
             self.to_json([cell], [line], found)
         return found
 
-    def to_json(self, cells: Sequence[str], lines: Sequence[int], problems: dict[int, str]) -> list[bytes]:
+    def to_json(self, cells: Sequence[str], lines: Sequence[int], problems: dict[int, str]) -> JsonCells:
         """Each cell as JSON. One that does not fit is added to `problems`."""
-        if self.holds is str or self.holds is None:
-            texts = unprotected(cells)
-            return _encode_lines([text or None for text in texts] if "" in texts else texts).split(b"\n")[:-1]
         joined = "\n".join(cells) + "\n"
-        if self.holds is float and (_PLAIN[self.mark] if self.mark else _INTEGERS).fullmatch(joined):
-            numbers = joined.replace(",", ".").encode().split(b"\n")[:-1]
-            if len(numbers) == len(cells):
-                return [number or b"null" for number in numbers] if "" in cells else numbers
-        known: dict[str, bytes] = {}
+        has_empty, has_breaks = not all(cells), joined.count("\n") != len(cells)
+        if self.holds is str or self.holds is None:
+            data = joined.encode()
+            if not (has_empty or has_breaks) and len(data.translate(None, _SPECIAL)) == len(data):
+                return JsonCells(cells, quote='"')
+            return JsonCells(_encode_lines([text or None for text in unprotected(cells)]).decode().split("\n")[:-1])
+        if self.holds is float and not has_breaks and _are_plain(joined, self.mark):
+            numbers = joined.replace(",", ".").split("\n")[:-1] if self.mark == "," else cells
+            return JsonCells([number or "null" for number in numbers] if has_empty else numbers)
+        known: dict[str, str] = {}
         for cell, line in zip(cells, lines, strict=True):
             try:
                 if cell not in known:
-                    known[cell] = self._one_to_json(cell).encode()
+                    known[cell] = self._one_to_json(cell)
             except ValueError as problem:
                 problems.setdefault(line, f"{self.name!r} has {shown(cell)}{problem}")
-        return [known.get(cell, b"null") for cell in cells]
+        return JsonCells([known.get(cell, "null") for cell in cells])
 
     def _one_to_json(self, cell: str) -> str:
         kind = kind_of(cell)

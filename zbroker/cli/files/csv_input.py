@@ -8,8 +8,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
-import msgspec
-
 from zbroker.cli.files import columns
 from zbroker.cli.files.columns import Column, unprotected
 from zbroker.cli.files.csv_layout import Layout, find_layout
@@ -84,7 +82,7 @@ class CsvReader:
         if self._key is None:
             return None
         keys = list(map(str.encode, unprotected(block.cells[self._key])))
-        return [key or None for key in keys] if b"" in keys else [*keys]
+        return [*keys] if all(keys) else [key or None for key in keys]
 
     def _times(self, block: Block) -> list[str]:
         parts = [block.cells[at] for at in self._time]
@@ -94,12 +92,10 @@ class CsvReader:
         lines, problems = block.lines, block.problems
         if not lines:
             return Rows(problems=problems)
-        names = (msgspec.json.encode(column.name).replace(b"%", b"%%") for column in self._columns)
-        template = b"{" + b",".join(name + b":%b" for name in names) + b"}"
         keys = self._keys(block)
         stamps = times.read_all(self._times(block), keys, lines, problems) if self._time else None
         cells = [column.to_json(each, lines, problems) for column, each in zip(self._columns, block.cells, strict=True)]
-        return Rows(lines, list(map(template.__mod__, zip(*cells, strict=True))), keys, stamps, problems)
+        return Rows(lines, columns.to_objects([column.name for column in self._columns], cells), keys, stamps, problems)
 
     # Rows -----------------------------------------------------------------------------------------
 
@@ -221,7 +217,7 @@ class CsvReader:
         if any(any(each) for at, each in enumerate(cells) if at not in places):
             return None
         cells = [cells[at] for at in places]
-        if all("" in each for each in cells) or not set(filter(None, names)).isdisjoint(cells[0]):
+        if not any(map(all, cells)) or not set(filter(None, names)).isdisjoint(cells[0]):
             return None
         return Block(range(first, first + len(lines)), cells, {})
 

@@ -48,6 +48,9 @@ class Splitter:
     def feed(self, more: str | None) -> Rows:
         """The objects that are complete, as compact JSON. None is the end."""
         text = self._pending + (more or "")
+        if more and "}" not in more and "\n" not in more and len(text) <= self._limit:
+            self._pending = text  # parsing a large object again and again would take quadratic time
+            return Rows()
         if not text.isascii() and ODD_SPACES.search(text):
             text = text[:1] + _ODD_INDENT.sub(lambda found: " " * len(found[0]), text)[1:] if "\n" in text else text
         rows = None if self._list_line or self._resume else self._one_on_each_line(text)
@@ -147,7 +150,7 @@ class JsonLinesReader:
 
     def read(self, texts: Iterable[str], *, is_checked: bool) -> Iterator[Rows]:  # noqa: ARG002
         """The records."""
-        splitter, times = Splitter(8 * self._limit), TimeReader(self._options)
+        splitter, times = Splitter(4 * self._limit), TimeReader(self._options)
         for text in chain(texts, [None]):
             rows = splitter.feed(text)
             if rows.values and self._named:

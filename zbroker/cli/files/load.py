@@ -6,27 +6,52 @@ import os
 import select
 import stat
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
-from typing import TYPE_CHECKING, BinaryIO
+from typing import BinaryIO, Protocol
 
 from zbroker.cli.files.csv_input import CsvReader
 from zbroker.cli.files.json_input import JsonLinesReader
 from zbroker.cli.files.rows import BadInput, ReadOptions, Rows
 from zbroker.cli.files.text import read_text
 
-if TYPE_CHECKING:
-    from zbroker.cli.produce import Advance, RecordSender
-
 READ_SIZE = 1 << 18
 PIPE_CHECKED = 4 << 20
 """Bytes at the start of a pipe that are checked like a file, unless it pauses."""
 PAUSE_S = 1.0
 
+Advance = Callable[[int, int], None]
+"""Shows progress: so many more bytes, and so many more records."""
+
+
+class Sender(Protocol):
+    """What `load` needs of the command's `RecordSender`."""
+
+    limit: int
+    skips: bool
+
+    def send_many(
+        self,
+        numbers: Sequence[int],
+        values: Sequence[bytes],
+        keys: Sequence[bytes | None] | None,
+        times: Sequence[int] | None,
+    ) -> None:
+        """Sends rows."""
+
+    def reject(self, number: int, problem: str) -> None:
+        """Skips a row, or ends the command."""
+
+    def note(self, sentence: str) -> None:
+        """Reports something about the input, once."""
+
+    def count_done(self) -> None:
+        """Ends the command if a row was not delivered."""
+
 
 def load(
     source: BinaryIO,
-    sender: RecordSender,
+    sender: Sender,
     options: ReadOptions,
     advance: Advance,
     checked: Callable[[int], None],
@@ -64,13 +89,13 @@ def load(
         sender.note("the input has no rows")
 
 
-def _check(findings: Iterable[dict[int, str]], sender: RecordSender) -> None:
+def _check(findings: Iterable[dict[int, str]], sender: Sender) -> None:
     for problems in findings:
         if problems and not sender.skips:
             raise BadInput(*min(problems.items()))
 
 
-def _send(rows: Rows, sender: RecordSender) -> None:
+def _send(rows: Rows, sender: Sender) -> None:
     """Sends the good rows and rejects the bad ones, in the order of their lines."""
     start = 0
     for line in (*sorted(rows.problems), None):

@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from unicodedata import normalize
 
 SHOWN_MAX = 40
+DIGITS_AS_ZEROS = bytes.maketrans(b"123456789", b"0" * 9)
+"""Gives the shape of numbers and times, of which a column has few."""
 
 
 class BadInput(ValueError):

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from decimal import Decimal
 
-from zbroker.cli.files.rows import ReadOptions, shown
+from zbroker.cli.files.rows import DIGITS_AS_ZEROS, ReadOptions, shown
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
 
 UNITS = {"s": Decimal(1000), "ms": Decimal(1), "us": Decimal("0.001"), "ns": Decimal("0.000001")}
@@ -23,7 +23,7 @@ _MONTH_NUMBERS = {name[:size]: at for at, name in enumerate(_MONTHS.split(), 1) 
 _NUMBER = re.compile(r"([0-9]{1,20})(?:[.,][0-9]{1,20})?")
 _DATE_AND_HOUR = re.compile(r"20\d\d(0[1-9]|1[0-2])[0-3]\d[0-2]\d")
 _ISO = re.compile(r"\d{4}-\d\d-\d\d(?:[T ]\d\d:\d\d(?::\d\d(?:[.,]\d+)?)?(?:Z|[+-]\d\d(?::?\d\d)?)?)?|\d{8}T\d{6}Z?")
-_PLAIN = r"20\d\d-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d++)?+"
+_PLAIN = r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d++)?+"
 _ALL_WITH_ZONE = re.compile(rf"(?:{_PLAIN}(?:Z|[+-]\d\d:\d\d)\n)*+", re.ASCII)
 _ALL_WITHOUT_ZONE = re.compile(rf"(?:{_PLAIN}\n)*+", re.ASCII)
 _ROUNDING = 0.0005
@@ -86,9 +86,12 @@ class TimeReader:
         try:
             if self._options.time_format or joined.count("\n") != len(texts):
                 return None
-            if _ALL_WITH_ZONE.fullmatch(joined):
+            if not (min(texts) >= "20" and max(texts) < "21"):
+                return None
+            shapes = b"\n".join({*joined[:-1].encode().translate(DIGITS_AS_ZEROS).split(b"\n")}).decode() + "\n"
+            if _ALL_WITH_ZONE.fullmatch(shapes):
                 return list(map(datetime.fromisoformat, texts))
-            if self._options.time_zone and _ALL_WITHOUT_ZONE.fullmatch(joined):
+            if self._options.time_zone and _ALL_WITHOUT_ZONE.fullmatch(shapes):
                 naive = list(map(datetime.fromisoformat, texts))
                 ends = min(naive), max(naive)
                 offsets = {
