@@ -102,3 +102,9 @@ def test_a_partition_that_moves_is_listed():
     found = asyncio.run(inventory.list_partition_reassignments(session, SimpleNamespace(topics=None)))
     listed = {"partition_index": 1, "replicas": [1, 2, 3], "adding_replicas": [3], "removing_replicas": [1]}
     assert found == {"topics": [{"name": "t", "partitions": [listed]}]}
+
+
+def test_a_topic_that_exists_is_called_so_whatever_else_is_wrong(raw, topic):
+    wanted = [{"name": name, "num_partitions": 1, "replication_factor": 3} for name in (topic, f"{topic}-new")]
+    found = [each.error_code for each in raw.ask("CreateTopics", topics=wanted).topics]
+    assert found == [Code.TOPIC_ALREADY_EXISTS, Code.INVALID_REPLICATION_FACTOR]

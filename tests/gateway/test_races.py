@@ -149,3 +149,21 @@ def test_the_event_loop_turns_between_long_transcodings(monkeypatch):
 
     asyncio.run(three_at_once())
     assert events == ["transcoded", "turned"] * 3
+
+
+def test_batches_beyond_their_partitions_limit_are_not_transcoded_in_vain(node, raw, admin, name, monkeypatch):
+    admin.create_topic(name, partitions=20)
+    raw.send_produce(name, *[batch(bytes(1000))] * 20)
+    raw.receive()
+    transcoded, to_kafka = [], fetch.records.to_kafka
+    monkeypatch.setattr(fetch.records, "to_kafka", lambda *given: transcoded.append(1) or to_kafka(*given))
+    wanted = [{"partition": number, "partition_max_bytes": 900} for number in range(20)]
+    data = wire.encode("FetchRequest", 4, {"topics": [{"topic": name, "partitions": wanted}]})
+
+    async def fetch_all():
+        session = gateway.Session(gateway_of(node), "")
+        with closing(session.client):
+            return await fetch.fetch(session, wire.codec("FetchRequest", 4).read(wire.Reader(data)))
+
+    partitions = asyncio.run(fetch_all())["responses"][0]["partitions"]
+    assert sum(len(each["records"]) for each in partitions) == len(transcoded) == 1

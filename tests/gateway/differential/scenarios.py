@@ -252,6 +252,8 @@ def topics(side):
     ]  # fmt: skip
     for step, is_dry in {"dry": True, "real": False, "dry again": True, "again": False}.items():
         side.ask("CreateTopics", step, topics=wanted, validate_only=is_dry, timeout_ms=30_000, shown=without_configs)
+    odd = [new("", 1, 3), new("-defaults", configs=[{"name": "retention.ms", "value": "1d"}])]
+    side.ask("CreateTopics", "again, and wrong", topics=odd, timeout_ms=30_000, shown=without_configs)
     side.settle()
     more = [
         {"name": name, "count": 5, "assignments": None}, {"name": f"{name}-none", "count": 2, "assignments": None},

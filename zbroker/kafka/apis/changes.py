@@ -13,6 +13,7 @@ from zbroker.client.admin.operations import CREATED_TOGETHER
 from zbroker.errors import InvalidSetting, UnknownOperation, UnsupportedVersion, ZBrokerError
 from zbroker.kafka.errors import REFUSALS, Code, KafkaError, failure
 from zbroker.kafka.gateway import Session
+from zbroker.kafka.pacing import paced
 from zbroker.kafka.wire import Fields, Message
 from zbroker.protocol.messages import AlterTopic, CreateTopic, DeleteTopic, ValidateTopic
 
@@ -36,20 +37,22 @@ async def change_each(
     step: Callable[[Message], Awaitable[Fields | None]],
 ) -> list[Fields]:
     """Makes the changes of a request so that the client's next request sees them. Two of one topic are refused."""
-    keys: list[Hashable] = [tuple(names_of(element).values()) for element in elements]
+    keys: list[Hashable] = [tuple(names_of(element).values()) async for element in paced(elements)]
     counts, different = Counter(keys), list(dict(zip(keys, elements, strict=True)).items())
 
-    async def once(key: Hashable, element: Message) -> Fields | None:
+    async def once(key: Hashable, element: Message) -> Fields:
         if counts[key] > 1:
-            raise KafkaError(Code.INVALID_REQUEST, "the request names it more than once")
-        return await step(element)
+            return names_of(element) | failure(KafkaError(Code.INVALID_REQUEST, "the request names it more than once"))
+        return await result(step(element), **names_of(element))
 
-    results: list[Fields] = []
+    tasks = []
     for at in range(0, len(different), CREATED_TOGETHER):  # they share the controller's writes
-        wave = different[at : at + CREATED_TOGETHER]
-        results += await asyncio.gather(*(result(once(key, element), **names_of(element)) for key, element in wave))
+        async with asyncio.TaskGroup() as wave:
+            for key, element in different[at : at + CREATED_TOGETHER]:
+                tasks.append(wave.create_task(once(key, element)))
+                await asyncio.sleep(0)
     await refresh(session)
-    return results
+    return [task.result() for task in tasks]
 
 
 async def refresh(session: Session) -> None:

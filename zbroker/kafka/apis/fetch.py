@@ -32,6 +32,8 @@ GAP_DELAY = 0.005
 """Seconds by which a response with nothing but a gap is late. kafka-go rounds its deadline down."""
 RECHECK = 1.0
 """Seconds after which a waiting fetch looks whether its leaders still push."""
+ESTIMATE = 0.97
+"""The part of its expected size for which a batch needs room to be transcoded."""
 STATS_TIMEOUT = 2.0
 WAVE_MIN, WAVE_MAX = 8, 64
 """Partitions that are read at a time. Reading all at once could bring far more than the response takes."""
@@ -88,6 +90,10 @@ class _Fetch:
         self._max_bytes = min(request.max_bytes, RESPONSE_MAX)
         self._size = self._unpacked = 0
         """Bytes of Kafka's batches in the response, and of the stored ones that they were made of, uncompressed."""
+        self._ratio = 0.5
+        """Kafka's bytes for each stored one, in the last batch. One that will not fit is not worth transcoding."""
+        self._is_full = False
+        """Whether a partition's first batch has found no room. Reading more would most likely be in vain."""
         self._is_urgent = False
         """Whether there is an error, or more than the response takes."""
         self._parts: list[_Part] = []
@@ -187,7 +193,7 @@ class _Fetch:
 
     async def _read_from_leaders(self, parts: list[_Part]) -> None:
         width = WAVE_MIN
-        while parts and not (self._is_urgent and (self._size > self._max_bytes // 2 or self._unpacked > RESPONSE_MAX)):
+        while parts and not (self._is_full or (self._is_urgent and self._size > self._max_bytes // 2)):
             wave, parts, before = parts[:width], parts[width:], self._size
             share = max(1, (self._max_bytes - self._size) // len(wave))
             allowance = Allowance(RESPONSE_MAX)
@@ -214,11 +220,10 @@ class _Fetch:
         asked_for = part.offset
         try:
             async for at, header in paced(iter_batches(chunk or b"")):
-                # Transcoding is not worth a try if the batch would not fit at half its size.
-                least = header.uncompressed_size // 2 if self._codec == codecs.NONE else records.HEADER.size
-                if not self._has_room(part, least):
+                if not self._has_room(part, int(header.uncompressed_size * self._ratio * ESTIMATE)):
                     return
                 batch = await self._transcode(partial(records.to_kafka, chunk or b"", at, header, self._codec), header)
+                self._ratio = len(batch) / header.uncompressed_size
                 if not self._has_room(part, len(batch)):
                     return
                 self._unpacked += header.uncompressed_size
@@ -238,6 +243,7 @@ class _Fetch:
         """Only the first batch of a response may exceed a limit (KIP-74). Clients take their partitions in turn."""
         fits = not self._size or (size <= self._room(part) and self._unpacked <= 2 * RESPONSE_MAX)
         self._is_urgent |= not fits
+        self._is_full |= not (fits or part.batches)
         return fits
 
     def _add(self, part: _Part, batch: Buffer) -> None:

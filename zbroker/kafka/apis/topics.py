@@ -6,7 +6,7 @@ from functools import partial
 
 from zbroker.kafka.apis import changes, configs
 from zbroker.kafka.client.cluster_client import ClusterClient
-from zbroker.kafka.errors import Code, KafkaError
+from zbroker.kafka.errors import REFUSALS, Code, KafkaError
 from zbroker.kafka.gateway import Session
 from zbroker.kafka.pacing import paced
 from zbroker.kafka.topic_configs import TopicConfigs, resolve
@@ -31,20 +31,17 @@ async def create_topics(session: Session, request: Message) -> Fields:
 
 
 async def _create(session: Session, validate_only: bool, wanted: Message) -> Fields:
-    client, name = session.client, check_name(wanted.name)
-    counts = _counts(session, wanted)
-    if missing := [config.name for config in wanted.configs if config.value is None]:
-        raise KafkaError(Code.INVALID_CONFIG, f"{missing[0]} has no value")
-    planned = partial(resolve, defaults=client.topic_defaults, nodes=len(client.metadata.nodes))
-    plain = TopicConfigs(messages.Topic(name=name, settings=planned(counts).to_strings()), client.topic_defaults)
-    change = configs.plan(session, name, plain, {config.name: config.value for config in wanted.configs})
-    kept = {config: text for config, text in change.kafka_configs.items() if text is not None}
-    message = messages.CreateTopic(name=name, settings=change.settings | counts, kafka_configs=kept)
+    name = check_name(wanted.name)
+    try:
+        message, topic = _plan(session, wanted)
+    except REFUSALS:
+        # Tools create their topics at every start, with whatever their own defaults are.
+        await session.client.check_manage_right(name)
+        await _check_new(session, name)
+        raise
     if validate_only:
         await changes.validate(session, message)
-        if name not in await client.look_up([name]):
-            raise KafkaError(Code.TOPIC_ALREADY_EXISTS, f"topic {name!r} exists")
-        topic = messages.Topic(name=name, settings=planned(message.settings).to_strings(), kafka_configs=kept)
+        await _check_new(session, name)
     else:
         topic = (await changes.send(session, message)).topic
     return {
@@ -53,6 +50,28 @@ async def _create(session: Session, validate_only: bool, wanted: Message) -> Fie
         "replication_factor": topic.settings["replicas"],
         "configs": configs.describe_topic(session, topic),
     }
+
+
+async def _check_new(session: Session, name: str) -> None:
+    if name not in await session.client.look_up([name]):
+        raise KafkaError(Code.TOPIC_ALREADY_EXISTS, f"topic {name!r} exists")
+
+
+def _plan(session: Session, wanted: Message) -> tuple[messages.CreateTopic, messages.Topic]:
+    """The request for a node, and the topic that would come of it. Raises `KafkaError` or `InvalidSetting`."""
+    client, name, counts = session.client, wanted.name, _counts(session, wanted)
+    if missing := [config.name for config in wanted.configs if config.value is None]:
+        raise KafkaError(Code.INVALID_CONFIG, f"{missing[0]} has no value")
+
+    def topic_with(settings: dict[str, messages.SettingText], kept: dict[str, str]) -> messages.Topic:
+        resolved = resolve(settings, client.topic_defaults, len(client.metadata.nodes))
+        return messages.Topic(name=name, settings=resolved.to_strings(), kafka_configs=kept)
+
+    plain = TopicConfigs(topic_with(counts, {}), client.topic_defaults)
+    change = configs.plan(session, name, plain, {config.name: config.value for config in wanted.configs})
+    settings = change.settings | counts
+    kept = {config: text for config, text in change.kafka_configs.items() if text is not None}
+    return messages.CreateTopic(name=name, settings=settings, kafka_configs=kept), topic_with(settings, kept)
 
 
 def _counts(session: Session, wanted: Message) -> dict[str, messages.SettingText]:
