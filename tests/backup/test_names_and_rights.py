@@ -8,7 +8,9 @@ from security.lab import Lab
 from zbroker import Producer
 from zbroker.backup import backup, manifest, restore
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.operations import ask
 from zbroker.errors import BackupError, Forbidden, NotReady
+from zbroker.protocol import messages
 
 
 @pytest.fixture(scope="module")
@@ -34,6 +36,16 @@ def rewrite_folder(path, folder):
     found = manifest.decode(file.read_bytes(), "")
     found.topics[0].partitions[0].folder = folder
     file.write_bytes(manifest.encode(found))
+
+
+def test_a_topic_keeps_what_kafkas_clients_have_set(lab, tmp_path):
+    configs = {"segment.jitter.ms": "5"}
+    with BatchClient(lab.servers, 30) as client:
+        client._run(ask(messages.CreateTopic(name="configured", kafka_configs=configs), messages.CreateTopicReply))
+        backup(lab.servers, tmp_path, ["configured"])
+        client.delete_topic("configured")
+        restore(lab.servers, tmp_path)
+        assert [topic.kafka_configs for topic in client.metadata().topics if topic.name == "configured"] == [configs]
 
 
 def test_the_longest_names_are_saved_and_restored(lab, tmp_path):

@@ -67,6 +67,7 @@ def exposition() -> bytes:
     of_all |= {"node": "n", "state": "serving", "counters": {"x": 1}, "peers": {"n2": True}}
     of_all["partitions"] = (metrics.PartitionMetrics(**{**sample, "topic": "t"}),)
     of_all["audit_events"] = {"refused": 1}
+    of_all |= {"rates": (("u", 1024),), "slowed": (("u", "write", 1.0),)}
     of_all["lags"] = (GroupLag(group="g", topic="t", partition=0, lag=1),)
     of_all["findings"] = (Finding("disk_full", "n"),)
     return metrics.exposition(metrics.NodeMetrics(**of_all))

@@ -213,7 +213,7 @@ class BackupJob:
         if saved is None:
             saved = SavedTopic(topic.name, topic.topic_id, {})
             self._manifest.topics.append(saved)
-        saved.settings = dict(topic.settings)
+        saved.settings, saved.kafka_configs = dict(topic.settings), dict(topic.kafka_configs)
         self.report.topics += 1
         for part in topic.partitions:
             folder = partition_folder(topic.name, topic.topic_id, part.partition)

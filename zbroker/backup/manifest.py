@@ -77,6 +77,7 @@ class SavedTopic(msgspec.Struct):
     settings: dict[str, str | int]
     partitions: list[SavedPartition] = []
     deleted: bool = False
+    kafka_configs: dict[str, str] = {}
 
 
 class SavedOffset(msgspec.Struct, omit_defaults=True):

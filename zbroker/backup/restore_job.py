@@ -372,7 +372,7 @@ class _RestoreJob:
         largest = self._checks[plan.saved.topic_id].largest_batch
         if largest > parse_size(settings["max_batch"]):
             settings["max_batch"] = largest
-        return self._client.begin_restore(plan.saved.name, settings, plan.saved.topic_id)
+        return self._client.begin_restore(plan.saved.name, settings, plan.saved.topic_id, plan.saved.kafka_configs)
 
     def _restore_partition(
         self, topic: messages.Topic, copy: SavedPartition, pieces: Iterator[tuple[memoryview, int]]

@@ -112,14 +112,20 @@ class BatchClient(Admin):
             if isinstance(error, Forbidden):
                 raise
 
-    def begin_restore(self, name: str, settings: dict[str, str | int], restored_from: str) -> messages.Topic:
+    def begin_restore(
+        self, name: str, settings: dict[str, str | int], restored_from: str, kafka_configs: dict[str, str] | None = None
+    ) -> messages.Topic:
         """Creates a topic that only takes the records of a backup, or returns the one that was created before.
 
         Args:
             restored_from: the topic's id in the backup.
         """
         message = messages.CreateTopic(
-            name=name, request_id=new_request_id(), settings=encode_settings(settings), restored_from=restored_from
+            name=name,
+            request_id=new_request_id(),
+            settings=encode_settings(settings),
+            restored_from=restored_from,
+            kafka_configs=kafka_configs or {},
         )
         return self._run(ask(message, messages.CreateTopicReply)).topic
 
@@ -128,6 +134,7 @@ class BatchClient(Admin):
         message = messages.AlterTopic(
             name=topic.name, topic_id=topic.topic_id, request_id=new_request_id(),
             settings=encode_settings(settings), restored=True,
+            kafka_configs=dict(topic.kafka_configs),  # or a setting that changes would take its config with it
         )  # fmt: skip
         self._run(ask(message, messages.AlterTopicReply))
 
