@@ -199,6 +199,12 @@ def test_the_options_that_refusals_name_decide():
     assert both.records[0][1] == ms("2026-04-03T10:00Z")
 
 
+def test_the_key_of_an_object_is_the_text_of_its_field():
+    for name in ("id", 'size in "'):
+        for value, key in (("a", b"a"), (7, b"7"), (1.5, b"1.5"), (True, b"true"), (None, None)):
+            assert read(json.dumps({name: value}), is_csv=False, key_field=name).records[0][0] == key
+
+
 def test_what_is_assumed_is_said():
     assert [note.split(",")[0] for note in sorted(read("Title\na,b\nü,1\n".encode("cp1252")).notes)] == [
         "the header is in line 2",
@@ -213,6 +219,13 @@ def test_a_bad_row_that_is_skipped_takes_no_good_one_with_it():
     lines = '{"n": 1}\n{"n":\n{"n": 3}\n[{"n"\n{"n": 5}\nsix\n{\n "n": {\n  "m": ?\n }\n}\n{"n": 12}\n'
     objects = read(lines, is_csv=False, skips=True)
     assert ([row["n"] for row in objects.values], list(objects.problems)) == ([1, 3, 5, 12], [2, 4, 6, 7])
+
+
+def test_an_object_that_is_far_too_large_is_skipped_unread(monkeypatch):
+    monkeypatch.setattr(load, "READ_SIZE", 1000)
+    sink = read('{"a": "' + "x" * 10 * LIMIT + '"}\n{"a": 1}\n', is_csv=False, skips=True)
+    assert (sink.values, list(sink.problems)) == ([{"a": 1}], [1])
+    assert "max_batch" in sink.problems[1]
 
 
 def test_the_last_row_of_a_long_file_counts_for_the_first(monkeypatch):
@@ -273,7 +286,8 @@ def test_a_pipe_that_pauses_is_streamed_and_keeps_its_types(monkeypatch):
     ],
 )
 def test_a_time_in_any_form(text, options):
-    assert TimeReader(ReadOptions(**options)).read(text) == ms("2026-04-13T14:05Z")
+    reader = TimeReader(ReadOptions(**options))
+    assert [reader.read(text)] == reader.read_all([text], None, [1], {}) == [ms("2026-04-13T14:05Z")]
 
 
 @pytest.mark.parametrize(

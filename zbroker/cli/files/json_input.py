@@ -6,11 +6,12 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
+from operator import attrgetter
 
 import msgspec
 
 from zbroker._util.encodings import ODD_SPACES
-from zbroker.cli.files.rows import BadInput, ReadOptions, Rows, find_field, shown
+from zbroker.cli.files.rows import ReadOptions, Rows, find_field, shown
 from zbroker.cli.files.times import TimeReader
 
 _BETWEEN = re.compile(rf"(?:[\s,\x1e]|{ODD_SPACES.pattern})*+")
@@ -120,7 +121,7 @@ class Splitter:
             if text.find("\n", error.pos) < 0 and not is_end:
                 if len(text) - at <= self._limit:
                     return None
-                raise BadInput(self._line, f"the object has no end within {self._limit:,} characters") from None
+                raise ValueError("the object is larger than a record can be (max_batch), or has no end") from None
             raise ValueError(self._describe(error, text, at)) from None
 
     def _describe(self, error: json.JSONDecodeError, text: str, at: int) -> str:
@@ -143,6 +144,13 @@ class JsonLinesReader:
         self._options = options
         self._limit = limit
         self._named = (*options.time_fields, *filter(None, [options.key_field]))
+        rename = {f"field{at}": name for at, name in enumerate(dict.fromkeys(self._named))}
+        try:
+            fields = msgspec.defstruct("Named", [(each, str | int) for each in rename], rename=rename, gc=False)
+        except ValueError:  # a name with a quote: no object fits this, so all take the slower way
+            fields = type(None)  # type: ignore[assignment]
+        self._decode_named = msgspec.json.Decoder(fields).decode_lines
+        self._getters = {name: attrgetter(each) for each, name in rename.items()}
 
     def check(self, texts: Iterable[str]) -> Iterator[dict[int, str]]:
         """Yields the problems of the input."""
@@ -163,9 +171,14 @@ class JsonLinesReader:
             yield rows
 
     def _with_fields(self, rows: Rows, times: TimeReader) -> Rows:
-        objects, values = list(map(_fields_of, rows.values)), list(rows.values)
-        texts = {name: self._column(name, objects, values, rows) for name in self._named}
-        rows.values = values
+        texts: dict[str, Sequence[str | None]]
+        try:
+            usual = self._decode_named(b"\n".join(rows.values))
+            texts = {name: list(map(str, map(get, usual))) for name, get in self._getters.items()}
+        except msgspec.DecodeError:
+            objects, values = list(map(_fields_of, rows.values)), list(rows.values)
+            texts = {name: self._column(name, objects, values, rows) for name in self._named}
+            rows.values = values
         if self._options.key_field:
             rows.keys = [None if text is None else text.encode() for text in texts[self._options.key_field]]
         if self._options.time_fields:
@@ -179,10 +192,6 @@ class JsonLinesReader:
         name: str, objects: list[dict[str, msgspec.Raw]], values: list[bytes], rows: Rows
     ) -> Sequence[str | None]:
         """A field of all objects as text. Where it is spelled another way, the object is changed."""
-        try:
-            return [_text_of(fields[name]) for fields in objects]
-        except (KeyError, msgspec.DecodeError):
-            pass
         texts: list[str | None] = []
         for at, fields in enumerate(objects):
             try:

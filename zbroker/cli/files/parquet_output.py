@@ -19,7 +19,7 @@ import pyarrow.parquet as pq
 from zbroker.cli.files.table import OWN_COLUMNS, as_text, fields_of, text_of
 from zbroker.client.records import Record
 
-GROUP_CELLS, GROUP_BYTES = 500_000, 16 << 20
+GROUP_CELLS, GROUP_BYTES = 250_000, 16 << 20
 """A row group ends at whichever comes first."""
 COLUMNS_MAX = 5000
 

@@ -106,11 +106,21 @@ class TimeReader:
             pass  # such as the 30th of February, which `read` names
         return None
 
+    def _usual_numbers(self, texts: Sequence[str]) -> list[int] | None:
+        """The times, if all are whole seconds or ms of the years 2001 to 2033."""
+        unit = {10: "s", 13: "ms"}.get(len(texts[0]))
+        if unit is None or self._options.time_format not in (None, unit) or len(set(map(len, texts))) > 1:
+            return None
+        digits, factor = "".join(texts), int(UNITS[unit])
+        if not (digits.isascii() and digits.isdigit() and min(texts)[0] == max(texts)[0] == "1"):
+            return None
+        return [int(text) * factor for text in texts]
+
     def check_all(
         self, texts: Sequence[str], keys: Sequence[bytes | None] | None, lines: Sequence[int], problems: dict[int, str]
     ) -> None:
         """As `read_all`, but quicker."""
-        if not self._usual(texts):
+        if texts and not self._usual(texts):
             self.read_all(texts, keys, lines, problems)
 
     def read_all(
@@ -119,6 +129,8 @@ class TimeReader:
         """A time for each text. One that has none is added to `problems`."""
         if moments := self._usual(texts):
             return [int(seconds * 1000 + _ROUNDING) for seconds in map(datetime.timestamp, moments)]
+        if numbers := self._usual_numbers(texts):
+            return numbers
         times = []
         for at, text in enumerate(texts):
             try:
