@@ -126,7 +126,9 @@ def plan(session: Session, topic: str, configs: TopicConfigs, given: Given) -> C
     if ignored := [
         name
         for name, text in change.kafka_configs.items()
-        if not CONFIGS[name].setting and text not in (None, CONFIGS[name].default) and not name.endswith(".max.ms")
+        if not CONFIGS[name].setting
+        and text not in (None, CONFIGS[name].default, configs.values[name])
+        and not name.endswith(".max.ms")
     ]:
         session.warn("ignored_config", f"topic {topic!r}: zbroker ignores {', '.join(ignored)}")
     return change
