@@ -37,7 +37,7 @@ def files_of(world: World) -> dict[str, bytes]:
 
 def test_the_files_are_the_same_as_without_it() -> None:
     """Through rolls, flushes and new epochs."""
-    usual, fast, taken = at_rest(fsync="interval"), at_rest(fsync="interval"), 0
+    usual, fast, taken = *(at_rest(fsync="interval", segment_size=64 << 10) for _ in range(2)), 0
     for number in range(300):
         for world in (usual, fast):
             batch, header = world.make(size=700, time=number * 7, epoch=number // 110, producer=(1, 0, number))

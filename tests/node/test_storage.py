@@ -221,9 +221,18 @@ def test_only_the_first_batch_of_a_turn_is_written_at_once(disk: Disk, tmp_path:
     (tmp_path / "a").mkdir()
     assert disk.storage.write_now("a", 0, 0, b"one")
     assert not disk.storage.write_now("a", 0, 3, b"not")
+    (tmp_path / "b").mkdir()
+    assert disk.storage.write_now("b", 0, 0, b"one"), "each log has its own first write"
     disk.here()
     assert disk.storage.write_now("a", 0, 3, b"two")
     assert (tmp_path / path("a", 0, LOG)).read_bytes() == b"onetwo"
+
+
+def test_the_writes_of_many_logs_take_no_longer_in_a_turn_than_one_may(
+    disk: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(RealFiles, "write", lambda *_: setattr(disk, "now", disk.now + 0.4 * INLINE_MAX_S))
+    assert [disk.storage.write_now(folder, 0, 0, b"x") for folder in "abcde"] == [True, True, True, False, False]
 
 
 def test_nothing_is_written_at_once_to_a_disk_that_fails_or_is_busy_or_slow(

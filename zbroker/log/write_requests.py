@@ -31,7 +31,7 @@ PROBE_SIZE = 1 << 20
 """Bytes that have to fit on the disk before a full log takes records again."""
 PAGE = 4096
 """Bytes in a page of a file system's cache."""
-INLINE_MAX = 16 << 10
+INLINE_MAX = 64 << 10
 """Most bytes of a write that takes less time than handing it to a thread would."""
 
 Purpose = Literal["flush", "checkpoint", "mark", "move", "swap", "close"]

@@ -41,6 +41,8 @@ class Poller:
         self._descriptors = _Descriptors()
         self._by_descriptor: dict[int, Pollable] = {}
         self._new: list[zmq.Socket[bytes]] = []
+        self.has_waited = False
+        """Whether the last `poll` found nothing left over in the sockets that it was given."""
 
     def register(self, pollable: Pollable) -> None:
         """Adds a socket or a descriptor. `poll` reports it when it is readable."""
@@ -62,6 +64,7 @@ class Poller:
             for socket, _ in poll([(socket, POLLIN) for socket in (*to_poll, *self._new)], 0):
                 ready.add(socket)
             self._new.clear()
+        self.has_waited = not ready
         for descriptor, _ in self._descriptors.poll(0 if ready else timeout / 1000, len(self._by_descriptor)):
             ready.add(self._by_descriptor[descriptor])
         return ready

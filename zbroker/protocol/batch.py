@@ -284,11 +284,16 @@ def stamp(
 def stamped(
     batch: Buffer, base_offset: int, append_time: int, run_time: int, leader_epoch: int, stamp_attributes: int
 ) -> tuple[bytearray | memoryview, BatchHeader]:
-    """A valid batch as `stamp` leaves it, and its header. It is copied only if it is no writable view."""
+    """A batch as `stamp` leaves it, and its header. It is copied only if it is no writable view.
+
+    Raises as `read_header` does.
+    """
+    if len(batch) < HEADER_SIZE:
+        read_header(batch)
     own = batch if type(batch) is memoryview and not batch.readonly else bytearray(batch)
     _STAMP.pack_into(own, STAMP_AT, base_offset, append_time, run_time, leader_epoch, stamp_attributes)
     _END.pack_into(own, HEADER_CRC_AT, crc32c(own[:HEADER_CRC_AT]), 0)
-    return own, BatchHeader(*_HEADER.unpack_from(own))
+    return own, read_header(own)
 
 
 # Reading and checking a header ---
@@ -324,7 +329,14 @@ def validate_batch(batch: Buffer, *, max_length: int, allow_control: bool = Fals
     Raises:
         InvalidBatch, UnsupportedAttribute, CorruptBatch, MessageTooLarge: the sentence names the field.
     """
-    header, size = read_header(batch), len(batch)
+    header = read_header(batch)
+    check_batch(batch, header, max_length, allow_control)
+    return header
+
+
+def check_batch(batch: Buffer, header: BatchHeader, max_length: int, allow_control: bool = False) -> None:
+    """`validate_batch`, for a batch whose header is read."""
+    size = len(batch)
     if HEADER_SIZE + header.payload_length != size:
         raise InvalidBatch(
             f"payload_length says {header.payload_length} bytes, and {size - HEADER_SIZE} follow the header"
@@ -343,7 +355,6 @@ def validate_batch(batch: Buffer, *, max_length: int, allow_control: bool = Fals
     is_plain = not header.attributes and header.payload_length == header.uncompressed_length
     if not (is_plain and header.span < 16 and batch[HEADER_SIZE] == _SHORT_ARRAY + header.span):
         decompress_payload(batch, 0, header, max_length=max_length)
-    return header
 
 
 def _validate_header(header: BatchHeader, allow_control: bool) -> None:

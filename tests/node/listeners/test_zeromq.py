@@ -9,8 +9,8 @@ import zmq
 
 from zbroker.broker.interfaces import RequestContext
 from zbroker.node.listeners.zeromq import ZmqListener
-from zbroker.protocol.frames import Frame
-from zbroker.protocol.messages import FetchReply
+from zbroker.protocol.frames import Frame, decode_reply
+from zbroker.protocol.messages import ErrorReply, FetchReply, ProduceReply
 from zbroker.testing.nodes import free_ports, wait_for
 
 CHUNK = bytes(1 << 20)
@@ -97,3 +97,21 @@ def test_who_is_connected_now_is_counted(sockets: ZmqListener) -> None:
         reader.socket.close()
     wait_for(lambda: sockets.client_count() == 0, 10, "those of the old socket not to count")
     Reader(sockets).socket.close()
+
+
+def test_held_acknowledgements_keep_their_place_before_other_replies(sockets: ZmqListener) -> None:
+    reader, gone = Reader(sockets), RequestContext(b"gone", (), 0)
+    to = RequestContext(reader.name, (), 0)
+    sockets.hold_acknowledgements()
+    sockets.reply(gone, ProduceReply(id=1))
+    sockets.reply(to, ProduceReply(id=2))
+    assert not sockets.counters, "nothing is sent yet"
+    sockets.reply(to, ErrorReply(id=3, code="overloaded", message=""))
+    assert sockets.counters == {"replies_dropped_gone": 1}
+    sockets.reply(to, ProduceReply(id=4))
+    sockets.send_acknowledgements()
+    sockets.send_acknowledgements()
+    sockets.reply(to, ErrorReply(id=5, code="overloaded", message=""))
+    with reader.socket:
+        reader.socket.set(zmq.RCVTIMEO, 10_000)
+        assert [decode_reply(reader.socket.recv()).id for _ in range(4)] == [2, 3, 4, 5]

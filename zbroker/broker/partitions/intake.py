@@ -52,20 +52,25 @@ class Intake:
         self._run_time = partition.run_time()
         self._attributes = APPEND_TIME if partition.settings.timestamp == "append" else 0
 
-    def add(self, batch: Frame, acks: Acks, deadline: int, respond: Respond) -> None:
-        """Takes a batch that has passed all checks. Its producer is answered once it is as safe as `acks` asks."""
-        partition, epoch, wall = self.partition, self.leader.epoch, self._wall
-        offset = partition.log.end_offset + self._span
-        own, header = stamped(batch, offset, wall, self._run_time, epoch, self._attributes)
-        self._batches.append(own)
+    def stamp(self, batch: Frame) -> tuple[Buffer, BatchHeader]:
+        """A batch as it would be the next one, and its header. That changes nothing here."""
+        offset = self.partition.log.end_offset + self._span
+        return stamped(batch, offset, self._wall, self._run_time, self.leader.epoch, self._attributes)
+
+    def add(self, batch: Buffer, header: BatchHeader, acks: Acks, deadline: int, respond: Respond) -> None:
+        """Takes the batch that was stamped last. Its producer is answered once it is as safe as `acks` asks."""
+        partition, offset = self.partition, header.base_offset
+        self._batches.append(batch)
         self._headers.append(header)
         self._span += header.span
-        self._size += (size := len(own))
+        self._size += (size := len(batch))
         partition.memory_quota.used += size
         if header.producer_id >= 0:
             self.producers.add(header.producer_id)
         if acks != "none":
-            reply = ProduceReply(partition=partition.number, base_offset=offset, append_time=wall, leader_epoch=epoch)
+            reply = ProduceReply(
+                partition=partition.number, base_offset=offset, append_time=self._wall, leader_epoch=header.leader_epoch
+            )
             partition.produce_purgatory.add(respond, reply, offset + header.span, deadline, commit=acks == "all")
         if self._size >= INTAKE_MAX:
             self.append()

@@ -23,7 +23,7 @@ from zbroker.errors import (
 )
 from zbroker.log.events import LogStartMoved
 from zbroker.log.os_errors import full_error
-from zbroker.protocol.batch import HEADER_SIZE, BatchHeader, payload_intact, read_header, validate_batch
+from zbroker.protocol.batch import HEADER_SIZE, BatchHeader, check_batch, payload_intact, read_header, validate_batch
 from zbroker.protocol.compacted_batch import CHUNK_RECORDS, iter_key_checks, require_keys
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import Acks, DeleteRecordsReply, ProduceReply, RestoreRecordsReply
@@ -54,19 +54,19 @@ def produce(
     check_room(partition, len(batch))
     if acks == "all" and len(intake.leader.isr) < settings.min_insync:
         raise partition.not_enough_replicas_error()
+    own, header = intake.stamp(batch)  # before the checks, so that the header is read only once
     try:
-        header = validate_batch(batch, max_length=max_length or settings.max_batch)
+        check_batch(own, header, max_length or settings.max_batch)
         if intake.needs_keys and not has_keys:
-            require_keys(batch, header)
+            require_keys(own, header)
     except (MessageTooLarge, InvalidRecord):
         # The topic's settings may have changed before the producer repeated a batch, and a producer that is refused
         # sends its records again.
         if not _is_in_log(partition, batch):
             raise
-        header = read_header(batch)
     check_timestamp_max(header.max_timestamp)
     if header.producer_id < 0 or _is_next_in_sequence(intake, header, acks, deadline, respond, any_sequence):
-        intake.add(batch, acks, deadline, respond)
+        intake.add(own, header, acks, deadline, respond)
 
 
 def _is_next_in_sequence(

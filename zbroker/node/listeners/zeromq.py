@@ -107,6 +107,8 @@ class ZmqListener:
         self._unread_updated_at = 0.0
         self.to_poll: set[zmq.Socket[bytes]] = set()
         """Sockets that were sent through or not read to the end, until a poller has looked at them."""
+        self.taken = 0
+        """How many requests there were when `requests` last found any."""
         self.counters: Counter[str] = Counter()
         """What was dropped and refused, by reason."""
         self.is_known: Callable[[bytes], bool] = bool
@@ -265,6 +267,7 @@ class ZmqListener:
                 client = receive(NOBLOCK)
             except zmq.Again:
                 return
+            self.taken = number
             frames: list[Frame] = []
             more = True
             while more:
@@ -287,7 +290,7 @@ class ZmqListener:
                 yield client, frames, key
             else:
                 self._reject(client, frames, refusal)
-            if number == 1 and not poll([(self.router, POLLIN)], 0):  # cheaper than `zmq.Again`
+            if number == 1 < limit and not poll([(self.router, POLLIN)], 0):  # cheaper than `zmq.Again`
                 self.to_poll.discard(self.router)
                 return
             if time.monotonic_ns() > until_ns:
