@@ -3,7 +3,7 @@
 import pytest
 from streams.apps import counts, send_at, times, values, window_counter
 
-from zbroker.streams import App, AppFailed, hopping, session, tumbling
+from zbroker.streams import App, AppFailed, count, hopping, session, total, tumbling
 from zbroker.streams.simulation import START
 
 
@@ -68,3 +68,20 @@ def test_less_than_the_first_grace_or_another_change_is_refused(windows):
     restart_as(test, window_counter(windows))
     with pytest.raises(AppFailed, match="has changed"):
         test.run()
+
+
+def test_a_later_stage_waits_for_a_resting_sender_whose_grace_was_raised():
+    def chain(grace):
+        app = App("app", late="late")
+        minutes = app.stream("in", str).window(tumbling("1m", grace=grace)).aggregate(n=count())
+        minutes.key(lambda _: "k").window(tumbling("1m")).aggregate(n=total("n")).to("out")
+        return app
+
+    test = chain("1s").simulate()
+    send_at(test, 0)
+    test.advance("2m")
+    restart_as(test, chain("1h"))
+    test.advance("30m")
+    send_at(test, 600_000)
+    test.advance("2h")
+    assert ([n for *_, n in counts(test)], times(test)) == ([1, 1], [])

@@ -3,7 +3,7 @@
 import pytest
 from streams.apps import counts, send_at, times, values, window_counter
 
-from zbroker.streams import App, count, total, tumbling
+from zbroker.streams import App, State, count, total, tumbling
 from zbroker.streams.simulation import START
 
 
@@ -112,3 +112,19 @@ def test_a_new_partition_of_a_resting_sender_is_waited_for():
     test.crash()
     test.advance("2m")
     assert (counts(test), times(test)) == ([("k", 0, 60_000, 2)], [])
+
+
+def test_state_expires_on_time_across_a_crash():
+    app = App("app")
+
+    @app.each(app.stream("in"), ttl="1h")
+    def keep(value, kept: State[int]):
+        kept.value = value
+
+    test = app.simulate()
+    test.send("in", 1, "k")
+    test.advance("59m")
+    test.crash()
+    assert dict(test.state("keep")) == {"k": 1}
+    test.advance("2m")
+    assert dict(test.state("keep")) == {}

@@ -344,7 +344,7 @@ class Processor:
         progress = self._progress
         if self._sink.written or any(stream.has_moved for stream in self._streams):
             progress.rest, self._moved_at = None, now
-        elif progress.rest is not None and progress.rest.due != self.tree.due:
+        elif progress.rest is not None and (progress.rest.due, progress.rest.delay) != (self.tree.due, self.tree.delay):
             progress.rest = None
         to_all = self.marker_due() <= now or finished > progress.finished
         if to_all and self._may_rest():
@@ -384,7 +384,9 @@ class Processor:
                 ends.add(PartitionEnd(topic.name, topic.topic_id, len(topic.partitions), number, stream.offset))
         due, delay = self.tree.due, self.tree.delay
         until = min([due - 1, *(rest.until for rest in self.rests.values())]) - delay
-        return Rest(self._progress.serial, max(NO_TIME, self.watermarks.newest() - delay), until, due, sorted(ends))
+        return Rest(
+            self._progress.serial, max(NO_TIME, self.watermarks.newest() - delay), until, due, sorted(ends), delay
+        )
 
     def on_rest(self, name: str, rest: Rest, seconds: float, newest: int, asked: float) -> None:
         """A sender has kept to its promise for so much longer, as was found at the time `asked`."""

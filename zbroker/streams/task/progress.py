@@ -115,7 +115,7 @@ class Rest(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         serial: the number of its last batch before the marker that came with the promise.
         time: its watermark, which goes on at the wall clock's pace up to `until`.
-        due: when the sender's own next result is due.
+        due: when the sender's own next result is due. `delay`: how far its watermark is behind its input.
     """
 
     serial: int
@@ -123,6 +123,7 @@ class Rest(msgspec.Struct, frozen=True, array_like=True):
     until: int
     due: int
     ends: list[PartitionEnd]
+    delay: int = 0
 
 
 class Undelivered(msgspec.Struct, array_like=True):

@@ -422,7 +422,7 @@ class Task:
         watermark = self.progress.watermark
         changes, outputs = self.processor.compute()
         has_leapt = self.progress.watermark > watermark + SILENCE_COMMIT_INTERVAL * 1000
-        self._has_leapt |= has_leapt and self.processor.tree.holds_results
+        self._has_leapt |= has_leapt and self.progress.counts.state_keys > 0
         if self._placement.is_due or (self.progress.finished and self._placement.has_strays):
             await self._placement.search(self.scheduler)
         if outputs and not self._commits_outputs:
