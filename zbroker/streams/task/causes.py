@@ -6,7 +6,6 @@ import contextlib
 import re
 import sysconfig
 import traceback
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -15,7 +14,8 @@ from zbroker.streams.codec import unpack
 from zbroker.streams.events import Origin
 
 VALUE_MAX, CAUSE_MAX = 200, 700
-_LIBRARIES = (str(Path(__file__).parents[2]), sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "<frozen")
+_LIBRARIES = (__file__.rpartition("streams")[0], sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "<frozen")
+_FOLDERS = re.compile(r".*[/\\]")
 
 
 def describe_failure(origin: Origin, error: Exception) -> str:
@@ -39,7 +39,7 @@ def describe_cause(origin: Origin, error: Exception) -> str:
         with contextlib.suppress(LookupError, TypeError, ValueError, RecursionError, msgspec.DecodeError):
             text += f", which is {_field(origin.value or b'', path[1])!r:.{VALUE_MAX}}"
     own = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith(_LIBRARIES)]
-    line = [f"in {frame.name}, {Path(frame.filename).name}, line {frame.lineno}" for frame in own[-1:]]
+    line = [f"in {frame.name}, {_FOLDERS.sub('', frame.filename)}, line {frame.lineno}" for frame in own[-1:]]
     return ", ".join(
         [text[:CAUSE_MAX], *(str(note)[:VALUE_MAX] for note in getattr(error, "__notes__", ())[-1:]), *line]
     )
