@@ -45,7 +45,7 @@ NOT_OURS = {
     "CONTRIBUTING.md": "mypy smoke timed tox",
     "bridges.md": "ada ERROR INTEGER NUMERIC OK PGPASSWORD plant SCHEMA SSL_CERT_FILE TABLE",
     "clients.md": "asyncio.timeout datetime monkey.patch_all os._exit thread timedelta",
-    "console.md": "auto HttpOnly SameSite",
+    "console.md": "auto celsius created_at HttpOnly oven SameSite",
     "docker.md": "logging network_mode ports stop_grace_period volumes",
     "groups.md": "SuccessExitStatus",
     "kafka.md": """
