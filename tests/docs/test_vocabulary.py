@@ -64,7 +64,7 @@ NOT_OURS = {
     "replication.md": "nil",
     "running.md": "copytruncate Environment nohup Restart setsid",
     "security.md": "export lab2.x Lab2.X ZMQ_CURVE_PUBLICKEY ZMQ_CURVE_SECRETKEY ZMQ_CURVE_SERVERKEY",
-    "streams.md": "ann datetime Struct",
+    "streams.md": "ann celsius datetime dumps Infinity NaN NDArray Struct",
     "upgrading.md": "starts",
 }
 """By page: the names of other programs, and the variables of a page's own examples."""
