@@ -241,7 +241,7 @@ def test_any_table_that_python_writes_is_read_back(seed, monkeypatch):
     rows = [
         {
             "n": chance.randrange(-99, 99),
-            "text": "<" + "".join(chance.choices('a,;"\n\t ü%\\', k=4)) + ">",
+            "text": "<" + "".join(chance.choices('a,;"\n\t\f ü%\\', k=4)) + ">",
             "x": chance.random(),
         }
         for _ in range(700)

@@ -153,12 +153,8 @@ class Column:
 
     def _common_kind(self, joined: str) -> Kind | None:
         """What plain numbers all count as."""
-        if _are_plain(joined, None):
-            return Kind.INTEGER
-        for mark, kind in MARKS.items():
-            if kind in self._first and _are_plain(joined, mark):
-                return kind
-        return None
+        mark = next((mark for mark in MARKS if mark in joined), None)
+        return (MARKS[mark] if mark else Kind.INTEGER) if _are_plain(joined, mark) else None
 
     @property
     def _numbers(self) -> int:

@@ -22,6 +22,8 @@ SAMPLE_SIZE = 1 << 16
 BLOCK_ROWS = 500
 """Rows that are converted together. More would not stay in the processor's cache."""
 
+_OTHER_LINE_ENDS = "\v\f\x1c\x1d\x1e\x85\u2028\u2029"
+
 
 class Block(NamedTuple):
     """Some rows, as a list of cells for each named column."""
@@ -106,7 +108,7 @@ class CsvReader:
             if text is not None and self._layout is None and is_whole and len(pending + text) < SAMPLE_SIZE:
                 pending += text
                 continue
-            lines = io.StringIO(pending + (text or "")).readlines()
+            lines = _lines_of(pending + (text or ""))
             pending = lines.pop() if text is not None and lines and not lines[-1].endswith("\n") else ""
             if self._layout is None and (text is None or len(lines) > (self._options.header_line or 1)):
                 self._begin(lines)
@@ -247,6 +249,11 @@ class CsvReader:
         if sum(len(cell.encode()) for cell in (*cells, *names)) > self._limit:
             raise ValueError(f"the row is too large: the topic takes at most {self._limit:,} bytes (max_batch)")
         return cells + [""] * (width - len(cells))
+
+
+def _lines_of(text: str) -> list[str]:
+    """The lines with their LF. `splitlines` is the quickest, but also ends a line at a form feed and the like."""
+    return io.StringIO(text).readlines() if any(end in text for end in _OTHER_LINE_ENDS) else text.splitlines(True)
 
 
 def _quoting_problem(error: csv.Error) -> str:
