@@ -8,6 +8,7 @@ a commit whose answer was lost.
 from __future__ import annotations
 
 import contextlib
+import logging
 import warnings
 from collections.abc import Iterator, Sequence
 from decimal import Decimal
@@ -340,6 +341,7 @@ class SqlSink(Sink):
 
 def _create_engine(job: Job) -> sa.Engine:
     sink = job.settings.sink
+    logging.getLogger("psycopg").setLevel(logging.ERROR)  # its warnings repeat the errors that the bridge reports
     try:
         url = sa.make_url(sink.address.replace("postgres://", "postgresql://", 1))
         if url.get_backend_name() == "sqlite" and url.database in (None, "", ":memory:"):
