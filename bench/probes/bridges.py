@@ -102,7 +102,8 @@ def bridged(servers: str, admin: Admin, kind: str, *options: str) -> Iterator[tu
 def measure(servers: str, admin: Admin, case: Case, messages: int) -> float:
     """Microseconds of CPU time for each message."""
     frames = case.frames
-    with bridged(servers, admin, case.kind) as (topic, socket, pid), Producer(servers) as producer:
+    options = ["--hwm", "8"] if frames is LARGE else []  # as the docs advise for camera frames
+    with bridged(servers, admin, case.kind, *options) as (topic, socket, pid), Producer(servers) as producer:
         stored_in, total = f"{topic}.copy" if case.kind == "topic" else topic, 0
 
         def move(count: int) -> None:

@@ -72,7 +72,8 @@ class SocketSource(Source):
         if len(frames) == 1:
             self._writer.send(None, frames[0])
         else:
-            self._writer.send(*split_frames(frames))
+            key, value, headers = split_frames(frames)
+            self._writer.send(key, value, headers)
 
     def finish(self) -> None:
         # A sender may never pause, and the other half of the time is for storing what was taken.
@@ -114,7 +115,7 @@ class RepSource(SocketSource):
                 self._is_woken = False
         self._answer()
 
-    def _on_outcome(self) -> None:
+    def _on_outcome(self, *_outcome: object) -> None:
         if not self._is_woken:
             self._is_woken = True
             with contextlib.suppress(OSError):  # the source is closed

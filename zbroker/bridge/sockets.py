@@ -30,7 +30,10 @@ def split_frames(frames: list[bytes]) -> tuple[bytes | None, bytes, Headers]:
     """The key, the value and the headers of a message."""
     if len(frames) == 1:
         return None, frames[0], ()
-    return frames[0], frames[1], tuple([(FRAME_HEADER, frame) for frame in frames[2:]])
+    headers = []
+    for frame in frames[2:]:  # a comprehension is a call in Python 3.11
+        headers.append((FRAME_HEADER, frame))
+    return frames[0], frames[1], tuple(headers)
 
 
 def frames_of(record: Record) -> list[bytes]:

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import deque
 from time import monotonic
 
-from zbroker import Delivery, Producer, RecordMetadata, TopicDescription
+from zbroker import Delivery, Producer, TopicDescription
 from zbroker._util.text import command_line
 from zbroker.bridge.endpoint import TICK_S, BridgeError, Job, Stopped
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.producer.delivery import OnDelivery
 from zbroker.client.producer.producer import BUFFER_BYTES, TIMEOUT_MAX
 from zbroker.client.records import Headers
 from zbroker.errors import BufferFull, InvalidRecord, MessageTooLarge, UnknownTopic, WaitTimedOut, ZBrokerError
 from zbroker.units import parse_size
 
 CLIENT_ID = "zbroker-bridge"
+SWEEP_MIN = 50_000
 
 
 def open_producer(servers: str | None, key: str | None, *, linger_ms: float, max_batch: int = 0) -> Producer:
@@ -55,15 +57,16 @@ class TopicWriter:
         count = len(topic.partitions)
         if chosen != "key" and chosen >= count:
             raise BridgeError(f"topic {topic.name!r} has no partition {chosen}; choose --partition 0 to {count - 1}")
-        self.on_outcome: Callable[[], object] | None = None
+        self.on_outcome: OnDelivery | None = None
         self.full_warning = ""
         self._job = job
         self._topic = topic.name
         self._partition = None if chosen == "key" else chosen
         self._needs_keys = topic.settings["cleanup"] != "delete"
         self._failure: ZBrokerError | None = None
-        self._too_large: list[ZBrokerError] = []
-        self._callback = self._on_delivery
+        self._pending: deque[Delivery] = deque()
+        """Asking them costs far less than a callback for each."""
+        self._sweep_at = SWEEP_MIN
         max_batch = parse_size(str(topic.settings["max_batch"]))
         self._producer = open_producer(settings.servers, settings.key, linger_ms=linger_ms, max_batch=max_batch)
 
@@ -77,7 +80,7 @@ class TopicWriter:
             return self._refuse(InvalidRecord(f"topic {self._topic!r} is compacted, and needs a frame for the key"))
         while True:
             try:
-                return self._producer.send(self._topic, value, key, self._partition, None, headers, self._callback)
+                delivery = self._producer.send(self._topic, value, key, self._partition, None, headers, self.on_outcome)
             except MessageTooLarge as error:
                 return self._refuse(error)
             except BufferFull:
@@ -86,13 +89,36 @@ class TopicWriter:
                 self.check()
                 if monotonic() >= self._job.deadline:
                     raise Stopped from None
+            else:
+                self._pending.append(delivery)
+                return delivery
 
     def check(self) -> None:
-        """Raises the error of a record that has failed."""
-        while self._too_large:
-            self._refuse(self._too_large.pop())
+        """Counts the records whose outcome is known, and raises the error of one that has failed."""
+        pending = self._pending
+        while pending and pending[0].done():
+            self._count(pending.popleft())
+        if len(pending) >= self._sweep_at:
+            self._sweep()
         if self._failure is not None:
             raise self._failure
+
+    def _sweep(self) -> None:
+        """Behind a record whose partition has no leader, those of the others would pile up."""
+        pending = self._pending
+        for _ in range(len(pending)):
+            delivery = pending.popleft()
+            (self._count if delivery.done() else pending.append)(delivery)
+        self._sweep_at = 2 * len(pending) + SWEEP_MIN
+
+    def _count(self, delivery: Delivery) -> None:
+        error = delivery.exception()
+        if error is None:
+            self._job.messages += 1
+        elif isinstance(error, MessageTooLarge):  # it was sent before the topic's limit was known
+            self._refuse(error)
+        elif self._failure is None:
+            self._failure = error
 
     def flush(self) -> None:
         """Waits until all records are stored. Raises `Stopped` at the job's deadline."""
@@ -104,18 +130,9 @@ class TopicWriter:
     def close(self) -> None:
         """Gives up what is not stored. The job's counts are final afterwards, and `check` sees every outcome."""
         self._producer.close(0)
+        self._sweep()
 
     def _refuse(self, error: ZBrokerError) -> ZBrokerError:
         alter = f"; allow more with `zbroker topic alter {self._topic} --set max_batch=SIZE`"
         self._job.drop(f"{error}{alter if isinstance(error, MessageTooLarge) else ''}")
         return error
-
-    def _on_delivery(self, _metadata: RecordMetadata | None, error: ZBrokerError | None) -> None:
-        if error is None:
-            self._job.messages += 1
-        elif isinstance(error, MessageTooLarge):  # it was sent before the topic's limit was known
-            self._too_large.append(error)
-        elif self._failure is None:
-            self._failure = error
-        if self.on_outcome is not None:
-            self.on_outcome()

@@ -363,7 +363,7 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
 
     def done(self) -> bool:
         """Whether the outcome is known."""
-        return self._locate()[0].done
+        return self._batch.done or self._locate()[0].done
 
     def result(self, timeout: float | None = None) -> RecordMetadata:
         """Waits for the outcome, for at most `timeout` seconds.
@@ -382,6 +382,8 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
 
     def exception(self, timeout: float | None = None) -> ZBrokerError | None:
         """Waits as `result` does; returns the error, or None if the record is in the log."""
+        if timeout is None and self._batch.done and self._batch.error is None:
+            return None
         batch, _ = self._wait(timeout)
         batch.mark_reported()
         return None if batch.error is None else clone_error(batch.error)

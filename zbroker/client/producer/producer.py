@@ -186,12 +186,14 @@ class Producer(BaseClient):
         # The slower path, which handles every case.
         self._check_open()
         check_destination(topic, partition, timestamp)
-        value = to_bytes(value) if self._serialize is None else self._serialize(value)
-        if key is not None:
+        if type(value) is not bytes or self._serialize is not None:
+            value = to_bytes(value) if self._serialize is None else self._serialize(value)
+        if key is not None and (type(key) is not bytes or self._serialize_key is not None):
             key = to_bytes(key, "key") if self._serialize_key is None else self._serialize_key(key)
         self._start()
+        headers = checked_headers(headers) if headers else ()
         return self._accumulator.append(
-            topic, value, key, partition, timestamp, checked_headers(headers), on_delivery, block=self._max_block
+            topic, value, key, partition, timestamp, headers, on_delivery, block=self._max_block
         )
 
     def send_many(
@@ -350,7 +352,7 @@ def check_destination(topic: str, partition: int | None, timestamp: int | None) 
     """Refuses a topic, partition or timestamp that is certainly wrong."""
     if not isinstance(topic, str) or not topic or len(topic) > 249:
         raise InvalidTopic(f"a topic is a name of 1 to 249 characters, not {topic!r}")
-    if partition is not None and (not _is_int(partition) or partition < 0):
+    if partition is not None and (not (type(partition) is int or _is_int(partition)) or partition < 0):
         raise InvalidRequest(f"a partition is a number from 0 on, not {partition!r}")
     if timestamp is not None:
         if not _is_int(timestamp) or timestamp < 0:
