@@ -79,7 +79,7 @@ def checked_headers(headers: Any) -> Headers:
     if not headers:
         return ()
     pairs: Iterable[Any] = headers.items() if isinstance(headers, dict) else headers
-    checked = []
+    checked: list[tuple[str, bytes | None]] = []
     try:
         for name, content in pairs:
             if type(name) is str and type(content) is bytes and name.isascii():
