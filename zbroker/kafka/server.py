@@ -33,7 +33,7 @@ TICK = 0.5
 STOP_TIMEOUT = 0.5
 SWITCH_INTERVAL = 0.001
 """Seconds that transcoding may keep the clients' threads waiting."""
-GC_THRESHOLD = 200_000
+GC_THRESHOLD = 50_000
 """Each record is a few objects for a moment. At Python's default, collections would take longer than transcoding."""
 
 
