@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from broker import test_turns
 from simulation.faults import PROCESS, Profile
 from simulation.run import Simulation, simulate
 from simulation.scenario import Scenario, cut_off_with_a_record
@@ -172,7 +173,7 @@ def keep_sequences_of_what_was_cut(patch: Patch) -> None:
 
 def forget_sequences(patch: Patch) -> None:
     """No batch is known to be there already."""
-    patch.setattr(ProducerStates, "check", lambda _self, _header: None)
+    patch.setattr(ProducerStates, "check", lambda *_: None)
 
 
 def elect_who_is_out_of_sync(patch: Patch) -> None:
@@ -399,9 +400,7 @@ def test_a_mistake_is_noticed(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "mistake", [forget_sequences_of_a_turn, count_a_turn_as_written, overlook_sequences_within_a_turn]
-)
+@pytest.mark.parametrize("mistake", [forget_sequences_of_a_turn, count_a_turn_as_written])
 def test_a_mistake_in_a_turn_of_many_batches_is_noticed(monkeypatch: Patch, mistake: Callable[[Patch], None]) -> None:
     monkeypatch.setattr("simulation.run.FLEET_SHARE", 1.0)
     test_a_mistake_is_noticed(monkeypatch, mistake, "network", 0)
@@ -432,6 +431,13 @@ def test_a_folder_that_is_an_older_copy_and_is_believed_is_noticed(monkeypatch: 
         if simulate(seed, profile).problems:
             return
     pytest.fail(f"nobody noticed in {SEEDS} seeds")
+
+
+def test_sequences_that_are_overlooked_within_a_turn_are_noticed(monkeypatch: Patch) -> None:
+    """A simulated producer rarely repeats a batch within one turn: this one is noticed by script."""
+    overlook_sequences_within_a_turn(monkeypatch)
+    with pytest.raises(AssertionError):
+        test_turns.test_sequences_count_within_a_turn()
 
 
 def test_sequences_that_are_not_forgotten_are_noticed(monkeypatch: Patch) -> None:
