@@ -13,7 +13,7 @@ from zbroker.errors import AddressInUse
 from zbroker.units import Address
 
 
-def open_metrics_port(address: Address, served: CollectorRegistry) -> HttpPort:
+def open_metrics_port(address: Address, served: CollectorRegistry, way_out: str = "choose another port") -> HttpPort:
     """Serves metrics on a thread until the port is closed. Raises `AddressInUse` if it cannot be opened."""
 
     class RegistryHandler(Handler, MetricsHandler):
@@ -29,5 +29,5 @@ def open_metrics_port(address: Address, served: CollectorRegistry) -> HttpPort:
     try:
         listener = listening.listen(address.host, address.port, BACKLOG)
     except OSError as error:
-        raise AddressInUse(f"http: cannot listen on {address} ({error.strerror}); choose another port") from None
+        raise AddressInUse(f"http: cannot listen on {address} ({error.strerror}); {way_out}") from None
     return HttpPort(listener, RegistryHandler, "zbroker-metrics")

@@ -1,20 +1,16 @@
-"""A worker's `/metrics` for Prometheus. As a node does, it answers only to the machine's own names (DNS rebinding)."""
+"""A worker's `/metrics` for Prometheus."""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
-from http import HTTPStatus
 from math import nan
 
-from prometheus_client import CollectorRegistry, MetricsHandler
+from prometheus_client import CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from zbroker._util import listening
-from zbroker._util.http_hosts import host_name, is_this_machine
-from zbroker._util.http_server import BACKLOG, Handler, HttpPort
-from zbroker.errors import AddressInUse
+from zbroker._util.metrics_port import open_metrics_port
 from zbroker.streams.task.task import Task
 from zbroker.streams.task.task_manager import TaskManager
 from zbroker.units import Address
@@ -56,23 +52,7 @@ class _Tasks(Collector):
 @contextlib.contextmanager
 def serve_metrics(address: Address, app: str, manager: TaskManager) -> Iterator[None]:
     """Serves the metrics of a worker's tasks on a thread. Raises `AddressInUse` if the port cannot be opened."""
-
-    class TasksHandler(Handler, MetricsHandler):
-        registry = CollectorRegistry()
-
-        def do_GET(self) -> None:
-            name = host_name(self.headers.get("Host", "localhost"))
-            if is_this_machine(name) or name == host_name(address.host):
-                super().do_GET()
-            else:
-                self.send_error(HTTPStatus.MISDIRECTED_REQUEST, "ask by IP address, or by the name in http=")
-
-    TasksHandler.registry.register(_Tasks(app, manager))
-    try:
-        listener = listening.listen(address.host, address.port, BACKLOG)
-    except OSError as error:
-        raise AddressInUse(
-            f"http: cannot listen on {address} ({error.strerror}); give each worker its own port"
-        ) from None
-    with contextlib.closing(HttpPort(listener, TasksHandler, "zbroker-streams-http")):
+    registry = CollectorRegistry()
+    registry.register(_Tasks(app, manager))
+    with contextlib.closing(open_metrics_port(address, registry, "give each worker its own port")):
         yield
