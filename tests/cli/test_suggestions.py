@@ -52,6 +52,9 @@ def said(line: str) -> str:
         ("--servers a:1 topic list", "put options after the whole command"),
         ("topic delete sales --force", "did you mean '--yes'?"),
         ("produce sales hello", "records come on standard input"),
+        ("produce sales --csv lab.csv", "TOPIC < FILE"),
+        ("consume sales --until-end --csv", "add --from earliest"),
+        ("consume sales --until -1h --parquet a.parquet", "add --from earliest"),
         ("topic list --servers node1", "expected HOST:PORT, such as node1:5550"),
     ],
 )

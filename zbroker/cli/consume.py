@@ -168,6 +168,8 @@ def consume(
     check_exclusive(parquet=parquet, group=group)  # it would commit records that are not in the file yet
     if fields and not (as_csv or parquet):
         raise click.UsageError("--field needs --csv or --parquet")
+    if (as_csv or parquet) and (until_end or until is not None) and (start, last, group) == (None, None, None):
+        raise click.UsageError("the table would be empty, since reading starts at the end; add --from earliest")
     check_exclusive(group=group, partition=partition is not None)
     for name, value in (("group", group), ("from", start), ("until", until)):
         check_exclusive(last=last is not None, **{name: value is not None})

@@ -158,7 +158,7 @@ def usage_sentence(error: click.UsageError, path: str) -> str:
     if isinstance(error, click.NoSuchOption):
         return _suggest_option(error, path) or text
     if text.startswith("got unexpected extra argument") and path.endswith("produce"):
-        return f"{text}: records come on standard input, as in `echo hello | {path} TOPIC`"
+        return f"{text}: records come on standard input, as in `echo hello | {path} TOPIC` or `{path} TOPIC < FILE`"
     return text
 
 
