@@ -67,6 +67,10 @@ def test_a_value_that_comes_after_its_results_is_reported_and_counts_from_then_o
     test.advance("1m")
     send(test, ("right", 60), ("right", 40), ("left", 55))
     assert (values(test), times(test)) == ([[50, None], [55, 40]], [40])
+    test.advance("1m")
+    (warning,) = test.warnings
+    assert "`zbroker app reset` corrects" in warning
+    assert "allowed_lateness" not in warning
 
 
 def test_a_value_may_be_announced_long_before_it_holds():

@@ -27,6 +27,10 @@ from zbroker.streams.operators.join import LEFT, Pair
 from zbroker.streams.state_store import Series
 
 _decode_origin = msgspec.msgpack.Decoder(Origin).decode
+_VERSION_IS_LATE = (
+    "is not after that of records which the as-of join has paired already; it holds from now on, and a replay after "
+    "`zbroker app reset` corrects the earlier results; send such records sooner, or raise the join's grace="
+)
 
 
 class AsOfJoin(KeyedOperator):
@@ -43,7 +47,7 @@ class AsOfJoin(KeyedOperator):
         require_keys(events)
         packed = apply(new_packer(), events.values, events.origins)
         late = self._hold(events, packed) if side == LEFT else self._keep(events, packed)
-        self.context.report_late(events.take(late), self._late)
+        self.context.report_late(events.take(late), self._late, None if side == LEFT else _VERSION_IS_LATE)
 
     def _hold(self, events: Events, packed: list[bytes]) -> list[int]:
         """Stores left records. Returns those that are from the future, or older than the versions that are kept."""

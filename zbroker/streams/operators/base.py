@@ -45,7 +45,7 @@ class Context(Protocol):
     def warn(self, sentence: str) -> None:
         """Logs a sentence, unless the task has done so before."""
 
-    def report_late(self, events: Events, topic: str | None) -> None:
+    def report_late(self, events: Events, topic: str | None, why: str | None = None) -> None:
         """Counts late events, and writes them to a topic if one is set."""
 
     def admit(self, origin: Origin, value: Any) -> bool:

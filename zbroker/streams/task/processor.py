@@ -405,11 +405,11 @@ class Processor:
 
     # The operators' context ---
 
-    def report_late(self, events: Events, topic: str | None) -> None:
+    def report_late(self, events: Events, topic: str | None, why: str | None = None) -> None:
         if not events.values:
             return
         self._progress.counts.late += len(events)
-        why = _why_late(
+        why = why or _why_late(
             events.times[-1], max([events.times[-1], *(events.watermarks or [])[-1:]]), self._progress.watermark
         )
         self.last_late = f"{events.origins[-1]}, key {events.keys[-1]!r}, whose time {events.times[-1]} {why}"
