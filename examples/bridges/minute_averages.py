@@ -2,7 +2,7 @@
 
 from zbroker.streams import App, count, mean, tumbling
 
-app = App("minute-averages")
+app = App("minute-averages", on_error="rejected")  # a status message such as "online" must not stop the app
 app.stream("readings").window(tumbling("1m")).aggregate(celsius=mean("celsius"), readings=count()).to("averages")
 
 if __name__ == "__main__":

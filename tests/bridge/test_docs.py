@@ -92,7 +92,8 @@ def test_a_sensors_messages_become_averages_in_postgresql(window, node, postgres
     with Mosquitto(tmp_path) as broker:
         changes = {"1883": broker.port, "5432/plant": f"{postgres.port}/postgres", '"1m"': f'"{window}"'}
         with contextlib.closing(Reader(tmp_path, node.servers, changes, PGPASSWORD="s3cret")) as reader:
-            for command in session("docs/bridges.md", "mosquitto_pub")[0]:
+            *setup, reading = session("docs/bridges.md", "mosquitto_pub")[0]
+            for command in (*setup, re.sub("-m .*", "-m online", reading), reading):
                 reader.type(command)
             wait_for(lambda: row_count(postgres.url, "averages"), 2 * PATIENCE)
             (command,), expected = session("docs/bridges.md", "psql")
