@@ -4,16 +4,32 @@ A row's value is a dict with a number `n` and a group `g`. Every step gives such
 """
 
 import random
+import statistics
 from collections import defaultdict
-from itertools import groupby
+from itertools import groupby, pairwise
 from typing import NamedTuple
 
-from zbroker.streams import App, Record, State, Timer, count, distinct, greatest, hopping, session, total, tumbling
+from zbroker.streams import (
+    App,
+    Out,
+    Record,
+    State,
+    Timer,
+    count,
+    distinct,
+    greatest,
+    hopping,
+    quantile,
+    session,
+    stddev,
+    total,
+    tumbling,
+)
 
 DISORDER = 400
 """The most ms by which a record is older than the clock when it is sent."""
 GRACE = f"{DISORDER}ms"
-ALL = ("count", "sum", "most", "kinds")
+ALL = ("count", "sum", "most", "spread", "median", "kinds")
 
 
 class Row(NamedTuple):
@@ -35,20 +51,32 @@ def by_key(rows):
 
 def summary(rows, names=ALL):
     numbers = [row.value["n"] for row in rows]
-    return dict(zip(names, (len(numbers), sum(numbers), max(numbers), len(set(numbers))), strict=False))
+    spread = statistics.stdev(numbers) if len(numbers) > 1 else None
+    found = len(numbers), sum(numbers), max(numbers), spread, float(statistics.median(numbers)), len(set(numbers))
+    return dict(zip(names, found, strict=False))
 
 
 def aggregates(names=ALL):
-    return dict(zip(names, (count(), total("n"), greatest("n"), distinct("n")), strict=False))
+    return dict(
+        zip(names, (count(), total("n"), greatest("n"), stddev("n"), quantile(0.5, "n"), distinct("n")), strict=False)
+    )
 
 
 def digest(result):
     """A value that depends on all of a result."""
-    return value_of(sum(number * (7 + 2 * len(name)) for name, number in result.items()))
+    return value_of(sum(int(1000 * (number or 0)) % 997 * (7 + 2 * len(name)) for name, number in result.items()))
 
 
 def paired(left, right):
     return value_of(left["n"] * 31 + (997 if right is None else right["n"]))
+
+
+def lives(rows, ttl):
+    """Each key's rows, cut at every pause of `ttl` or more."""
+    for key, own in by_key(rows):
+        cuts = [index for index in range(1, len(own)) if ttl and own[index].time - own[index - 1].time >= ttl]
+        for first, end in pairwise([0, *cuts, len(own)]):
+            yield key, own[first:end]
 
 
 class Pipeline:
@@ -59,14 +87,25 @@ class Pipeline:
         is_final: whether only the last result of each key counts.
     """
 
-    def __init__(self, rng: random.Random, inputs: dict[str, list[Row]]):
+    def __init__(self, rng: random.Random, inputs: dict[str, list[Row]], shape: str = "any"):
         self.rng, self.inputs, self.steps, self.is_final = rng, inputs, [], False
-        self.is_last = False
-        self.app = App("app", late="late", idle="2s", tasks=rng.choice((None, 1, 3)))
+        self.is_last, self.ttl = False, None
+        late = rng.choice(("late", None, None))  # with such a topic, no partial aggregates go through the shuffle
+        self.app = App("app", late=late, idle="2s", tasks=rng.choice((None, 1, 3)))
         self.stream, self.rows = self.app.stream("a"), inputs["a"]
         self._stateless()
         self._choose(self.merge, self.table_join, self.table_join, self.nothing, self.nothing)
         self._stateless()
+        if shape == "ttl":
+            self.ttl = rng.choice((500, 1300, 4000))
+            self._choose(self.running, self.numbered)
+        elif shape == "lateness":
+            self._choose(self.corrected_windows)
+        else:
+            self._any_steps()
+        self.stream.to("out")
+
+    def _any_steps(self):
         step = self._choose(
             self.nothing, self.windows, self.windows, self.sessions, self.stream_join, self.as_of, self.watchdog
         )
@@ -75,7 +114,6 @@ class Pipeline:
         if step in (self.nothing, self.windows, self.as_of):
             self.is_last = True
             self._choose(self.nothing, self.running, self.numbered, self.windows)
-        self.stream.to("out")
 
     def _choose(self, *steps):
         step = self.rng.choice(steps)
@@ -158,7 +196,7 @@ class Pipeline:
     def windows(self):
         every, overlap = self.rng.choice((500, 1000, 4000)), self.rng.choice((1, 1, 3))
         size = every * overlap
-        wanted = self.rng.choice((ALL, ALL[:3]))  # without `distinct`, partial aggregates go through the shuffle
+        wanted = self.rng.choice((ALL, ALL[:-1]))  # without `distinct`, partial aggregates go through the shuffle
         self.steps.append(f"({size} every {every}, {wanted})")
         kind = hopping(f"{size}ms", f"{every}ms", grace=GRACE) if overlap > 1 else tumbling(f"{size}ms", grace=GRACE)
         # Results that may be corrected cannot go into another aggregate.
@@ -170,6 +208,28 @@ class Pipeline:
                 windows[row.key, (row.time // every - number) * every].append(row)
         self.rows = [
             Row(key, start + size - 1, digest(summary(rows, wanted) | {"start": start, "end": start + size}))
+            for (key, start), rows in windows.items()
+        ]
+
+    def corrected_windows(self):
+        """For input that is far out of order. Each window becomes a key, whose last result counts."""
+        every, overlap = self.rng.choice((500, 1000, 4000)), self.rng.choice((1, 3, 4))
+        size, wanted = every * overlap, self.rng.choice((ALL, ALL[:-1], ALL[:-1]))
+        self.steps.append(f"({size} every {every}, {wanted})")
+        kind = hopping(f"{size}ms", f"{every}ms", grace=GRACE) if overlap > 1 else tumbling(f"{size}ms", grace=GRACE)
+
+        def by_window(record: Record):
+            return Out(record.value, key=f"{record.key.decode()} {record.value['start']}")
+
+        results = self.stream.window(kind, allowed_lateness="10m").aggregate(**aggregates(wanted))
+        results = results.changes() if self.rng.random() < 0.2 else results
+        self.stream, self.is_final = results.process(by_window), True
+        windows = defaultdict(list)
+        for row in self.rows:
+            for number in range(overlap):
+                windows[row.key, (row.time // every - number) * every].append(row)
+        self.rows = [
+            Row(f"{key} {start}", 0, summary(rows, wanted) | {"start": start, "end": start + size})
             for (key, start), rows in windows.items()
         ]
 
@@ -207,13 +267,13 @@ class Pipeline:
         ]
 
     def running(self):
-        self.stream, self.is_final = self.stream.aggregate(**aggregates()), True
-        self.rows = [Row(key, 0, summary(rows)) for key, rows in by_key(self.rows)]
+        self.stream, self.is_final = self.stream.aggregate(**aggregates(), ttl=self.ttl and f"{self.ttl}ms"), True
+        self.rows = [Row(key, 0, summary(rows)) for key, rows in dict(lives(self.rows, self.ttl)).items()]
 
     def numbered(self):
         def number(_value, seen: State[int]):
             seen.value = (seen.value or 0) + 1
             yield value_of(seen.value)
 
-        self.stream = self.stream.process(number)
-        self.rows = [Row(key, 0, value_of(n + 1)) for key, rows in by_key(self.rows) for n in range(len(rows))]
+        self.stream = self.stream.process(number, ttl=self.ttl and f"{self.ttl}ms")
+        self.rows = [Row(key, 0, value_of(n + 1)) for key, rows in lives(self.rows, self.ttl) for n in range(len(rows))]

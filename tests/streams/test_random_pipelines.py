@@ -9,14 +9,16 @@ from streams.random_pipelines import DISORDER, Pipeline, Row, value_of
 from zbroker.streams.simulation import START
 
 KEYS = ("g0", "g1", "g2", "x", "y")
+DELAYS = {"any": (0, 0, 30, DISORDER), "ttl": (0,), "lateness": (0, 0, 30, DISORDER, 1500, 6000, 20_000)}
+"""For each shape of pipeline, the ms by which a record may be older than the clock when it is sent."""
 
 
-def make_input(rng):
+def make_input(rng, shape):
     """The rows of each topic, and for each record of the streams when it is sent, its topic and its row."""
     now, arrivals = 0, []
     for _ in range(rng.randrange(1, 60)):
         now += 5000 if rng.random() < 0.04 else rng.choice((0, 0, 0, 50, 100, 600))
-        row = Row(rng.choice(KEYS), START + now - rng.choice((0, 0, 30, DISORDER)), value_of(rng.randrange(1000)))
+        row = Row(rng.choice(KEYS), START + now - rng.choice(DELAYS[shape]), value_of(rng.randrange(1000)))
         arrivals.append((now, rng.choice("aab"), row))
     topics = {name: [row for _, topic, row in arrivals if topic == name] for name in "ab"}
     topics["table"] = [Row(rng.choice(KEYS), START, value_of(rng.randrange(1000))) for _ in range(6)]
@@ -33,10 +35,10 @@ def disturb(test, rng):
         test.crash()
 
 
-def check(seed, live, monkeypatch):
+def check(seed, shape, live, monkeypatch):
     rng = random.Random(seed)
-    topics, arrivals = make_input(rng)
-    pipeline = Pipeline(rng, topics)
+    topics, arrivals = make_input(rng, shape)
+    pipeline = Pipeline(rng, topics, shape)
     sizes = {
         "processor.SLICE_MAX": rng.choice((1, 3, 2000)),
         "processor.RECORDS_MAX": rng.choice((2, 7, 100_000)),
@@ -70,10 +72,11 @@ def check(seed, live, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("shape", DELAYS)
 @pytest.mark.parametrize("live", [True, False], ids=["live", "backlog"])
 @pytest.mark.parametrize(
     "seeds", [range(16), pytest.param(range(16, 1000), marks=pytest.mark.soak)], ids=["few", "many"]
 )
-def test_a_random_pipeline_gives_the_rows_of_plain_python(seeds, live, monkeypatch):
+def test_a_random_pipeline_gives_the_rows_of_plain_python(seeds, shape, live, monkeypatch):
     for seed in seeds:
-        check(seed, live, monkeypatch)
+        check(seed, shape, live, monkeypatch)

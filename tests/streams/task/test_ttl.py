@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from streams.apps import committed, send_at, values
 
-from zbroker.streams import App, InvalidApp, State, Timer, count, distinct, greatest
+from zbroker.streams import App, InvalidApp, State, Timer, count, distinct, greatest, total
 
 KINDS = ["aggregate", "function", "timer"]
 
@@ -79,3 +79,47 @@ def test_an_aggregate_may_be_named_ttl():
 def test_ttl_needs_state():
     with pytest.raises(InvalidApp, match="nothing to forget"):
         App("app").stream("in").process(str, ttl="1m")
+
+
+def spread_over_partitions(kind, ttl):
+    """A backlog of one key with a record every 10 s, and a pause after 20. Each partition has one every 40 s."""
+    test = counting(kind, ttl).simulate(partitions=4)
+    for number in range(30):
+        test.send("in", "k", timestamp=test.now + number * 10_000 + 60_000 * (number >= 20), run=False)
+    return test
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_partition_that_is_read_first_makes_no_pause(kind):
+    test = spread_over_partitions(kind, "30s")
+    test.advance("1m")
+    counts = [one["n"] for one in values(test)]
+    assert (max(counts), counts[-1]) == (20, 10)
+    assert kind == "aggregate" or counts == [*range(1, 21), *range(1, 11)]
+
+
+@pytest.mark.parametrize("kind", KINDS[:2])
+def test_records_that_wait_are_processed_once_the_ttl_is_removed(kind):
+    test = spread_over_partitions(kind, "30s")
+    assert values(test)[-1] != {"n": 10}
+    test.pipelines = counting(kind, None).pipelines()
+    test.crash()
+    test.run()
+    assert values(test)[-1] == {"n": 10}
+
+
+@pytest.mark.parametrize("kind", KINDS[:2])
+def test_a_record_that_fails_after_it_has_waited_is_set_aside_once(kind):
+    async def add(value, seen: State[int]):
+        seen.value = (seen.value or 0) + value["x"]
+        return {"n": seen.value}
+
+    app = App("app", on_error="bad")
+    stream = app.stream("in").key("k")
+    (stream.aggregate(n=total("x"), ttl="30s") if kind == "aggregate" else stream.process(add, ttl="30s")).to("out")
+    test = app.simulate(partitions=4)
+    for number in range(12):
+        test.send("in", {"k": 1, "x": "1" if number == 6 else 1}, timestamp=test.now + number * 10_000, run=False)
+    test.finish()
+    assert values(test)[-1] == {"n": 11}
+    assert [record.value for record in test.read("bad")] == [{"k": 1, "x": "1"}]

@@ -14,6 +14,7 @@ from zbroker.streams.functions import Function
 from zbroker.streams.operators.base import Context, KeyedOperator
 from zbroker.streams.operators.distinct_sets import DistinctSets
 from zbroker.streams.operators.lifetimes import Lifetimes
+from zbroker.streams.operators.waiting_room import WaitingRoom
 from zbroker.streams.values import from_numpy
 
 Accumulators = list[Any]
@@ -188,13 +189,19 @@ class RunningAggregation(Aggregation):
     def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
         super().open(context, prefix, emit)
         self._lifetimes = Lifetimes(self.store, prefix, self._ttl)
+        self._waiting = WaitingRoom(self, self._lifetimes)
 
     def is_behind(self, until: int) -> bool:
-        return super().is_behind(until) or self._lifetimes.is_behind(self.watermark)
+        return super().is_behind(until) or self._lifetimes.is_behind(self.watermark) or self._waiting.is_behind(until)
 
     def process(self, events: Events, _side: int) -> None:
+        self._take(*self._waiting.enter(events))
+
+    def _take(self, events: Events, moments: list[int]) -> None:
+        if not events.values:
+            return
         keys = self._load(events)
-        expired = self._lifetimes.renew(events.keys, self._moments(events)) if self._ttl else []
+        expired = self._lifetimes.renew(events.keys, moments)
         for number, (first, end) in enumerate(pairwise([0, *expired, len(events)])):
             if number:
                 self._start_anew(events.keys[first], keys[first])
@@ -211,14 +218,17 @@ class RunningAggregation(Aggregation):
         self._forget(kept)
         self.store.values[stored] = None
 
-    def advance(self, _until: int, limit: int) -> int:
+    def advance(self, until: int, limit: int) -> int:
+        events, moments, done = self._waiting.release(until, limit)
+        self._take(events, moments)
         self._settle()
         results, self._results = self._results, Events(isolated=True)
         for key, time in self._changed.items():
             self._append_result(results, key, self.store.values[self.prefix + b"k" + key], time, {})
         self._changed.clear()
         self.emit(results)
-        done = self._lifetimes.clean_up(self.watermark, limit, self._forget)
+        if not self._waiting.is_behind(until):  # records that still wait may renew their keys
+            done += self._lifetimes.clean_up(self.watermark, limit - done, self._forget)
         return done + self._sets.clean_up(limit - done)
 
     def _show(self, value: Any) -> Any:

@@ -34,6 +34,9 @@ class Context(Protocol):
     first_format: int
     """The format with which the task's state began."""
 
+    mixes_partitions: bool
+    """Whether the records of one key may come from several partitions, in an order that is a matter of chance."""
+
     halt: Halt
 
     def clock(self) -> float:

@@ -25,7 +25,7 @@ class Lifetimes:
     """The ages of an operator's `k` keys. Without a `ttl`, no key ever expires."""
 
     def __init__(self, store: StateStore, prefix: bytes, ttl: int | None) -> None:
-        self._store, self._prefix, self._ttl = store, prefix, ttl
+        self._store, self._prefix, self.ttl = store, prefix, ttl
         self._index = TimeIndex(store, prefix + b"y")
         if ttl is None:  # the stored times go stale from now on
             store.put(prefix + b"w", None)
@@ -47,7 +47,7 @@ class Lifetimes:
 
     def renew(self, keys: Sequence[bytes], times: Sequence[int]) -> list[int]:
         """Notes a record for each key. Returns the indexes of those before which the key's state has expired."""
-        if self._ttl is None or not keys:
+        if self.ttl is None or not keys:
             return []
         since, values, expired = self._begin(times[0]), self._store.values, []
         stamps = [self._prefix + b"l" + key for key in keys]
@@ -57,38 +57,49 @@ class Lifetimes:
             if last is None:
                 self._store.insert(self._index.key(now, keys[index]), True)
             seen = since if last is None else max(last, since)
-            if seen != NO_TIME and seen + self._ttl <= now:
+            if seen != NO_TIME and seen + self.ttl <= now:
                 expired.append(index)
             values[stamp] = max(now, seen)
         return expired
 
+    def doubts(self, keys: Sequence[bytes], times: Sequence[int], watermark: int) -> list[bool]:
+        """For each record, whether one that is still to come could end a pause before it, or begin one."""
+        if self.ttl is None or not keys:
+            return [False] * len(keys)
+        since, values, ttl = self._begin(times[0]), self._store.values, self.ttl
+        self.load(keys)
+        return [
+            watermark + ttl <= now or watermark < max(values[self._prefix + b"l" + key] or NO_TIME, since) + ttl <= now
+            for key, now in zip(keys, times, strict=True)
+        ]
+
     def has_expired(self, key: bytes, now: int) -> bool:
         """Whether a key's state is gone at a time."""
-        if self._ttl is None:
+        if self.ttl is None:
             return False
-        return max(self._store.get(self._prefix + b"l" + key) or NO_TIME, self._begin(now)) + self._ttl <= now
+        return max(self._store.get(self._prefix + b"l" + key) or NO_TIME, self._begin(now)) + self.ttl <= now
 
     def is_behind(self, watermark: int) -> bool:
         """Whether `clean_up` has work."""
-        if self._ttl is None or self._since is None:
+        if self.ttl is None or self._since is None:
             return False
-        return self._unseen is not None or self._index.earliest + self._ttl <= watermark
+        return self._unseen is not None or self._index.earliest + self.ttl <= watermark
 
     def clean_up(self, watermark: int, limit: int, forget: Callable[[Any], None] = lambda _state: None) -> int:
         """Looks at up to so many keys, and returns at how many. `forget` gets each state that is deleted."""
         store, since = self._store, self._since
-        if self._ttl is None or since is None:  # only a record tells the time: without `ttl`, the watermark stood still
+        if self.ttl is None or since is None:  # only a record tells the time: without `ttl`, the watermark stood still
             return 0
         if self._unseen is not None:
             return self._note_former_keys(self._unseen, since, limit)
-        due = self._index.take_due(watermark - self._ttl, limit)
+        due = self._index.take_due(watermark - self.ttl, limit)
         store.values.update(dict.fromkeys(due))
         keys = [self._index.split(stored)[1] for stored in due]
         self.load(keys)
         expired = []
         for key in keys:
             seen = max(store.values[self._prefix + b"l" + key], since)
-            if seen + self._ttl > watermark:
+            if seen + self.ttl > watermark:
                 store.put(self._index.key(seen, key), True)
             else:
                 store.values[self._prefix + b"l" + key] = None

@@ -16,7 +16,7 @@ key in the store           value
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any
 from zlib import crc32
@@ -29,6 +29,7 @@ from zbroker.streams.functions import Function, Out, State, Timer
 from zbroker.streams.operators.base import Context, KeyedOperator, require_keys
 from zbroker.streams.operators.lifetimes import Lifetimes
 from zbroker.streams.operators.stateless import flatten
+from zbroker.streams.operators.waiting_room import WaitingRoom
 
 _decode_origin = msgspec.msgpack.Decoder(Origin).decode
 
@@ -43,24 +44,34 @@ class ProcessFunction(KeyedOperator):
     def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
         super().open(context, prefix, emit)
         self._lifetimes = Lifetimes(self.store, prefix, self._ttl)
+        self._waiting = WaitingRoom(self, self._lifetimes)
 
     def is_behind(self, until: int) -> bool:
-        return super().is_behind(until) or self._lifetimes.is_behind(self.watermark)
+        is_behind = super().is_behind(until) or self._lifetimes.is_behind(self.watermark)
+        return is_behind or (not self._function.timer and self._waiting.is_behind(until))
 
     def process(self, events: Events, _side: int) -> None:
-        self._emit_results(*self._run(self._function, events))
+        self._take(*self._waiting.enter(events))
 
-    def advance(self, _until: int, limit: int) -> int:
-        return self._lifetimes.clean_up(self.watermark, limit)
+    def _take(self, events: Events, moments: list[int]) -> None:
+        if events.values:
+            self._emit_results(*self._run(self._function, events, moments=moments))
 
-    def _run(self, function: Function, events: Events, timer: Timer | None = None) -> tuple[Events, list[Any]]:
+    def advance(self, until: int, limit: int) -> int:
+        events, moments, done = self._waiting.release(until, limit)
+        self._take(events, moments)
+        if self._waiting.is_behind(until):  # records that still wait may renew their keys
+            return done
+        return done + self._lifetimes.clean_up(self.watermark, limit - done)
+
+    def _run(
+        self, function: Function, events: Events, timer: Timer | None = None, moments: Sequence[int] = ()
+    ) -> tuple[Events, list[Any]]:
         """The results of a function for each event. They are copies, since a later call may change the state."""
         values, call, state_name = self.store.values, function.call, function.state
         keys = self._load(events) if state_name else []
         arguments = function.arguments(events)
         takes_value = function is self._function
-        moments = self._moments(events) if self._ttl and timer is None else []
-
         if moments:
             self._lifetimes.load(events.keys)
 

@@ -104,6 +104,8 @@ class Processor:
         self._timed = stage.timed
         self._tables = [source for source in inputs if source.planned.is_table]
         self._streams = [source for source in inputs if not source.planned.is_table]
+        streams = [planned for planned in stage.inputs if not planned.is_table]
+        self.mixes_partitions = len(progress.clocks) > 1 and (len(streams) > 1 or streams[0].sender is not None)
         self.tree = OperatorTree(stage, self, sink.write, progress, placement)
         self._is_async = any(planned.step.is_async for planned in stage.steps)
         least = settings.concurrency if self._is_async else 1

@@ -1,0 +1,88 @@
+"""Keeps `ttl=` right where a key's records come from several partitions, which a replay reads at different speeds.
+
+A record that is ahead of the others would find a pause before it that never was. So it waits for the watermark if a
+record that is still to come could change where its key starts anew. Further records of its key queue behind it.
+
+================== ======================================
+key in the store   value
+================== ======================================
+`t` time, serial   a waiting record: key, time, origin
+`q` key            how many of the key's records wait
+================== ======================================
+"""
+
+from __future__ import annotations
+
+from zlib import crc32
+
+import msgspec
+
+from zbroker.streams.codec import new_packer, unpack
+from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, Origin, apply
+from zbroker.streams.operators.base import FLUSH, KeyedOperator, require_keys
+from zbroker.streams.operators.lifetimes import Lifetimes
+
+_decode_origin = msgspec.msgpack.Decoder(Origin).decode
+
+
+class WaitingRoom:
+    """The records that an operator does not take yet. *Moments* are those of `KeyedOperator._moments`."""
+
+    def __init__(self, operator: KeyedOperator, lifetimes: Lifetimes) -> None:
+        self._operator, self._lifetimes = operator, lifetimes
+        self._store, self._index, self._counts = operator.store, operator.index, operator.prefix + b"q"
+        self._is_needed = lifetimes.ttl is not None and operator.context.mixes_partitions
+        if self._is_needed or self._index.earliest < END_OF_TIME:
+            operator.may_cut = False  # a record that waits here cannot be put back into its input
+
+    def is_behind(self, until: int) -> bool:
+        """Whether `release` has work."""
+        return self._index.earliest <= (until if self._is_needed else FLUSH)
+
+    def enter(self, events: Events) -> tuple[Events, list[int]]:
+        """Stores the events that have to wait. Returns the others, and with a `ttl` their moments."""
+        operator, values = self._operator, self._store.values
+        if not self._is_needed and self._index.earliest >= END_OF_TIME:
+            return events, operator._moments(events) if self._lifetimes.ttl else []
+        require_keys(events)
+        moments, held, passed = operator._moments(events), [], []
+        self._store.load(self._counts + key for key in events.keys)
+        doubts = self._lifetimes.doubts(events.keys, moments, operator.watermark)
+        for index, (key, is_in_doubt) in enumerate(zip(events.keys, doubts, strict=True)):
+            if (count := values[self._counts + key]) or (is_in_doubt and self._is_needed):
+                values[self._counts + key] = (count or 0) + 1
+                held.append(index)
+            else:
+                passed.append(index)
+        if not held:
+            return events, moments
+        self._hold(events.take(held), [moments[index] for index in held])
+        return events.take(passed), [moments[index] for index in passed]
+
+    def _hold(self, events: Events, moments: list[int]) -> None:
+        packed = apply(new_packer(), events.values, events.origins)
+        for index, (key, serial) in enumerate(
+            zip(events.keys, self._operator._serial_numbers(len(events)), strict=True)
+        ):
+            mark = events.watermarks[index] if events.watermarks else NO_TIME
+            origin = msgspec.structs.replace(
+                events.origins[index], value=packed[index], packed=True, number=crc32(key), watermark=mark
+            )
+            waiting = [key, events.times[index], msgspec.msgpack.encode(origin)]
+            self._store.insert(self._index.key(moments[index], serial), waiting)
+
+    def release(self, until: int, limit: int) -> tuple[Events, list[int], int]:
+        """The events whose time has come, their moments, and the number of records that have left."""
+        values, due = self._store.values, self._index.take_due(until if self._is_needed else FLUSH, limit)
+        self._store.load([self._counts + values[stored][0] for stored in due])
+        events, moments, marks = Events(isolated=True), [], []
+        for stored in due:
+            (key, time, encoded), values[stored] = values[stored], None
+            values[self._counts + key] = values[self._counts + key] - 1 or None
+            origin = _decode_origin(encoded)
+            if self._operator.context.admit(origin, None):
+                events.append(key, apply(unpack, [origin.value], [origin])[0], time, origin)
+                moments.append(self._index.split(stored)[0])
+                marks.append(origin.watermark)
+        events.watermarks = marks
+        return events, moments, len(due)
