@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from zbroker.streams import App, State, codec, fold, greatest, total, tumbling
+from zbroker.streams import App, State, codec, fold, greatest, mean, total, tumbling
 
 
 def check_numpy():
@@ -52,8 +52,25 @@ def check_numpy():
     for value in (np.arange(6).reshape(2, 3).T, np.datetime64(5, "ns"), np.timedelta64(5, "s"), np.zeros((0, 2))):
         assert repr(codec.unpack(codec.pack(value))) == repr(value)
 
+    for kind, number in ((np.int16, 30_000), (np.uint8, 200), (np.float16, 60_000)):
+        app = App("waves")
+        app.stream("in", NDArray[kind]).window(tumbling("1m")).aggregate(sum=total(), mean=mean()).to("out")
+        test = app.simulate()
+        for _ in range(3):
+            test.send("in", [number, 1], "k")
+            test.crash()
+        test.finish()
+        assert [(one.value["sum"], one.value["mean"]) for one in test.read("out")] == [([3 * number, 3], [number, 1])]
+
 
 def check_pydantic():
+    from pydantic import RootModel
+
+    class Samples(RootModel[list[int]]):
+        pass
+
+    assert codec.unpack(codec.pack(Samples([1, 2]))) == Samples([1, 2])
+
     import pydantic
 
     class Place(pydantic.BaseModel, frozen=True):

@@ -13,6 +13,8 @@ from fractions import Fraction
 from itertools import accumulate
 from typing import Any
 
+from zbroker.streams.values import widened
+
 # Sums: a number, or for floats [the rounded sum, all that rounding has taken from it] ---
 
 
@@ -20,12 +22,12 @@ def add_to_sum(kept: Any, item: Any) -> Any:
     """The sum with one more number. The error of each addition is found by Knuth's TwoSum."""
     if type(kept) is list:
         if type(item) is not float and not isinstance(item, int):
-            return sum_of(kept) + item
+            return sum_of(kept) + widened(item)
         high, low = kept
     elif type(item) is float and isinstance(kept, int | float):
         high, low = kept, 0.0
     else:
-        return kept + item
+        return kept + (item if type(item) is int else widened(item))
     rounded = high + item
     taken = rounded - high
     return [rounded, low + ((high - (rounded - taken)) + (item - taken))]

@@ -256,7 +256,10 @@ def _build_model(kind: Any, content: Any) -> Any:
     for name, field in kind.model_fields.items():
         if name not in fields and field.is_required():
             raise TypeError(f"{name} is missing")
-    value = kind.model_construct(set(given), **fields)
+    if kind.__pydantic_root_model__:
+        value = kind.model_construct(fields["root"], set(given))
+    else:
+        value = kind.model_construct(set(given), **fields)
     value.__dict__.update({name: item for name, item in fields.items() if name in kind.model_fields})
     if private and value.__pydantic_private__ is not None:
         value.__pydantic_private__.update(private)

@@ -43,6 +43,13 @@ def from_numpy(value: Any) -> Any:
     return value.tolist()
 
 
+def widened(value: Any) -> Any:
+    """An array of NumPy with 64 bits a number, for a sum: in its own type, a sum overflows without a word."""
+    if not is_numpy(type(value)) or value.dtype.kind not in "iuf" or value.dtype.itemsize >= 8:
+        return value
+    return value.astype("float64" if value.dtype.kind == "f" else "int64")
+
+
 def to_plain(value: Any, mode: str = "json") -> Any:
     """msgspec's `enc_hook`: a value of NumPy or pydantic in types that msgspec knows."""
     if is_numpy(type(value)):
