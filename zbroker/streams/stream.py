@@ -24,7 +24,7 @@ from zbroker.streams.operators.process import ProcessFunction, ProcessWithTimer
 from zbroker.streams.operators.sessions import SessionAggregation
 from zbroker.streams.operators.stateless import Filter, FlatMap, FunctionOperator, Map, SelectKey
 from zbroker.streams.operators.time_windows import TimeWindowAggregation
-from zbroker.streams.topology import Node, Pipeline, Repartition, Source, Step, has_updates, plan
+from zbroker.streams.topology import Node, Pipeline, Repartition, Source, Step, has_running_totals, has_updates, plan
 from zbroker.streams.values import result_serializer
 from zbroker.streams.windows import GRACE, Duration, SessionWindows, Windows, describe, describe_windows, milliseconds
 from zbroker.topics import check_name
@@ -186,7 +186,7 @@ class Stream:
         ttl = None if isinstance(named.get("ttl"), Aggregate) else _optional_duration("ttl", named.pop("ttl", None))
         node, state = self._builder.use(self, by_key=True), _describe(named)
         make = partial(RunningAggregation, named, ttl, _check_updates(node, named, self._builder.updated_topics))
-        step = Step((node,), make, state=state, state_name="", timed=ttl is not None, updates=True)
+        step = Step((node,), make, state=state, state_name="", timed=ttl is not None, is_running=True, updates=True)
         return Stream(self._builder, step, changes=step)
 
     def changes(self) -> Stream:
@@ -259,9 +259,18 @@ class Stream:
     def _join_as_of(
         self, other: Stream | Table, before: int | None, ttl: int | None, grace: int, late: str | None
     ) -> Stream:
+        moves = False
         if isinstance(other, Table):  # its records are the versions, with their timestamps
-            other = Stream(self._builder, msgspec.structs.replace(other._source, is_table=False, broadcast=False))
-        inputs = self._builder.use(self, by_key=True), self._builder.use(other, by_key=True)
+            moves = other._source.broadcast  # its keys may lie anywhere, and a history is too large for each task
+            versions = msgspec.structs.replace(other._source, is_table=False, broadcast=False)
+            other = Stream(self._builder, versions, rekeyed=moves)
+        left, right = self._builder.use(self, by_key=True), self._builder.use(other, by_key=True)
+        if has_running_totals(right):
+            raise InvalidApp(
+                "as-of join: an aggregate without a window gives one result for each commit, so a replay would lack "
+                "most of the values that it has had; aggregate by windows, or count in a function with State"
+            )
+        inputs = Repartition(left, "its own key") if moves and not isinstance(left, Repartition) else left, right
 
         def with_grace(grace: int) -> Step:
             return Step(

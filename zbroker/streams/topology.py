@@ -47,6 +47,7 @@ class Step(msgspec.Struct, frozen=True, eq=False):
         state: what the operator's state means, for the fingerprint; empty if it has none.
         state_name: the name for `App.state`. None: the state is not shown; empty: the pipeline's name.
         timed: whether the operator needs a watermark.
+        is_running: whether it is an aggregate without a window.
         late: the topic for late records.
         combine: makes an operator that does part of the work in front of a repartition topic.
         updates: whether a result may replace an earlier one. None: if a record of its inputs may.
@@ -59,6 +60,7 @@ class Step(msgspec.Struct, frozen=True, eq=False):
     state_name: str | None = None
     timed: bool = False
     is_window: bool = False
+    is_running: bool = False
     is_async: bool = False
     late: str | None = None
     combine: Callable[[], Operator] | None = None
@@ -235,6 +237,15 @@ def has_updates(node: Node, topics: Collection[str] = ()) -> bool:
     if isinstance(node, Source):
         return node.topic in topics and not node.is_table
     return node.updates if node.updates is not None else any(has_updates(child, topics) for child in node.inputs)
+
+
+def has_running_totals(node: Node) -> bool:
+    """Whether a stream has results of an aggregate without a window, whose times depend on the commits."""
+    if isinstance(node, Repartition):
+        return has_running_totals(node.input)
+    if isinstance(node, Source) or node.is_window or node.updates is False:
+        return False
+    return node.is_running or any(map(has_running_totals, node.inputs))
 
 
 def internal_topic(app: str, name: str) -> str:

@@ -7,7 +7,7 @@ import random
 import pytest
 from streams.apps import committed, times, values
 
-from zbroker.streams import App, InvalidApp
+from zbroker.streams import App, InvalidApp, count, tumbling
 from zbroker.streams.simulation import START
 
 
@@ -111,3 +111,24 @@ def test_options_of_another_join_are_refused(options, said):
     stream = App("app").stream("in")
     with pytest.raises(InvalidApp, match=said):
         stream.join(stream, **options)
+
+
+@pytest.mark.parametrize("rekeyed", [True, False])
+def test_the_keys_of_a_broadcast_table_may_lie_anywhere(rekeyed):
+    app = App("app")
+    left = app.stream("left", str).key(str) if rekeyed else app.stream("left", str)
+    left.join(app.table("right", str, broadcast=True), how="asof").map(list).to("out")
+    test = app.simulate(partitions=2)
+    for key in "abcdef":
+        test.send("right", key.upper(), key, partition=0)
+        test.send("left", key, key, partition=1)
+    test.finish()
+    assert sorted(values(test)) == [[key, key.upper()] for key in "abcdef"]
+
+
+def test_running_totals_are_no_versions():
+    app = App("app")
+    totals = app.stream("right").aggregate(n=count()).key("n")
+    with pytest.raises(InvalidApp, match="one result for each commit"):
+        app.stream("left").join(totals, how="asof")
+    app.stream("left").join(app.stream("right").window(tumbling("1m")).aggregate(n=count()), how="asof")
