@@ -262,6 +262,19 @@ def test_a_wrong_configuration(command: tuple[str, ...], tmp_path: Path) -> None
     assert str(tmp_path) in one_sentence(invoke(*command, str(tmp_path)), 1)
 
 
+def test_config_check_refuses_a_gateway_that_would_keep_the_node_from_starting(tmp_path, monkeypatch):
+    file = tmp_path / "node1.yaml"
+    invoke("config", "init", str(file))
+    plain = file.read_text()
+    file.write_text(plain + "\nkafka: {listen: '127.0.0.1:9092', tls_cert: kafka.pem}\n")
+    assert f"{tmp_path / 'kafka.pem'}: expected a certificate" in one_sentence(invoke("config", "check", str(file)), 1)
+
+    file.write_text(plain + "\nkafka: 127.0.0.1:9092\n")
+    assert invoke("config", "check", str(file)).exit_code == 0
+    monkeypatch.setitem(sys.modules, "cramjam", None)
+    assert "needs the extra `kafka`" in one_sentence(invoke("config", "check", str(file)), 1)
+
+
 @pytest.mark.parametrize("name", ["node1.yaml", "node2.yaml", "cluster.yaml"])
 def test_a_dev_cluster_overwrites_no_file_of_others(name: str, tmp_path: Path) -> None:
     (tmp_path / name).write_text("node: mine\n")

@@ -33,10 +33,14 @@ def check(file: Path) -> None:
     """
     check_system()
     from zbroker.config import load
+    from zbroker.kafka_settings import check_installed, tls_context
     from zbroker.node.listeners import bind_address, ephemeral_ports
 
     found = load(file)
     bind_address.key_for(found, bind_address.choose(found.this_node))
+    if found.kafka is not None:
+        check_installed()
+        tls_context(found.kafka)
     cluster = found.cluster
     print_line(
         f"{file}: ok: node {found.node} at {found.this_node.address}, one of "
