@@ -121,3 +121,15 @@ def test_a_flood_gets_its_rate_in_order_within_the_memory(seed):
         node.refused.clear()
         node.now += 25
     assert 0.9 * seconds * RATE < total <= (seconds + 1) * RATE + largest
+
+
+@pytest.mark.parametrize(("clients", "size", "wait"), [(12, RATE, 5000), (32, RATE // 4, 5000), (8, RATE, 1000)])
+def test_clients_get_equal_turns_though_a_round_takes_longer_than_a_request_may_wait(clients, size, wait):
+    node, sent = Node(), [0] * clients
+    while len(node.started) < 4 * clients:
+        for client in range(clients):
+            if sent[client] == node.started.count(client) + node.refused.count(client):
+                sent[client] += 1
+                node.add(client, client, size, wait=wait)
+        node.run(100)
+    assert min(map(node.started.count, range(clients))) >= 3

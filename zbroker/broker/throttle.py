@@ -2,13 +2,15 @@
 
 What is over the rate waits here, and the partitions of a user's clients take turns. Clients have only a few requests
 unanswered, so waiting slows them down. Nothing waits until its client would give up on the node: it is given up here
-before, in a way that makes the client ask again. A request is never split: it may leave its bucket in debt.
+before, in a way that makes the client ask again, and its turn is kept. A request is never split: it may leave its
+bucket in debt.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Mapping
+from itertools import count
 from math import ceil
 from typing import Literal, NamedTuple
 
@@ -25,6 +27,8 @@ LATE_MS = 20
 """How long after a refusal a write counts as sent before it. Clients pause for longer before they try again."""
 EXPIRE_MS = 50
 """The time between two looks for requests that have waited too long."""
+TURN_KEPT_MS = 10_000
+"""How long a lane that was given up keeps its turn. Else one far back would never get to the front in time."""
 SLOWED_MS = 100
 """A user counts as slowed once it has waited so long, and for over a tenth of the time. Short waits are usual."""
 REPORTED_MS = 60_000
@@ -52,13 +56,15 @@ class _Lane:
 
     Attributes:
         refusals: of requests for which there was no room. They are sent late, or the client would be back at once.
+        turn: the lane with the lowest one is next.
     """
 
-    __slots__ = ("deadline", "refusals", "waiting")
+    __slots__ = ("deadline", "refusals", "turn", "waiting")
 
     def __init__(self) -> None:
         self.waiting: deque[Request] = deque()
         self.refusals: list[Callable[[], None]] = []
+        self.turn = 0
         self.deadline = 0
         """That of the first refusal."""
 
@@ -82,6 +88,10 @@ class Bucket:
         self._lanes: dict[Hashable, _Lane] = {}
         self._turns: dict[Hashable, _Lane] = {}
         """The lanes with waiting requests, the next one first."""
+        self._numbers = count()
+        self._kept_turns: dict[Hashable, tuple[int, int]] = {}
+        """Of lanes that were given up: the turn, and until when it is kept."""
+        self._is_sorted = True
         self._refused_at: dict[Hashable, int] = {}
         self._is_stale = False
         self._pushes_off_until = 0
@@ -106,8 +116,9 @@ class Bucket:
         lane, memory = self._lanes.setdefault(name, _Lane()), self._memory
         is_full = self._size + request.size > memory.limit // USER_SHARE or memory.used + request.size > memory.limit
         if not lane.refusals and not (is_full and request.size):
+            if not lane.waiting:
+                self._line_up(name, lane)
             lane.waiting.append(request)
-            self._turns[name] = lane
             self._hold(request.size)
         elif request.give_up is None:
             self._give_up(name)
@@ -137,11 +148,13 @@ class Bucket:
     def on_tick(self, now: int) -> None:
         """Starts what the rate allows, and gives up what has waited too long."""
         self._advance(now)
+        if not self._is_sorted and self._tokens >= 0:
+            self._turns, self._is_sorted = dict(sorted(self._turns.items(), key=lambda item: item[1].turn)), True
         while self._turns and self._tokens >= 0 and not self._is_stale:
             lane = self._turns.pop(name := next(iter(self._turns)))
             request = lane.waiting.popleft()
             if lane.waiting:
-                self._turns[name] = lane
+                self._line_up(name, lane)
             elif not lane.refusals:
                 del self._lanes[name]
             self._hold(-request.size)
@@ -150,11 +163,18 @@ class Bucket:
         if ends_all or now >= self._expire_at:
             self._expire_at, self._is_stale = now + EXPIRE_MS, False
             self._refused_at = {name: at for name, at in self._refused_at.items() if now < at + LATE_MS}
+            self._kept_turns = {name: kept for name, kept in self._kept_turns.items() if now < kept[1]}
             for name, lane in list(self._lanes.items()):
                 if ends_all or now >= (lane.waiting[0].deadline if lane.waiting else lane.deadline):
                     self._give_up(name)
         if not self._lanes and now >= self._pushes_off_until:
             self._active.pop(self, None)
+
+    def _line_up(self, name: Hashable, lane: _Lane) -> None:
+        kept = self._kept_turns.pop(name, None)
+        lane.turn = kept[0] if kept else next(self._numbers)
+        self._turns[name] = lane
+        self._is_sorted &= not kept
 
     def _advance(self, now: int) -> None:
         passed = max(0, now - self.now)
@@ -177,7 +197,8 @@ class Bucket:
 
     def _give_up(self, name: Hashable) -> None:
         lane = self._lanes.pop(name)
-        self._turns.pop(name, None)
+        if self._turns.pop(name, None):
+            self._kept_turns[name] = lane.turn, self.now + TURN_KEPT_MS
         self._refused_at[name] = self.now
         for request in lane.waiting:
             self._hold(-request.size)
