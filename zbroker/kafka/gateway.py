@@ -128,6 +128,7 @@ class Session:
         version: that of the request that is being handled.
         has_mechanism: SaslHandshake has succeeded.
         closing: why the connection is closed after this response; empty if it is not.
+        repeats: one for each of its batches with acks=0 that a node has refused; done once that is settled.
     """
 
     def __init__(self, gateway: Gateway, host: str) -> None:
@@ -139,6 +140,7 @@ class Session:
         self.version = 0
         self.has_mechanism = False
         self.closing = ""
+        self.repeats: set[asyncio.Future[None]] = set()
 
     @property
     def client(self) -> ClusterClient:

@@ -46,6 +46,8 @@ async def init_producer_id(session: Session, request: Message) -> Fields:
 
 async def produce(session: Session, request: Message) -> Callable[[], Awaitable[Fields | None]]:
     """Sends the batches in order. The function that is returned waits for the response; the next request need not."""
+    while session.repeats:  # new batches would overtake them
+        await asyncio.wait(session.repeats)
     missing = [topic.name for topic in request.topic_data if topic.name not in session.client.topics]
     unknown = await session.client.look_up(missing) if missing else {}
     appends = []
@@ -85,6 +87,7 @@ class _Append:
         self._settings: dict[str, messages.SettingText] = {}
         self._sent: asyncio.Future[Outcome] | Fields = {}
         self._send_again: Callable[[], asyncio.Future[Outcome]] | None = None
+        self._repeat: asyncio.Future[None] | None = None
 
     async def send(self, request: Message, unknown: dict[str, ZBrokerError]) -> None:
         client, gateway = self._session.client, self._session.gateway
@@ -117,7 +120,20 @@ class _Append:
             any_sequence=self._may_be_first, kafka_size=len(self._data),
         )  # fmt: skip
         send = partial(client.send, message, (self.name, self._number), batch)
-        self._sent, self._send_again = send(), None if request.acks else send
+        if not request.acks and self._session.repeats:  # one was refused while this one was unpacked
+            self._sent = asyncio.get_running_loop().create_future()
+            self._sent.set_result((Overloaded("an earlier batch waits for a busy node"), None))
+        else:
+            self._sent = send()
+        if not request.acks:
+            self._send_again = send
+            self._sent.add_done_callback(self._on_first_outcome)
+
+    def _on_first_outcome(self, sent: asyncio.Future[Outcome]) -> None:
+        """Holds the connection's next requests back at once, though the batch is repeated only in its turn."""
+        if self._send_again and not sent.cancelled() and isinstance(sent.result()[0], Overloaded):
+            self._repeat = sent.get_loop().create_future()
+            self._session.repeats.add(self._repeat)
 
     async def _unpack(self, work: Callable[..., T]) -> T:
         """Does work on the records, up to a `limit`. Only a try shows whether compressed ones are many."""
@@ -147,11 +163,18 @@ class _Append:
         return result
 
     async def _outcome(self, sent: asyncio.Future[Outcome]) -> Outcome:
-        """A client with acks=0 repeats nothing, so the gateway does while a node is only busy."""
+        """A client with acks=0 repeats nothing, so the gateway does while a node is only busy, or slows the user."""
         outcome, deadline = await sent, time.monotonic() + TIMEOUT_MAX_MS / 1000
-        while self._send_again and isinstance(outcome[0], Overloaded) and time.monotonic() < deadline:
-            await asyncio.sleep(OVERLOAD_PAUSE)
-            outcome = await self._send_again()
+        pause = 0.0  # most have waited behind an earlier batch already
+        while self._send_again and isinstance(error := outcome[0], Overloaded):
+            if "rate" not in error.details and time.monotonic() >= deadline:
+                break
+            await asyncio.sleep(pause)
+            outcome, pause = await self._send_again(), OVERLOAD_PAUSE
+        self._send_again = None
+        if self._repeat is not None:
+            self._session.repeats.remove(self._repeat)
+            self._repeat.set_result(None)
         return outcome
 
     def _writer(self, header: records.KafkaHeader) -> Writer:
