@@ -162,6 +162,20 @@ def test_an_app_that_begins_during_a_backup_is_reported(shop):
     with before_copy(".out", lambda: shop.run(shop.old)):
         (problem,) = backup(shop.old, shop.saved, [f"*{shop.name}.*"]).problems
     assert problem == f"stream app {shop.name} was not saved: it began while the backup ran; run the backup again"
+    assert f"the backup lacks stream app {shop.name}," in restore(shop.new, shop.saved, dry_run=True).notes[-1]
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt(), NotLeader("no node leads")], ids=["interrupted", "failed"])
+def test_a_restore_names_an_app_that_no_backup_has_saved(shop, error):
+    def fail():
+        raise error
+
+    shop.run(shop.old)
+    with before_copy(".in", fail), contextlib.suppress(KeyboardInterrupt):
+        shop.back_up()
+    assert f"the backup lacks stream app {shop.name}," in restore(shop.new, shop.saved, dry_run=True).notes[-1]
+    shop.back_up()
+    assert restore(shop.new, shop.saved, dry_run=True).notes == []
 
 
 def test_internal_topics_raise_no_alarm_and_keep_only_what_is_live(shop):

@@ -219,6 +219,7 @@ class AppBackup:
         apps, manifest = sorted({log.app for log in self._logs}), self._manifest
         kept = self._failed.keys() | (self._partial.keys() & manifest.apps)
         self._keep_readers_of(kept)
+        manifest.wanted_apps = sorted({*manifest.wanted_apps, *self._failed})
         for app in sorted(self._failed):
             stays = "stays in the backup as it was" if app in manifest.apps else "was not saved"
             self._report.problems.append(f"stream app {app} {stays}: {self._failed[app]}")

@@ -92,6 +92,13 @@ class AppRestore:
         for (topic_id, _), ahead in self._ahead.items():
             self.left_out[topic_id] += sum(ahead.values())
         self.notes += self._note_left_out()
+        saved = {app_of(topic.name) for topic in manifest.topics if not topic.deleted}
+        self.notes += [
+            f"the backup lacks stream app {app}, since no run has saved it to its end; it starts anew, and computes "
+            "its results again, also those that its topics have"
+            for app in manifest.wanted_apps
+            if app not in saved
+        ]
 
     def _prepare(self, app: str) -> None:
         """Raises one of `UNREADABLE` if the app cannot go on; then nothing of it is changed."""

@@ -117,6 +117,8 @@ class BackupJob:
         ]
         manifest.started = now_ms()
         self._restored_from = {topic.restored_from for topic in found if topic.restoring}
+        wanted = {*manifest.wanted_apps, *(app_of(topic.name) for topic in chosen)}
+        manifest.wanted_apps = sorted(wanted & {app_of(topic.name) for topic in found} - {""})
         present = {topic.topic_id for topic in found}
         for saved in manifest.topics:
             if (

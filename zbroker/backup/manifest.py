@@ -100,6 +100,7 @@ class Manifest(msgspec.Struct):
         replaced: folders of old copies. The cluster then had other records than these, and was copied anew.
         users: None if they were never saved. `cluster_keys`: the cluster's public keys when they were.
         apps: the stream apps that can go on from their saved topics.
+        wanted_apps: those that runs have set out to save, whether or not they did.
         software: the version of zbroker that began the backup, or gave it its format.
     """
 
@@ -115,6 +116,7 @@ class Manifest(msgspec.Struct):
     users: list[User] | None = None
     cluster_keys: list[str] = []
     apps: list[str] = []
+    wanted_apps: list[str] = []
 
     def topic(self, topic_id: str) -> SavedTopic | None:
         """The topic of that id."""
