@@ -101,3 +101,9 @@ def test_nodes_that_make_no_cluster_are_refused(tmp_path, nodes, sentence):
     assert status
     assert sentence in said
     assert os.listdir(tmp_path) == []
+
+
+def test_only_the_unit_of_a_node_on_a_low_port_may_listen_on_one(tmp_path):
+    init(tmp_path, "--node", "low=10.0.0.1:1023", "--node", "high=10.0.0.2:1024")
+    allowed = {unit.parent.name: "CAP_NET_BIND_SERVICE" in unit.read_text() for unit in tmp_path.glob("*/*.service")}
+    assert allowed == {"low": True, "high": False}

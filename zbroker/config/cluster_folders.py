@@ -64,9 +64,13 @@ Restart=on-failure
 RestartSec=5
 LimitNOFILE=65536
 TimeoutStopSec=120
-
+{low_ports}
 [Install]
 WantedBy=multi-user.target
+"""
+_LOW_PORTS = """\
+# Only root may listen on a port below 1024 without this.
+AmbientCapabilities=CAP_NET_BIND_SERVICE
 """
 
 
@@ -123,7 +127,9 @@ def write_folders(folder: Path, name: str, nodes: Sequence[tuple[str, Address]],
             texts = {
                 "node.yaml": _NODE.format(name=_scalar(node), http=_http_port(address)),
                 "cluster.yaml": _CLUSTER.format(name=_scalar(name), nodes=lines),
-                unit_name(node): _UNIT.format(name=node, path=path, home=HOME),
+                unit_name(node): _UNIT.format(
+                    name=node, path=path, home=HOME, low_ports=_LOW_PORTS * (address.port < 1024)
+                ),
             }
             for file, text in texts.items():
                 (own / file).write_text(text, encoding="utf-8", newline="\n")
