@@ -149,3 +149,23 @@ def test_two_fields_never_share_a_column():
     for value in (b'{"t": 1, "T": 2}', b'{"%b": 1}' % (b"x" * 64)):
         with pytest.raises(Misfit):
             columns.row(record(value))
+
+
+@pytest.mark.parametrize(
+    "written",
+    [
+        "sql:postgresql://db:5432/x?password=s3@cret",
+        "sql:mysql://db/x?user=ada&passwd=s3cret",
+        "sql:host=db user=ada password=s3cret",
+        "sql:host=db password = 's3 cret' user=ada",
+        "sql:mssql+pyodbc:///?odbc_connect=DSN=plant;UID=ada;PWD=s3cret",
+        "sql:mssql+pyodbc:///?odbc_connect=DSN%3Dplant%3BPWD%3Ds3cret",
+        "sql:postgresql:/ada:s3cret@db/x",
+        "sql:ada:s3cret@db/x",
+        "mqtt:ada:s3cret@hub/a",
+        "sql:postgresql://ada:s3&password=cret@db/x",
+    ],
+)
+def test_no_password_is_shown_of_an_address_in_another_form(written):
+    shown = without_password(written)
+    assert ("s3" in shown, "cret" in shown, "***" in shown) == (False, False, True), shown

@@ -24,7 +24,11 @@ _MQTT = re.compile(
     rf"mqtt(?P<tls>s?)://(?:(?P<user>[^:/]*)(?::(?P<password>[^/]*))?@)?(?P<host>{_HOST})"
     r"(?::(?P<port>[0-9]{1,5}))?/(?P<topic>[^\0]+)"
 )
-_PASSWORD = re.compile(r"(://[^:/\[]*:).*(?=@)|([?&](?:password|pwd|sslpassword)=)[^&]*", re.IGNORECASE)
+_PASSWORDS = (
+    re.compile(r"://[^:/\[]*:(.*)@"),
+    re.compile(r"^(?!.*://)\w+:[^:]*:(.*)@"),  # a URL whose slashes were mistyped
+    re.compile(r"(?:password|passwd|pwd)\s*(?:=|%3D)([^&]*)", re.IGNORECASE),  # also as libpq and ODBC have it
+)
 
 
 class OptionError(ValueError):
@@ -164,7 +168,9 @@ def without_password(text: str) -> str:
     if (mqtt := _MQTT.fullmatch(text)) is not None:  # its topic may have a @
         begin, end = mqtt.span("password")
         return text if begin < 0 else f"{text[:begin]}***{text[end:]}"
-    return _PASSWORD.sub(lambda found: f"{found[1] or found[2]}***", text)
+    # Each form is looked for in the whole text, since one password may look like the start of another form.
+    hidden = {at for form in _PASSWORDS for found in form.finditer(text) for at in range(*found.span(1))}
+    return "".join("***" * (at - 1 not in hidden) if at in hidden else one for at, one in enumerate(text))
 
 
 def parse_source(text: str) -> End:
