@@ -188,3 +188,32 @@ def test_a_database_that_can_never_be_used_ends_the_bridge(topic, postgres, run,
         assert (status, said.count("\n"), expected in said) == (1, 1, True), said
         assert "s3cret" not in said
         assert "wr0ng" not in said
+
+
+@pytest.fixture
+def into(run, topic, sqlite_url):
+    """Runs a bridge from the topic to a table of SQLite, to the end."""
+    ends = (f"topic:{topic}", f"sql:{sqlite_url}")
+    return lambda table: run(*ends, "--table", table, "--group", topic, "--until-end")
+
+
+@pytest.mark.parametrize("spelling", ["Ovens", "main.ovens"])
+def test_a_table_has_one_position_however_its_name_is_written(servers, topic, sqlite_url, into, spelling):
+    for n, table in enumerate(("ovens", spelling, "ovens")):
+        fill(servers, topic, as_json({"n": n}))
+        assert into(table)[0] == 0
+    assert query(sqlite_url, "select n from ovens order by n") == [(0,), (1,), (2,)]
+
+
+def test_a_dropped_table_does_not_lack_its_earlier_rows_in_silence(servers, topic, sqlite_url, into):
+    fill(servers, topic, as_json({"n": 0}))
+    assert "zbroker_positions" not in into("ovens")[1] + into("ovens")[1]
+    query(sqlite_url, "drop table ovens")
+    assert "delete its rows in zbroker_positions" in into("ovens")[1]
+
+
+@pytest.mark.parametrize("table", ["ovens.", "x" * 10_000, "ZBROKER_positions"], ids=["empty", "long", "own"])
+def test_a_name_that_no_table_can_have_is_refused(servers, topic, into, table):
+    fill(servers, topic, as_json({"n": 0}))
+    status, said = into(table)
+    assert (status, "choose another --table" in said) == (1, True), said

@@ -100,6 +100,9 @@ class SqlSink(Sink):
         self._admin = admin
         self._name = settings.table
         self._engine = _create_engine(job)
+        _check_table_name(self._name, self._engine.dialect)
+        self._stored_name = self._name
+        """The table's name in `POSITIONS`: as the first bridge wrote it."""
         self._errors: Producer | None = None
         self._known: dict[str, Kind] | None = None
         """The table's columns; empty if there is no table, None if the database has to be asked."""
@@ -161,8 +164,16 @@ class SqlSink(Sink):
             self._topic_ids[name] = self._admin.describe_topic(name).id
         with self._transaction() as connection:
             POSITIONS.create(connection, checkfirst=True)
-            rows = connection.execute(POSITIONS.select().where(POSITIONS.c.table_name == self._name))
+            self._stored_name = _stored_name(connection, self._name)
+            rows = connection.execute(POSITIONS.select().where(POSITIONS.c.table_name == self._stored_name))
             stored = {(row.topic_id, row.partition_number): row.next_offset for row in rows}
+            table = self._table(())
+            if stored and not sa.inspect(connection).has_table(table.name, table.schema):
+                self._job.warn_seldom(
+                    "no table",
+                    f"there is no table {self._name!r}, but a position for it, so it gets only later records; "
+                    f"to get all, stop the bridge, drop the table and delete its rows in {POSITIONS.name}",
+                )
         starts: dict[TopicPartition, int | Literal["earliest"]] = {}
         for tp in partitions:
             self._positions.pop(tp, None)
@@ -174,7 +185,8 @@ class SqlSink(Sink):
 
     def _move(self, connection: sa.Connection, positions: dict[tuple[str, int], int]) -> None:
         for (topic, partition), offset in sorted(positions.items()):
-            place = {"table_name": self._name, "topic_id": self._topic_ids[topic], "partition_number": partition}
+            topic_id = self._topic_ids[topic]
+            place = {"table_name": self._stored_name, "topic_id": topic_id, "partition_number": partition}
             before = self._positions.get((topic, partition))
             if before is None:
                 try:
@@ -364,6 +376,27 @@ def _create_engine(job: Job) -> sa.Engine:
         raise BridgeError(
             f"found {sink}, expected a URL such as sql:sqlite:///plant.db or sql:postgresql://USER@HOST/DATABASE"
         ) from None
+
+
+def _check_table_name(written: str, dialect: sa.Dialect) -> None:
+    name, longest = written.rpartition(".")[2], dialect.max_identifier_length
+    if not 0 < len(name.encode()) <= longest:
+        raise BridgeError(f"a table's name has 1 to {longest} bytes in this database; choose another --table")
+    if name.lower() == POSITIONS.name:
+        raise BridgeError(f"{POSITIONS.name} is the bridge's own table; choose another --table")
+
+
+def _stored_name(connection: sa.Connection, written: str) -> str:
+    """The name under which a table has positions. With a second one, it would get every row again."""
+    dialect = connection.dialect
+
+    def identity(text: str) -> bytes:
+        schema, _, name = text.rpartition(".")
+        whole = f"{schema or dialect.default_schema_name}.{name}".encode()
+        return whole.lower() if dialect.name == "sqlite" else whole
+
+    names = sorted(connection.scalars(sa.select(POSITIONS.c.table_name).distinct()))
+    return written if written in names else next((one for one in names if identity(one) == identity(written)), written)
 
 
 def _kind_of(found: object) -> Kind:
