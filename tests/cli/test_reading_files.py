@@ -323,3 +323,9 @@ def test_the_order_of_each_key_decides_the_hour_that_repeats():
     rows = [f"2026-10-25 {time},{key}\n" for time in ("02:00", "02:30", "02:00", "02:30", "03:00") for key in "ab"]
     sink = read("time,sensor\n" + "".join(rows), time_zone="Europe/Berlin", in_order=True, **NAMED)
     assert [time for _, time, _ in sink.records] == [ms("2026-10-25T00:00Z") + n // 2 * 1_800_000 for n in range(10)]
+
+
+@pytest.mark.parametrize("cell", ["open", "1.5"])
+def test_joined_files_of_a_data_frame_have_no_row_of_names(cell):
+    one = f",door,state\n0,{cell},{cell}\n"
+    assert read(one + one).values == read(one).values * 2

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from zbroker.cli.files import columns
 from zbroker.cli.files.columns import Column, unprotected
-from zbroker.cli.files.csv_layout import Layout, find_layout
+from zbroker.cli.files.csv_layout import INDEX, Layout, find_layout
 from zbroker.cli.files.rows import BadInput, Note, ReadOptions, Rows, find_field, folded, shown
 from zbroker.cli.files.times import TimeReader
 
@@ -221,6 +221,8 @@ class CsvReader:
         cells = [cells[at] for at in places]
         if not any(map(all, cells)) or not set(filter(None, names)).isdisjoint(cells[0]):
             return None
+        if len(cells) > 1 and "" in cells[0] and names[places[1]] in cells[1]:  # a data frame's header, once more
+            return None
         return Block(range(first, first + len(lines)), cells, {})
 
     def _fitted(self, cells: list[str], line: int, *, is_whole: bool) -> list[str] | None:
@@ -231,7 +233,7 @@ class CsvReader:
         if not any(cells):
             return None
         if cells[width - 1 : width] and cells[width - 1] in names and width > 1:
-            if cells[:width] == names[:width]:
+            if [cells[0] or (INDEX if names[0] else ""), *cells[1:width]] == names[:width]:
                 return None
             if {*map(folded, cells), ""} == {*map(folded, names), ""}:
                 raise BadInput(line, "a second header has the columns in another order; load each file by itself")

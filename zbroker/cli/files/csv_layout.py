@@ -15,6 +15,8 @@ from zbroker.cli.files.rows import BadInput, ReadOptions, folded, shown
 DELIMITERS = "\t;|,"
 """Where two fit equally well, the earlier wins: a comma is the likeliest to be part of a cell."""
 SAMPLE_LINES = 500
+INDEX = "index"
+"""The name of a first column that has none."""
 
 _STATED = re.compile(r'"?sep=(.)"?[\t;,]*\n?', re.IGNORECASE)
 _DATE = re.compile(r"\d{1,4}[-/.]\d\d?[-/.]\d{1,4}\b|\d\d?:\d\d")
@@ -110,8 +112,8 @@ def _find_header(rows: list[Row], options: ReadOptions) -> Row:
     wide = [row for row in rows if len(_filled(row)) >= len(usual) or _filled(row) == usual - {0} != set()]
     if len(usual) > 1 and len(wide) > 1 and _is_data(wide[0]):  # perhaps a header that lacks a name
         wide = [row for row in rows if row is wide[0] or (len(_filled(row)) > 1 and not _is_data(row))][:1] + wide[1:]
-    if named := [row for row in wide if _has_named_fields(row, options)]:
-        return named[0]
+    if named := next((row for row in wide if _has_named_fields(row, options)), None):
+        return named
     for before, row, after in zip(rows, rows[1:], rows[2:], strict=False):
         if row.line > before.end + 1 and not _is_data(row) and _filled(row) >= usual and _is_data(after):
             above = [each for each in wide if each.line < row.line]
@@ -151,7 +153,7 @@ def _with_names(header: Row, rows: list[Row]) -> Row:
     """The header with a name for a data frame's index, which has none."""
     names = list(header.cells)
     if not names[0] and any(row.cells[0] for row in rows if row.line > header.line):
-        names[0] = "index"
+        names[0] = INDEX
     for name, count in Counter(filter(None, names)).items():
         if count > 1:
             raise BadInput(header.line, f"{count} columns are called {shown(name)}; give them different names")
