@@ -52,6 +52,14 @@ def check_numpy():
     for value in (np.arange(6).reshape(2, 3).T, np.datetime64(5, "ns"), np.timedelta64(5, "s"), np.zeros((0, 2))):
         assert repr(codec.unpack(codec.pack(value))) == repr(value)
 
+    app = App("gaps", on_error="bad")
+    app.stream("in", NDArray[np.float32]).map(np.isnan).to("out")
+    app.stream("in", NDArray[np.int16]).to("whole")
+    test = app.simulate()
+    test.send("in", np.array([1, np.nan]))
+    assert [one.value for one in test.read("out")] == [[False, True]]
+    assert (test.read("whole"), len(test.read("bad"))) == ([], 1)
+
     for kind, number in ((np.int16, 30_000), (np.uint8, 200), (np.float16, 60_000)):
         app = App("waves")
         app.stream("in", NDArray[kind]).window(tumbling("1m")).aggregate(sum=total(), mean=mean()).to("out")

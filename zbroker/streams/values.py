@@ -75,11 +75,14 @@ def _from_plain(is_json: bool, kind: Any, value: Any) -> Any:
     numpy = sys.modules["numpy"]
     is_array = issubclass(origin, numpy.ndarray)
     found = numpy.asarray(value)
+    if found.ndim and found.dtype.hasobject and {int, float, type(None)}.issuperset(map(type, found.flat)):
+        found = found.astype(float) if None in found else found  # JSON has null for NaN, also in an app's results
     if (found.ndim > 0) != is_array or found.dtype.kind not in "biuf":
         raise TypeError(f"Expected {'an array of numbers' if is_array else 'a number'}, got {value!r:.80}")
     wanted = _item_type(kind) if is_array else kind
     if wanted is not None:
-        found, given = found.astype(wanted), found
+        with numpy.errstate(invalid="ignore"):  # NaN as an integer is refused below
+            found, given = found.astype(wanted), found
         if found.dtype.kind != "f" and (found != given).any():
             raise ValueError(f"{value!r:.80} does not fit into {found.dtype}")
     return found if is_array else found[()]
