@@ -39,6 +39,7 @@ class Builder:
         """Streams that nothing uses so far, each with the place in the program where it was made."""
         self.updated_topics: set[str] = set()
         """The topics that get results which replace each other."""
+        self._roots: list[tuple[str, Node]] = []
         self._app = app
         self._on_error = optional_topic(on_error)
         self._late = optional_topic(late)
@@ -72,8 +73,11 @@ class Builder:
             if source.topic in (pipeline.on_error, pipeline.late):
                 raise InvalidApp(f"{name} reads {source.topic}, so a record set aside there would come back for ever")
         self.pipelines.append(pipeline)
-        if topic is not None and has_updates(root, self.updated_topics):
-            self.updated_topics.add(topic)
+        if topic is not None:
+            self._roots.append((topic, root))
+        updated = self.updated_topics  # a topic's reader may be defined before its writer
+        while found := {name for name, node in self._roots if name not in updated and has_updates(node, updated)}:
+            updated |= found
         forget_classes()
 
     def check(self) -> list[Pipeline]:
@@ -185,7 +189,7 @@ class Stream:
         named: dict[str, Any] = aggregates
         ttl = None if isinstance(named.get("ttl"), Aggregate) else _optional_duration("ttl", named.pop("ttl", None))
         node, state = self._builder.use(self, by_key=True), _describe(named)
-        make = partial(RunningAggregation, named, ttl, _check_updates(node, named, self._builder.updated_topics))
+        make = _with_caution(self._builder, node, named, partial(RunningAggregation, named, ttl))
         step = Step((node,), make, state=state, state_name="", timed=ttl is not None, is_running=True, updates=True)
         return Stream(self._builder, step, changes=step)
 
@@ -349,24 +353,22 @@ class WindowedStream:
                 raise InvalidApp(f"aggregate: every result has the window's {name}; choose another name")
             if sessions and aggregate.merge is None:
                 raise InvalidApp(f"aggregate: {name} needs merge=, because a record may join two sessions")
-        step = partial(
-            self._step, aggregates, described, _check_updates(self._node, aggregates, self._builder.updated_topics)
-        )
+        step = partial(self._step, aggregates, described)
         return Stream(self._builder, step(False, self._windows.grace), changes=step(True, self._windows.grace))
 
-    def _step(self, aggregates: dict[str, Aggregate], described: str, caution: str, changes: bool, grace: int) -> Step:
+    def _step(self, aggregates: dict[str, Aggregate], described: str, changes: bool, grace: int) -> Step:
         windows = msgspec.structs.replace(self._windows, grace=grace)
-        make: Callable[[], Operator]
+        make: Callable[..., Operator]
         combine = None
         if isinstance(windows, SessionWindows):
-            make = partial(SessionAggregation, aggregates, windows, self._late, caution, changes)
+            make = partial(SessionAggregation, aggregates, windows, self._late, changes=changes)
         else:
-            make = partial(TimeWindowAggregation, aggregates, windows, self._lateness, self._late, caution, changes)
+            make = partial(TimeWindowAggregation, aggregates, windows, self._lateness, self._late, changes=changes)
             if all(aggregate.splits and not aggregate.ranks for aggregate in aggregates.values()):
                 combine = partial(Combine, aggregates, windows)
         return Step(
             (self._node,),
-            make,
+            _with_caution(self._builder, self._node, aggregates, make),
             state=f"{describe_windows(windows)} {described}",
             state_name="",
             timed=True,
@@ -379,6 +381,14 @@ class WindowedStream:
 
 def _optional_duration(name: str, duration: Duration | None) -> int | None:
     return None if duration is None else milliseconds(name, duration, least=1)
+
+
+def _with_caution(
+    builder: Builder, node: Node, aggregates: dict[str, Aggregate], make: Callable[..., Operator]
+) -> Callable[[], Operator]:
+    """Refuses a wrong aggregate now. Its warning is chosen when the app runs, and all pipelines are known."""
+    _check_updates(node, aggregates, builder.updated_topics)
+    return lambda: make(caution=_check_updates(node, aggregates, builder.updated_topics))
 
 
 def _check_updates(node: Node, aggregates: dict[str, Aggregate], topics: set[str]) -> str:

@@ -184,3 +184,13 @@ def test_text_among_numbers_fails_alone_in_hopping_windows():
         test.send("in", {"x": x}, "k", timestamp=START + time)
     test.finish()
     assert ([result["peak"] for result in values(test)], values(test, "bad")) == ([1, 2, 2], [{"x": "broken"}])
+
+
+def test_totals_through_topics_are_warned_of_in_any_order_of_the_pipelines():
+    app = App("app")
+    app.stream("copy").aggregate(sum=total("n")).to("out")
+    app.stream("counts").to("copy")
+    app.stream("in").aggregate(n=count()).to("counts")
+    test = app.simulate()
+    test.send("in", 1, "k")
+    assert ["sum=total(n) gets results that replace each other" in line for line in test.warnings] == [True]
