@@ -266,7 +266,7 @@ class Stream:
         moves = False
         if isinstance(other, Table):  # its records are the versions, with their timestamps
             moves = other._source.broadcast  # its keys may lie anywhere, and a history is too large for each task
-            versions = msgspec.structs.replace(other._source, is_table=False, broadcast=False)
+            versions = msgspec.structs.replace(other._source, is_table=False, broadcast=False, was_table=True)
             other = Stream(self._builder, versions, rekeyed=moves)
         left, right = self._builder.use(self, by_key=True), self._builder.use(other, by_key=True)
         if has_running_totals(right):

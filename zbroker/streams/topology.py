@@ -38,6 +38,8 @@ class Source(msgspec.Struct, frozen=True, eq=False):
     is_table: bool = False
     time_field: str = ""
     broadcast: bool = False
+    was_table: bool = False
+    """Whether the program has called it a table, and an as-of join reads it as a stream."""
 
 
 class Step(msgspec.Struct, frozen=True, eq=False):

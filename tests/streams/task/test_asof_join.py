@@ -7,7 +7,7 @@ import random
 import pytest
 from streams.apps import committed, times, values
 
-from zbroker.streams import App, InvalidApp, count, tumbling
+from zbroker.streams import App, AppFailed, InvalidApp, count, tumbling
 from zbroker.streams.simulation import START
 
 
@@ -124,6 +124,14 @@ def test_the_keys_of_a_broadcast_table_may_lie_anywhere(rekeyed):
         test.send("left", key, key, partition=1)
     test.finish()
     assert sorted(values(test)) == [[key, key.upper()] for key in "abcdef"]
+
+
+def test_a_table_with_misplaced_keys_is_told_the_way_out_for_a_table():
+    app = App("app")
+    app.stream("left").key().join(app.table("right"), how="asof").to("out")
+    test = app.simulate(partitions=2)
+    with pytest.raises(AppFailed, match=r'add broadcast=True to app.table\("right"\)'):
+        test.send("right", 1, "a", partition=0)
 
 
 def test_running_totals_are_no_versions():

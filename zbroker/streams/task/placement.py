@@ -136,7 +136,7 @@ class Placement:
 
 def way_to_route(planned: StageInput) -> str:
     """The change of the program after which it does not matter in which partitions an input's keys are."""
-    if planned.is_table:
+    if planned.is_table or (planned.source and planned.source.was_table):
         return f'add broadcast=True to app.table("{planned.topic}")'
     return f'add .key() after app.stream("{planned.topic}")'
 
