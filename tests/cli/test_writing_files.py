@@ -133,6 +133,9 @@ def test_objects_come_out_as_parquet(node, tmp_path):
         "_key": ["7", "8"],
         "x": [None, 0.5],
     }
+    chosen = ("--parquet", tmp_path / "a", "--field", "x", "--field", "ID")
+    said = run(node, "consume", "columns", "--from", "earliest", "--until-end", *chosen).stderr.decode()
+    assert ("no record has a value in the field 'ID'" in said, "'x'" in said) == (True, False)
 
 
 @pytest.mark.parametrize("count", [1, 3000])

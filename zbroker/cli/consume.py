@@ -260,14 +260,20 @@ def _to_parquet(path: Path, fields: Sequence[str], with_topic: bool) -> Iterator
             f"found {str(path)!r}, expected a file in a folder that exists", param_hint="'--parquet'"
         )
     with closing(ParquetWriter(path.resolve(), fields, with_topic=with_topic)) as writer:
+
+        def finish() -> None:
+            writer.finish()
+            for name in writer.empty_fields:
+                print_error(f"no record has a value in the field {name!r}", kind="warning")
+
         try:
             yield writer
         except TooManyColumns as problem:
             raise click.ClickException(str(problem)) from None
         except KeyboardInterrupt:  # the usual end without --until-end
-            writer.finish()
+            finish()
             raise
-        writer.finish()
+        finish()
 
 
 def _find_partitions(

@@ -89,6 +89,11 @@ class ParquetWriter:
         self._pieces += 1
         return b""
 
+    @property
+    def empty_fields(self) -> list[str]:
+        """The chosen fields in which no record has a value, perhaps because they are misspelled."""
+        return [name for name, kinds in self._kinds.items() if self._is_chosen and not kinds]
+
     def close(self) -> None:
         """Drops the records."""
         self._spool.close()
