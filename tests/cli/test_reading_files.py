@@ -329,3 +329,13 @@ def test_the_order_of_each_key_decides_the_hour_that_repeats():
 def test_joined_files_of_a_data_frame_have_no_row_of_names(cell):
     one = f",door,state\n0,{cell},{cell}\n"
     assert read(one + one).values == read(one).values * 2
+
+
+def test_an_empty_key_is_no_key_in_both_formats():
+    from_csv, from_json = read("k,v\n,1\n", key_field="k"), read('{"k":""}\n', is_csv=False, key_field="k")
+    assert (from_csv.records[0][0], from_json.records[0][0]) == (None, None)
+
+
+def test_half_a_surrogate_pair_is_refused_with_its_cause():
+    with pytest.raises(BadInput, match="half of a character"):
+        read('{"k":"\\ud800"}\n', is_csv=False)

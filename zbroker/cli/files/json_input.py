@@ -17,6 +17,7 @@ from zbroker.cli.files.times import TimeReader
 _BETWEEN = re.compile(rf"(?:[\s,\x1e]|{ODD_SPACES.pattern})*+")
 _ODD_INDENT = re.compile(rf"^(?:[ \t]|{ODD_SPACES.pattern})++", re.MULTILINE)
 _INDENT = re.compile(r"[ \t]*")
+_SURROGATE = re.compile(r"\\ud[89a-f]", re.IGNORECASE)
 _NOT_JSON = (
     (re.compile(r"//|/\*|#"), "JSON has no comments"),
     (re.compile("['\u201c\u201d\u201e]"), 'JSON has plain double quotes: "'),
@@ -95,7 +96,10 @@ class Splitter:
                 lines.append(self._line)
                 at = end
             except (ValueError, msgspec.DecodeError) as problem:
-                problems[self._line] = str(problem)
+                # Python's parser has taken the object by now, and differs from msgspec in surrogates.
+                is_half = isinstance(problem, msgspec.DecodeError) and _SURROGATE.search(text, at, end or at)
+                half = "the object has half of a character: an escape from \\ud800 to \\udfff without its partner"
+                problems[self._line] = half if is_half else str(problem)
                 self._skip_from(text, at)
         self._line, self._pending = self._line + text.count("\n", counted, at), text[at:]
         if is_end and self._list_line and not self._resume:
@@ -154,15 +158,18 @@ class JsonLinesReader:
 
     def check(self, texts: Iterable[str]) -> Iterator[dict[int, str]]:
         """Yields the problems of the input."""
-        return (rows.problems for rows in self.read(texts, is_checked=False))
+        return (rows.problems for rows in self._rows(texts, only_problems=True))
 
     def read(self, texts: Iterable[str], *, is_checked: bool) -> Iterator[Rows]:  # noqa: ARG002
         """The records."""
+        return self._rows(texts, only_problems=False)
+
+    def _rows(self, texts: Iterable[str], *, only_problems: bool) -> Iterator[Rows]:
         splitter, times = Splitter(4 * self._limit), TimeReader(self._options)
         for text in chain(texts, [None]):
             rows = splitter.feed(text)
             if rows.values and self._named:
-                rows = self._with_fields(rows, times)
+                rows = self._with_fields(rows, times, only_problems=only_problems)
             if rows.values and max(map(len, rows.values)) > self._limit:
                 problem = f"the object is too large: the topic takes at most {self._limit:,} bytes (max_batch)"
                 rows.problems |= {
@@ -170,7 +177,7 @@ class JsonLinesReader:
                 }
             yield rows
 
-    def _with_fields(self, rows: Rows, times: TimeReader) -> Rows:
+    def _with_fields(self, rows: Rows, times: TimeReader, *, only_problems: bool) -> Rows:
         texts: dict[str, Sequence[str | None]]
         try:
             usual = self._decode_named(b"\n".join(rows.values))
@@ -180,11 +187,14 @@ class JsonLinesReader:
             texts = {name: self._column(name, objects, values, rows) for name in self._named}
             rows.values = values
         if self._options.key_field:
-            rows.keys = [None if text is None else text.encode() for text in texts[self._options.key_field]]
+            rows.keys = [text.encode() if text else None for text in texts[self._options.key_field]]
         if self._options.time_fields:
             parts = [[(text or "").strip() for text in texts[name]] for name in self._options.time_fields]
             joined = parts[0] if len(parts) == 1 else list(map(" ".join, zip(*parts, strict=True)))
-            rows.times = times.read_all(joined, rows.keys, rows.lines, rows.problems)
+            if only_problems:
+                times.check_all(joined, rows.keys, rows.lines, rows.problems)
+            else:
+                rows.times = times.read_all(joined, rows.keys, rows.lines, rows.problems)
         return rows
 
     @staticmethod
