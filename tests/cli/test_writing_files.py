@@ -10,7 +10,7 @@ import sys
 from types import SimpleNamespace
 
 import pytest
-from support import tools
+from support.tools import missing
 
 from zbroker import Admin, Consumer, InvalidRequest, InvalidTimestamp, Producer
 from zbroker.cli.files.csv_output import CsvWriter
@@ -31,7 +31,7 @@ def csv_writer(warnings, fields=()):
 
 def parquet_module():
     if importlib.util.find_spec("pyarrow") is None:
-        tools.missing("pyarrow is not installed")
+        missing("pyarrow is not installed")
     return importlib.import_module("pyarrow.parquet")
 
 

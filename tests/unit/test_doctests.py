@@ -13,7 +13,7 @@ import zbroker
 MODULES = sorted(
     module.name
     for module in pkgutil.walk_packages(zbroker.__path__, "zbroker.")
-    if not module.name.endswith("__main__")
+    if not module.name.endswith(("__main__", ".parquet_output"))  # the latter needs the extra `arrow`
 )
 
 
