@@ -178,8 +178,10 @@ class AsyncProducer:
                 try:
                     await self._flush(deadline - monotonic())
                     break
-                except WaitTimedOut as error:
-                    deadline = self._producer._extend_close(timeout, error)
+                except WaitTimedOut:
+                    deadline = self._producer._extend_close(timeout)
+                    if deadline <= monotonic():
+                        raise
             linger = min(CLOSE_LINGER, deadline - monotonic())
         except WaitTimedOut:
             pass  # records that were not sent are reported in the log

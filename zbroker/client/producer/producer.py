@@ -286,8 +286,10 @@ class Producer(BaseClient):
                 try:
                     self._flush(deadline - monotonic())
                     break
-                except WaitTimedOut as error:
-                    deadline = self._extend_close(timeout, error)
+                except WaitTimedOut:
+                    deadline = self._extend_close(timeout)
+                    if deadline <= monotonic():
+                        raise
             linger = min(CLOSE_LINGER, deadline - monotonic())
         except ZBrokerError:
             pass  # records that were not sent are reported in the log
@@ -305,12 +307,9 @@ class Producer(BaseClient):
         self._accumulator.close(self._closed_reason)
         return monotonic() + (self._delivery_timeout + 1 if timeout is None else timeout)
 
-    def _extend_close(self, timeout: float | None, error: WaitTimedOut) -> float:
+    def _extend_close(self, timeout: float | None) -> float:
         """Until when `close` goes on waiting: records get more time while their user's rate slows them."""
-        deadline = self._accumulator.last_deadline() + 1
-        if timeout is not None or deadline <= monotonic():
-            raise error
-        return deadline
+        return self._accumulator.last_deadline() + 1 if timeout is None else 0.0
 
     def _stop(self, linger: float) -> None:
         """Ends the client's thread; pending records fail."""
