@@ -22,7 +22,15 @@ NEEDS: dict[str, list[type[Any]]] = {
     "known": [m.Hello, m.Status, m.Metadata, m.FindCoordinator, m.InitProducerId, m.ListGroups],
     "read": [m.Fetch, m.ListOffsets, m.Stats],
     "write": [m.Produce],
-    "manage": [m.CreateTopic, m.AlterTopic, m.DeleteTopic, m.DeleteRecords, m.ReassignPartitions, m.RestoreRecords],
+    "manage": [
+        m.CreateTopic,
+        m.AlterTopic,
+        m.ValidateTopic,
+        m.DeleteTopic,
+        m.DeleteRecords,
+        m.ReassignPartitions,
+        m.RestoreRecords,
+    ],
     "group": [m.GroupHeartbeat, m.CommitOffsets, m.FetchOffsets, m.DescribeGroup, m.DeleteGroup],
     "admin": [m.DrainNode, m.ForgetNode, m.ChangeVoters, m.RecoverQuorum, m.AcceptLoss, m.DescribeUsers, m.AlterUsers],
 }
