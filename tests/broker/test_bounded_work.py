@@ -13,6 +13,7 @@ from zbroker.protocol.messages import (
     CommitOffsets,
     CreateTopic,
     DeleteTopic,
+    Fetch,
     GroupOffset,
     ListOffsets,
     Produce,
@@ -153,3 +154,14 @@ def test_clients_take_turns_in_the_backlog():
         backlog.on_tick(now, 0)
     assert done == [b"busy", b"busy", b"quiet", b"busy", b"busy"]
     assert backlog.due is None
+
+
+def test_clients_that_use_up_all_unanswered_requests_do_not_shut_out_a_quiet_one():
+    node = SimulatedNode(in_flight_total_max=50)
+    node.start()
+    node.create("empty")
+    node.create("quiet")
+    waiting = [node.send(Fetch(topic="empty", max_wait=5000), client=b"greedy") for _ in range(51)]
+    assert [node.answer(number, b"greedy") for number in waiting[:50]] == [None] * 50
+    assert node.answer(waiting[50], b"greedy").code == "overloaded"
+    assert node.produce(b"x", topic="quiet").base_offset == 0

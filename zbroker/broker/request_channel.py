@@ -16,6 +16,9 @@ from zbroker.protocol.batch import Buffer
 from zbroker.protocol.frames import to_error_reply
 from zbroker.protocol.messages import ErrorReply
 
+ALWAYS_TAKEN = 10
+"""Unanswered requests that a client may have however many the others have. The number of clients is limited too."""
+
 
 class RequestChannel:
     """The unanswered requests of one node.
@@ -46,7 +49,7 @@ class RequestChannel:
         unanswered = self.in_flight.get(client, 0)
         if unanswered >= self._settings.in_flight_max:
             raise Overloaded(f"this client has {unanswered} requests unanswered; a node takes no more at a time")
-        if self._total >= self._settings.in_flight_total_max:
+        if unanswered >= ALWAYS_TAKEN and self._total >= self._settings.in_flight_total_max:
             raise Overloaded(f"{self._total} requests are unanswered at this node")
         if wants_reply:
             self.in_flight[client] = unanswered + 1
