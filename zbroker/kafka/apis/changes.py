@@ -65,13 +65,20 @@ async def send(session: Session, message: CreateTopic | AlterTopic | DeleteTopic
     """The reply to a change. Until all nodes can keep `kafka_configs`, the settings change without them."""
     message.request_id = secrets.token_hex(16)
     try:
-        return await session.client.ask(message, timeout=CHANGE_TIMEOUT)
+        reply = await session.client.ask(message, timeout=CHANGE_TIMEOUT)
     except (UnsupportedVersion, InvalidSetting) as error:
         is_old = isinstance(error, UnsupportedVersion) or (isinstance(message, AlterTopic) and not message.settings)
         if isinstance(message, DeleteTopic) or not (is_old and message.kafka_configs):
             raise
         names = ", ".join(message.kafka_configs)
         session.warn("configs_not_kept", f"topic {message.name!r} cannot keep {names} as set: {error}")
+    else:
+        # An older node that is asked directly takes the request, and ignores the field.
+        wanted = {} if isinstance(message, DeleteTopic) else message.kafka_configs
+        if lost := [name for name, value in wanted.items() if value and name not in reply.topic.kafka_configs]:
+            cause = "a node is of an older version; upgrade it"
+            session.warn("configs_not_kept", f"topic {message.name!r} cannot keep {', '.join(lost)} as set: {cause}")
+        return reply
     message.kafka_configs = {}
     return await send(session, message) if isinstance(message, CreateTopic) or message.settings else None
 
