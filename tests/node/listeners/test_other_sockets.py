@@ -115,8 +115,8 @@ def test_requests_stop_when_the_turn_is_over(served):
 @pytest.mark.parametrize(("kind", "port"), [(zmq.PUSH, 0), (zmq.PUB, 1)], ids=["PUSH", "PUB"])
 def test_a_plain_socket_is_named_in_the_log(served, kind, port):
     def is_named():
-        if served.key is not None or not served.sockets:
-            # With keys it tries only once, and may hang up before it has said what it is.
+        if served.key is not None or kind == zmq.PUB or not served.sockets:
+            # With keys it tries only once, and may hang up before it has said what it is. A PUB may give up too.
             served.connect(kind, port, keyed=False, reconnect_ivl=10)
         return served.events.get("wrong_socket")
 
