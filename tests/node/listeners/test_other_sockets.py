@@ -4,6 +4,7 @@ import sys
 import time
 import uuid
 from collections import Counter
+from socket import create_connection
 
 import pytest
 import zmq
@@ -115,15 +116,26 @@ def test_requests_stop_when_the_turn_is_over(served):
 @pytest.mark.parametrize(("kind", "port"), [(zmq.PUSH, 0), (zmq.PUB, 1)], ids=["PUSH", "PUB"])
 def test_a_plain_socket_is_named_in_the_log(served, kind, port):
     def is_named():
-        if served.key is not None or kind == zmq.PUB or not served.sockets:
-            # With keys it tries only once, and may hang up before it has said what it is. A PUB may give up too.
-            served.connect(kind, port, keyed=False, reconnect_ivl=10)
+        # It may notice the mismatch first, and hang up for good before it has said what it is.
+        served.connect(kind, port, keyed=False, reconnect_ivl=-1)
         return served.events.get("wrong_socket")
 
     facts = served.until(is_named)
     assert facts["port"] == served.port + port
     assert "PUSH or PUB" in facts["fault"]
     assert facts["peer"] == ("a program at 127.0.0.1" if served.key is None else "a program")
+
+
+@pytest.mark.parametrize("served", ["open"], indirect=True)
+def test_a_plain_socket_that_tries_only_once_is_named(served):
+    greeting = b"\xff" + bytes(8) + b"\x7f\x03\x00NULL".ljust(55, b"\0")
+    ready = b"\x05READY\x0bSocket-Type\0\0\0\x04PUSH"
+    with create_connection(("127.0.0.1", served.port), timeout=20) as peer:
+        peer.sendall(greeting)
+        wait_for(lambda: served.listener.admit(1) or served.listener.zap.recent)
+        peer.sendall(bytes([4, len(ready)]) + ready)
+        wait_for(lambda: served.listener.client_count() == 0 and not peer.recv(1000))
+    assert served.until(lambda: served.events.get("wrong_socket"))["peer"] == "a program at 127.0.0.1"
 
 
 def test_clients_that_come_and_go_are_not_named(served):

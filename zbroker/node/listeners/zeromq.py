@@ -61,7 +61,7 @@ SUBSCRIBER_WINDOW = 4096
 CHECK_MS, REPORT_MS = 1000, 60_000
 """How often the listener looks for peers of a wrong kind, and how often it logs the same fault."""
 WRONG_CONNECTIONS_MIN = 3
-"""How many connections of a wrong type it takes between two looks. libzmq tries about seven times a second."""
+"""How many connections of a wrong type between two looks tell their address from those of other clients."""
 
 _EncodedReply = tuple[RequestContext, bytes, Buffer | None]
 _CHOSEN_ID = (
@@ -225,18 +225,25 @@ class ZmqListener:
                 report(event, **facts)
 
     def _find_fault(self, counter: ConnectionCounter, domain: bytes) -> dict[str, str]:
-        """Which peer keeps failing its handshake, and why. libzmq gives no address: it is the one that came most."""
+        """Which peer fails its handshake, and why. libzmq gives no address: it is the only one, or came most.
+
+        One connection is enough, since the peer stops trying once it has noticed the mismatch before this side.
+        """
         counter.count()
         types, mechanisms = counter.wrong_types, counter.wrong_mechanisms
         counter.wrong_types = counter.wrong_mechanisms = 0
-        address, connections = max(self.zap.recent[domain].items(), key=lambda item: item[1], default=("", 0))
-        if min(types, connections) >= WRONG_CONNECTIONS_MIN:
+        recent, peer = self.zap.recent[domain], "a program"
+        address, connections = max(recent.items(), key=lambda item: item[1], default=("", 0))
+        is_repeated = min(types, connections) >= WRONG_CONNECTIONS_MIN
+        if is_repeated or (types and recent and self._key is None):
             expected = "DEALER or REQ" if domain == REQUESTS else "SUB"
-            peer, fault = f"a program at {address}", f"with a socket such as PUSH or PUB, where it takes {expected}"
+            fault = f"with a socket such as PUSH or PUB, where it takes {expected}"
+            if is_repeated or len(recent) == 1:
+                peer += f" at {address}"
         elif mechanisms:  # such a peer notices it too, and does not try again
-            peer, fault = "a program", "with a key, and this cluster has none"
+            fault = "with a key, and this cluster has none"
         elif types and self._key is not None:
-            peer, fault = "a program", "without this cluster's key, as a plain PUSH or PUB does"
+            fault = "without this cluster's key, as a plain PUSH or PUB does"
         else:
             return {}
         return {"peer": peer, "fault": fault}
