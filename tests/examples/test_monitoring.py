@@ -105,6 +105,9 @@ def seen(tmp_path_factory):
         prometheus.wait(
             'sum(up) == 3 and min(zbroker_can_lose) == 1 unless on () zbroker_finding{code!="disk_filling"}'
         )
+        # A rate takes two scrapes of its series, and Prometheus begins with each node at another time.
+        prometheus.wait("count(count_over_time(zbroker_partition_records_in_total{topic='ovens'}[1h]) >= 2) == 3")
+        prometheus.wait("zbroker_partition_leader{topic='ovens'} == 1")
         found.healthy, found.healthy_panels = prometheus.snapshot(), prometheus.panels()
         (selector,) = re.findall(r"label_values\((.*), job\)", DASHBOARD["templating"]["list"][1]["query"])
         found.jobs = prometheus.ask("label/job/values", **{"match[]": selector})
