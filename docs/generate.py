@@ -41,6 +41,7 @@ SHARED = (
     messages.User,
     messages.Client,
     messages.Slowed,
+    messages.Queue, messages.Failure, messages.LeasedJob, messages.QueueCursor, messages.JobId, messages.JobListing,
 )  # fmt: skip
 
 # Tables ---
@@ -76,7 +77,7 @@ def kind_of(kind: inspect.Type) -> str:
         case inspect.StrType() if kind.max_length:
             return f"str, at most {kind.max_length} characters"
     names = {
-        inspect.IntType: "int", inspect.StrType: "str", inspect.BoolType: "bool",
+        inspect.IntType: "int", inspect.StrType: "str", inspect.BoolType: "bool", inspect.BytesType: "bin",
         inspect.FloatType: "float", inspect.NoneType: "nil", inspect.AnyType: "anything",
     }  # fmt: skip
     return names[type(kind)]
@@ -129,7 +130,7 @@ def rule(name: str, kind: type, *opening: str) -> str:
 def grammar(op: str, request: type, reply: type) -> str:
     """The ABNF of one command: what the client (C) and the node (N) send."""
     name = op.replace("_", "-")
-    body = {"produce": " batch"}.get(op, "")
+    body = {"produce": " batch", "produce_if": " batch"}.get(op, "")
     chunk = {"fetch": " chunk"}.get(op, "")
     answer = f"[delimiter] ( {name}-reply{chunk} / error )"
     if op == "produce":

@@ -279,11 +279,17 @@ class InvalidRequest(ZBrokerError):
     code = "invalid_request"
 
 
-# What a node answers: groups ---
+class Conflict(ZBrokerError):
+    """A conditional write was refused: the log, or the key, is no longer as the writer expected."""
+
+    code = "conflict"
+
+
+# What a node answers: groups and queues ---
 
 
 class NotCoordinator(ZBrokerError):
-    """This node does not coordinate the group; details may name the node that does."""
+    """This node does not coordinate the group or the queue; details may name the node that does."""
 
     code = "not_coordinator"
     hint = "refresh"
@@ -293,6 +299,12 @@ class UnknownGroup(ZBrokerError):
     """There is no group of that name."""
 
     code = "unknown_group"
+
+
+class UnknownQueue(ZBrokerError):
+    """There is no queue of that name: it was never declared, or it was deleted."""
+
+    code = "unknown_queue"
 
 
 class GroupNotEmpty(ZBrokerError):
@@ -446,6 +458,12 @@ class WaitTimedOut(ZBrokerError, TimeoutError):
     hint = "retry"
 
 
+class LeaseLost(ZBrokerError):
+    """A job's `ack` was refused: its lease had run out, and another worker has the job."""
+
+    code = "lease_lost"
+
+
 class InvalidApp(ZBrokerError):
     """A stream app cannot start: its program is wrong, or does not fit its topics or its stored state."""
 
@@ -470,6 +488,7 @@ LOCAL_ERRORS: tuple[type[ZBrokerError], ...] = (
     ClientClosed,
     SerializationError,
     WaitTimedOut,
+    LeaseLost,
     InvalidApp,
     AppFailed,
 )

@@ -48,6 +48,9 @@ SEGMENT_SIZE_MIN = MIB
 GROUPS_TOPIC = "__groups"
 """The internal topic that stores consumer groups and their offsets."""
 
+QUEUES_TOPIC = "__queues"
+"""The internal topic that stores the unfinished jobs of queues."""
+
 NAME_MAX = 249
 _NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{NAME_MAX}}}", re.ASCII)
 _WHOLE = re.compile(r"[0-9]{1,18}", re.ASCII)
@@ -163,11 +166,12 @@ def parse_settings(pairs: Mapping[str, int | str]) -> dict[str, SettingValue]:
     return {name: parse_setting(name, value) for name, value in pairs.items()}
 
 
-def parse_setting(name: str, value: int | str) -> SettingValue:
-    """Parses one setting. Raises the errors of `parse_settings`."""
-    setting = SETTINGS.get(name)
+def parse_setting(name: str, value: int | str, known: Mapping[str, Setting] | None = None) -> SettingValue:
+    """Parses one setting of a topic, or one of those that are `known`. Raises the errors of `parse_settings`."""
+    known = known or SETTINGS
+    setting = known.get(name)
     if setting is None:
-        raise InvalidSetting(f"unknown setting {name!r}{did_you_mean(name, SETTINGS)}", setting=name)
+        raise InvalidSetting(f"unknown setting {name!r}{did_you_mean(name, known)}", setting=name)
     if isinstance(value, bool) or not isinstance(value, int | str):
         kind = type(value).__name__
         raise InvalidSetting(f"{name}: found a {kind}, expected text or a number", setting=name)
@@ -290,7 +294,9 @@ def _as_int(value: SettingValue) -> int:
 # How values are read and written --------------------------------------------------------------------
 
 
-def _number(low: int, high: int) -> tuple[Callable[[int | str], SettingValue], Callable[[SettingValue], int]]:
+def whole_number(low: int, high: int) -> tuple[Callable[[int | str], SettingValue], Callable[[SettingValue], int]]:
+    """A setting that takes a number from `low` to `high`."""
+
     def read(value: int | str) -> int:
         text = str(value).strip()
         if not _WHOLE.fullmatch(text):
@@ -308,9 +314,10 @@ def _size(
     return _quantity(parse_size, format_size, low, high, unlimited)
 
 
-def _duration(
+def duration(
     low: int, high: int, unlimited: str | None = None
 ) -> tuple[Callable[[int | str], SettingValue], Callable[[SettingValue], str]]:
+    """A setting that takes a time from `low` to `high` ms, or the word `unlimited` for None."""
     return _quantity(parse_duration, format_duration, low, high, unlimited)
 
 
@@ -340,7 +347,7 @@ def _quantity(
     return read, write
 
 
-def _choice(
+def choice(
     *names: str, also: Mapping[str, str] | None = None
 ) -> tuple[Callable[[int | str], SettingValue], Callable[[SettingValue], str]]:
     """A setting that takes one of these words; `also` maps other spellings to them."""
@@ -357,28 +364,28 @@ def _choice(
 
 SETTINGS: dict[str, Setting] = {
     "partitions": Setting(
-        *_number(1, PARTITIONS_MAX),
+        *whole_number(1, PARTITIONS_MAX),
         description="how many logs the topic is split into",
         allowed_change="grow",
     ),
     "replicas": Setting(
-        *_number(1, 32),
+        *whole_number(1, 32),
         description="how many nodes keep each partition; min(3, nodes) by default",
     ),
     "min_insync": Setting(
-        *_number(1, 32),
+        *whole_number(1, 32),
         description="how many replicas must have a record before it is committed; min(2, replicas) by default",
     ),
     "fsync": Setting(
-        *_choice("always", "interval", "never"),
+        *choice("always", "interval", "never"),
         description="when a replica's copy of a record counts: once flushed to disk (`always`), or once written",
     ),
     "fsync_interval": Setting(
-        *_duration(1, HOUR),
+        *duration(1, HOUR),
         description="how often to flush if `fsync` is `interval`",
     ),
     "retention": Setting(
-        *_duration(1, 100 * 365 * DAY, "forever"),
+        *duration(1, 100 * 365 * DAY, "forever"),
         description="how long records are kept, or up to a quarter longer; only time while the cluster runs counts",
     ),
     "retention_size": Setting(
@@ -390,7 +397,7 @@ SETTINGS: dict[str, Setting] = {
         description="the size at which a new segment file begins; at most a quarter of `retention_size`, or 1MiB",
     ),
     "segment_age": Setting(
-        *_duration(1, 10 * 365 * DAY),
+        *duration(1, 10 * 365 * DAY),
         description="the age at which a new segment file begins, counted like `retention`; "
         "at most a quarter of `retention`",
     ),
@@ -399,20 +406,20 @@ SETTINGS: dict[str, Setting] = {
         description="the largest batch after decompression, and so the largest record",
     ),
     "timestamp": Setting(
-        *_choice("create", "append"),
+        *choice("create", "append"),
         description="which timestamp records get: the producer's, or the time when the leader appended them",
     ),
     "cleanup": Setting(
-        *_choice("delete", "compact", "compact,delete", also={"delete,compact": "compact,delete"}),
+        *choice("delete", "compact", "compact,delete", also={"delete,compact": "compact,delete"}),
         description="how old records are removed: by retention, by compaction (only each key's newest stays), or both",
     ),
     "tombstone_grace": Setting(
-        *_duration(0, 10 * 365 * DAY),
+        *duration(0, 10 * 365 * DAY),
         description="how long a compacted topic keeps tombstones (null values, which delete a key), "
         "counted like `retention`",
     ),
     "min_dirty": Setting(
-        *_number(1, 100),
+        *whole_number(1, 100),
         description="how much of a compacted log must be new before it is compacted again, in percent",
     ),
 }

@@ -11,6 +11,7 @@ import msgspec
 
 from zbroker.errors import UnsupportedVersion
 from zbroker.protocol.messages import User
+from zbroker.queue_settings import QueueSettings
 from zbroker.topics import TopicSettings
 
 UNCLEAN_RECOVERY_LEVEL = 2
@@ -266,6 +267,33 @@ class UsersAltered(msgspec.Struct, tag_field="kind", tag="users_altered", frozen
         }
 
 
+class QueueState(msgspec.Struct, frozen=True):
+    """One queue. A change replaces it.
+
+    Attributes:
+        topics: by topic id, in the order in which they were added: how many of the topic's first partitions start at
+            their end. That is 0 with `start=earliest`. Partitions that are added later start at their first record.
+    """
+
+    queue_id: str
+    name: str
+    settings: QueueSettings
+    topics: dict[str, int]
+
+
+class QueueDeclared(msgspec.Struct, tag_field="kind", tag="queue_declared", frozen=True):
+    """A queue was created or changed."""
+
+    queue: QueueState
+
+
+class QueueDeleted(msgspec.Struct, tag_field="kind", tag="queue_deleted", frozen=True):
+    """A queue was deleted. Its coordinator drops its jobs after this record."""
+
+    name: str
+    request_id: str = ""
+
+
 MetadataRecord = (
     ClusterCreated
     | NodeRegistered
@@ -291,6 +319,8 @@ MetadataRecord = (
     | ProducerIdsAllocated
     | RunTimeAdvanced
     | UsersAltered
+    | QueueDeclared
+    | QueueDeleted
 )
 
 encode = msgspec.msgpack.Encoder().encode

@@ -33,6 +33,9 @@ from zbroker.metadata.records import (
     NodeForgotten,
     NodeRegistered,
     ProducerIdsAllocated,
+    QueueDeclared,
+    QueueDeleted,
+    QueueState,
     ReplicasChanged,
     RunTimeAdvanced,
     TopicAltered,
@@ -50,7 +53,7 @@ from zbroker.protocol.messages import ClusterEvent, User
 from zbroker.topics import TopicSettings
 
 MAX_DELETION_REQUESTS = 1000
-"""How many requests to delete a topic are remembered, to recognise them when they are repeated."""
+"""How many requests to delete a topic or a queue are remembered, to recognise them when they are repeated."""
 
 
 class ReplicaLogEnd(msgspec.Struct, frozen=True):
@@ -161,10 +164,12 @@ class ClusterState:
         self.run_time = 0
         """The cluster's run time in the last `RunTimeAdvanced`, in ms."""
         self.deletion_requests: dict[str, str] = {}
-        """The ids of deleted topics by the request that deleted them, for the latest requests."""
+        """The ids of deleted topics and queues by the request that deleted them, for the latest requests."""
         self.users: dict[str, User] = {}
         """Users by name. A change replaces the dict."""
         self.users_version = 0
+        self.queues: dict[str, QueueState] = {}
+        """Queues by name. A change replaces the dict, so `is` tells whether there was one."""
         self.events: tuple[ClusterEvent, ...] = ()
         """The history for people. It is made from whole batches (`events`), not by `apply`."""
         self.records_applied = 0
@@ -275,6 +280,11 @@ class ClusterState:
             case UsersAltered():
                 self.users = record.applied_to(self.users)
                 self.users_version += 1
+            case QueueDeclared():
+                self.queues = {**self.queues, record.queue.name: record.queue}
+            case QueueDeleted():
+                self._remember_deletion(record.request_id, self.queues[record.name].queue_id)
+                self.queues = {name: queue for name, queue in self.queues.items() if name != record.name}
             case ClusterCreated():
                 self._cluster_created(record)
             case FeatureLevelRaised():
@@ -342,8 +352,14 @@ class ClusterState:
         del self.topic_ids[topic.name]
         del self.lowercase_names[topic.name.lower()]
         self.changed_partitions.add(record.topic_id)
-        if record.request_id:
-            self.deletion_requests[record.request_id] = record.topic_id
+        self._remember_deletion(record.request_id, record.topic_id)
+        for queue in [each for each in self.queues.values() if record.topic_id in each.topics]:
+            left = {topic_id: count for topic_id, count in queue.topics.items() if topic_id != record.topic_id}
+            self.queues = {**self.queues, queue.name: msgspec.structs.replace(queue, topics=left)}
+
+    def _remember_deletion(self, request_id: str, deleted_id: str) -> None:
+        if request_id:
+            self.deletion_requests[request_id] = deleted_id
             if len(self.deletion_requests) > MAX_DELETION_REQUESTS:
                 del self.deletion_requests[next(iter(self.deletion_requests))]
 

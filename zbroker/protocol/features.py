@@ -20,6 +20,8 @@ import msgspec
 BASE_LEVEL = 2
 """What every release knows."""
 
+QUEUES_LEVEL = 4
+
 ADDED: dict[str, int] = {
     "User.rate": 3,
     "AlterUsers.with_rates": 3,
@@ -27,6 +29,13 @@ ADDED: dict[str, int] = {
     "CreateTopic.kafka_configs": 3,
     "KafkaConfigsChanged": 3,
     "TopicState.kafka_configs": 3,
+    "DeclareQueue": 4,
+    "DeleteQueue": 4,
+    "QueueDeclared": 4,
+    "QueueDeleted": 4,
+    "QueueSettings": 4,
+    "QueueState": 4,
+    "SnapshotState.queues": 4,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 

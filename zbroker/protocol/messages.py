@@ -18,6 +18,8 @@ from msgspec import Meta
 from zbroker.protocol.features import BASE_LEVEL
 
 PROTOCOL_VERSION = 1
+FEATURES = ("queues", "produce_if")
+"""What a node names in `hello`, and nodes of older releases do not."""
 NO_TOPICS = "(none)"
 """Stands for an empty subscription, since an empty list means "as before". No topic can have this name."""
 
@@ -42,6 +44,10 @@ KafkaConfigs = Annotated[
     dict[str, str], Meta(description="configs as Kafka's clients have set them, where the settings do not tell")
 ]
 GroupName = Annotated[str, Meta(description="the group's name", max_length=255)]
+QueueName = Annotated[str, Meta(description="the queue's name", max_length=255)]
+Receipt = Annotated[bytes, Meta(description="names one lease of one job", max_length=32)]
+JobOffset = Annotated[Uint, Meta(description="the offset of the job's record")]
+JobState = Literal["delayed", "leased", "dead"]
 RestoredFrom = Annotated[
     str, Meta(description="the id that the topic had when the backup was made from which it is restored", max_length=64)
 ]
@@ -84,7 +90,7 @@ class HelloReply(Message, tag_field="op", tag="hello"):
     version: Annotated[int, Meta(description="the version to speak")] = PROTOCOL_VERSION
     cluster_id: Annotated[str, Meta(description="cluster id")] = ""
     node: Annotated[str, Meta(description="the node's name")] = ""
-    features: Annotated[list[str], Meta(description="features that both know")] = []
+    features: Annotated[list[str], Meta(description="`queues`, `produce_if`: those that the client named, if any")] = []
     max_frame_bytes: Annotated[int, Meta(description="largest frame the node takes, bytes")] = 0
     max_in_flight: Annotated[int, Meta(description="requests a client may have unanswered")] = 0
     software: Annotated[str, Meta(description="the node's software and version")] = ""
@@ -171,6 +177,15 @@ class Topic(msgspec.Struct, omit_defaults=True, kw_only=True):
     kafka_configs: KafkaConfigs = {}
 
 
+class Queue(msgspec.Struct, omit_defaults=True, kw_only=True):
+    """A queue as it was declared."""
+
+    name: QueueName = ""
+    queue_id: Annotated[str, Meta(description="the queue's id; a name that is used again gets another")] = ""
+    topics: Annotated[list[str], Meta(description="names, in the order in which they were added")] = []
+    settings: Settings = {}
+
+
 class Metadata(Message, tag_field="op", tag="metadata"):
     """Asks for the cluster's nodes, topics and leaders; any node answers."""
 
@@ -180,6 +195,7 @@ class Metadata(Message, tag_field="op", tag="metadata"):
     ] = False
     include_findings: Annotated[bool, Meta(description="asks what is wrong with the cluster, too")] = False
     events_from: Annotated[Uint | None, Meta(description="asks for the events from this offset on, too")] = None
+    include_queues: Annotated[bool, Meta(description="asks for the queues, too")] = False
 
 
 class MetadataReply(Message, tag_field="op", tag="metadata"):
@@ -208,6 +224,7 @@ class MetadataReply(Message, tag_field="op", tag="metadata"):
         ),
     ] = {}
     cluster_keys: ClusterKeys = []
+    queues: Annotated[list[Queue], Meta(description="by name, where they were asked for")] = []
 
 
 # Producing ---
@@ -254,6 +271,25 @@ class ProduceReply(Message, tag_field="op", tag="produce"):
     copies: Annotated[int, Meta(description="a lower bound of the replicas with that durability; always 1")] = 1
     duplicate: Annotated[bool, Meta(description="the batch had been appended before, at this offset")] = False
     slowed: Annotated[bool, Meta(description="the batch has waited because of its user's rate")] = False
+
+
+class ProduceIf(Message, tag_field="op", tag="produce_if"):
+    """Appends one batch as `produce` with `acks: all` does, but only if the log ends where the client expects.
+
+    Otherwise it is refused with `conflict`. A batch that was appended before is answered as a duplicate all the same.
+    """
+
+    topic: TopicByName = None
+    topic_id: TopicById = None
+    partition: PartitionField = 0
+    timeout: Annotated[Uint, Meta(description="ms that the node may take to answer")] = 30_000
+    body_crc: BodyCrc = -1
+    expected_end_offset: Annotated[Uint, Meta(description="the offset that the batch's first record must get")] = 0
+    last_fetched_epoch: Annotated[Epoch, Meta(description="leader epoch of the record before it; -1: any")] = -1
+
+
+class ProduceIfReply(ProduceReply, tag="produce_if"):
+    """The batch's offset and durability."""
 
 
 class RestoreRecords(Message, tag_field="op", tag="restore_records"):
@@ -367,13 +403,14 @@ class TopicPartitions(msgspec.Struct, omit_defaults=True, kw_only=True):
 
 
 class FindCoordinator(Message, tag_field="op", tag="find_coordinator"):
-    """Asks for a group's coordinator; any node answers."""
+    """Asks for the coordinator of a group, or of a queue; any node answers."""
 
     group: GroupName = ""
+    queue: Annotated[str, Meta(description="a queue's name, instead of `group`", max_length=255)] = ""
 
 
 class FindCoordinatorReply(Message, tag_field="op", tag="find_coordinator"):
-    """The group's coordinator: the leader of its partition of `__groups`."""
+    """The coordinator: the leader of the group's partition of `__groups`, or of the queue's of `__queues`."""
 
     node: Annotated[str, Meta(description="the coordinator's node name")] = ""
     host: Annotated[str, Meta(description="where it listens: a host name or a numeric address")] = ""
@@ -596,6 +633,194 @@ class DeleteGroup(Message, tag_field="op", tag="delete_group"):
 
 class DeleteGroupReply(Message, tag_field="op", tag="delete_group"):
     """The group is deleted."""
+
+
+# Queues ---
+
+
+class DeclareQueue(Message, tag_field="op", tag="declare_queue"):
+    """Creates a queue, adds topics to it, or changes its settings. What it does not name stays; any node takes it."""
+
+    queue: QueueName = ""
+    topics: Annotated[list[TopicName], Meta(description="names of topics that the queue is to have")] = []
+    settings: Settings = {}
+    initial_settings: Annotated[
+        dict[str, SettingText], Meta(description="count only if the queue is new, and where `settings` is silent")
+    ] = {}
+
+
+class DeclareQueueReply(Message, tag_field="op", tag="declare_queue"):
+    """The queue after the change. With `start=latest`, every record that is sent from now on is a job."""
+
+    queue: Annotated[Queue, Meta(description="the queue, every setting resolved")]
+    warnings: Annotated[list[str], Meta(description="sentences for people, such as that a topic is compacted")] = []
+
+
+class DeleteQueue(Message, tag_field="op", tag="delete_queue"):
+    """Deletes a queue and all that is known of its jobs. Its topics stay. Any node takes it."""
+
+    queue: QueueName = ""
+    request_id: RequestId = ""
+
+
+class DeleteQueueReply(Message, tag_field="op", tag="delete_queue"):
+    """The queue is deleted."""
+
+
+class Failure(msgspec.Struct, omit_defaults=True, kw_only=True):
+    """An attempt that has failed."""
+
+    receipt: Receipt
+    delay: Annotated[Uint | None, Meta(description="for `retry`: ms until the next attempt; nil: the back-off")] = None
+    error: Annotated[str, Meta(description="why, for people; 1,000 bytes of it are kept")] = ""
+
+
+class Work(Message, tag_field="op", tag="work"):
+    """A worker's only request: reports outcomes, renews leases, and asks for jobs. Only the coordinator takes it.
+
+    It tells the whole truth: a lease of this worker that it neither holds nor settles is released. A newer request ends
+    one that waits, and only the reply to the newest counts.
+    """
+
+    queue: QueueName = ""
+    worker_id: Annotated[
+        str, Meta(description="chosen by the worker at random, 1 to 64 characters, for one run", max_length=64)
+    ] = ""
+    number: Annotated[Uint, Meta(description="grows with each request, retries included; an older one is refused")] = 0
+    topics: Annotated[list[TopicName], Meta(description="names, the most urgent first; empty: all of the queue")] = []
+    partitions: Annotated[
+        dict[str, list[PartitionNumber]], Meta(description="by topic name: only these; all of a topic that is missing")
+    ] = {}
+    holding: Annotated[list[Receipt], Meta(description="jobs still in hand; to be said within each `lease`")] = []
+    ack: Annotated[list[Receipt], Meta(description="jobs that are finished")] = []
+    retry: Annotated[list[Failure], Meta(description="jobs that have failed, and may be tried again")] = []
+    reject: Annotated[list[Failure], Meta(description="jobs that are dead at once")] = []
+    max_jobs: Annotated[Uint, Meta(description="how many new jobs it takes; 0 only reports and renews")] = 0
+    max_bytes: Annotated[Uint, Meta(description="about how large they may be together; one always fits")] = 1 << 20
+    max_wait: Annotated[Uint, Meta(description="ms to wait for a job; cut to a third of `lease`")] = 0
+    leave: Annotated[bool, Meta(description="the worker ends: what it has not settled is released")] = False
+    until_empty: Annotated[bool, Meta(description="asks for `empty`, and ends the wait once that is so")] = False
+    client_id: Annotated[str, Meta(description="for people: the client's name", max_length=255)] = ""
+
+
+class LeasedJob(msgspec.Struct, omit_defaults=True, kw_only=True):
+    """A job, as its worker gets it."""
+
+    receipt: Receipt
+    topic: Annotated[str, Meta(description="the topic's name")]
+    partition: PartitionField
+    offset: JobOffset
+    timestamp: Annotated[int, Meta(description="the record's, ms since the epoch")]
+    key: Annotated[bytes | None, Meta(description="the record's key")] = None
+    value: Annotated[bytes | None, Meta(description="the record's value")] = None
+    headers: Annotated[tuple[tuple[str, bytes | None], ...], Meta(description="the record's headers")] = ()
+    attempt: Annotated[int, Meta(description="which attempt this is, from 1")]
+
+
+class WorkReply(Message, tag_field="op", tag="work"):
+    """The outcomes and the new leases are committed."""
+
+    lease: Annotated[int, Meta(description="ms within which the worker must be heard again to keep its jobs")] = 0
+    lost: Annotated[list[Receipt], Meta(description="of those that it named: leases that it no longer has")] = []
+    jobs: Annotated[list[LeasedJob], Meta(description="new jobs")] = []
+    empty: Annotated[
+        bool,
+        Meta(description="for `until_empty`: nothing is waiting, delayed or leased, by ends confirmed since it asked"),
+    ] = False
+
+
+class QueueCursor(msgspec.Struct, omit_defaults=True, kw_only=True):
+    """How far a queue has looked at one partition. Each record before that is finished, or is listed as a job."""
+
+    topic: Annotated[TopicName, Meta(description="the topic's name")] = ""
+    topic_id: TopicId = ""
+    partition: PartitionField = 0
+    offset: Annotated[Uint, Meta(description="the first offset that was not looked at")] = 0
+
+
+class DescribeQueue(Message, tag_field="op", tag="describe_queue"):
+    """Asks the coordinator how many jobs a queue has in each state."""
+
+    queue: QueueName = ""
+    include_cursors: Annotated[bool, Meta(description="asks for `cursors`, too")] = False
+
+
+class DescribeQueueReply(Message, tag_field="op", tag="describe_queue"):
+    """The committed state of the queue."""
+
+    queue: Annotated[Queue, Meta(description="the queue, every setting resolved")]
+    coordinator: Annotated[str, Meta(description="the name of the node that answers")] = ""
+    workers: Annotated[int, Meta(description="workers that were heard within `lease`")] = 0
+    waiting: Annotated[int, Meta(description="jobs that are due, and records that were not looked at yet")] = 0
+    delayed: Annotated[int, Meta(description="jobs that are set aside until their time, or their key's turn")] = 0
+    leased: Annotated[int, Meta(description="jobs that workers have")] = 0
+    dead: Annotated[int, Meta(description="jobs that were rejected or have used up their attempts")] = 0
+    lost: Annotated[int, Meta(description="jobs whose records were deleted or unreadable, since it was declared")] = 0
+    cursors: Annotated[list[QueueCursor], Meta(description="of all partitions, where they were asked for")] = []
+
+
+class JobId(msgspec.Struct, omit_defaults=True, kw_only=True):
+    """A job's record."""
+
+    topic: Annotated[TopicName, Meta(description="the topic's name")] = ""
+    partition: PartitionField = 0
+    offset: JobOffset = 0
+
+
+class JobListing(JobId, omit_defaults=True, kw_only=True):
+    """An unfinished job in a list."""
+
+    state: Annotated[JobState, Meta(description="delayed: set aside, even if it is due by now")] = "dead"
+    attempts: Annotated[int, Meta(description="attempts that it has used", ge=0, le=2**16 - 1)] = 0
+    due: Annotated[
+        int, Meta(description="ms since the epoch when it may run, its lease ends, or it is discarded; -1: not known")
+    ] = -1
+    worker: Annotated[str, Meta(description="the worker that has it")] = ""
+    error: Annotated[str, Meta(description="why it is dead")] = ""
+    saved: Annotated[
+        bytes, Meta(description="with the state `all`: what else a restore needs, such as its delay", max_length=64)
+    ] = b""
+
+
+class ListJobs(Message, tag_field="op", tag="list_jobs"):
+    """Asks the coordinator for a page of a queue's jobs, in the order of the queue's topics, partitions and offsets."""
+
+    queue: QueueName = ""
+    state: Annotated[
+        Literal["delayed", "leased", "dead", "all"], Meta(description="all: every unfinished job below the cursors")
+    ] = "dead"
+    start: Annotated[JobId | None, Meta(description="`next` of the page before; nil: from the first")] = None
+    limit: Annotated[Uint, Meta(description="the most jobs in the page; the coordinator may give fewer")] = 1000
+
+
+class ListJobsReply(Message, tag_field="op", tag="list_jobs"):
+    """A page of jobs. It may be empty although more follow."""
+
+    jobs: Annotated[list[JobListing], Meta(description="the jobs")] = []
+    next: Annotated[JobId | None, Meta(description="where the next page starts; nil: this is the last")] = None
+
+
+class AlterJobs(Message, tag_field="op", tag="alter_jobs"):
+    """Redrives or discards jobs, or brings back those of a backup; only the coordinator takes it.
+
+    `restore` takes only topics that are being restored: first their `cursors`, then the `restored` jobs below them, in
+    as many requests as the size of a head demands. Each may be repeated.
+    """
+
+    queue: QueueName = ""
+    action: Annotated[
+        Literal["redrive", "discard", "restore"],
+        Meta(description="redrive: dead jobs wait again, with no attempts used; discard: dead or delayed jobs end"),
+    ]
+    jobs: Annotated[list[JobId] | None, Meta(description="to redrive or discard; nil: all dead jobs")] = None
+    cursors: Annotated[list[QueueCursor], Meta(description="to restore; as `describe_queue` gave them")] = []
+    restored: Annotated[list[JobListing], Meta(description="to restore; as `list_jobs` gave them for `all`")] = []
+
+
+class AlterJobsReply(Message, tag_field="op", tag="alter_jobs"):
+    """The change is committed."""
+
+    count: Annotated[int, Meta(description="how many jobs it has changed")] = 0
 
 
 # Administration ---
@@ -951,6 +1176,7 @@ Request = (
     | AcceptLoss | ValidateTopic | DeleteRecords | Stats | Status
     | FindCoordinator | GroupHeartbeat | CommitOffsets | FetchOffsets
     | DescribeGroup | ListGroups | DeleteGroup | DescribeUsers | AlterUsers
+    | ProduceIf | DeclareQueue | DeleteQueue | Work | DescribeQueue | ListJobs | AlterJobs
 )  # fmt: skip
 Reply = (
     HelloReply | MetadataReply | InitProducerIdReply | ProduceReply | RestoreRecordsReply
@@ -960,4 +1186,6 @@ Reply = (
     | ValidateTopicReply | DeleteRecordsReply | StatsReply | StatusReply
     | FindCoordinatorReply | GroupHeartbeatReply | CommitOffsetsReply | FetchOffsetsReply
     | DescribeGroupReply | ListGroupsReply | DeleteGroupReply | DescribeUsersReply | AlterUsersReply | ErrorReply
+    | ProduceIfReply | DeclareQueueReply | DeleteQueueReply | WorkReply | DescribeQueueReply | ListJobsReply
+    | AlterJobsReply
 )  # fmt: skip

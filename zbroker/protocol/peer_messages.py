@@ -26,6 +26,8 @@ from zbroker.protocol.messages import (
     AlterUsers,
     ChangeVoters,
     CreateTopic,
+    DeclareQueue,
+    DeleteQueue,
     DeleteTopic,
     DrainNode,
     Finding,
@@ -443,7 +445,7 @@ ControllerRequest = (
     RegisterNode | RenewDiskToken | ChangeIsr | ReplaceLeader | ControlledShutdown | ReportLogEnds
     | AllocateProducerIds | ReadIndex | CreateInternalTopic | RaiseFeatureLevel
     | CreateTopic | AlterTopic | DeleteTopic | ReassignPartitions | DrainNode | ForgetNode | ChangeVoters | AcceptLoss
-    | AlterUsers
+    | AlterUsers | DeclareQueue | DeleteQueue
 )  # fmt: skip
 """Requests that only the controller decides, from nodes and from clients."""
 

@@ -144,6 +144,7 @@ class AdminHandler:
             version=messages.PROTOCOL_VERSION, cluster_id=cluster, node=settings.node,
             max_frame_bytes=settings.frame_max, max_in_flight=settings.in_flight_max,
             software=settings.software, cluster_keys=list(settings.cluster_keys), rate=to.principal.rate,
+            features=[name for name in messages.FEATURES if name in request.features or not request.features],
         )  # fmt: skip
         self._reply(to, reply)
 

@@ -20,7 +20,7 @@ import msgspec
 from zbroker.errors import DataDamaged, DataFolderError, UnsupportedVersion
 from zbroker.log import durable_file, os_errors
 from zbroker.log.storage import Files, StorageRequest
-from zbroker.metadata.records import NodeRegistered
+from zbroker.metadata.records import NodeRegistered, QueueState
 from zbroker.metadata.replace_node_hint import REPLACE_NODE
 from zbroker.metadata.state import ClusterState, TopicState
 from zbroker.protocol.batch import Buffer
@@ -55,6 +55,7 @@ class SnapshotState(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=Tr
     topic_defaults: dict[str, str] | None = None
     users: dict[str, User] = {}
     users_version: int = 0
+    queues: dict[str, QueueState] = {}
 
 
 class Snapshot(msgspec.Struct, frozen=True):
