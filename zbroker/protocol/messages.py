@@ -649,7 +649,7 @@ class DeclareQueue(Message, tag_field="op", tag="declare_queue"):
     ] = {}
 
 
-class DeclareQueueReply(Message, tag_field="op", tag="declare_queue"):
+class DeclareQueueReply(Message, tag_field="op", tag="declare_queue", kw_only=True):
     """The queue after the change. With `start=latest`, every record that is sent from now on is a job."""
 
     queue: Annotated[Queue, Meta(description="the queue, every setting resolved")]
@@ -745,7 +745,7 @@ class DescribeQueue(Message, tag_field="op", tag="describe_queue"):
     include_cursors: Annotated[bool, Meta(description="asks for `cursors`, too")] = False
 
 
-class DescribeQueueReply(Message, tag_field="op", tag="describe_queue"):
+class DescribeQueueReply(Message, tag_field="op", tag="describe_queue", kw_only=True):
     """The committed state of the queue."""
 
     queue: Annotated[Queue, Meta(description="the queue, every setting resolved")]
@@ -800,7 +800,7 @@ class ListJobsReply(Message, tag_field="op", tag="list_jobs"):
     next: Annotated[JobId | None, Meta(description="where the next page starts; nil: this is the last")] = None
 
 
-class AlterJobs(Message, tag_field="op", tag="alter_jobs"):
+class AlterJobs(Message, tag_field="op", tag="alter_jobs", kw_only=True):
     """Redrives or discards jobs, or brings back those of a backup; only the coordinator takes it.
 
     `restore` takes only topics that are being restored: first their `cursors`, then the `restored` jobs below them, in
