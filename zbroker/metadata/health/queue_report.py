@@ -1,0 +1,33 @@
+"""What a queue's coordinator tells the rest of its node, for retention, findings and metrics."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class QueueReport(msgspec.Struct, kw_only=True):
+    """One queue, as its coordinator has it.
+
+    Attributes:
+        floors: by topic id and partition, for each partition whose cursor is committed: the lowest offset that is
+            unfinished or dead as committed, and the leader epoch of the record before the cursor, or -1.
+        jobs: how many are `waiting`, `delayed`, `leased` and `dead`.
+        outcomes: how many attempts have ended in each way since this node took over.
+        lost: jobs whose records were deleted or unreadable, since the queue was declared.
+        lost_ago: ms since this node last counted one; None if it has not.
+        oldest_lease: ms for which the oldest lease has lasted; 0 without any.
+        is_full: so many jobs are set aside that the cursors have stopped.
+        dead_error: why one of the dead jobs has died, the latest if that is known.
+    """
+
+    queue_id: str
+    name: str
+    floors: dict[tuple[str, int], tuple[int, int]] = {}
+    workers: int = 0
+    jobs: dict[str, int] = {}
+    outcomes: dict[str, int] = {}
+    lost: int = 0
+    lost_ago: int | None = None
+    oldest_lease: int = 0
+    is_full: bool = False
+    dead_error: str = ""
