@@ -1,6 +1,6 @@
 """Installs the systems that zbroker is measured beside, each from its own packages by the ordinary clients.
 
-    bench/peers/install [kafka] [nats] [rabbitmq] [redis] [quix] [bytewax] [faust] [kafka-streams]
+    bench/peers/install [kafka] [nats] [rabbitmq] [redis] [dramatiq] [quix] [bytewax] [faust] [kafka-streams]
 
 Everything goes into `bench/peers/.installed` (or `$ZBROKER_BENCH_PEERS`), but for Debian's packages of RabbitMQ and
 Redis, which take root. What cannot be installed is said in a sentence and is skipped later; how long it took and what
@@ -29,6 +29,7 @@ CLIENTS = {
     "nats": "nats-py==2.16.0",
     "rabbitmq": "rstream==1.1.1",
     "redis": "redis[hiredis]==8.1.0",
+    "dramatiq": "dramatiq[redis]==2.2.1 hiredis",
     "quix": "quixstreams==3.28.1",
     "bytewax": "bytewax[kafka]==0.21.1 orjson",
     "faust": "faust-streaming[orjson,uvloop]==0.15.3 aiokafka<0.15",  # Faust cannot import a newer one
@@ -151,7 +152,7 @@ INSTALLERS: dict[str, Callable[[], None]] = {
     "nats": nats,
     "rabbitmq": rabbitmq,
     "redis": redis,
-    **{name: partial(client, name) for name in ("quix", "bytewax", "faust")},
+    **{name: partial(client, name) for name in ("dramatiq", "quix", "bytewax", "faust")},
     "kafka-streams": kafka_streams,
 }
 
