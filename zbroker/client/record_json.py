@@ -35,13 +35,14 @@ def record_to_json(record: Record) -> OutputRecord:
         record.partition,
         record.offset,
         record.timestamp,
-        _to_text(record.key),
-        _to_text(record.value),
-        [(name, _to_text(value)) for name, value in record.headers],
+        to_text(record.key),
+        to_text(record.value),
+        [(name, to_text(value)) for name, value in record.headers],
     )
 
 
-def _to_text(data: bytes | None) -> Text:
+def to_text(data: bytes | None) -> Text:
+    """A key or a value as it is written in JSON."""
     if data is None:
         return None
     try:

@@ -273,6 +273,43 @@ class GroupDescription(msgspec.Struct, frozen=True):
         return sum(one.lag or 0 for one in self.offsets)
 
 
+class QueueDescription(msgspec.Struct, frozen=True):
+    """A queue, its settings as text (such as `"30s"`), and how many of its jobs are in each state."""
+
+    name: str
+    topics: tuple[str, ...]
+    settings: dict[str, str | int]
+    coordinator: str
+    """The node that hands out its jobs."""
+    workers: int
+    waiting: int
+    """A new record counts as waiting, even with a delay, until a worker's request reaches it."""
+    delayed: int
+    """Jobs that wait for their time, or for their key's turn."""
+    leased: int
+    """Jobs that workers have."""
+    dead: int
+    lost: int
+    """Jobs whose records were deleted or damaged before they were finished."""
+
+
+class JobDescription(msgspec.Struct, frozen=True):
+    """An unfinished job, as returned by `Admin.jobs`."""
+
+    topic: str
+    partition: int
+    offset: int
+    state: str
+    """`"delayed"`, `"leased"` or `"dead"`."""
+    attempts: int
+    due: int | None
+    """When it may run, its lease ends or it is discarded, in milliseconds since the epoch; None if not known."""
+    worker: str | None
+    """The worker that has a leased job."""
+    error: str
+    """Why a dead job is dead."""
+
+
 class ClusterOverview(msgspec.Struct, frozen=True):
     """The whole cluster, as returned by `Admin.overview` and `Admin.watch`."""
 

@@ -1,4 +1,4 @@
-"""`Admin`: manages topics, consumer groups and the cluster, from any thread.
+"""`Admin`: manages topics, consumer groups, queues and the cluster, from any thread.
 
 Each call runs an operation (`operations`): the client's thread sends its requests, and the caller waits for the
 outcomes.
@@ -15,7 +15,7 @@ from time import monotonic
 from types import TracebackType
 from typing import Any, Self
 
-from zbroker.client.admin import group_operations, operations, overview_operations, user_operations
+from zbroker.client.admin import group_operations, operations, overview_operations, queue_operations, user_operations
 from zbroker.client.admin.operations import OffsetSpec, Operation, Result, VoterAction
 from zbroker.client.admin.requests import AdminRequest, AdminRequests
 from zbroker.client.admin.user_operations import Grants, new_user
@@ -30,7 +30,9 @@ from zbroker.client.records import (
     ClusterOverview,
     GroupDescription,
     GroupSummary,
+    JobDescription,
     OffsetChange,
+    QueueDescription,
     TopicDescription,
     TopicPartition,
 )
@@ -122,7 +124,7 @@ class BaseAdmin(BaseClient):
 
 
 class Admin(BaseAdmin):
-    """Manages topics, consumer groups and the cluster. Thread-safe.
+    """Manages topics, consumer groups, queues and the cluster. Thread-safe.
 
         with Admin("localhost:5550") as admin:
             admin.create_topic("sales", partitions=4, retention="7d")
@@ -387,6 +389,52 @@ class Admin(BaseAdmin):
             GroupNotEmpty, UnknownGroup
         """
         return self._run(group_operations.delete_group(name))
+
+    def declare_queue(self, name: str, /, *topics: str, **settings: Any) -> QueueDescription:
+        """Creates a queue, or adds topics to it and changes its settings. What is left out stays as it is.
+
+            admin.declare_queue("resize", "photos", attempts=3, order="key")
+
+        Raises:
+            UnknownTopic, InvalidSetting
+        """
+        return self._run(queue_operations.declare_queue(name, topics, settings))
+
+    def describe_queue(self, name: str) -> QueueDescription:
+        """A queue with the counts of its jobs.
+
+        Raises:
+            UnknownQueue
+        """
+        return self._run(queue_operations.describe_queue(name))
+
+    def queues(self) -> list[QueueDescription]:
+        """All queues, by name."""
+        return self._run(queue_operations.queues(), timeout_each_step=True)
+
+    def jobs(self, name: str, state: str = "dead", limit: int = 1000) -> list[JobDescription]:
+        """A queue's first jobs that are `"dead"`, `"delayed"` or `"leased"`, in the order of their offsets."""
+        return self._run(queue_operations.jobs(name, state, limit), timeout_each_step=True)
+
+    def redrive(self, name: str, jobs: Iterable[tuple[str, int, int]] | None = None) -> int:
+        """Lets dead jobs start again, with no attempts used. Returns how many there were.
+
+        Args:
+            jobs: `(topic, partition, offset)` of each; all dead jobs if left out. Jobs that are not dead are skipped.
+        """
+        return self._run(queue_operations.alter_jobs(name, "redrive", jobs), timeout_each_step=True)
+
+    def discard(self, name: str, jobs: Iterable[tuple[str, int, int]] | None = None) -> int:
+        """Finishes dead or delayed jobs without running them. Returns how many there were. Their records stay.
+
+        Args:
+            jobs: as in `redrive`; all dead jobs if left out.
+        """
+        return self._run(queue_operations.alter_jobs(name, "discard", jobs), timeout_each_step=True)
+
+    def delete_queue(self, name: str) -> None:
+        """Deletes a queue with its jobs. Its workers raise `UnknownQueue`. Its topics stay."""
+        return self._run(queue_operations.delete_queue(name))
 
     def users(self) -> list[User]:
         """All users, by name. This and the other calls for users take the right `admin`, and a cluster with keys."""

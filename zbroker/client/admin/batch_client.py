@@ -8,18 +8,26 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from zbroker.client.admin import user_operations
+from zbroker.client.admin import queue_operations, user_operations
 from zbroker.client.admin.admin import Admin
-from zbroker.client.admin.operations import Operation, ask, encode_settings, expect_reply, metadata, new_request_id
-from zbroker.client.admin.requests import AdminRequest, AdminRequests, GroupCoordinator
+from zbroker.client.admin.operations import (
+    Kind,
+    Operation,
+    ask,
+    encode_settings,
+    expect_reply,
+    metadata,
+    new_request_id,
+)
+from zbroker.client.admin.requests import AdminRequest, AdminRequests, GroupCoordinator, QueueCoordinator
 from zbroker.client.admin.right_probes import PROBE_PASSED, manage_probe, read_probes, refused_topics, write_probe
 from zbroker.client.admin.suspension import retry_if_suspended
 from zbroker.client.network.network_client import Body, ReplyOrError
 from zbroker.client.records import TopicPartition
-from zbroker.errors import Forbidden, ZBrokerError, error_from_code
+from zbroker.errors import Forbidden, UnknownQueue, UnknownTopic, ZBrokerError, error_from_code
 from zbroker.protocol import messages
 from zbroker.protocol.chunks import ChunkReader, joined
 from zbroker.security.rights import forbidden
@@ -170,6 +178,51 @@ class BatchClient(Admin):
                     {"topic": one.topic, "partition": one.partition},
                 )
             time.sleep(COMMIT_BACKOFF)  # the coordinator may not know the topic yet
+
+    def declared_queues(self) -> list[messages.Queue]:
+        """The queues on whose names the user has a right."""
+        return retry_if_suspended(lambda: self._run(queue_operations.declared()), self._timeout)
+
+    def queue_cursors(self, queue: str) -> messages.DescribeQueueReply:
+        """A queue with its committed cursors."""
+        return self._ask_queue(messages.DescribeQueue(queue=queue, include_cursors=True), messages.DescribeQueueReply)
+
+    def unfinished_jobs(self, queue: str) -> Iterator[list[messages.JobListing]]:
+        """All jobs below a queue's cursors in one pass, page by page. So none is missed that changes its state."""
+        start = None
+        while True:
+            page = self._ask_queue(messages.ListJobs(queue=queue, state="all", start=start), messages.ListJobsReply)
+            yield page.jobs
+            if (start := page.next) is None:
+                return
+
+    def begin_queue(self, queue: str, topics: list[str], settings: dict[str, str | int]) -> None:
+        """Declares a queue of a backup. One that exists keeps its settings but `order`, which its jobs depend on."""
+        order = {"order": settings["order"]}
+        message = messages.DeclareQueue(queue=queue, topics=topics, settings=order, initial_settings=settings)
+        self._run(ask(message, messages.DeclareQueueReply))
+
+    def restore_jobs(
+        self, queue: str, cursors: Iterable[messages.QueueCursor], jobs: Iterable[messages.JobListing]
+    ) -> None:
+        """Sets a queue's cursors in topics that are being restored, and puts back the jobs below them."""
+        deadline = time.monotonic() + self._timeout
+        for part in queue_operations.split_list(cursors):
+            message = messages.AlterJobs(queue=queue, action="restore", cursors=part)
+            while True:
+                try:
+                    self._ask_queue(message, messages.AlterJobsReply)
+                    break
+                except (UnknownQueue, UnknownTopic):  # the coordinator may not know them yet
+                    if time.monotonic() > deadline:
+                        raise
+        for some in queue_operations.split_list(jobs):
+            self._ask_queue(messages.AlterJobs(queue=queue, action="restore", restored=some), messages.AlterJobsReply)
+
+    def _ask_queue(
+        self, message: messages.DescribeQueue | messages.ListJobs | messages.AlterJobs, kind: type[Kind]
+    ) -> Kind:
+        return retry_if_suspended(lambda: self._run(ask(message, kind, QueueCoordinator(message.queue))), self._timeout)
 
 
 class StreamsClient(BatchClient):

@@ -34,8 +34,14 @@ class GroupCoordinator(msgspec.Struct, frozen=True):
     group: str
 
 
-Target = Address | TopicPartition | GroupCoordinator | None
-"""One node, the leader of a partition, a group's coordinator, or (None) any node."""
+class QueueCoordinator(msgspec.Struct, frozen=True):
+    """The node that coordinates a queue."""
+
+    queue: str
+
+
+Target = Address | TopicPartition | GroupCoordinator | QueueCoordinator | None
+"""One node, the leader of a partition, a coordinator, or (None) any node."""
 
 
 class AdminRequest(msgspec.Struct, frozen=True):
@@ -76,7 +82,7 @@ class AdminRequests(LoopHandler):
         super().__init__(network, metadata)
         self._groups_kept = groups_kept
         self._requests: dict[RoutedRequest, None] = {}
-        self._coordinators: dict[str, CoordinatorLocator] = {}
+        self._coordinators: dict[GroupCoordinator | QueueCoordinator, CoordinatorLocator] = {}
         self._held: list[_HeldRequest] = []
         self._random = random
 
@@ -114,10 +120,11 @@ class AdminRequests(LoopHandler):
             return OneNode(self.metadata, target, include_unidentified=isinstance(message, messages.Status))
         if isinstance(target, TopicPartition):
             return PartitionLeader(self.metadata, target.topic, target.partition, now)
-        coordinator = self._coordinators.pop(target.group, None)
+        coordinator = self._coordinators.pop(target, None)
         if coordinator is None or coordinator.fatal_error is not None:
-            coordinator = CoordinatorLocator(target.group, self.network, self.metadata, self._random)
-        self._coordinators[target.group] = coordinator  # the one that was used last comes last
+            name, queue = (target.queue, True) if isinstance(target, QueueCoordinator) else (target.group, False)
+            coordinator = CoordinatorLocator(name, self.network, self.metadata, self._random, queue=queue)
+        self._coordinators[target] = coordinator  # the one that was used last comes last
         return coordinator
 
     def _check_of(self, message: messages.Request, target: Target) -> Callable[[messages.Reply], ZBrokerError | None]:

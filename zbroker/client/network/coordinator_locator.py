@@ -1,4 +1,4 @@
-"""Finds a group's coordinator, and is the `routed_request.Route` to it.
+"""Finds the coordinator of a group or a queue, and is the `routed_request.Route` to it.
 
 The locator keeps the coordinator's address and the pauses between look-ups. It does no I/O, and never gives up.
 
@@ -32,12 +32,13 @@ ATTEMPT_TIMEOUT = 12.0
 
 
 class CoordinatorLocator:
-    """The coordinator of one group."""
+    """The coordinator of one group, or with `queue` of the queue of that name."""
 
     def __init__(
-        self, group: str, network: NetworkClient, metadata: MetadataCache, random: Callable[[], float]
-    ) -> None:
-        self.group = group
+        self, name: str, network: NetworkClient, metadata: MetadataCache, random: Callable[[], float],
+        *, queue: bool = False,
+    ) -> None:  # fmt: skip
+        self._question = messages.FindCoordinator(queue=name) if queue else messages.FindCoordinator(group=name)
         self.address: Address | None = None
         self.node = ""
         self.fatal_error: ZBrokerError | None = None
@@ -60,7 +61,7 @@ class CoordinatorLocator:
             if now < self._retry_at:
                 return self._retry_at
             self._lookup = RoutedRequest(
-                messages.FindCoordinator(group=self.group), AnyNode(self._metadata), self._network,
+                self._question, AnyNode(self._metadata), self._network,
                 self._retries, self._on_lookup, now=now, attempt_timeout=ATTEMPT_TIMEOUT, check=check_coordinator_reply,
             )  # fmt: skip
         return self._lookup.step(now)
@@ -137,4 +138,4 @@ class CoordinatorLocator:
 def check_coordinator_reply(reply: messages.Reply) -> ZBrokerError | None:
     """Why a reply does not name the coordinator; None if it does."""
     found = isinstance(reply, messages.FindCoordinatorReply) and reply.port > 0
-    return None if found else NotCoordinator("no node coordinates the group yet")
+    return None if found else NotCoordinator("no node is the coordinator yet")

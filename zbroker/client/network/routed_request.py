@@ -35,7 +35,7 @@ from typing import Literal, Protocol
 
 from zbroker.client.network.backoff import RetryBackoff
 from zbroker.client.network.network_client import Body, InFlightRequest, NetworkClient, ReplyOrError
-from zbroker.errors import RequestTimedOut, ServersUnreachable, ZBrokerError, clone_error
+from zbroker.errors import RequestTimedOut, ServersUnreachable, UnsupportedVersion, ZBrokerError, clone_error
 from zbroker.protocol import messages
 from zbroker.units import Address
 
@@ -46,17 +46,17 @@ HEDGE_DELAY = 0.1
 HEDGE_DELAY_MORE = 0.05
 """The same for each further node."""
 UNKNOWN_GRACE = 1.0
-"""Seconds for which "unknown topic" is not final: the topic may be new, and the node may not know it yet."""
+"""Seconds for which "unknown topic" or "unknown queue" is not final: it may be too new for the node to know."""
 
 READ_ONLY = (
     messages.DescribeGroup, messages.Fetch, messages.FetchOffsets, messages.FindCoordinator,
     messages.InitProducerId, messages.ListGroups, messages.Metadata, messages.ListOffsets, messages.Stats,
-    messages.Status,
+    messages.Status, messages.DescribeQueue, messages.ListJobs,
 )  # fmt: skip
 """Requests that change nothing."""
 NO_ANSWER_CODES = (ServersUnreachable.code, RequestTimedOut.code)
 """Errors of requests that no node answered."""
-IDEMPOTENT = (messages.CreateTopic, messages.DeleteTopic, messages.RestoreRecords)
+IDEMPOTENT = (messages.CreateTopic, messages.DeleteTopic, messages.RestoreRecords, messages.DeleteQueue)
 """Requests that the cluster recognises when they are repeated, by `request_id` or by the offsets of their records."""
 
 
@@ -217,12 +217,20 @@ class RoutedRequest:
                 self.route.on_failure(silent, slow, now)
             self._finish(outcome, now)
         elif self._is_final(error, now):
-            self._finish(error, now, answered=True)
+            self._finish(self._too_old(request.address, error) or error, now, answered=True)
         else:
             self._on_attempt_failed(request.address, error, now)
 
+    def _too_old(self, address: Address, error: ZBrokerError) -> ZBrokerError | None:
+        """A clearer error from a node without queues, which misses the operation, or `find_coordinator`'s group."""
+        hello = self._network.connected.get(address)
+        code = "invalid_request" if isinstance(self._sent, messages.FindCoordinator) else "unknown_operation"
+        if error.code != code or not getattr(self._sent, "queue", "") or hello is None or "queues" in hello.features:
+            return None
+        return UnsupportedVersion(f"node {hello.node} does not know queues; upgrade all nodes", nodes=[hello.node])
+
     def _is_final(self, error: ZBrokerError, now: float) -> bool:
-        if error.code in ("unknown_topic", "topic_changed"):
+        if error.code in ("unknown_topic", "topic_changed", "unknown_queue"):
             return now >= self._started_at + UNKNOWN_GRACE
         return not error.retriable
 

@@ -1,0 +1,127 @@
+"""The operations of `Admin` and `AsyncAdmin` on queues; see `operations`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any, Literal, TypeVar, get_args
+
+import msgspec
+
+from zbroker.client.admin.operations import Operation, ask, expect_reply, new_request_id
+from zbroker.client.admin.requests import AdminRequest, QueueCoordinator
+from zbroker.client.base_client import require
+from zbroker.client.logger import log
+from zbroker.client.network.request_size import LIST_BYTES_MAX
+from zbroker.client.network.routed_request import with_unknown_outcome
+from zbroker.client.records import JobDescription, QueueDescription
+from zbroker.errors import Forbidden, InvalidRequest, UnknownQueue, ZBrokerError
+from zbroker.protocol import messages
+from zbroker.queue_settings import check_queue_name, settings_to_send
+
+T = TypeVar("T")
+
+DESCRIBED_TOGETHER = 100
+"""Requests of `queues` that are on their way at a time."""
+PAGE_JOBS = 1000
+
+
+def declare_queue(name: str, topics: Iterable[str], settings: dict[str, Any]) -> Operation[QueueDescription]:
+    """See `Admin.declare_queue`."""
+    require(all(isinstance(topic, str) for topic in topics), f"each topic is a name of its own, not {topics!r}")
+    message = messages.DeclareQueue(
+        queue=check_queue_name(name), topics=list(topics), settings=settings_to_send(settings)
+    )
+    for sentence in (yield from ask(message, messages.DeclareQueueReply)).warnings:
+        log.warning("%s", sentence)
+    return (yield from describe_queue(name))
+
+
+def describe_queue(name: str) -> Operation[QueueDescription]:
+    """See `Admin.describe_queue`."""
+    message = messages.DescribeQueue(queue=name)
+    return _describe((yield from ask(message, messages.DescribeQueueReply, QueueCoordinator(name))))
+
+
+def declared() -> Operation[list[messages.Queue]]:
+    """The queues in the cluster's metadata, by name."""
+    return (yield from ask(messages.Metadata(topics=[], include_queues=True), messages.MetadataReply)).queues
+
+
+def queues() -> Operation[list[QueueDescription]]:
+    """See `Admin.queues`. Leaves out those that were deleted meanwhile, or have a topic that the user may not read."""
+    names = [queue.name for queue in (yield from declared())]
+    found: list[QueueDescription] = []
+    for first in range(0, len(names), DESCRIBED_TOGETHER):
+        step = names[first : first + DESCRIBED_TOGETHER]
+        outcomes = yield [AdminRequest(messages.DescribeQueue(queue=name), QueueCoordinator(name)) for name in step]
+        shown = (one for one in outcomes if not isinstance(one, UnknownQueue | Forbidden))
+        found += [_describe(expect_reply(one, messages.DescribeQueueReply)) for one in shown]
+    return found
+
+
+def _describe(reply: messages.DescribeQueueReply) -> QueueDescription:
+    queue = reply.queue
+    return QueueDescription(
+        queue.name, tuple(queue.topics), dict(queue.settings), reply.coordinator, reply.workers,
+        reply.waiting, reply.delayed, reply.leased, reply.dead, reply.lost,
+    )  # fmt: skip
+
+
+def jobs(name: str, state: Any, limit: int) -> Operation[list[JobDescription]]:
+    """See `Admin.jobs`."""
+    require(state in get_args(messages.JobState), f'state is "dead", "delayed" or "leased", not {state!r}')
+    require(type(limit) is int and limit > 0, f"limit is a whole number from 1 on, not {limit!r}")
+    found: list[JobDescription] = []
+    start = None
+    while True:
+        message = messages.ListJobs(queue=name, state=state, start=start, limit=min(PAGE_JOBS, limit - len(found)))
+        page = yield from ask(message, messages.ListJobsReply, QueueCoordinator(name))
+        found += [
+            JobDescription(
+                job.topic, job.partition, job.offset, job.state, job.attempts,
+                None if job.due < 0 else job.due, job.worker or None, job.error,
+            )
+            for job in page.jobs
+        ]  # fmt: skip
+        if (start := page.next) is None or len(found) >= limit:
+            return found
+
+
+def alter_jobs(name: str, action: Literal["redrive", "discard"], places: Iterable[Any] | None) -> Operation[int]:
+    """See `Admin.redrive` and `Admin.discard`. No jobs are not all jobs, and still ask whether the queue exists."""
+    count = 0
+    for part in [None] if places is None else list(split_list(map(_job_id, places))) or [[]]:
+        message = messages.AlterJobs(queue=name, action=action, jobs=part)
+        try:
+            count += (yield from ask(message, messages.AlterJobsReply, QueueCoordinator(name))).count
+        except ZBrokerError as error:
+            raise with_unknown_outcome(error, f"{count:,} jobs were changed before") if count else error from None
+    return count
+
+
+def _job_id(place: Any) -> messages.JobId:
+    try:
+        topic, partition, offset = place
+        return msgspec.convert({"topic": topic, "partition": partition, "offset": offset}, messages.JobId)
+    except (TypeError, ValueError, msgspec.ValidationError):
+        raise InvalidRequest(f"jobs are a list of (topic, partition, offset), and one is {place!r}") from None
+
+
+def split_list(items: Iterable[T]) -> Iterator[list[T]]:
+    """Parts that each fit into one request, in order."""
+    part: list[T] = []
+    size = 0
+    for item in items:
+        added = len(msgspec.msgpack.encode(item))
+        if part and size + added > LIST_BYTES_MAX:
+            yield part
+            part, size = [], 0
+        part.append(item)
+        size += added
+    if part:
+        yield part
+
+
+def delete_queue(name: str) -> Operation[None]:
+    """See `Admin.delete_queue`."""
+    yield from ask(messages.DeleteQueue(queue=name, request_id=new_request_id()), messages.DeleteQueueReply)
