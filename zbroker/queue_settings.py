@@ -15,7 +15,7 @@ from zbroker.topics import DAY, HOUR, SECOND, Setting, choice, duration, parse_s
 
 QUEUES_MAX = 1000
 """The most queues that a cluster may have."""
-QUEUE_TOPICS_MAX = 100
+QUEUE_TOPICS_MAX = 1000
 """The most topics that one queue may have."""
 
 

@@ -37,12 +37,14 @@ class Retention:
     Attributes:
         moves: the moves of the log start offset that wait or are under way, in order.
         deleted_offsets: how many offsets were deleted, by reason (see `StartMove`). Whoever reports them clears this.
+        held_until: the end of the oldest segment, if only the floor has kept it from being deleted at the last look.
     """
 
     def __init__(self, log: LogView, tail: LogTail, reader: LogReader) -> None:
         self._log, self._tail, self._reader = log, tail, reader
         self.moves: deque[StartMove] = deque()
         self.deleted_offsets: Counter[str] = Counter()
+        self.held_until: int | None = None
 
     def delete_before(self, token: Any, offset: int) -> None:
         """Moves the log start offset; ends in `LogStartMoved` once that is on disk."""
@@ -59,7 +61,7 @@ class Retention:
         event = LogStartMoved(token, log.start_offset, error)
         log.submit(ImmediateResult(owner=log.folder, lane="read", event=event))
 
-    def delete_old_segments(self, high_watermark: int, run_time: int) -> None:
+    def delete_old_segments(self, high_watermark: int, run_time: int, floor: int | None = None) -> None:
         """Deletes segments that are too old, or more than `retention_size` asks for.
 
         Only sealed segments can be deleted, so the active one is rolled where its records are too old.
@@ -67,8 +69,9 @@ class Retention:
         Args:
             high_watermark: nothing at or above it is deleted.
             run_time: how long the cluster has been running, ms. Batches' ages are counted in run time.
+            floor: nothing at or above it is deleted for its age.
         """
-        log = self._log
+        log, self.held_until = self._log, None
         if log.state != "open" or log.is_truncating:
             return
         size_kept, start, reason = log.settings.retention_size, log.start_offset, ""
@@ -79,6 +82,9 @@ class Retention:
             # A segment that is damaged from end to end has no time of its own: it is older than the next one.
             last = segment.last_run_time if segment.last_run_time >= 0 else following.last_run_time
             if segment.end_offset > high_watermark or not (by_size or self._is_expired(last, run_time)):
+                break
+            if not by_size and floor is not None and segment.end_offset > max(floor, start):
+                self.held_until = segment.end_offset
                 break
             start = max(start, segment.end_offset)
             reason = "retention_size" if by_size else "retention"

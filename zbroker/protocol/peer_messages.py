@@ -441,6 +441,23 @@ class RaiseFeatureLevel(PeerMessage, tag="raise_feature_level"):
     level: Number
 
 
+class QueueFloors(PeerMessage, tag="queue_floors"):
+    """A coordinator tells from where on a queue needs records; see `zbroker.broker.partitions.retention_floors`.
+
+    Attributes:
+        floors: each with topic id, partition, offset, and the leader epoch of the record before the cursor.
+    """
+
+    queue_id: str
+    floors: list[tuple[str, Number, Offset, Epoch]]
+
+
+class FloorsWanted(PeerMessage, tag="floors_wanted"):
+    """A node asks a coordinator for all floors of a queue, to learn that its cursors are committed."""
+
+    queue_id: str
+
+
 ControllerRequest = (
     RegisterNode | RenewDiskToken | ChangeIsr | ReplaceLeader | ControlledShutdown | ReportLogEnds
     | AllocateProducerIds | ReadIndex | CreateInternalTopic | RaiseFeatureLevel
@@ -481,7 +498,7 @@ class ForwardedReply(PeerMessage, tag="forwarded_reply"):
 
 
 Peer = (
-    Handshake | NameInUse | BootstrapCluster | ConnectionsRefused
+    Handshake | NameInUse | BootstrapCluster | ConnectionsRefused | QueueFloors | FloorsWanted
     | VoteRequest | VoteReply | TimeoutNow | InstallSnapshot | InstallSnapshotReply
     | AppendEntries | AppendEntriesReply | ForwardedRequest | ForwardedReply
 )  # fmt: skip

@@ -29,6 +29,7 @@ from zbroker.metadata.controller import (
     internal_topics,
     node_removal,
     partition_leaders,
+    queues,
     reassignment,
     topic_alteration,
     topic_lifecycle,
@@ -47,7 +48,7 @@ from zbroker.metadata.records import (
     UncleanRecoveryStarted,
 )
 from zbroker.metadata.state import ClusterState
-from zbroker.protocol.messages import AcceptLoss, AlterTopic, ChangeVoters, CreateTopic, DeleteTopic
+from zbroker.protocol.messages import AcceptLoss, AlterTopic, ChangeVoters, CreateTopic, DeclareQueue, DeleteTopic
 from zbroker.protocol.peer_messages import (
     ControlledShutdown,
     ControllerRequest,
@@ -423,6 +424,10 @@ class ControllerService:
     def alter_topic(self, draft: ClusterState, _node: str, request: AlterTopic) -> Sequence[MetadataRecord]:
         """A topic is changed, if the nodes carry that."""
         return self._check_limits(draft, topic_alteration.alter_topic(draft, request))
+
+    def declare_queue(self, draft: ClusterState, _node: str, request: DeclareQueue) -> Sequence[MetadataRecord]:
+        """A queue is made or changed."""
+        return queues.declare_queue(draft, request, self._new_id)
 
     def change_voters(self, draft: ClusterState, _node: str, request: ChangeVoters) -> Sequence[MetadataRecord]:
         """Changes the voters. What a link remembers of the disk of a node that is gone does not count."""

@@ -42,7 +42,7 @@ from zbroker.errors import ZBrokerError
 from zbroker.metadata.rollback_protection import is_rolled_back
 from zbroker.protocol import peer_messages
 from zbroker.protocol.batch import Buffer
-from zbroker.protocol.features import ADDED, level_of
+from zbroker.protocol.features import level_of
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import Finding
 from zbroker.protocol.peer_messages import (
@@ -155,7 +155,10 @@ class PeerConnections:
         if peer is None or not peer.linked:
             self.dropped["not_linked"] += 1
             return
-        assert not ADDED or (peer.handshake and level_of(message) <= peer.handshake.feature_level), message
+        level = peer.handshake.feature_level if peer.handshake else 0
+        if level < self._settings.feature_level and level_of(message) > level:
+            self.dropped["other_version"] += 1  # it was started with an older version after the level had risen
+            return
         has_records = isinstance(message, AppendEntries) and message.topic_id != METADATA_TOPIC_ID
         lane: Literal["control", "data"] = "data" if has_records or isinstance(message, InstallSnapshot) else "control"
         self._peer_transport.send(node, lane, [self._envelope(node, peer), peer_messages.encode(message), *batches])

@@ -178,6 +178,8 @@ class HealthMonitor:
         """
         self.facts.waiting_for = waiting_for
         self._update_disk_facts()
+        floors = self._replica_manager.floors
+        self.facts.queues, self.facts.held_partitions = list(floors.reports()), floors.held_partitions()
         present = {(finding.code, finding.subject): finding for finding in self.findings()}
         present.pop(("waiting", self.facts.node), None)  # that is told already, more often
         for key in [key for key in self._active if key not in present]:

@@ -633,15 +633,18 @@ class Partition:
             self.is_idle = False
             self._on_woken(self)
 
-    def on_second(self, now: int) -> bool:
+    def on_second(self, now: int, floor: int | None = None) -> bool:
         """Once a second, and less often where nothing happens: retention and rates.
+
+        Args:
+            floor: the offset from which queues keep the records.
 
         Returns:
             Whether there is something to do in the next second, too.
         """
         self._reporter.on_second(now, leads=self.leads)
         if self.state == "open" and self.serves and not self.restoring:
-            self.log.retention.delete_old_segments(self.high_watermark, self.cluster_clock.run_time)
+            self.log.retention.delete_old_segments(self.high_watermark, self.cluster_clock.run_time, floor)
         elif self.state == "open" and self.replica.follower is not None:
             self.log.retention.roll_as_follower(self.cluster_clock.run_time)
         if not self.log.is_idle:

@@ -18,6 +18,7 @@ from zbroker.broker.partitions.cleaner_scheduler import CleanerScheduler
 from zbroker.broker.partitions.isr_manager import IsrManager
 from zbroker.broker.partitions.pacer import Pacer
 from zbroker.broker.partitions.partition import TOPICS_FOLDER, Partition, partition_folder
+from zbroker.broker.partitions.retention_floors import RetentionFloors
 from zbroker.broker.partitions.tick_scheduler import TickScheduler
 from zbroker.broker.quotas import FetchQuota, MemoryQuota
 from zbroker.errors import ZBrokerError
@@ -103,6 +104,7 @@ class ReplicaManager:
         self._awaited: dict[str, list[_AwaitedTopic]] = {}
         """By topic id."""
         self.pacer = Pacer()
+        self.floors = RetentionFloors(settings.node, quorum, peers)
         self._settings = settings
         self._quorum = quorum
         self._peers = peers
@@ -296,6 +298,7 @@ class ReplicaManager:
         metadata = self._quorum.cluster_state
         eligible = [node for node in metadata.nodes if metadata.is_up(node)]
         self.fetch_quota.on_tick()
+        self.floors.on_tick(now)
         for throttle in self._catch_up_throttles.values():
             throttle.wake_waiting()
         for partition in self._scheduler.due_for_tick(now):
@@ -332,8 +335,9 @@ class ReplicaManager:
         """Once a second: retention, rates, and compaction."""
         partitions = self._scheduler.due_for_second()
         for partition in partitions:
-            if not partition.on_second(now):
+            if not partition.on_second(now, self.floors.floor_of(partition)):
                 self._scheduler.settle(partition)
+            self.floors.on_retention(partition)
         self._cleaner_scheduler.on_second(partitions)
 
     # Within ---

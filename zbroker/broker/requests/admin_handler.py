@@ -32,7 +32,7 @@ from zbroker.errors import (
     UnsupportedVersion,
     ZBrokerError,
 )
-from zbroker.metadata.controller import unclean_recovery
+from zbroker.metadata.controller import queues, unclean_recovery
 from zbroker.metadata.controller.reassignment import count_leaderships
 from zbroker.metadata.controller.topic_lifecycle import find_topic
 from zbroker.metadata.quorum import MetadataQuorum
@@ -56,7 +56,9 @@ TOPIC_REPLIES: dict[type[TopicChange], Callable[..., messages.Reply]] = {
     messages.ReassignPartitions: messages.ReassignPartitionsReply,
     messages.AcceptLoss: messages.AcceptLossReply,
 }
-ClusterChange = messages.DeleteTopic | messages.DrainNode | messages.ForgetNode | messages.ChangeVoters
+ClusterChange = (
+    messages.DeleteTopic | messages.DeleteQueue | messages.DrainNode | messages.ForgetNode | messages.ChangeVoters
+)
 
 
 class _DeletedTopic(msgspec.Struct):
@@ -203,7 +205,7 @@ class AdminHandler:
     def metadata(self, to: RequestContext, request: messages.Metadata, now: int, _wall: int) -> None:
         """Answers with the cluster, and the topics asked for; says of none that it is not there before that is sure."""
         names, may_describe = self._quorum.cluster_state.topic_ids, describable(to.principal)
-        if all(name in names and may_describe(name) for name in request.topics or ()):
+        if not request.include_queues and all(name in names and may_describe(name) for name in request.topics or ()):
             self._describe(to, request, UnknownTopic.code, now)
         else:
             topics = map(self._quorum.cluster_state.topic_by_name, request.topics or ())
@@ -257,6 +259,12 @@ class AdminHandler:
             reply.can_lose, reply.limited_by = self._health.tolerance()
             if own := state.nodes.get(self._settings.node):
                 reply.settings = own.cluster_settings
+        if request.include_queues:
+            reply.queues = [
+                queues.describe_queue(state, state.queues[name], may_describe)
+                for name in sorted(state.queues)
+                if may(user, "group", name)
+            ]
         if request.events_from is not None:
             reply.events = [
                 event
@@ -297,8 +305,8 @@ class AdminHandler:
         self._controller_channel.ask(request, decided, now, timeout=CONTROLLER_TIMEOUT_MS)
 
     def change_cluster(self, to: RequestContext, request: ClusterChange, now: int, _wall: int) -> None:
-        """Has a topic deleted, a node drained or forgotten, or the voters changed; answers once that holds here."""
-        if isinstance(request, messages.DeleteTopic):
+        """Has a topic or queue deleted, a node drained or forgotten, or the voters changed; answers once that holds."""
+        if isinstance(request, messages.DeleteTopic | messages.DeleteQueue):
             request.request_id = request.request_id or self._new_id()
 
         def changed(result: ControllerResult) -> messages.Reply:
@@ -373,6 +381,8 @@ def _describe_change(state: ClusterState, request: ClusterChange, result: Contro
     match request:
         case messages.DeleteTopic():
             return messages.DeleteTopicReply(topic_id=_parse_result(result, _DeletedTopic).topic_id)
+        case messages.DeleteQueue():
+            return messages.DeleteQueueReply()
         case messages.DrainNode():
             return messages.DrainNodeReply(leading=count_leaderships(state, request.node))
         case messages.ForgetNode():

@@ -12,6 +12,7 @@ a request's    before its handler                                   when it is a
 `manage`       the same                                             a change is logged
 `group`        the right on the group; topics are narrowed to those the same again; other topics are left out
                that the user may read
+               for a queue: the same right, and `check_queue`       the same again
 `admin`        the user is an administrator                         a change is logged
 ============== ==================================================== ==================================================
 """
@@ -28,10 +29,21 @@ from msgspec.structs import replace
 from zbroker.broker.interfaces import BrokerSettings, ReportEvent, Response, Screen
 from zbroker.broker.throttle import Throttle
 from zbroker.errors import Forbidden, InvalidRequest, KeyRefused, ZBrokerError
+from zbroker.metadata.controller.queues import declared_settings, topic_names
 from zbroker.metadata.state import ClusterState
 from zbroker.protocol import messages
 from zbroker.protocol.messages import GroupOffset, TopicPartitions, User
-from zbroker.security.rights import ADMIN, ANONYMOUS, Right, forbidden, grants_of, may, may_subscribe, readable_part
+from zbroker.security.rights import (
+    ADMIN,
+    ANONYMOUS,
+    Right,
+    describable,
+    forbidden,
+    grants_of,
+    may,
+    may_subscribe,
+    readable_part,
+)
 
 Need = Right | Literal["known", "admin"]
 
@@ -40,6 +52,10 @@ REPORT_MS = 1000
 PATTERNS_MAX = 20
 """The most patterns in the subscription of a user who is no administrator. Each is compared with each right."""
 REFUSED_OFFSETS_MAX = 10_000
+_ALWAYS_SENT = (
+    ZBrokerError, messages.DeleteGroupReply, messages.DeclareQueueReply, messages.DeleteQueueReply,
+    messages.AlterJobsReply,
+)  # fmt: skip
 
 
 class Authorizer:
@@ -111,7 +127,7 @@ class Authorizer:
             if isinstance(request, messages.AlterUsers):
                 names = [*map(_describe_user, request.users), *(f"{name} (removed)" for name in request.removed)]
             else:
-                names = [getattr(request, field, None) or "" for field in ("name", "topic", "group", "node")]
+                names = [getattr(request, field, None) or "" for field in ("name", "topic", "group", "queue", "node")]
             self.counts["changed"] += 1
             self._report(
                 "changed", user=user.name, request=request.__struct_config__.tag,
@@ -153,6 +169,9 @@ class Authorizer:
             return
         if need == "admin":
             raise forbidden(user.name, need, request.__struct_config__.tag)
+        if need == "group" and hasattr(request, "queue"):
+            self.check_queue(user, request)
+            return
         if need == "group":
             name, allowed = request.group, may(user, need, request.group)
         else:
@@ -162,6 +181,37 @@ class Authorizer:
                 name = ""  # the id is that of another topic
         if not allowed:
             raise forbidden(user.name, need, name or "")
+
+    def check_queue(self, user: User, request: Any) -> None:
+        """Checks the rights on a queue's name, and on those of its topics that a request bears on.
+
+        They are the topics that it names, or else all. A hold can fill a disk, and ending one can lose jobs. So every
+        change of a queue that holds, before or after it, takes `manage`.
+
+        Raises:
+            Forbidden, InvalidSetting: a right is missing, or the settings of a declaration cannot be read.
+        """
+        if user.admin:
+            return
+        if not may(user, "group", request.queue):
+            raise forbidden(user.name, "group", request.queue)
+        state = self._metadata()
+        queue = state.queues.get(request.queue)
+        present, named = topic_names(state, queue), getattr(request, "topics", [])
+        read, manage, holds = named or present, [], queue is not None and queue.settings.holds
+        if isinstance(request, messages.DeclareQueue):
+            settings = declared_settings(queue, request)
+            changed = sorted({*named} - {*present}) + present * (queue is not None and settings != queue.settings)
+            read, manage = read + changed, changed * (holds or settings.holds)
+        elif isinstance(request, messages.DeleteQueue):
+            manage = present * holds
+        elif isinstance(request, messages.AlterJobs) and request.action == "restore":
+            manage = present
+        needs: dict[Right, list[str]] = {"read": read, "manage": manage}
+        for right, names in needs.items():
+            for name in names:
+                if not may(user, right, name):
+                    raise forbidden(user.name, right, name if name in named or describable(user)(name) else "")
 
     def _may_use(self, user: User, right: Right, name: str | None, topic_id: str | None) -> bool:
         """Whether a user has a right on the topic with the name and on that with the id. Handlers go by either."""
@@ -197,7 +247,7 @@ class Authorizer:
         """A response as its user may see it now. A change that was made is confirmed in any case."""
         if isinstance(response, messages.CommitOffsetsReply):
             return replace(response, refused=response.refused + refused)
-        if isinstance(response, ZBrokerError | messages.DeleteGroupReply):
+        if isinstance(response, _ALWAYS_SENT):
             return response
         try:
             user = self.user_of(key)
@@ -224,6 +274,9 @@ class Authorizer:
                     for one in reply.members
                 ]  # fmt: skip
                 return replace(reply, members=members, offsets=readable(reply.offsets))
+            case messages.WorkReply() | messages.ListJobsReply():
+                if not all(may(user, "read", topic) for topic in {job.topic for job in reply.jobs}):
+                    return forbidden(user.name, "read", "")  # the topic has left the queue since
             case messages.GroupHeartbeatReply(assignment=list() as assigned):
                 if any(one.topic and not self._may_read(user, one) for one in assigned):
                     return forbidden(user.name, "read", "")  # the member has subscribed with rights that it has lost
@@ -250,8 +303,7 @@ def _readable_subscription(user: User, topics: list[str]) -> list[str]:
 
 def _is_management(request: Any, need: Need) -> bool:
     if need == "group":
-        return isinstance(request, messages.DeleteGroup) or (
-            isinstance(request, messages.CommitOffsets) and not request.member_id
-        )
-    changes = need in ("manage", "admin") and not isinstance(request, messages.DescribeUsers | messages.ValidateTopic)
-    return changes and getattr(request, "accept", True)
+        changes = messages.DeleteGroup | messages.DeclareQueue | messages.DeleteQueue | messages.AlterJobs
+        return isinstance(request, changes) or (isinstance(request, messages.CommitOffsets) and not request.member_id)
+    is_change = need in ("manage", "admin") and not isinstance(request, messages.DescribeUsers | messages.ValidateTopic)
+    return is_change and getattr(request, "accept", True)

@@ -40,7 +40,8 @@ from zbroker.broker.requests.produce_handler import (
     restore,
     unpacking_cost,
 )
-from zbroker.broker.requests.throttled import ThrottledFetch, add_write, as_slowed
+from zbroker.broker.requests.queue_changes import QueueChanges
+from zbroker.broker.requests.throttled import ThrottledFetch, add_work, add_write, as_slowed
 from zbroker.errors import (
     CorruptBatch,
     Forbidden,
@@ -51,12 +52,14 @@ from zbroker.errors import (
     NotReady,
     TopicChanged,
     UnknownPartition,
+    UnknownQueue,
     UnknownTopic,
     ZBrokerError,
 )
 from zbroker.kafka_configs import unpacked_limit
 from zbroker.metadata.controller import partition_leaders, unclean_recovery
 from zbroker.metadata.controller.node_removal import forget_node
+from zbroker.metadata.controller.queues import delete_queue
 from zbroker.metadata.controller.reassignment import drain_node, reassign_partitions
 from zbroker.metadata.controller.topic_lifecycle import allocate_producer_ids, delete_topic, find_topic
 from zbroker.metadata.controller.users import alter_users
@@ -69,10 +72,12 @@ from zbroker.protocol.messages import DeleteRecords, Fetch, ListOffsets, Produce
 from zbroker.topics import check_not_internal
 
 RAISE_LEVEL_MS = 1000
+RAISE_BY_THEMSELVES = (messages.DeclareQueue, messages.DeleteQueue)
+"""Requests whose handler raises the feature level, once it is known that they change something."""
 VALIDATION_US = 5000
 """About what it costs to place the partitions of a large topic."""
-METADATA_ERRORS = (UnknownTopic, UnknownPartition, TopicChanged, MessageTooLarge, InvalidRecord)
-"""Errors that metadata may be the reason of: what topics there are, and how they are set."""
+METADATA_ERRORS = (UnknownTopic, UnknownQueue, UnknownPartition, TopicChanged, MessageTooLarge, InvalidRecord)
+"""Errors that metadata may be the reason of: what topics and queues there are, and how they are set."""
 
 
 class Api(NamedTuple):
@@ -136,6 +141,10 @@ class RequestHandler:
         self._intakes: dict[Partition, Intake] = {}
         self._named_intakes: dict[tuple[str | None, str | None, int], Intake] = {}
         """The same by topic, topic id and partition, as this turn's requests have given them."""
+        changes = QueueChanges(
+            quorum, controller, controller_channel, admin,
+            authorizer=authorizer, floors=replica_manager.floors, reply=self._reply,
+        )  # fmt: skip
         self.apis: dict[type[Any], Api] = {
             # Records ---
             Produce: Api("write", self._produce),
@@ -167,6 +176,8 @@ class RequestHandler:
             messages.ReassignPartitions: Api(
                 "manage", admin.change_topic, lambda state, _, request: reassign_partitions(state, request)
             ),
+            messages.DeclareQueue: Api("group", changes.handle, controller.declare_queue),
+            messages.DeleteQueue: Api("group", changes.handle, lambda state, _, request: delete_queue(state, request)),
             messages.AcceptLoss: Api("admin", admin.change_topic, controller.accept_loss),
             messages.DrainNode: Api(
                 "admin", admin.change_cluster,
@@ -268,10 +279,13 @@ class RequestHandler:
         self._request_channel.add(to.client, wants_reply=True)
         try:
             level = self._quorum.cluster_state.feature_level
-            if level < self._settings.feature_level and (needed := level_of(request)) > level:
+            may_raise = level < self._settings.feature_level and not isinstance(request, RAISE_BY_THEMSELVES)
+            if may_raise and (needed := level_of(request)) > level:
                 self._raise_feature_level(needed, now)
             if isinstance(request, RestoreRecords) and to.principal.name in self._limits:
                 self._write_in_turn(handle, to, request, bodies[0], now, wall, wants_reply=True)
+            elif isinstance(request, messages.Work) and to.principal.name in self._limits:
+                self._work_in_turn(handle, to, request, now, wall)
             else:
                 handle(to, request, *bodies, now, wall)
         except ZBrokerError as error:
@@ -335,6 +349,22 @@ class RequestHandler:
 
         respond = partial(self._request_channel.reply, to) if wants_reply else None
         add_write(bucket, to, request, batch, now, start=start, respond=respond)
+
+    def _work_in_turn(
+        self, handle: Callable[..., None], to: RequestContext, request: messages.Work, now: int, wall: int
+    ) -> None:
+        """Handles a request of a worker whose user has a rate, when its bucket allows."""
+        bucket = self._limits[to.principal.name].read
+
+        def start(counted: RequestContext) -> None:
+            waited = max(0, bucket.now - now)
+            request.max_wait = max(0, request.max_wait - waited)
+            try:
+                handle(counted, request, now + waited, wall + waited)
+            except ZBrokerError as error:
+                self._refuse(to, error, now + waited)
+
+        add_work(bucket, to, request, now, start=start)
 
     def _raise_feature_level(self, level: int, now: int) -> NoReturn:
         """Has the level raised for a request that needs it. The client's next attempt is served."""

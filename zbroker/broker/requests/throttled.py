@@ -1,4 +1,4 @@
-"""The writes and fetches of a user with a rate, as requests for its buckets.
+"""The writes, fetches and jobs of a user with a rate, as requests for its buckets.
 
 ============================ =================================== ===============================================
 request                      waits at most                       and then
@@ -6,6 +6,7 @@ request                      waits at most                       and then
 a write                      half of its timeout, and 5 s        is refused with `Overloaded`, so it comes again
 a write with `acks` none     the same                            is appended: its client would never know
 a fetch that has records     1 s                                 is answered without records, so it comes again
+a worker that asks for jobs  300 ms, within any lease            is heard, and answered without jobs
 ============================ =================================== ===============================================
 """
 
@@ -25,10 +26,10 @@ from zbroker.errors import Overloaded, ZBrokerError
 from zbroker.log.events import ReadDone
 from zbroker.protocol.batch import HEADER_SIZE, read_header
 from zbroker.protocol.frames import Frame
-from zbroker.protocol.messages import Fetch, Produce, ProduceReply, RestoreRecords
+from zbroker.protocol.messages import Fetch, Produce, ProduceReply, RestoreRecords, Work, WorkReply
 from zbroker.units import format_rate
 
-WRITE_WAIT_MS, FETCH_WAIT_MS = 5000, 1000
+WRITE_WAIT_MS, FETCH_WAIT_MS, WORK_WAIT_MS = 5000, 1000, 300
 CHUNKS_A_SECOND = 4
 """A chunk has at most this part of a second's bytes, so that records come steadily."""
 COST_MAX = 64 << 20
@@ -56,6 +57,29 @@ def add_write(
     give_up = None if respond is None else partial(_refuse, respond, to.principal.name, bucket.rate)
     lane = to.client, request.topic_id or request.topic, request.partition
     bucket.add(lane, Request(max(size, min(unpacked, COST_MAX)), size, deadline, start, give_up), now)
+
+
+def add_work(
+    bucket: Bucket, to: RequestContext, request: Work, now: int, *, start: Callable[[RequestContext], None]
+) -> None:
+    """Has a worker's request started in its turn. Its jobs count once they are known; outcomes alone never wait."""
+
+    def count(response: Response) -> Response:
+        for job in response.jobs if isinstance(response, WorkReply) else ():
+            parts = (job.key, job.value, *(part for header in job.headers for part in header))
+            bucket.take(sum(len(part) for part in parts if part))
+        return to.screen(response) if to.screen else response
+
+    def start_without_jobs() -> None:
+        request.max_jobs = request.max_wait = 0
+        start(to)
+
+    if not request.max_jobs:
+        start(to)
+        return
+    request.max_bytes = min(request.max_bytes, max(bucket.rate // CHUNKS_A_SECOND, REQUEST_BYTES))
+    turn = Request(REQUEST_BYTES, 0, now + WORK_WAIT_MS, partial(start, replace(to, screen=count)), start_without_jobs)
+    bucket.add((to.client, request.queue, request.worker_id), turn, now)
 
 
 def as_slowed(to: RequestContext) -> RequestContext:

@@ -40,6 +40,7 @@ from zbroker.metadata.health.node_checks import (
     wrong_address,
 )
 from zbroker.metadata.health.problem import Problem
+from zbroker.metadata.health.queue_checks import queue_dead_jobs, queue_full, queue_holds_retention, queue_lost_jobs
 from zbroker.protocol.messages import Finding
 
 
@@ -91,6 +92,10 @@ NODE_CHECKS = (
     Check("disk_filling", False, "a node's disk will be full at the present rate", disk_filling),
     Check("not_upgraded", True, "a node still runs the first release", not_upgraded),
     Check("no_keys", False, "a node of the first release still lets everybody in", no_keys),
+    Check("queue_full", True, "a queue has set so many jobs aside that newer records wait", queue_full),
+    Check("queue_holds_retention", False, "a queue keeps a topic beyond its retention", queue_holds_retention),
+    Check("queue_dead_jobs", False, "a queue has jobs that were rejected, or have failed too often", queue_dead_jobs),
+    Check("queue_lost_jobs", False, "in the last day, a queue found records of its jobs gone", queue_lost_jobs),
 )
 
 

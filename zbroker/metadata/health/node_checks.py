@@ -11,6 +11,7 @@ from typing import NamedTuple
 import msgspec
 
 from zbroker.metadata.health.problem import Problem
+from zbroker.metadata.health.queue_report import HeldPartition, QueueReport
 
 WRONG_ADDRESS = "wrong_address"
 
@@ -51,6 +52,8 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         disk_full_in: ms until the disk is full at the present rate; None if it is not filling up.
         disk_used: bytes of records on the disk; only known while the disk fills up.
         is_exposed: other machines can reach the node, and its file has neither a key nor `open: true`.
+        queues: those that the node coordinates.
+        held_partitions: those that it leads, and that queues keep beyond their retention.
     """
 
     node: str
@@ -68,6 +71,8 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     disk_full_in: int | None = None
     disk_used: int = 0
     is_exposed: bool = False
+    queues: list[QueueReport] = []
+    held_partitions: list[HeldPartition] = []
 
 
 def not_serving(facts: NodeFacts) -> Iterator[Problem]:

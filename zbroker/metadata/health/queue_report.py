@@ -1,6 +1,8 @@
-"""What a queue's coordinator tells the rest of its node, for retention, findings and metrics."""
+"""What a node knows of queues, as their coordinator or as a leader, for retention, findings and metrics."""
 
 from __future__ import annotations
+
+from typing import NamedTuple
 
 import msgspec
 
@@ -31,3 +33,12 @@ class QueueReport(msgspec.Struct, kw_only=True):
     oldest_lease: int = 0
     is_full: bool = False
     dead_error: str = ""
+
+
+class HeldPartition(NamedTuple):
+    """A partition that a queue keeps beyond its retention, from the offset `floor` on."""
+
+    queue: str
+    topic: str
+    partition: int
+    floor: int

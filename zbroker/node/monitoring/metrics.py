@@ -13,6 +13,7 @@ import msgspec
 
 from zbroker.broker.broker import Broker
 from zbroker.broker.coordinator.group_service import GroupLag
+from zbroker.metadata.health.queue_report import QueueReport
 from zbroker.node.limits.memory import resident_bytes
 from zbroker.node.listeners.zeromq import ZmqListener
 from zbroker.node.peers.peer_transport import ZmqPeerTransport
@@ -73,6 +74,7 @@ class NodeMetrics(msgspec.Struct, frozen=True):
     rates: tuple[tuple[str, int], ...] = ()
     slowed: tuple[tuple[str, str, float], ...] = ()
     """Each user with a rate, a direction, and the seconds for which it was held back."""
+    queues: tuple[QueueReport, ...] = ()
 
     @property
     def healthy(self) -> bool:
@@ -117,6 +119,27 @@ LABELLED_METRICS: dict[str, tuple[str, tuple[str, ...], Callable[[NodeMetrics], 
         "records between the committed offset and the high watermark",
         ("group", "topic", "partition"),
         lambda node: ((lag.group, lag.topic, lag.partition, lag.lag) for lag in node.lags),
+    ),
+    "queue_jobs": (
+        "jobs in each state, of the queues that this node coordinates",
+        ("queue", "state"),
+        lambda node: ((each.name, state, count) for each in node.queues for state, count in each.jobs.items()),
+    ),
+    "queue_workers": ("workers", ("queue",), lambda node: ((each.name, each.workers) for each in node.queues)),
+    "queue_outcomes_total": (
+        "attempts that have ended in each way since this node took the queue over",
+        ("queue", "outcome"),
+        lambda node: ((each.name, outcome, count) for each in node.queues for outcome, count in each.outcomes.items()),
+    ),
+    "queue_lost_total": (
+        "jobs whose records were deleted or unreadable",
+        ("queue",),
+        lambda node: ((each.name, each.lost) for each in node.queues),
+    ),
+    "queue_oldest_lease_seconds": (
+        "for how long a worker has had the oldest leased job",
+        ("queue",),
+        lambda node: ((each.name, each.oldest_lease / 1000) for each in node.queues),
     ),
     "finding": (
         "1 for each problem",
@@ -189,6 +212,7 @@ def collect(broker: Broker, sockets: ZmqListener, links: ZmqPeerTransport) -> No
         limited_by=broker.health.tolerance().reason, waiting_for=broker.health.facts.waiting_for,
         rates=tuple((name, limits.user.rate) for name, limits in throttle.users.items()),
         slowed=tuple((name, direction, bucket.slowed_ms / 1000) for name, direction, bucket in throttle.buckets()),
+        queues=tuple(own_findings.queues),
     )  # fmt: skip
 
 
