@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from zbroker.client.aio.admin import AsyncAdmin
     from zbroker.client.aio.consumer import AsyncConsumer
     from zbroker.client.aio.producer import AsyncDelivery, AsyncProducer
+    from zbroker.client.aio.worker import AsyncQueueWorker
     from zbroker.client.consumer.consumer import Consumer
     from zbroker.client.producer.delivery import Delivery, DeliveryGroup
     from zbroker.client.producer.producer import Producer
@@ -38,6 +39,8 @@ if TYPE_CHECKING:
         TopicPartition,
         UnhealthyPartition,
     )
+    from zbroker.client.worker.job import Job, job_headers
+    from zbroker.client.worker.worker import QueueWorker
     from zbroker.protocol.messages import ClusterEvent, User
 
     # isort: split
@@ -113,6 +116,7 @@ _MODULES = {
     "AsyncConsumer": "client.aio.consumer",
     "AsyncDelivery": "client.aio.producer",
     "AsyncProducer": "client.aio.producer",
+    "AsyncQueueWorker": "client.aio.worker",
     "ClusterDescription": "client.records",
     "ClusterEvent": "protocol.messages",
     "ClusterOverview": "client.records",
@@ -124,18 +128,21 @@ _MODULES = {
     "GroupOffset": "client.records",
     "GroupSummary": "client.records",
     "JobDescription": "client.records",
+    "Job": "client.worker.job",
     "MemberDescription": "client.records",
     "NodeDescription": "client.records",
     "OffsetChange": "client.records",
     "PartitionDescription": "client.records",
     "Producer": "client.producer.producer",
     "QueueDescription": "client.records",
+    "QueueWorker": "client.worker.worker",
     "Record": "client.records",
     "RecordMetadata": "client.records",
     "TopicDescription": "client.records",
     "TopicPartition": "client.records",
     "UnhealthyPartition": "client.records",
     "User": "protocol.messages",
+    "job_headers": "client.worker.job",
 }
 
 
@@ -161,6 +168,7 @@ __all__ = [
     "QueueDescription", "Record", "RecordMetadata",
     "TopicDescription", "TopicPartition", "UnhealthyPartition", "User", "__version__",
 ]  # fmt: skip
+__all__ += ["AsyncQueueWorker", "Job", "QueueWorker", "job_headers"]
 
 # generated: error_exports
 __all__ += [

@@ -37,6 +37,10 @@ class BackgroundLogger:
         """Logs details for debugging."""
         self._log(logging.DEBUG, text, values)
 
+    def info(self, text: str, *values: object) -> None:
+        """Logs what the client has done."""
+        self._log(logging.INFO, text, values)
+
     def warning(self, text: str, *values: object) -> None:
         """Logs a problem that the client can handle."""
         self._log(logging.WARNING, text, values)

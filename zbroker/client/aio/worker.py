@@ -1,0 +1,157 @@
+"""`AsyncQueueWorker`: jobs out of a queue, by hand or for a handler that runs as tasks. Never polls a socket."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Callable
+from functools import partial
+from types import TracebackType
+
+from zbroker.client.aio.bridge import LoopQueue, task_waiter
+from zbroker.client.worker.base_worker import BaseWorker, check_has_run, on_handler_failed
+from zbroker.client.worker.job import Job
+from zbroker.client.worker.worker_loop import CLOSE_TIMEOUT, Demand
+from zbroker.errors import InvalidRequest, ZBrokerError, clone_error
+
+
+class AsyncQueueWorker(BaseWorker):
+    """`QueueWorker` for asyncio: the same arguments, and all methods but `stop` are awaited.
+
+    A handler that blocks the event loop keeps its lease, since the client's thread renews that.
+    """
+
+    _new_waiter = staticmethod(task_waiter)
+
+    async def take(self, timeout: float | None = 1.0, max_jobs: int = 1) -> list[Job]:
+        """As `QueueWorker.take`. Jobs that arrive for a cancelled call are released."""
+        return await self._take(timeout, max_jobs)
+
+    async def run(self, handler: Callable[[Job], object], *, concurrency: int = 1, until_empty: bool = False) -> None:
+        """As `QueueWorker.run`, with a task for each job. A handler that is not async holds up the loop while it runs.
+
+        `job_timeout` cancels a job's task. Cancelling `run` cancels all of them, and releases their jobs. Signals are
+        left to the program: `loop.add_signal_handler(signal.SIGTERM, worker.stop)` makes one an orderly stop.
+        """
+        self._begin_run(handler, concurrency)
+        try:
+            self._is_running = True
+            await _Tasks(self, handler, concurrency, until_empty).run()
+        finally:
+            self._is_running = self._is_stopping = False
+        await self._end_run()
+
+    async def flush(self, timeout: float | None = None) -> None:
+        """As `QueueWorker.flush`."""
+        await self._flush(timeout)
+
+    async def close(self, timeout: float = CLOSE_TIMEOUT) -> None:
+        """As `QueueWorker.close`."""
+        try:
+            await self._leave(timeout)
+        finally:
+            if self._closed_reason is not None:
+                await asyncio.to_thread(self._end_thread)
+
+    async def __aenter__(self) -> AsyncQueueWorker:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:  # fmt: skip
+        await self.close()
+
+
+class _Tasks:
+    """One `run`."""
+
+    def __init__(
+        self, worker: AsyncQueueWorker, handler: Callable[[Job], object], concurrency: int, until_empty: bool
+    ) -> None:
+        self._worker = worker
+        self._handler = handler
+        self._loop = asyncio.get_running_loop()
+        self._post = post = LoopQueue(self._loop).post
+        self._demand = Demand(
+            concurrency, lambda jobs: post(partial(self._start, jobs)), lambda error: post(partial(self._end, error)),
+            once=False, until_empty=until_empty,
+        )  # fmt: skip
+        self._tasks: dict[asyncio.Task[None], Job] = {}
+        self._run_task = asyncio.current_task()
+        self._ended = asyncio.Event()
+        self._is_cancelled = False
+        self._error: BaseException | None = None
+
+    async def run(self) -> None:
+        worker = self._worker
+        try:
+            worker._ask(self._demand)
+            await self._ended.wait()
+            await self._wait_for_tasks()
+        except BaseException:
+            self._is_cancelled = True
+            worker._post(worker._loop.end, self._demand)
+            for task in self._tasks:
+                task.cancel()
+            await self._wait_for_tasks()  # before another worker gets their jobs
+            raise
+        finally:
+            worker._post(worker._loop.cancel, self._demand)
+        if self._error is not None:
+            raise self._error
+
+    async def _wait_for_tasks(self) -> None:
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
+    def _end(self, error: ZBrokerError | None) -> None:
+        if error is not None and self._error is None:
+            self._error = clone_error(error)
+        self._ended.set()
+
+    def _start(self, jobs: list[Job]) -> None:
+        for job in jobs:
+            if self._is_cancelled or self._worker._is_stopping:
+                job.release()
+                continue
+            task = self._loop.create_task(self._handle(job))
+            self._tasks[task] = job
+            task.add_done_callback(self._on_done)
+            job._interrupt = partial(self._post, task.cancel)  # type: ignore[arg-type]
+            if job._timed_out:  # while the loop was blocked
+                task.cancel()
+
+    def _on_done(self, task: asyncio.Task[None]) -> None:
+        job = self._tasks.pop(task)
+        job._interrupt = None
+        if not job._is_settled:  # the task was cancelled before it began
+            job.release()
+        del self._demand.busy[job]
+        self._loop.call_soon(self._worker._loop.wake)  # after the other tasks that are done, for one request
+
+    async def _handle(self, job: Job) -> None:
+        try:
+            result = self._handler(job) if self._worker._deserialize(job) else None
+            if inspect.isawaitable(result):
+                result = await result
+        except BaseException as error:
+            is_cancelled = isinstance(error, asyncio.CancelledError)
+            # A loop that ends cancels all its tasks, and perhaps this one before `run`.
+            is_ours = is_cancelled and (job._timed_out or (self._run_task is not None and self._run_task.cancelling()))
+            if self._is_cancelled or is_ours or isinstance(error, KeyboardInterrupt):
+                job.release()
+            else:
+                on_handler_failed(job, error)
+            if not (is_cancelled or isinstance(error, Exception)):
+                self._stop_with(error)
+            return
+        try:
+            if result is not None:
+                check_has_run(job, result)
+            job.ack()
+        except InvalidRequest as error:
+            self._stop_with(error)
+
+    def _stop_with(self, error: BaseException) -> None:
+        self._error = self._error or error
+        self._worker.stop()

@@ -1,0 +1,219 @@
+"""What `QueueWorker` and `AsyncQueueWorker` have in common: their options, and everything but running handlers."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import random
+import secrets
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from math import inf
+from time import monotonic
+from typing import Any
+
+from zbroker.client.base_client import BaseClient, parse_server_argument, require
+from zbroker.client.consumer.consumer_settings import check_seconds
+from zbroker.client.latch import check_timeout, wait_timed_out
+from zbroker.client.logger import log
+from zbroker.client.network.connection import Connection
+from zbroker.client.network.metadata import MetadataCache
+from zbroker.client.network.network_client import NetworkClient
+from zbroker.client.serializers import Deserializer
+from zbroker.client.serializers import deserializer as make_deserializer
+from zbroker.client.waiter import Waiter
+from zbroker.client.worker.declaration import WorkerSettings
+from zbroker.client.worker.job import Job, error_text
+from zbroker.client.worker.worker_loop import CLOSE_TIMEOUT, LEASES_MAX, Demand, OnDone, WorkerLoop
+from zbroker.errors import ClientClosed, InvalidRequest, ZBrokerError, clone_error
+from zbroker.queue_settings import QUEUE_TOPICS_MAX, check_queue_name, settings_to_send
+from zbroker.security.keys import KeyOption, find_key
+from zbroker.topics import check_name
+
+
+class BaseWorker(BaseClient):
+    """See above; `QueueWorker` describes the arguments."""
+
+    _new_waiter: Callable[[], Waiter]
+
+    def __init__(
+        self,
+        servers: str | Iterable[str] | None = None,
+        *topics: str,
+        queue: str,
+        settings: Mapping[str, int | str] | None = None,
+        job_timeout: float | None = None,
+        deserializer: Deserializer = None,
+        key_deserializer: Deserializer = None,
+        request_timeout: float = 10.0,
+        key: KeyOption = None,
+        client_id: str = "zbroker-worker",
+    ) -> None:
+        key_file = find_key(key)
+        addresses = parse_server_argument(servers, key_file)
+        require(isinstance(queue, str), f"queue is a name, not {queue!r}")
+        require(len(topics) <= QUEUE_TOPICS_MAX, f"a queue has at most {QUEUE_TOPICS_MAX} topics, not {len(topics)}")
+        for topic in topics:
+            require(isinstance(topic, str), f"each topic is an argument of its own, and a name; found {topic!r}")
+            check_name(topic)
+        require(isinstance(settings, Mapping | None), f'settings is a dict such as {{"attempts": 3}}, not {settings!r}')
+        check_seconds(request_timeout=request_timeout)
+        if job_timeout is not None:
+            check_seconds(job_timeout=job_timeout)
+        options = WorkerSettings(
+            check_queue_name(queue), tuple(dict.fromkeys(topics)), settings_to_send(settings or {}), job_timeout,
+            request_timeout, client_id[:255],
+        )  # fmt: skip
+        chosen = {"key": make_deserializer(key_deserializer), "value": make_deserializer(deserializer)}
+        self._deserializers = [(field, decode) for field, decode in chosen.items() if decode is not None]
+        random_float, network = random.Random().random, NetworkClient()
+        metadata = MetadataCache(addresses, network, random_float)
+        self._loop = WorkerLoop(options, network, metadata, random_float, partial(secrets.token_hex, 8), monotonic)
+        super().__init__(Connection(self._loop, client_id, key=key_file))
+        self._loop.wake = self._connection.wake
+        self._waiter = self._new_waiter()
+        self._is_stopping = False
+        self._is_running = False
+
+    def stop(self) -> None:
+        """Takes no more jobs: `run` returns once those in hand are done, and until then `take` returns nothing.
+
+        Never waits. Any thread, a handler, or a signal's handler may call it, also before `run` has begun.
+        """
+        self._is_stopping = True
+        self._post(self._loop.end_all)
+
+    # Calls of the core ---
+
+    def _post(self, call: Callable[..., object], *arguments: Any) -> bool:
+        def command(_now: float) -> None:
+            call(*arguments)
+
+        return self._connection.post(command)
+
+    def _ask(self, demand: Demand) -> None:
+        self._check_open()
+        self._connection.start()
+        if not self._post(self._loop.ask, demand):
+            raise clone_error(self._loop.failure or self._connection.failure)
+        if self._is_stopping:  # looked at afterwards, so that no `stop` comes between
+            self._post(self._loop.end, demand)
+
+    async def _call(self, begin: Callable[[OnDone], object], timeout: float | None) -> bool:
+        """Has the client's thread begin something, and waits for its end; False if that has not come in time."""
+        event, set_event = self._waiter.new_event()
+        errors: list[ZBrokerError | None] = []
+
+        def on_done(error: ZBrokerError | None) -> None:
+            errors.append(error)
+            set_event()
+
+        if not self._post(begin, on_done):
+            on_done(self._loop.failure or self._connection.failure)
+        if not await self._waiter.wait(event, timeout):
+            return False
+        if errors[0] is not None:
+            raise clone_error(errors[0])
+        return True
+
+    async def _take(self, timeout: float | None, max_jobs: int) -> list[Job]:
+        check_timeout(timeout)
+        require(isinstance(max_jobs, int) and max_jobs >= 1, f"max_jobs is 1 or more, not {max_jobs!r}")
+        deadline = inf if timeout is None else monotonic() + timeout
+        jobs, usable = await self._take_once(inf if timeout is None else timeout, max_jobs)
+        while jobs and not usable and (left := deadline - monotonic()) > 0:
+            jobs, usable = await self._take_once(left, max_jobs)
+        return usable
+
+    async def _take_once(self, timeout: float, max_jobs: int) -> tuple[list[Job], list[Job]]:
+        """The jobs of one reply, and those of them that can be deserialized."""
+        event, set_event = self._waiter.new_event()
+        jobs: list[Job] = []
+        errors: list[ZBrokerError | None] = []
+
+        def on_end(error: ZBrokerError | None) -> None:
+            errors.append(error)
+            set_event()
+
+        demand = Demand(max_jobs, jobs.extend, on_end, timeout)
+        try:
+            self._ask(demand)
+            await self._waiter.wait(event, None)
+            if errors[0] is not None:
+                raise clone_error(errors[0])
+            return jobs, list(filter(self._deserialize, jobs)) if self._deserializers else jobs
+        except BaseException:
+            self._post(self._loop.cancel, demand)
+            raise
+
+    def _deserialize(self, job: Job) -> bool:
+        """Whether a job can be used. If not, it is rejected."""
+        for field, decode in self._deserializers:
+            try:
+                if (data := getattr(job, field)) is not None:
+                    setattr(job, field, decode(data))
+            except Exception as error:
+                text = f"the {field} cannot be deserialized: {error_text(error)}"
+                log.warning("%r is rejected: %s", job, text)
+                job.reject(text)
+                return False
+        return True
+
+    async def _flush(self, timeout: float | None) -> None:
+        check_timeout(timeout)
+        self._check_open()
+        if self._loop.may_have_to_flush() and not await self._call(self._loop.flush, timeout):
+            raise wait_timed_out("outcomes were", timeout, self._loop.trouble())
+        if (refusal := self._loop.take_refusals()) is not None:
+            raise refusal
+
+    async def _leave(self, timeout: float) -> None:
+        """The part of `close` that waits for the coordinator."""
+        check_timeout(timeout)
+        if self._closed_reason is None:
+            self._closed_reason = "the worker was closed"
+            if self._connection.running:
+                await self._call(partial(self._loop.leave, deadline=monotonic() + timeout), timeout)
+
+    def _end_thread(self) -> None:
+        self._unregister()
+        self._connection.stop()
+
+    # What every `run` does ---
+
+    def _begin_run(self, handler: object, concurrency: int) -> None:
+        self._check_open()
+        require(callable(handler), f"a handler is a function that takes a job, not {handler!r}")
+        require(
+            isinstance(concurrency, int) and 1 <= concurrency <= LEASES_MAX,
+            f"concurrency is a whole number from 1 to {LEASES_MAX:,}, not {concurrency!r}",
+        )
+        try:
+            inspect.signature(handler).bind(None)  # type: ignore[arg-type]
+        except TypeError as error:  # it would fail at every job, until all are dead
+            raise InvalidRequest(f"a handler takes one argument, the job; this one does not: {error}") from None
+        except ValueError:
+            pass  # some built-in functions have no signature
+        require(not self._is_running, "this worker runs already; for more jobs at a time, raise `concurrency`")
+
+    async def _end_run(self) -> None:
+        """Waits a moment for the last outcomes. If they take longer, `close` goes on trying, and says if it fails."""
+        with contextlib.suppress(ClientClosed):
+            await self._call(self._loop.flush, CLOSE_TIMEOUT)
+
+
+def on_handler_failed(job: Job, error: BaseException) -> None:
+    """A handler has raised: its job is tried again, unless it has an outcome."""
+    log.error("the handler of %r failed: %s", job, error_text(error), cause=error)
+    job.retry(error=error)
+
+
+def check_has_run(job: Job, result: object) -> None:
+    """Refuses a handler that has returned without doing its work, which would acknowledge every job unseen."""
+    is_generator = inspect.isgenerator(result) or inspect.isasyncgen(result)
+    if is_generator or inspect.isawaitable(result):
+        job.release()
+        if inspect.iscoroutine(result):
+            result.close()
+        advice = "a handler cannot use `yield`" if is_generator else "await it, in a handler of an AsyncQueueWorker"
+        raise InvalidRequest(f"the handler returned {type(result).__name__!r}, so its work was not done; {advice}")

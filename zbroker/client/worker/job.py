@@ -1,0 +1,153 @@
+"""`Job`: one attempt at a record of a queue. `job_headers`: how a producer delays one."""
+
+from __future__ import annotations
+
+import datetime
+import math
+from collections.abc import Callable
+from time import time_ns
+from typing import Any, Literal, NoReturn, Protocol
+
+from zbroker.client.base_client import NotPicklable, require
+from zbroker.client.records import Headers
+from zbroker.protocol.messages import LeasedJob
+from zbroker.protocol.timestamps import TIMESTAMP_MAX, check_timestamp
+
+Outcome = Literal["ack", "retry", "reject", "release"]
+
+ERROR_BYTES_MAX = 1000
+"""As much of an error as a coordinator keeps."""
+
+
+class Leases(Protocol):
+    """What a job needs of its worker. Any thread may call these."""
+
+    def settle(self, job: Job, outcome: Outcome, delay_ms: int | None = None, error: str = "", /) -> None:
+        """Notes an outcome."""
+
+    def is_overdue(self) -> bool:
+        """Whether the coordinator has not answered for a whole `lease`."""
+
+
+class Job:
+    """A record that this worker has to work on. It has the fields of `Record`, and `attempt`, counted from 1.
+
+    End it with `ack`, `retry`, `reject` or `release`. They never wait, any thread may call them, and the first call
+    counts. The outcome leaves with the next `take`, or after 5 ms; the worker's `flush` waits until it is committed.
+    """
+
+    __slots__ = (
+        "_interrupt", "_is_revoked", "_is_settled", "_leases", "_receipt", "_timed_out", "attempt", "headers", "key",
+        "offset", "partition", "timestamp", "topic", "value",
+    )  # fmt: skip
+
+    def __init__(self, leased: LeasedJob, leases: Leases) -> None:
+        self.topic = leased.topic
+        self.partition = leased.partition
+        self.offset = leased.offset
+        self.timestamp = leased.timestamp
+        self.key: Any = leased.key
+        self.value: Any = leased.value
+        self.headers: Headers = leased.headers
+        self.attempt = leased.attempt
+        # The rest is shared with the worker's modules.
+        self._leases = leases
+        self._receipt = leased.receipt
+        self._is_settled = False
+        """Whether the application has given it an outcome."""
+        self._is_revoked = False
+        """Whether its lease is known to have ended without that."""
+        self._timed_out = False
+        self._interrupt: Callable[[], object] | None = None
+        """Ends its handler at `job_timeout`. The client's thread calls it."""
+
+    @property
+    def lost(self) -> bool:
+        """Whether another worker may have the job: its lease has run out or was not renewed in time, or `job_timeout`
+        has passed. Nothing interrupts a handler whose lease is lost, so a long one may look here and give up."""
+        return self._is_revoked or (not self._is_settled and self._leases.is_overdue())
+
+    def ack(self) -> None:
+        """The job is finished."""
+        self._leases.settle(self, "ack")
+
+    def retry(self, delay: float | datetime.timedelta | None = None, error: object = "") -> None:
+        """The attempt has failed. The next one comes after `delay` seconds, or else after the queue's back-off.
+
+        If this was the last attempt, the job is dead, and is listed with the first 1,000 bytes of `error`.
+        """
+        self._leases.settle(self, "retry", None if delay is None else _delay_ms(delay), error_text(error))
+
+    def reject(self, error: object = "") -> None:
+        """No attempt can succeed: the job is dead at once, and is listed with the first 1,000 bytes of `error`."""
+        self._leases.settle(self, "reject", None, error_text(error))
+
+    def release(self) -> None:
+        """Gives the job back. The attempt is not counted."""
+        self._leases.settle(self, "release")
+
+    def __reduce__(self) -> NoReturn:
+        raise NotPicklable("a Job belongs to its worker and cannot be pickled or copied; pass its value instead")
+
+    def __repr__(self) -> str:
+        return f"<Job {self.topic}/{self.partition}/{self.offset}, attempt {self.attempt}>"
+
+
+def error_text(error: object) -> str:
+    """An exception, or anything else, as text that a request can carry.
+
+    >>> error_text(KeyError("size")), len(error_text("€" * 5000))
+    ("KeyError: 'size'", 333)
+    """
+    try:
+        text = str(error)
+    except Exception:
+        text = ""
+    if isinstance(error, BaseException):
+        text = f"{type(error).__name__}: {text}" if text else type(error).__name__
+    return text[:ERROR_BYTES_MAX].encode(errors="replace")[:ERROR_BYTES_MAX].decode(errors="ignore")
+
+
+def job_headers(
+    delay: float | datetime.timedelta | None = None, not_before: datetime.datetime | int | None = None
+) -> list[tuple[str, bytes]]:
+    """The headers of a record that queues are to hand out later. Consumers get the record at once.
+
+    >>> job_headers(delay=2.5)
+    [('zbroker-delay', b'2500')]
+
+    Args:
+        delay: seconds, from the moment at which the record is appended.
+        not_before: a `datetime` with a time zone, or ms since the epoch. The coordinator's clock decides.
+
+    Raises:
+        InvalidRequest: both are given, or one is no time.
+        InvalidTimestamp: `not_before` is a number in another unit.
+    """
+    require(delay is None or not_before is None, "a job takes `delay` or `not_before`, not both")
+    if delay is not None:
+        return [("zbroker-delay", b"%d" % _delay_ms(delay))]
+    if not_before is None:
+        return []
+    if isinstance(not_before, datetime.datetime):
+        require(
+            not_before.utcoffset() is not None,
+            f"not_before needs a time zone, and {not_before} has none; `.astimezone()` gives it this machine's",
+        )
+        not_before = math.ceil(round(not_before.timestamp() * 1000, 3))
+    require(_is_number(not_before), f"not_before is a datetime, or milliseconds since the epoch, not {not_before!r}")
+    check_timestamp(not_before, time_ns() // 1_000_000)
+    return [("zbroker-not-before", b"%d" % max(0, math.ceil(not_before)))]
+
+
+def _delay_ms(delay: float | datetime.timedelta) -> int:
+    seconds = delay.total_seconds() if isinstance(delay, datetime.timedelta) else delay
+    require(
+        _is_number(seconds) and 0 <= seconds * 1000 <= TIMESTAMP_MAX,
+        f"delay is a number of seconds, 0 or more, not {delay!r}",
+    )
+    return math.ceil(round(seconds * 1000, 3))  # never early, but 1.1 s are not 1,101 ms
+
+
+def _is_number(value: object) -> bool:
+    return isinstance(value, int | float) and not isinstance(value, bool) and -math.inf < value < math.inf

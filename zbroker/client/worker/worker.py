@@ -1,0 +1,237 @@
+"""`QueueWorker`: jobs out of a queue, by hand or for a handler that runs in threads."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from queue import Empty, SimpleQueue
+from types import FrameType, TracebackType
+
+from zbroker.client.base_client import require
+from zbroker.client.latch import WAIT_MAX, Latch, check_not_client_thread
+from zbroker.client.waiter import run, thread_waiter
+from zbroker.client.worker.base_worker import BaseWorker, check_has_run, on_handler_failed
+from zbroker.client.worker.job import Job
+from zbroker.client.worker.worker_loop import CLOSE_TIMEOUT, Demand
+from zbroker.errors import ZBrokerError, clone_error
+
+Handler = Callable[[Job], object]
+
+END_CHECK_INTERVAL = 0.1
+"""Seconds between two looks at whether a `run` that ends still has to wait for a handler."""
+
+
+class QueueWorker(BaseWorker):
+    """Takes jobs from a queue, which hands each record of its topics to one of any number of workers.
+
+        with QueueWorker("localhost:5550", "photos", queue="resize") as worker:
+            worker.run(resize, concurrency=4)
+
+    A thread of its own keeps the leases, however long a job takes. Before its first job, the worker declares the queue
+    if one of its topics or `settings` is missing there. Any number of threads may use it.
+
+    Args:
+        servers: as for `Consumer`.
+        topics: the most urgent first; none for all topics of the queue.
+        queue: the queue's name.
+        settings: of the queue, such as `{"attempts": 3, "lease": "10s"}`.
+        job_timeout: seconds from its arrival after which a job without an outcome has failed; None for no limit.
+        deserializer: `"msgpack"`, `"json"` or a function, for values. A job that it fails on is rejected.
+        key_deserializer: the same for keys.
+        request_timeout: seconds that a node has to answer. After its first contact the worker never gives up.
+        key: as for `Consumer`.
+        client_id: the worker's name in logs and lists.
+
+    Raises:
+        InvalidRequest, InvalidSetting, InvalidTopic: an argument is wrong.
+    """
+
+    _new_waiter = staticmethod(thread_waiter)
+
+    def take(self, timeout: float | None = 1.0, max_jobs: int = 1) -> list[Job]:
+        """Up to `max_jobs` jobs, as soon as there is one; none after `timeout` seconds. Give each one an outcome.
+
+        An answer that is on its way is awaited for up to a second more. The first call also waits for the queue to be
+        declared, for up to `request_timeout`. If Ctrl-C interrupts the call, its jobs are released.
+
+        Raises:
+            ServersUnreachable: no node has answered the first call.
+            UnknownTopic, UnknownQueue: there is no such topic or queue, or the queue was deleted.
+            Forbidden, KeyRefused: the user lacks a right, or the key is not accepted.
+            UnsupportedVersion: a node is too old for queues.
+        """
+        return run(self._take, timeout, max_jobs)
+
+    def run(self, handler: Handler, *, concurrency: int = 1, until_empty: bool = False) -> None:
+        """Calls `handler(job)` for each job, until `stop`. Returning is an `ack`, and an exception a `retry`.
+
+        In the main thread, Ctrl-C and SIGTERM are a `stop`, unless the program handles them itself. A second signal
+        releases the jobs in hand, and raises `KeyboardInterrupt` or `SystemExit`. An exception that is no `Exception`,
+        as from `sys.exit` in a handler, is a `stop` too, and is raised here afterwards.
+
+        Args:
+            concurrency: how many handlers run at a time, each in a thread; with 1, in the calling thread. A thread that
+                exceeds `job_timeout` cannot be stopped, and takes no other job until its handler returns.
+            until_empty: also ends once the queue has no waiting, delayed or leased job.
+
+        Raises:
+            ZBrokerError: as `take`, once the handlers have returned.
+        """
+        check_not_client_thread()
+        self._begin_run(handler, concurrency)
+        require(not inspect.iscoroutinefunction(handler), "the handler is async: it needs an AsyncQueueWorker")
+        threads = _Threads(self, handler, concurrency, until_empty)
+        with _stop_at_signals(self.stop, threads.abort):
+            try:
+                self._is_running = True
+                threads.run()
+            finally:
+                threads.abort()
+                self._is_running = self._is_stopping = False
+            run(self._end_run)
+
+    def flush(self, timeout: float | None = None) -> None:
+        """Waits until all outcomes so far are committed.
+
+        Raises:
+            LeaseLost: an `ack` was refused since the last `flush`, so that its job may run again.
+            WaitTimedOut: `timeout` seconds have passed; the worker goes on trying.
+        """
+        run(self._flush, timeout)
+
+    def close(self, timeout: float = CLOSE_TIMEOUT) -> None:
+        """Commits the outcomes and leaves the queue, within `timeout` seconds. Jobs without one count as failed."""
+        try:
+            run(self._leave, timeout)
+        finally:
+            if self._closed_reason is not None:
+                self._end_thread()
+
+    def __enter__(self) -> QueueWorker:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:  # fmt: skip
+        self.close()
+
+
+class _Threads:
+    """One `run`. Its threads share one line of jobs, so that quick jobs follow each other without waking a thread."""
+
+    def __init__(self, worker: QueueWorker, handler: Handler, concurrency: int, until_empty: bool) -> None:
+        self._worker = worker
+        self._handler = handler
+        self._demand = Demand(concurrency, self._on_jobs, self._on_end, once=False, until_empty=until_empty)
+        self._line: SimpleQueue[Job | None] = SimpleQueue()
+        self._ended = Latch()
+        self._all_returned = Latch()
+        self._is_aborted = False
+        self._error: BaseException | None = None
+
+    def _on_jobs(self, jobs: list[Job]) -> None:
+        for job in jobs:
+            self._line.put(job)
+
+    def _on_end(self, error: ZBrokerError | None) -> None:
+        if error is not None and self._error is None:
+            self._error = clone_error(error)
+        self._ended.set()
+        self._line.put(None)
+
+    def run(self) -> None:
+        busy, concurrency = self._demand.busy, self._demand.limit
+        for number in range(concurrency if concurrency > 1 else 0):
+            threading.Thread(target=self._serve, name=f"zbroker-handler-{number + 1}", daemon=True).start()
+        self._worker._ask(self._demand)
+        if concurrency == 1:
+            self._serve()
+        while not self._ended.wait(WAIT_MAX):
+            pass
+        while not self._is_aborted and not all(job._timed_out for job in list(busy)):
+            self._all_returned.wait(END_CHECK_INTERVAL)
+        if self._error is not None:
+            raise self._error
+
+    def abort(self) -> None:
+        """Releases the jobs in hand, and lets the threads end."""
+        self._is_aborted = True
+        self._worker._post(self._worker._loop.cancel, self._demand)
+        self._line.put(None)
+
+    def _serve(self) -> None:
+        line, busy, loop = self._line, self._demand.busy, self._worker._loop
+        while True:
+            try:
+                job = line.get(timeout=WAIT_MAX)
+            except Empty:
+                continue
+            if job is None:
+                line.put(None)  # for the next thread
+                return
+            try:
+                self._handle(job)
+            except BaseException as error:
+                self._error = self._error or error
+                self._worker.stop()
+            del busy[job]
+            if line.empty() or not loop.looks_soon:
+                loop.wake()
+            if not busy and self._ended.is_set:
+                self._all_returned.set()
+
+    def _handle(self, job: Job) -> None:
+        worker = self._worker
+        if worker._is_stopping or self._is_aborted:
+            job.release()
+            return
+        try:
+            result = self._handler(job) if worker._deserialize(job) else None
+        except BaseException as error:
+            if self._is_aborted or isinstance(error, KeyboardInterrupt):
+                job.release()
+            else:
+                on_handler_failed(job, error)
+            if not isinstance(error, Exception):
+                raise
+        else:
+            if result is not None:
+                check_has_run(job, result)
+            job.ack()
+
+
+@contextlib.contextmanager
+def _stop_at_signals(stop: Callable[[], None], abort: Callable[[], None]) -> Iterator[None]:
+    """Calls `stop` at the first SIGINT or SIGTERM. The second calls `abort` and raises."""
+    defaults = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: signal.SIG_DFL}
+    is_main = threading.current_thread() is threading.main_thread()
+    taken = {number: usual for number, usual in defaults.items() if is_main and signal.getsignal(number) == usual}
+    pid, is_first = os.getpid(), True
+
+    def restore() -> None:
+        for number, usual in taken.items():
+            if signal.getsignal(number) is on_signal:
+                signal.signal(number, usual)
+
+    def on_signal(number: int, _frame: FrameType | None) -> None:
+        nonlocal is_first
+        if os.getpid() != pid:  # a handler has forked, and `multiprocessing` ends its children this way
+            restore()
+            signal.raise_signal(number)
+        elif is_first:
+            is_first = False
+            stop()
+        else:
+            abort()
+            raise KeyboardInterrupt if number == signal.SIGINT else SystemExit(128 + number)
+
+    try:
+        for number in taken:
+            signal.signal(number, on_signal)
+        yield
+    finally:
+        restore()

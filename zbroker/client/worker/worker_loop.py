@@ -1,0 +1,453 @@
+"""A worker's core: which `work` request to send, and when. Does no I/O, and runs in the simulator too.
+
+It owns the jobs in hand and the outcomes that are not committed yet. Callers say with a `Demand` how many jobs they
+have room for, so nothing is fetched ahead. One request is under way at a time, and tells all that there is to tell.
+
+============================================== =======================================================================
+a request is sent when                         and it
+============================================== =======================================================================
+a demand has room                              waits for jobs, unless it has outcomes, whose answer must not wait
+an outcome is `LINGER` old, a demand has more  ends a request that waits, whose reply then does not count
+room than before, or at `flush`
+nobody wants jobs any more, and one waits      ends that request
+jobs are in hand, after a third of `lease`     renews their leases
+the worker closes                              fails the jobs in hand, and leaves
+a request was not answered                     is made anew with a higher number, for the coordinator of that moment
+============================================== =======================================================================
+
+The client's thread makes all calls but those under "Any thread".
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from math import inf
+
+import msgspec
+
+from zbroker.client.logger import log
+from zbroker.client.network.backoff import RetryBackoff
+from zbroker.client.network.coordinator_locator import CoordinatorLocator
+from zbroker.client.network.loop_handler import LoopHandler
+from zbroker.client.network.metadata import WARN_INTERVAL, MetadataCache
+from zbroker.client.network.network_client import NetworkClient, ReplyOrError
+from zbroker.client.network.routed_request import RoutedRequest
+from zbroker.client.worker.declaration import Declaration, WorkerSettings
+from zbroker.client.worker.job import Job, Outcome
+from zbroker.errors import ClientClosed, LeaseLost, ZBrokerError
+from zbroker.protocol import messages
+from zbroker.protocol.frames import HEAD_MAX
+
+LINGER = 0.005
+"""Seconds that an outcome waits for a request that is sent anyway."""
+ANSWER_GRACE = 1.0
+"""Seconds beyond its timeout that a demand waits for a reply. Leases are committed first, so without this a short
+timeout would never get a job."""
+ATTEMPT_TIMEOUT_MIN = 2.0
+"""Seconds that a coordinator has to answer, however short `lease` is."""
+CLOSE_TIMEOUT = 3.0
+LEASES_MAX = 1000
+"""The most jobs that a worker may have."""
+RECEIPT_BYTES, FAILURE_BYTES, OTHER_BYTES = 34, 34, 3000
+"""The most that a request's head takes for a receipt, for a failure beside receipt and error, and for all the rest but
+the topics."""
+
+Report = tuple[Job, Outcome, int | None, str]
+"""An outcome, with its delay in ms and its error."""
+OnDone = Callable[[ZBrokerError | None], object]
+
+
+class Demand(msgspec.Struct, eq=False):
+    """A caller's wish for jobs. The client's thread calls its functions."""
+
+    limit: int
+    on_jobs: Callable[[list[Job]], object]
+    on_end: OnDone
+    """Called once, when no more jobs will come; with the error, if that is the reason."""
+    timeout: float = inf
+    """Seconds, from when the queue is known to be declared."""
+    once: bool = True
+    """Whether it ends with its first jobs."""
+    until_empty: bool = False
+    busy: dict[Job, None] = {}
+    """Its jobs, which count against `limit`. Any thread may remove one to make room, and then wakes the client's."""
+    deadline: float | None = None
+
+
+class WorkerLoop(LoopHandler):
+    """See the module.
+
+    Args:
+        new_id: makes the worker's id. It is called at the first request, so that forked processes get their own.
+        clock: the time, as `step` gets it.
+    """
+
+    def __init__(
+        self,
+        settings: WorkerSettings,
+        network: NetworkClient,
+        metadata: MetadataCache,
+        random: Callable[[], float],
+        new_id: Callable[[], str],
+        clock: Callable[[], float],
+    ) -> None:
+        super().__init__(network, metadata)
+        self.settings = settings
+        self.worker_id = ""
+        self.wake: Callable[[], None] = lambda: None
+        """Has `step` called; from any thread."""
+        self.looks_soon = False
+        """Whether `step` will be called within `LINGER` anyway, so that nobody has to wake the thread."""
+        self.failure: ZBrokerError | None = None
+        """Why the worker has ended for good."""
+        self._random, self._new_id, self._clock = random, new_id, clock
+        self._locator = CoordinatorLocator(settings.queue, network, metadata, random, queue=True)
+        self._retries = RetryBackoff(random)
+        self._declaration: Declaration | None = None
+        self._is_declared = False
+        self._demands: list[Demand] = []
+        self._held: dict[Job, float] = {}
+        """Jobs without an outcome, the oldest first, and when `job_timeout` ends each."""
+        self._reported: deque[Report] = deque()
+        """From any thread to the client's."""
+        self._outcomes: list[Report] = []
+        """Those that are not committed yet, in order."""
+        self._committed = 0
+        """How many outcomes are."""
+        self._report_at = inf
+        self._flushes: deque[tuple[int, OnDone]] = deque()
+        """Each with the count of `_committed` that it waits for."""
+        self._refused, self._refusals_told, self._last_refused = 0, 0, ""
+        self._is_leaving = False
+        self._on_left: OnDone = lambda _error: None
+        self._give_up_at = inf
+        self._lease = 30.0
+        self._renewed_at = -inf
+        """When the last request was made that the coordinator has answered."""
+        self._request: RoutedRequest | None = None
+        self._warn_at = inf
+        # The newest attempt:
+        self._sent = messages.Work()
+        self._sent_at = self._waits_until = -inf
+        self._sent_outcomes = 0
+        self._sent_for: list[Demand] = []
+
+    # Any thread ---
+
+    def settle(self, job: Job, outcome: Outcome, delay_ms: int | None = None, error: str = "") -> None:
+        """Notes an outcome. Takes no lock, and a call that Ctrl-C has cut short can be repeated."""
+        if job._is_settled:
+            return
+        self._reported.append((job, outcome, delay_ms, error))
+        if not self.looks_soon:
+            self.wake()
+        job._is_settled = True
+        if self.failure is not None and outcome == "ack":
+            log.warning("%r was acknowledged too late: %s", job, self.failure)
+
+    def is_overdue(self) -> bool:
+        """Whether the coordinator has not answered for a whole `lease`."""
+        return self._clock() > self._renewed_at + self._lease
+
+    def may_have_to_flush(self) -> bool:
+        """False if `flush` would certainly have nothing to wait for, and nothing to say."""
+        return bool(self._reported or self._outcomes or self.failure)
+
+    def take_refusals(self) -> LeaseLost | None:
+        """The error if an `ack` was refused since the last call."""
+        count = self._refused - self._refusals_told
+        if not count:
+            return None
+        self._refusals_told += count
+        others = f", nor did {count - 1:,} more" if count > 1 else ""
+        return LeaseLost(f"the ack of {self._last_refused} did not count{others}: its lease had ended", count=count)
+
+    def trouble(self) -> str:
+        """Why the coordinator does not answer, as far as that is known."""
+        request = self._request
+        return self.metadata.unreachable_reason or str((request and request.last_error) or "")
+
+    # What callers want ---
+
+    def ask(self, demand: Demand) -> None:
+        """Asks for jobs."""
+        if self.failure is not None or self._is_leaving:
+            demand.on_end(self.failure)
+        else:
+            self._demands.append(demand)
+
+    def end(self, demand: Demand, error: ZBrokerError | None = None) -> None:
+        """A demand gets no more jobs."""
+        if demand in self._demands:
+            self._demands.remove(demand)
+            demand.on_end(error)
+
+    def end_all(self, error: ZBrokerError | None = None) -> None:
+        """No demand gets any more jobs."""
+        for demand in list(self._demands):
+            self.end(demand, error)
+
+    def cancel(self, demand: Demand) -> None:
+        """Ends a demand, and releases those of its jobs that have no outcome."""
+        self.end(demand)
+        self._take_back(list(demand.busy), "release", "")
+
+    def flush(self, on_done: OnDone) -> None:
+        """Calls `on_done` once all outcomes so far are committed, or never will be."""
+        self._collect()
+        if self._outcomes and self.failure is None:
+            self._flushes.append((self._committed + len(self._outcomes), on_done))
+        else:
+            on_done(self.failure)
+
+    def leave(self, on_done: OnDone, deadline: float) -> None:
+        """Counts the jobs in hand as failed, commits all outcomes, and leaves the queue. Gives up at the deadline."""
+        self._is_leaving, self._on_left, self._give_up_at = True, on_done, deadline
+        self.end_all()
+        self._take_back(list(self._held), "retry", "the worker was closed while it had the job")
+        if self.failure is not None or not self._sent.number:
+            self.on_failure(ClientClosed("the worker was closed"))
+
+    # Outcomes ---
+
+    def _collect(self) -> None:
+        """Takes what other threads have reported. A job's first outcome counts."""
+        while self._reported:
+            report = self._reported[0]
+            job = report[0]
+            if self._held.pop(job, None) is not None:
+                self._outcomes.append(report)
+            elif job._is_revoked and report[1] == "ack":
+                self._on_refused(job)
+            self._reported.popleft()  # only now, for `may_have_to_flush`
+
+    def _take_back(self, jobs: list[Job], outcome: Outcome, error: str) -> None:
+        """Gives an outcome to those of the jobs that the application has not given one."""
+        self._collect()
+        for job in jobs:
+            if self._held.pop(job, None) is not None:
+                job._is_revoked = True
+                self._outcomes.append((job, outcome, None, error))
+
+    def _on_refused(self, job: Job) -> None:
+        self._last_refused = repr(job)
+        self._refused += 1
+        log.warning("%r was acknowledged after its lease had ended, and may run again", job)
+
+    def _time_out(self, now: float) -> float:
+        """Retries jobs that have taken too long; returns when the next one has."""
+        while self._held:
+            job, ends_at = next(iter(self._held.items()))
+            if now < ends_at:
+                return ends_at
+            error = f"it took longer than job_timeout ({self.settings.job_timeout:g} s)"
+            self._take_back([job], "retry", error)
+            if job._is_revoked:
+                log.warning("%r has failed: %s", job, error)
+                job._timed_out = True
+                if job._interrupt is not None:
+                    job._interrupt()
+        return inf
+
+    # Deciding ---
+
+    def step(self, now: float) -> float | None:
+        """Sends what is due; returns when to call again."""
+        if now >= self._give_up_at:
+            self.on_failure(ClientClosed("the worker was closed"))
+        if self.failure is not None:
+            return None
+        if not self._is_declared:
+            return self._declare(now)
+        if now >= self._report_at:
+            self.looks_soon = False  # before looking: who reports from now on wakes the thread
+        self._collect()
+        times = [self._time_out(now), self._expire_demands(now), self._give_up_at]
+        if self._outcomes and self._report_at == inf:
+            self._report_at, self.looks_soon = now + LINGER, True
+        elif not self._outcomes and now >= self._report_at:
+            self._report_at = inf
+        if self._report_at > now:
+            times.append(self._report_at)
+        times.append(self._send(now))
+        wake_at = min(times)
+        return wake_at if wake_at < inf else None
+
+    def _declare(self, now: float) -> float | None:
+        def on_complete(error: ZBrokerError | None) -> None:
+            self._declaration, self._is_declared = None, error is None
+            if error is not None:
+                self.end_all(error)  # the next demand tries again
+
+        if self._declaration is None and self._demands:
+            self._declaration = Declaration(self.settings, self.network, self.metadata, self._random, on_complete, now)
+        return self._declaration.request.step(now) if self._declaration is not None else None
+
+    def _expire_demands(self, now: float) -> float:
+        """Ends demands whose time is up although no reply has come; returns when the next one's is."""
+        wake_at = inf
+        for demand in list(self._demands):
+            if demand.deadline is None:
+                demand.deadline = now + demand.timeout
+            is_behind_a_wait = self._is_waiting(now) and demand not in self._sent_for
+            ends_at = demand.deadline + (0.0 if is_behind_a_wait else ANSWER_GRACE)
+            if now >= ends_at:
+                self.end(demand)
+            else:
+                wake_at = min(wake_at, ends_at)
+        return wake_at
+
+    def _is_waiting(self, now: float) -> bool:
+        return self._request is not None and self._request.state == "asked" and now < self._waits_until
+
+    def _room(self) -> int:
+        room = sum([demand.limit - len(demand.busy) for demand in self._demands])
+        return min(room, LEASES_MAX - len(self._held))
+
+    def _send(self, now: float) -> float:
+        """Begins a request if one is due, and drives it; returns when to look again."""
+        is_urgent = self._is_leaving or bool(self._flushes)
+        if self._outcomes and (now >= self._report_at or self._room() > self._sent.max_jobs):
+            is_urgent = True
+        if self._request is not None and self._is_waiting(now) and (is_urgent or not self._demands):
+            self._request.cancel()
+            self._request, is_urgent = None, True
+        if self._request is None:
+            renew_at = self._renewed_at + self._lease / 3 if self._held else inf
+            if not (is_urgent or now >= renew_at or self._room() > 0):
+                return renew_at
+            self._warn_at = now + self._lease / 3 + self.settings.request_timeout
+            self._request = RoutedRequest(
+                self._next_attempt, self._locator, self.network, self._retries, self._on_reply, now=now
+            )
+        request = self._request
+        if request.last_error is not None and self._renewed_at == -inf and self._locator.never_reached_error():
+            self._locator.fatal_error = self._locator.never_reached_error()
+        if now >= self._warn_at:
+            self._warn_at = now + WARN_INTERVAL
+            reason = self.trouble() or "no reason is known"
+            log.warning("the coordinator of queue %r does not answer (%s); trying on", self.settings.queue, reason)
+        return min(self._locator.step(now) or inf, request.step(now) or inf, self._warn_at)
+
+    def _next_attempt(self) -> messages.Work:
+        """The request as of now."""
+        settings, now = self.settings, self._clock()
+        self.worker_id = self.worker_id or self._new_id()
+        work = messages.Work(
+            queue=settings.queue, worker_id=self.worker_id, number=self._sent.number + 1, topics=list(settings.topics),
+            client_id=settings.client_id, max_jobs=max(0, self._room()),
+        )  # fmt: skip
+        self._collect()  # after `_room`, since callers make room after they report
+        self._sent_outcomes = self._add_outcomes(work)
+        work.leave = self._is_leaving and self._sent_outcomes == len(self._outcomes)
+        wait = 0.0
+        if work.max_jobs and not self._outcomes:
+            deadline = min([demand.deadline or now for demand in self._demands])
+            wait = max(0.0, min(deadline - now, self._lease / 3))
+            work.max_wait = math.ceil(wait * 1000)
+            work.until_empty = not work.holding and any(demand.until_empty for demand in self._demands)
+        self._sent, self._sent_at, self._waits_until, self._sent_for = work, now, now + wait, list(self._demands)
+        assert self._request is not None
+        # A connection may be dead without a sign. Then another one has to be tried before the leases run out.
+        self._request.attempt_timeout = wait + min(settings.request_timeout, max(ATTEMPT_TIMEOUT_MIN, self._lease / 3))
+        return work
+
+    def _add_outcomes(self, work: messages.Work) -> int:
+        """Puts as many outcomes into a request as fit, and holds all other jobs; returns how many fit."""
+        work.holding = [job._receipt for job in self._held if not job._is_revoked]
+        leases = min(LEASES_MAX, len(work.holding) + len(self._outcomes))
+        room = HEAD_MAX - OTHER_BYTES - RECEIPT_BYTES * leases - sum([len(topic) + 2 for topic in work.topics])
+        count = 0
+        for job, outcome, delay_ms, error in self._outcomes:
+            # The receipts of valid leases are counted above, since they are sent in any case.
+            room -= RECEIPT_BYTES if job._is_revoked else 0
+            room -= 0 if outcome == "ack" else FAILURE_BYTES + len(error.encode())
+            if room < 0 < count:
+                break
+            count += 1
+            if outcome == "ack":
+                work.ack.append(job._receipt)
+            elif outcome != "release":
+                failures = work.retry if outcome == "retry" else work.reject
+                failures.append(messages.Failure(receipt=job._receipt, delay=delay_ms, error=error))
+        work.holding += [report[0]._receipt for report in self._outcomes[count:]][: LEASES_MAX - len(work.holding)]
+        return count
+
+    # Replies ---
+
+    def _on_reply(self, reply: ReplyOrError, now: float) -> None:
+        self._request = None
+        if isinstance(reply, ZBrokerError):
+            self.on_failure(reply)
+            return
+        assert isinstance(reply, messages.WorkReply)
+        self._retries.reset()
+        self._lease, self._renewed_at = reply.lease / 1000 or self._lease, self._sent_at
+        if reply.lost:
+            self._on_lost(set(reply.lost))
+        del self._outcomes[: self._sent_outcomes]
+        self._committed += self._sent_outcomes
+        while self._flushes and self._flushes[0][0] <= self._committed:
+            self._flushes.popleft()[1](None)
+        if self._sent.leave:
+            self.on_failure(ClientClosed("the worker was closed"))
+        elif reply.jobs:
+            self._hand_out([Job(leased, self) for leased in reply.jobs], now)
+        for demand in self._sent_for:
+            if (reply.empty and demand.until_empty) or now >= (demand.deadline or now):
+                self.end(demand)
+
+    def _on_lost(self, receipts: set[bytes]) -> None:
+        for job in self._held:
+            if job._receipt in receipts:
+                job._is_revoked = True  # it stays: a late `ack` counts unless another worker has the job
+                log.warning("the lease of %r has run out, and the job may run twice", job)
+        for at, (job, outcome, _, _) in enumerate(self._outcomes):
+            if job._receipt in receipts:
+                job._is_revoked = True
+                if outcome == "ack" and at < self._sent_outcomes:
+                    self._on_refused(job)
+
+    def _hand_out(self, jobs: list[Job], now: float) -> None:
+        self._held.update(dict.fromkeys(jobs, now + (self.settings.job_timeout or inf)))
+        self._report_at, self.looks_soon = now + LINGER, True  # so the outcomes of quick jobs wake nobody
+        for demand in list(self._demands):
+            room = demand.limit - len(demand.busy)
+            share, jobs = jobs[:room], jobs[room:]
+            if share:
+                demand.busy.update(dict.fromkeys(share))
+                demand.on_jobs(share)
+                if demand.once:
+                    self.end(demand)
+        self._take_back(jobs, "release", "")
+
+    # The end ---
+
+    def wind_down(self, now: float) -> bool:
+        """The worker was garbage collected, or the program ends: it leaves as at `close`."""
+        if not self._is_leaving:
+            self.leave(lambda _error: None, now + CLOSE_TIMEOUT)
+        return self.failure is not None
+
+    def on_failure(self, error: ZBrokerError) -> None:
+        """Ends the worker for good, and everything that waits for it."""
+        if self.failure is None:
+            self._collect()
+            self.failure = error
+            if unsent := sum(report[1] != "release" for report in self._outcomes):
+                reason = self.trouble() or error
+                log.warning("%d outcomes were not confirmed, so their jobs may run again (%s)", unsent, reason)
+        for request in (self._request, self._declaration and self._declaration.request):
+            if request:
+                request.cancel()
+        self._request = self._declaration = None
+        self._locator.stop()
+        for job in self._held:
+            job._is_revoked = True
+        self.end_all(self.failure)
+        while self._flushes:
+            self._flushes.popleft()[1](self.failure)
+        on_left, self._on_left = self._on_left, lambda _error: None
+        on_left(None)
