@@ -39,6 +39,7 @@ if TYPE_CHECKING:
         TopicPartition,
         UnhealthyPartition,
     )
+    from zbroker.client.table.table import KeyValueTable
     from zbroker.client.worker.job import Job, job_headers
     from zbroker.client.worker.worker import QueueWorker
     from zbroker.protocol.messages import ClusterEvent, User
@@ -129,6 +130,7 @@ _MODULES = {
     "GroupSummary": "client.records",
     "JobDescription": "client.records",
     "Job": "client.worker.job",
+    "KeyValueTable": "client.table.table",
     "MemberDescription": "client.records",
     "NodeDescription": "client.records",
     "OffsetChange": "client.records",
@@ -164,8 +166,8 @@ __all__ = [
     "Admin", "AsyncAdmin", "AsyncConsumer", "AsyncDelivery", "AsyncProducer", "ClusterDescription", "ClusterEvent",
     "ClusterOverview", "Consumer",
     "Delivery", "DeliveryGroup", "Finding", "GroupDescription", "GroupOffset", "GroupSummary",
-    "JobDescription", "MemberDescription", "NodeDescription", "OffsetChange", "PartitionDescription", "Producer",
-    "QueueDescription", "Record", "RecordMetadata",
+    "JobDescription", "KeyValueTable", "MemberDescription", "NodeDescription", "OffsetChange", "PartitionDescription",
+    "Producer", "QueueDescription", "Record", "RecordMetadata",
     "TopicDescription", "TopicPartition", "UnhealthyPartition", "User", "__version__",
 ]  # fmt: skip
 __all__ += ["AsyncQueueWorker", "Job", "QueueWorker", "job_headers"]

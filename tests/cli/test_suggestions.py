@@ -28,7 +28,10 @@ def said(line: str) -> str:
         ("topic sales create", "did you mean `zbroker topic create sales`?"),
         (
             "list",
-            "did you mean `zbroker topic list` or `zbroker group list` or `zbroker app list` or `zbroker user list`?",
+            (
+                "did you mean `zbroker topic list` or `zbroker table list` or `zbroker group list` "
+                "or `zbroker app list` or `zbroker user list`?"
+            ),
         ),
         ("status", "did you mean `zbroker cluster status`?"),
         ("topic delet sales", "did you mean 'delete'?"),

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 NEEDS: dict[str, list[type[Any]]] = {
     "known": [m.Hello, m.Status, m.Metadata, m.FindCoordinator, m.InitProducerId, m.ListGroups],
     "read": [m.Fetch, m.ListOffsets, m.Stats],
-    "write": [m.Produce],
+    "write": [m.Produce, m.ProduceIf],
     "manage": [
         m.CreateTopic,
         m.AlterTopic,

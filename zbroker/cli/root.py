@@ -36,6 +36,7 @@ COMMANDS = {
     "topic": "zbroker.cli.topic:topic",
     "produce": "zbroker.cli.produce:produce",
     "consume": "zbroker.cli.consume:consume",
+    "table": "zbroker.cli.table:table",
     "bridge": "zbroker.cli.bridge:bridge",
     "group": "zbroker.cli.group:group",
     "app": "zbroker.cli.app:app",

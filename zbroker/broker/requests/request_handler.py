@@ -30,6 +30,7 @@ from zbroker.broker.partitions.replica_manager import ReplicaManager
 from zbroker.broker.request_channel import RequestChannel
 from zbroker.broker.requests.admin_handler import AdminHandler
 from zbroker.broker.requests.authorizer import Authorizer, Need
+from zbroker.broker.requests.conditional_produce import produce_if
 from zbroker.broker.requests.fetch_handler import PendingFetch, list_offsets
 from zbroker.broker.requests.produce_handler import (
     check_keys,
@@ -148,6 +149,7 @@ class RequestHandler:
         self.apis: dict[type[Any], Api] = {
             # Records ---
             Produce: Api("write", self._produce),
+            messages.ProduceIf: Api("write", self._produce_if),
             RestoreRecords: Api("manage", self._restore_records),
             Fetch: Api("read", self._fetch),
             ListOffsets: Api("read", self._list_offsets),
@@ -275,14 +277,14 @@ class RequestHandler:
         if isinstance(request, RecoverQuorum):
             handle(to, request, now, wall)
             return
-        self._check_frames(bodies, has_batch=isinstance(request, RestoreRecords))
+        self._check_frames(bodies, has_batch=isinstance(request, RestoreRecords | messages.ProduceIf))
         self._request_channel.add(to.client, wants_reply=True)
         try:
             level = self._quorum.cluster_state.feature_level
             may_raise = level < self._settings.feature_level and not isinstance(request, RAISE_BY_THEMSELVES)
             if may_raise and (needed := level_of(request)) > level:
                 self._raise_feature_level(needed, now)
-            if isinstance(request, RestoreRecords) and to.principal.name in self._limits:
+            if isinstance(request, RestoreRecords | messages.ProduceIf) and to.principal.name in self._limits:
                 self._write_in_turn(handle, to, request, bodies[0], now, wall, wants_reply=True)
             elif isinstance(request, messages.Work) and to.principal.name in self._limits:
                 self._work_in_turn(handle, to, request, now, wall)
@@ -328,7 +330,7 @@ class RequestHandler:
         self,
         handle: Callable[..., None],
         to: RequestContext,
-        request: Produce | RestoreRecords,
+        request: Produce | messages.ProduceIf | RestoreRecords,
         batch: Frame,
         now: int,
         wall: int,
@@ -497,6 +499,15 @@ class RequestHandler:
         quota.used += size
         backlog.add(to.client, job(), now, wall)
 
+    def _produce_if(self, to: RequestContext, request: messages.ProduceIf, batch: Frame, now: int, wall: int) -> None:
+        self._end_intakes()  # it may have waited for its user's rate, until the middle of a turn
+        partition = self._find_partition(request, now)
+        check_not_internal(partition.topic)
+        respond = partial(self._reply, to)
+        steps = produce_if(partition, request, batch, now + request.timeout, self._backlog, respond)
+        self._add_job(to, partition, len(batch), steps, now, wall, wants_reply=True)
+        self._clients.on_write(to.client, partition.topic, now)
+
     def _restore_records(self, to: RequestContext, request: RestoreRecords, batch: Frame, now: int, wall: int) -> None:
         partition = self._find_partition(request, now)
         check_not_internal(partition.topic)
@@ -533,7 +544,7 @@ class RequestHandler:
         return partition
 
     def _find_partition(
-        self, request: Produce | RestoreRecords | Fetch | ListOffsets | DeleteRecords, now: int
+        self, request: Produce | messages.ProduceIf | RestoreRecords | Fetch | ListOffsets | DeleteRecords, now: int
     ) -> Partition:
         """The partition that a request means, kept here, and told the time.
 

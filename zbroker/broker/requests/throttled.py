@@ -1,13 +1,10 @@
 """The writes, fetches and jobs of a user with a rate, as requests for its buckets.
 
-============================ =================================== ===============================================
 request                      waits at most                       and then
-============================ =================================== ===============================================
 a write                      half of its timeout, and 5 s        is refused with `Overloaded`, so it comes again
 a write with `acks` none     the same                            is appended: its client would never know
 a fetch that has records     1 s                                 is answered without records, so it comes again
 a worker that asks for jobs  300 ms, within any lease            is heard, and answered without jobs
-============================ =================================== ===============================================
 """
 
 from __future__ import annotations
@@ -26,7 +23,7 @@ from zbroker.errors import Overloaded, ZBrokerError
 from zbroker.log.events import ReadDone
 from zbroker.protocol.batch import HEADER_SIZE, read_header
 from zbroker.protocol.frames import Frame
-from zbroker.protocol.messages import Fetch, Produce, ProduceReply, RestoreRecords, Work, WorkReply
+from zbroker.protocol.messages import Fetch, Produce, ProduceIf, ProduceReply, RestoreRecords, Work, WorkReply
 from zbroker.units import format_rate
 
 WRITE_WAIT_MS, FETCH_WAIT_MS, WORK_WAIT_MS = 5000, 1000, 300
@@ -39,7 +36,7 @@ COST_MAX = 64 << 20
 def add_write(
     bucket: Bucket,
     to: RequestContext,
-    request: Produce | RestoreRecords,
+    request: Produce | ProduceIf | RestoreRecords,
     batch: Frame,
     now: int,
     *,

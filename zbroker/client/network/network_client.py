@@ -24,7 +24,7 @@ import msgspec
 
 from zbroker.errors import InternalError, RequestTimedOut, ServersUnreachable, ZBrokerError
 from zbroker.protocol.frames import body_crc, encode, from_error_reply
-from zbroker.protocol.messages import ErrorReply, HelloReply, Message, Produce, Reply, RestoreRecords
+from zbroker.protocol.messages import ErrorReply, HelloReply, Message, Produce, ProduceIf, Reply, RestoreRecords
 from zbroker.units import Address
 
 Body = bytes | bytearray | memoryview | None
@@ -126,7 +126,7 @@ class NetworkClient:
     def next_head(self, message: Message, body: Body) -> bytes:
         """Encodes a message as the next request."""
         message.id = self._last_id + 1
-        if self.has_key and isinstance(message, Produce | RestoreRecords):
+        if self.has_key and isinstance(message, Produce | ProduceIf | RestoreRecords):
             message.body_crc = body_crc(body)
         return encode(message)
 

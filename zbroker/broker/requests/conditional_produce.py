@@ -1,0 +1,74 @@
+"""`produce_if`: appends a batch only if the log ends where its producer has read up to.
+
+`conflict` is final for every attempt of a write, also for one that is still on its way. So it is answered only once the
+records that contradict the request are committed, and only by a leader that is confirmed.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from zbroker.broker.backlog import Backlog, Job
+from zbroker.broker.interfaces import Respond, Response
+from zbroker.broker.partitions.intake import Intake
+from zbroker.broker.partitions.partition import Partition
+from zbroker.broker.requests.produce_handler import check_keys, produce, unpacking_cost
+from zbroker.errors import Conflict, ZBrokerError
+from zbroker.protocol.batch import Buffer, read_header, validate_batch
+from zbroker.protocol.frames import Frame, to_error_reply
+from zbroker.protocol.messages import ProduceIf, ProduceIfReply, ProduceReply
+
+
+def produce_if(
+    partition: Partition, request: ProduceIf, batch: Frame, deadline: int, backlog: Backlog, respond: Respond
+) -> Job:
+    """The steps of one request. No other intake is open during a step, so the log has every batch that came before."""
+
+    def on_produced(response: Response, body: Buffer | None = None) -> None:
+        if isinstance(response, ProduceReply):
+            response = ProduceIfReply(**msgspec.structs.asdict(response))
+        respond(response, body)
+
+    if compacts := partition.settings.compacts:
+        yield from check_keys(partition, batch, partition.settings.max_batch)
+    yield unpacking_cost(batch)
+    intake = Intake(partition, backlog.wall)
+    if _ends_as_expected(partition, request) or not _is_new(partition, batch):
+        produce(intake, batch, "all", deadline, on_produced, compacts)
+        intake.append()
+    else:
+        validate_batch(batch, max_length=partition.settings.max_batch)  # a damaged duplicate may look new
+        _refuse_once_committed(partition, request, deadline, respond)
+
+
+def _ends_as_expected(partition: Partition, request: ProduceIf) -> bool:
+    log, epoch = partition.log, request.last_fetched_epoch
+    if log.end_offset != request.expected_end_offset:
+        return False
+    return epoch < 0 or log.end_offset == log.start_offset or log.epoch_at(log.end_offset - 1) == epoch
+
+
+def _is_new(partition: Partition, batch: Frame) -> bool:
+    """False for a duplicate, and for a batch out of sequence, which may be one: `produce` appends neither."""
+    header = read_header(batch)
+    try:
+        return partition.log.producers.check(header) is None
+    except ZBrokerError:
+        return False
+
+
+def _refuse_once_committed(partition: Partition, request: ProduceIf, deadline: int, respond: Respond) -> None:
+    end, expected = partition.log.end_offset, request.expected_end_offset
+    found = f"not at {expected}" if end != expected else f"but not with leader epoch {request.last_fetched_epoch}"
+    conflict = Conflict(f"{partition.name} ends at offset {end}, {found}; read on and try again", end=end)
+
+    def on_committed(response: Response, body: Buffer | None = None) -> None:
+        if isinstance(response, ZBrokerError):
+            refusal = to_error_reply(response, 0)
+            refusal.outcome_unknown = False  # that is said of the batches that were appended
+            respond(refusal, body)
+        else:
+            partition.refuse_as_leader(respond, conflict)
+
+    partition.produce_purgatory.add(on_committed, ProduceReply(), end, deadline, commit=True)
+    partition.acknowledge()

@@ -1,0 +1,131 @@
+"""`zbroker table`: a compacted topic as keys with values."""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from zbroker.cli import terminal
+from zbroker.cli.errors import CommandGroup
+from zbroker.cli.parsing import TopicName, WholeNumber, check_exclusive, client_options, epilog, json_option
+
+if TYPE_CHECKING:
+    from zbroker import KeyValueTable, Record
+
+_key_argument = click.argument("name", metavar="KEY")
+_prefix_argument = click.argument("prefix", default="")
+_expected_option = click.option(
+    "--expected", metavar="REVISION", type=WholeNumber(0), help="Only if the key is at this revision."
+)
+
+
+def _with_table(command: Callable[..., None]) -> Callable[..., None]:
+    """Adds the argument TOPIC and the options of clients, and gives the command its table."""
+
+    @functools.wraps(command)
+    def run(*, topic: str, servers: str, timeout: float, **arguments: Any) -> None:
+        from zbroker.client.table.table import KeyValueTable
+
+        terminal.log_to_stderr()
+        with KeyValueTable(servers, topic, request_timeout=timeout) as opened:
+            command(opened, **arguments)
+
+    return click.argument("topic", type=TopicName())(client_options(run))
+
+
+def _get(opened: KeyValueTable, name: str) -> Record:
+    record = opened.get(os.fsencode(name))
+    if record is None:
+        raise click.ClickException(f"key {name!r} has no value")
+    return record
+
+
+def _print(records: Iterable[Record], as_json: bool, separator: bytes | None) -> None:
+    """Writes a line for each record. A deleted key stands alone, since `KEY=` is an empty value."""
+    from zbroker.cli.record_format import as_json_lines, as_lines, with_format
+
+    escaped = terminal.on_terminal()
+    line = as_json_lines(terminal=escaped) if as_json else as_lines(separator, b"\n", terminal=escaped)
+    deleted = line if as_json else with_format(r"%k\n", terminal=escaped)
+    for record in records:
+        terminal.write((deleted if record.value is None else line)([record]), [])
+
+
+@click.group(
+    cls=CommandGroup,
+    epilog=epilog(
+        "zbroker topic create config --partitions 1 --set cleanup=compact",
+        "zbroker table put config oven.limit 220",
+        "zbroker table get config oven.limit",
+    ),
+)
+def table() -> None:
+    """Read and write a compacted topic by key."""
+
+
+@table.command(epilog=epilog("zbroker table get config oven.limit", "zbroker table get config oven.limit --json"))
+@_with_table
+@_key_argument
+@json_option
+def get(opened: KeyValueTable, name: str, as_json: bool) -> None:
+    """Write a key's value.
+
+    The exit status is 1 if it has none. With --json, `offset` is the key's revision.
+    """
+    _print([_get(opened, name)], as_json, None)
+
+
+@table.command(
+    epilog=epilog("zbroker table put config oven.limit 230 --expected 17", "zbroker table put config -- cellar.min -5")
+)
+@_with_table
+@_key_argument
+@click.argument("value")
+@_expected_option
+@click.option("--create", is_flag=True, help="Only if the key has no value.")
+def put(opened: KeyValueTable, name: str, value: str, expected: int | None, create: bool) -> None:
+    """Set a key's value, and write its new revision.
+
+    The exit status is 1 if --expected or --create does not hold. Put -- before a value that begins with a minus.
+    """
+    check_exclusive(expected=expected is not None, create=create)
+    key, data = os.fsencode(name), os.fsencode(value)
+    terminal.print_line(str(opened.create(key, data) if create else opened.put(key, data, expected=expected)))
+
+
+@table.command(epilog=epilog("zbroker table delete config oven.limit"))
+@_with_table
+@_key_argument
+@_expected_option
+def delete(opened: KeyValueTable, name: str, expected: int | None) -> None:
+    """Remove a key's value.
+
+    The exit status is 1 if it has none, or if --expected does not hold.
+    """
+    opened.delete(_get(opened, name).key, expected=expected)
+
+
+@table.command("list", epilog=epilog("zbroker table list config oven."))
+@_with_table
+@_prefix_argument
+@json_option
+def list_(opened: KeyValueTable, prefix: str, as_json: bool) -> None:
+    """Write KEY=VALUE for each key that begins with PREFIX."""
+    _print(opened.records(os.fsencode(prefix)), as_json, b"=")
+
+
+@table.command(epilog=epilog("zbroker table watch config oven. --json"))
+@_with_table
+@_prefix_argument
+@json_option
+def watch(opened: KeyValueTable, prefix: str, as_json: bool) -> None:
+    """Write the keys that begin with PREFIX, then each change.
+
+    A line is KEY=VALUE, or KEY alone for a key that was deleted. Ctrl-C ends it.
+    """
+    terminal.check_output()
+    _print(opened.watch(os.fsencode(prefix)), as_json, b"=")

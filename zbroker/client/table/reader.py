@@ -1,0 +1,184 @@
+"""A copy of a table in a dict, and the operations that keep it up to date. Pure: see `admin.operations`.
+
+The copy starts over, empty, whenever reading on would not give what a new reader gets: the topic was made again, the
+log has diverged or lost its start, or compaction has removed tombstones that were not read yet.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from math import inf
+from typing import Any
+
+import msgspec
+
+from zbroker.client.admin.operations import Kind, Operation, ask, find_topic
+from zbroker.client.network.network_client import Body
+from zbroker.client.records import Record, TopicPartition
+from zbroker.errors import Diverged, InvalidRequest, OffsetOutOfRange, RequestTimedOut, TopicChanged, UnknownTopic
+from zbroker.protocol import messages
+from zbroker.protocol.batch import APPEND_TIME
+from zbroker.protocol.chunks import Batch, ChunkReader
+from zbroker.security.rights import Right
+
+CHECK_INTERVAL = 1.0
+"""Seconds for which a topic's metadata are trusted: that it is a table, and who leads it."""
+FETCH_WAIT = 1.0
+"""Seconds that a fetch waits for a record."""
+HISTORY_CHANGED = (Diverged, OffsetOutOfRange, TopicChanged)
+
+
+class Copy(msgspec.Struct):
+    """The newest record of each key that has a value, as of `position`.
+
+    Attributes:
+        start, position: the offsets that were read; -1 before the log's start is known.
+        epoch: the leader epoch of the record before `position`.
+        compaction: the leader epoch and `tombstones_removed_below` of the first fetch. What those tombstones deleted
+            was gone from that leader's log by then, so they are not missed.
+    """
+
+    topic_id: str = ""
+    start: int = -1
+    position: int = -1
+    epoch: int = -1
+    compaction: tuple[int, int] | None = None
+    records: dict[bytes, Record] = {}
+
+
+class TableReader:
+    """Reads the keys with a prefix. One operation runs at a time, and may be given up at any point."""
+
+    def __init__(self, name: str, timeout: float, clock: Callable[[], float], prefix: bytes = b"") -> None:
+        self.timeout = timeout
+        self.clock = clock
+        self.partition = TopicPartition(name, 0)
+        self.topic = messages.Topic(name=name)
+        self.copy = Copy()
+        self.answers = 0
+        """How many requests the leader has served."""
+        self._prefix = prefix
+        self._checked_at = -inf
+        self._reported: Copy | None = None
+        """The copy whose records `changes` has returned."""
+
+    def check_topic(self, right: Right = "read") -> Operation[None]:
+        """Finds out which topic has the name now, and that it is a table."""
+        if self.clock() < self._checked_at + CHECK_INTERVAL:
+            return
+        name = self.topic.name
+        create = "`zbroker topic create {} --partitions 1 --set cleanup=compact`".format
+        try:
+            _, topic = yield from find_topic(name, right)
+        except UnknownTopic:
+            raise UnknownTopic(f"there is no topic {name!r}; create it with {create(name)}", topic=name) from None
+        cleanup, partitions = topic.settings.get("cleanup"), len(topic.partitions)
+        if (cleanup, partitions) != ("compact", 1):
+            raise InvalidRequest(
+                f"topic {name!r} has cleanup={cleanup} and partitions={partitions}, so it is no table; make one under "
+                f"another name, as in {create('NAME')}"
+            )
+        if topic.topic_id != self.copy.topic_id:
+            self.copy = Copy(topic.topic_id)
+        self.topic, self._checked_at = topic, self.clock()
+
+    def start_over(self) -> None:
+        """Forgets the records, and what is known of the topic."""
+        self._checked_at, self.copy = -inf, Copy()
+
+    def catch_up(self, end: int = -1) -> Operation[None]:
+        """Reads up to the end that the leader confirms. That takes as long as there is progress.
+
+        Args:
+            end: one that the leader has just confirmed, which saves asking.
+        """
+        deadline, known = self.clock() + self.timeout, self.copy
+        while self.clock() < deadline:
+            yield from self.check_topic()
+            copy = self.copy
+            try:
+                if copy is not known or end <= copy.position:
+                    ends = yield from self.ask(messages.ListOffsets, messages.ListOffsetsReply)
+                    if (end := ends.offset) == copy.position and ends.last_fetched_epoch == copy.epoch:
+                        self._check_start(ends.log_start_offset)
+                        return
+                    if copy.position < 0:
+                        copy.start = copy.position = ends.log_start_offset
+                while True:
+                    before = copy.position
+                    yield from self._fetch(waits=before < end)
+                    if copy.position >= end:
+                        return
+                    if copy.position == before:
+                        break  # the log may have lost that end
+                    deadline = self.clock() + self.timeout
+            except HISTORY_CHANGED:
+                self.start_over()
+            end = -1
+        raise RequestTimedOut(f"table {self.topic.name!r} could not be read up to its end", outcome_unknown=False)
+
+    def changes(self) -> Operation[list[Record]]:
+        """All records at first, and then the next ones, if any come soon. After starting over: the differences."""
+        yield from self.check_topic()
+        if self.copy is self._reported:
+            try:
+                return (yield from self._fetch(waits=True))
+            except HISTORY_CHANGED:
+                self.start_over()
+        yield from self.catch_up()
+        old, new = self._reported.records if self._reported else {}, self.copy.records
+        self._reported = self.copy
+        deleted = [Record(*self.partition, -1, -1, key, None, ()) for key in old if key not in new]
+        changed = [record for key, record in new.items() if record != old.get(key)]
+        return deleted + sorted(changed, key=lambda record: record.offset)
+
+    def ask(
+        self, kind: Any, reply: type[Kind], options: dict[str, Any] | None = None, **fields: Any
+    ) -> Operation[Kind]:
+        """Sends a request to the table's leader; `options` are those of an `AdminRequest`."""
+        message = kind(topic=self.topic.name, topic_id=self.topic.topic_id, **fields)
+        try:
+            answer = yield from ask(message, reply, self.partition, **options or {})
+        except UnknownTopic as error:  # `check_topic` says whether there is another one by now, or how to make it
+            raise TopicChanged(str(error), outcome_unknown=error.outcome_unknown) from None
+        self.answers += 1
+        return answer
+
+    def _fetch(self, *, waits: bool) -> Operation[list[Record]]:
+        """Applies the next records to the copy, and returns them."""
+        copy, batches = self.copy, None
+        chunks, wait = ChunkReader(copy.position), int(min(FETCH_WAIT, self.timeout / 2) * 1000) if waits else 0
+        while batches is None:
+            bodies: list[Body] = []
+            reply = yield from self.ask(
+                messages.Fetch, messages.FetchReply, {"on_body": bodies.append},
+                offset=copy.position, last_fetched_epoch=copy.epoch, max_wait=wait,
+            )  # fmt: skip
+            batches = chunks.take(bodies[0], reply.next_offset)
+        self._check_start(reply.log_start_offset)
+        compaction = reply.leader_epoch, reply.tombstones_removed_below
+        copy.compaction = copy.compaction or compaction
+        if reply.tombstones_removed_below > copy.position and compaction != copy.compaction:
+            raise Diverged("tombstones were removed before they were read")
+        records = [record for batch in batches for record in self._decode(batch, copy.position)]
+        for record in records:
+            if record.value is None:
+                copy.records.pop(record.key, None)
+            else:
+                copy.records[record.key] = record
+        copy.position, copy.epoch = reply.next_offset, reply.last_fetched_epoch
+        return records
+
+    def _check_start(self, start: int) -> None:
+        if start != self.copy.start:
+            raise Diverged("records were deleted from the log's start")
+
+    def _decode(self, batch: Batch, first: int) -> Iterator[Record]:
+        header = batch.header
+        if header.is_control:
+            return
+        stamped = header.stamp_attributes & APPEND_TIME
+        for offset, row in zip(*batch.records(first), strict=True):
+            if row.key is not None and row.key.startswith(self._prefix):  # older than `cleanup=compact`: no key
+                time = header.append_time if stamped else header.base_timestamp + row.timestamp_delta
+                yield Record(*self.partition, offset, time, row.key, row.value, row.headers)

@@ -1,0 +1,174 @@
+"""`KeyValueTable`: a compacted topic as a dict with compare-and-set. The threads take turns here."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from typing import Self
+
+from zbroker.client.admin.admin import BaseAdmin
+from zbroker.client.admin.operations import Operation, Result
+from zbroker.client.admin.suspension import retry_if_suspended
+from zbroker.client.base_client import FORKED, require
+from zbroker.client.logger import log
+from zbroker.client.records import Record
+from zbroker.client.serializers import to_bytes
+from zbroker.client.table.reader import TableReader
+from zbroker.client.table.writer import ABSENT, TableWriter
+from zbroker.client.waiter import run, thread_waiter
+from zbroker.errors import ClientClosed, CorruptBatch, RequestTimedOut, UnknownTopic, ZBrokerError
+from zbroker.security.keys import KeyOption
+from zbroker.topics import check_name
+
+WATCH_BACKOFF = 0.5
+"""Seconds after which a watch tries again."""
+
+
+class KeyValueTable(BaseAdmin):
+    """The newest value of each key in a topic with `cleanup=compact` and one partition. Thread-safe.
+
+        with KeyValueTable("localhost:5550", "config") as table:
+            revision = table.put("oven.limit", b"220")
+            table.put("oven.limit", b"230", expected=revision)
+
+    Keys and values are bytes, or a str for its UTF-8. A key's revision is the offset of its record. A read sees every
+    write that had returned before it began, whichever client made it. The whole table is kept in memory.
+
+    Args:
+        servers, key: as for `Admin`.
+        request_timeout: seconds that the cluster has for each answer, and that a conditional write is tried for.
+
+    Every call raises `UnknownTopic` if the topic is missing, and `InvalidRequest` if it is of another kind. A write
+    whose error has `outcome_unknown` may have been made, or may still be.
+    """
+
+    _new_waiter = staticmethod(thread_waiter)
+    _follows_changes = True
+
+    def __init__(
+        self, servers: str | Iterable[str] | None, topic: str, *, request_timeout: float = 10.0, key: KeyOption = None
+    ) -> None:
+        require(isinstance(topic, str), f"topic is a topic's name, not {topic!r}")
+        check_name(topic)
+        require(
+            type(request_timeout) is not bool and isinstance(request_timeout, int | float)
+            and 0 < request_timeout < math.inf,
+            f"request_timeout is a number of seconds above 0; found {request_timeout!r}",
+        )  # fmt: skip
+        super().__init__(servers, request_timeout, key=key, client_id="zbroker-table")
+        self._reader = TableReader(topic, request_timeout, time.monotonic)
+        self._writer = TableWriter(self._reader, time.time)
+        self._lock = threading.Lock()
+
+    def get(self, key: bytes | str) -> Record | None:
+        """The key's record, whose `offset` is its revision; None if the key has no value."""
+        wanted = _as_bytes(key, "key")
+        with self._turn():
+            self._read(self._reader.catch_up)
+            return self._reader.copy.records.get(wanted)
+
+    def records(self, prefix: bytes | str = b"") -> list[Record]:
+        """The records of the keys that begin with a prefix, as they all were at one moment, sorted by key."""
+        wanted = _as_bytes(prefix, "prefix")
+        with self._turn():
+            self._read(self._reader.catch_up)
+            records = self._reader.copy.records
+            return [records[key] for key in sorted(key for key in records if key.startswith(wanted))]
+
+    def items(self, prefix: bytes | str = b"") -> dict[bytes, bytes]:
+        """The keys and values of `records`."""
+        return {record.key: record.value for record in self.records(prefix)}
+
+    def put(self, key: bytes | str, value: bytes | str, *, expected: int | None = None) -> int:
+        """Sets a key's value, and returns its new revision.
+
+        Raises:
+            Conflict: `expected` is given, and is not the key's revision. `details["revision"]` is, or None.
+        """
+        return self._write(key, _as_bytes(value, "value"), _check_revision(expected))
+
+    def create(self, key: bytes | str, value: bytes | str) -> int:
+        """Sets the value of a key that has none (else `Conflict`), and returns its revision."""
+        return self._write(key, _as_bytes(value, "value"), ABSENT)
+
+    def delete(self, key: bytes | str, *, expected: int | None = None) -> int:
+        """Removes a key's value, if it has one. Returns the tombstone's offset, and raises as `put` does."""
+        return self._write(key, None, _check_revision(expected))
+
+    def watch(self, prefix: bytes | str = b"") -> Iterator[Record]:
+        """The records of the keys with a prefix, and then each change, until the table is closed.
+
+        A value of None means that the key was deleted. A watch that has missed changes, because they were compacted
+        away or the topic was made again, yields the differences; a deletion then has the offset -1. Once it has begun,
+        it waits for a cluster that is down, and logs that.
+        """
+        self._check_open()
+        reader = TableReader(self._reader.topic.name, self._timeout, time.monotonic, _as_bytes(prefix, "prefix"))
+        return self._follow(reader, self._read(reader.changes))
+
+    def _follow(self, reader: TableReader, present: list[Record]) -> Iterator[Record]:
+        yield from present
+        del present
+        while True:
+            try:
+                yield from self._read(reader.changes)
+            except ZBrokerError as error:
+                if isinstance(error, ClientClosed) and self._closed_reason not in (None, FORKED):
+                    return
+                if not error.retriable or isinstance(error, UnknownTopic | CorruptBatch):
+                    raise
+                log.warning("table %r cannot be watched for now: %s; trying on", reader.topic.name, error)
+                time.sleep(WATCH_BACKOFF)
+
+    def _write(self, key: bytes | str, value: bytes | None, expected: int | None) -> int:
+        operation = self._writer.write(_as_bytes(key, "key"), value, expected)
+        with self._turn():
+            return self._run(operation)
+
+    @contextlib.contextmanager
+    def _turn(self) -> Iterator[None]:
+        """Waits for the calls of other threads, as long as the leader answers those."""
+        self._check_open()  # after a fork, the lock may be held for ever
+        while True:
+            answers = self._reader.answers
+            if self._lock.acquire(timeout=min(self._timeout, threading.TIMEOUT_MAX)):
+                break
+            if answers == self._reader.answers:
+                raise RequestTimedOut("the cluster does not answer the calls of other threads", outcome_unknown=False)
+        try:
+            yield
+        finally:
+            self._lock.release()
+
+    def _read(self, operation: Callable[[], Operation[Result]]) -> Result:
+        return retry_if_suspended(lambda: self._run(operation()), self._timeout)
+
+    def _run(self, operation: Operation[Result]) -> Result:
+        return run(self._call, operation, timeout_each_step=True)
+
+    def close(self) -> None:
+        """Closes the table. Its watches end, and a call that is waiting in another thread raises `ClientClosed`."""
+        if self._closed_reason is None:
+            self._stop()
+            self._closed_reason = "the table was closed"
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def _as_bytes(text: bytes | str, what: str) -> bytes:
+    is_text = isinstance(text, str | bytes | bytearray | memoryview)
+    require(is_text, f"a table's {what} is bytes or str, and this is a {type(text).__name__}")
+    return to_bytes(text, what) or b""
+
+
+def _check_revision(expected: int | None) -> int | None:
+    is_revision = expected is None or (type(expected) is int and expected >= 0)
+    require(is_revision, f"expected is a revision, such as `record.offset`; found {expected!r}")
+    return expected

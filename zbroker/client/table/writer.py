@@ -1,0 +1,127 @@
+"""A table's writes, as operations of an idempotent producer that has one record under way. Pure.
+
+A write that gets no answer is repeated unchanged, and the leader knows a duplicate. After a write that was given up,
+the next has a new producer epoch: it cannot pass for that one's duplicate, nor be overtaken by it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from zbroker.client.admin.operations import Operation, ask
+from zbroker.client.network.routed_request import ATTEMPT_TIMEOUT
+from zbroker.client.table.reader import TableReader
+from zbroker.errors import (
+    Conflict,
+    MessageTooLarge,
+    OutOfOrderSequence,
+    RequestTimedOut,
+    TopicChanged,
+    UnknownOperation,
+    UnknownProducer,
+)
+from zbroker.protocol import messages
+from zbroker.protocol.batch import NO_PRODUCER, encode_batch
+from zbroker.units import parse_size
+
+ABSENT = -1
+"""The revision of a key without a value."""
+EPOCH_MAX = 2**31 - 1
+ANSWER_SHARE = 0.8
+"""Of an attempt's time, what the leader may take. Its refusal says more than a missing answer."""
+
+
+class TableWriter:
+    """Writes to the table of a reader. One operation runs at a time, and may be given up at any point.
+
+    Attributes:
+        sequence: of the next record; None if a new epoch has to begin.
+    """
+
+    def __init__(self, reader: TableReader, wall_clock: Callable[[], float]) -> None:
+        self.sequence: int | None = None
+        self._reader = reader
+        self._wall_clock = wall_clock
+        self._producer_id, self._epoch = NO_PRODUCER, EPOCH_MAX
+
+    def write(self, key: bytes, value: bytes | None, expected: int | None) -> Operation[int]:
+        """Appends a record if the key has the expected revision, or in any case for None. Returns its offset."""
+        reader, end, deadline = self._reader, -1, None
+        seen = reader.copy.records.get(key)
+        while deadline is None or reader.clock() < deadline:
+            yield from reader.check_topic("write")
+            if self.sequence is None:
+                yield from self._begin_epoch()
+            if expected is not None:
+                yield from reader.catch_up(end)
+                found = reader.copy.records.get(key)
+                revision = ABSENT if found is None else found.offset
+                # In a log that has replaced another, the same offset has another record.
+                if revision != expected or (seen is not None and seen.offset == expected and seen != found):
+                    raise _conflict(reader.topic.name, key, revision, expected)
+            deadline, end = deadline or reader.clock() + reader.timeout, -1
+            try:
+                return (yield from self._append(key, value, conditional=expected is not None))
+            except Conflict as conflict:
+                end = conflict.details.get("end", -1)
+            except (TopicChanged, UnknownProducer, OutOfOrderSequence) as error:
+                if isinstance(error, TopicChanged):
+                    reader.start_over()
+                if error.outcome_unknown:
+                    raise
+        raise RequestTimedOut(
+            f"table {reader.topic.name!r} has changed before each attempt for {reader.timeout:g} s, so nothing was "
+            "written; try again, or give keys that are written all the time a table of their own",
+            outcome_unknown=False,
+        )
+
+    def _begin_epoch(self) -> Operation[None]:
+        if self._epoch < EPOCH_MAX:
+            self._epoch += 1
+        else:
+            reply = yield from ask(messages.InitProducerId(), messages.InitProducerIdReply)
+            self._producer_id, self._epoch = reply.producer_id, reply.producer_epoch
+        self.sequence = 0
+
+    def _append(self, key: bytes, value: bytes | None, *, conditional: bool) -> Operation[int]:
+        reader, sequence, now = self._reader, self.sequence or 0, int(self._wall_clock() * 1000)
+        batch = encode_batch(
+            [(0, key, value, ())], base_timestamp=now, max_timestamp=now,
+            producer_id=self._producer_id, producer_epoch=self._epoch, base_sequence=sequence,
+        )  # fmt: skip
+        # A node closes the connection over a frame that is far too large, and the outcome would stay unknown.
+        if len(batch) > (limit := parse_size(reader.topic.settings["max_batch"])):
+            sentence = f"the record takes {len(batch)} bytes, and topic {reader.topic.name!r} has max_batch={limit}"
+            raise MessageTooLarge(sentence, size=len(batch), limit=limit)
+        timeout = int(min(reader.timeout, ATTEMPT_TIMEOUT) * ANSWER_SHARE * 1000)
+        reply: messages.ProduceReply
+        self.sequence = None
+        try:
+            if conditional:
+                reply = yield from reader.ask(
+                    messages.ProduceIf, messages.ProduceIfReply, {"body": batch}, timeout=timeout,
+                    expected_end_offset=reader.copy.position, last_fetched_epoch=reader.copy.epoch,
+                )  # fmt: skip
+            else:
+                reply = yield from reader.ask(messages.Produce, messages.ProduceReply, {"body": batch}, timeout=timeout)
+        except Conflict:
+            self.sequence = sequence  # no attempt was appended, and none can be
+            raise
+        except UnknownOperation as error:
+            raise UnknownOperation(
+                f"the node that leads table {reader.topic.name!r} is too old for compare-and-set; upgrade all nodes",
+                outcome_unknown=error.outcome_unknown,
+            ) from None
+        self.sequence = sequence + 1
+        return reply.base_offset
+
+
+def _conflict(table: str, key: bytes, revision: int, expected: int) -> Conflict:
+    if revision == ABSENT:
+        found = f"has no value, expected revision {expected}"
+    elif expected == ABSENT:
+        found = f"has a value already, at revision {revision}"
+    else:
+        found = f"has changed since revision {expected}, and is at revision {revision}"
+    name = key[:200].decode(errors="backslashreplace")
+    return Conflict(f"key {name!r} of table {table!r} {found}", revision=None if revision == ABSENT else revision)
