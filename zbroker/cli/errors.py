@@ -17,6 +17,7 @@ ADVICE: dict[type[ZBrokerError], str] = {
     errors.UnknownTopic: "list topics with `zbroker topic list`, or create one with `zbroker topic create`",
     errors.UnknownPartition: "see the topic's partitions with `zbroker topic describe`",
     errors.UnknownGroup: "list groups with `zbroker group list`",
+    errors.UnknownQueue: "list queues with `zbroker queue list`, or create one with `zbroker queue declare`",
     errors.TopicExists: "choose another name, or use --if-not-exists",
     errors.ServersUnreachable: "start a node with `zbroker dev`, or name one that runs with --servers HOST:PORT",
     errors.RequestTimedOut: "try again, or wait longer with --timeout",
@@ -39,7 +40,7 @@ ADVICE: dict[type[ZBrokerError], str] = {
 """What to do about each kind of error. The sentences of all other kinds say it themselves."""
 
 _IMPERATIVES = frozenset(
-    {"name", "start", "stop", "choose", "change", "try", "give", "create", "make", "use", "restore"}
+    {"name", "start", "stop", "choose", "change", "try", "give", "create", "make", "use", "restore", "upgrade"}
 )
 _QUESTION = re.compile(r"; [^;?]*\?")
 

@@ -259,6 +259,15 @@ class GroupName(ParamType):
         return _complete(ctx, incomplete, lambda admin: [group.name for group in admin.groups()])
 
 
+class QueueName(GroupName):
+    """A queue's name. A shell can complete it."""
+
+    name = "queue"
+
+    def shell_complete(self, ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[CompletionItem]:
+        return _complete(ctx, incomplete, lambda admin: [queue.name for queue in admin.queues()])
+
+
 class NodeName(ParamType):
     """A node's name, or with `many` a tuple of names separated by commas. A shell can complete the last name."""
 

@@ -39,6 +39,7 @@ COMMANDS = {
     "table": "zbroker.cli.table:table",
     "bridge": "zbroker.cli.bridge:bridge",
     "group": "zbroker.cli.group:group",
+    "queue": "zbroker.cli.queue:queue",
     "app": "zbroker.cli.app:app",
     "cluster": "zbroker.cli.cluster:cluster",
     "console": "zbroker.cli.console:console",

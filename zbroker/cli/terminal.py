@@ -32,11 +32,11 @@ from zbroker.cli.formatting import Row, align_table, escape_json, rich_table
 from zbroker.errors import ZBrokerError
 
 if TYPE_CHECKING:
-    from zbroker.client.records import GroupSummary, TopicDescription
+    from zbroker.client.records import GroupSummary, QueueDescription, TopicDescription
     from zbroker.streams.admin import AppSummary
 
 T = TypeVar("T")
-Named = TypeVar("Named", "TopicDescription", "GroupSummary", "AppSummary")
+Named = TypeVar("Named", "TopicDescription", "GroupSummary", "QueueDescription", "AppSummary")
 
 ShowProgress = Callable[[str, int, int | None], None]
 """Updates a progress bar: its text, how much is done, and of how much, if that is known."""
@@ -121,7 +121,7 @@ def print_list(
     numbers: Sequence[str],
     empty: str,
 ) -> None:
-    """Writes topics, groups or apps: a table on a terminal, and only the names, one per line, in a pipe.
+    """Writes topics, groups, queues or apps: a table on a terminal, and only the names, one per line, in a pipe.
 
     Args:
         empty: what to say on a terminal if there are none.

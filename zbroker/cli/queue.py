@@ -1,0 +1,304 @@
+"""`zbroker queue`: declares, lists, describes and deletes work queues, and lists, redrives and discards their jobs."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from zbroker._util.text import command_line
+from zbroker.cli.errors import CommandGroup
+from zbroker.cli.formatting import align_facts, format_count, format_known, format_timestamp
+from zbroker.cli.parsing import (
+    ParsedText,
+    QueueName,
+    TopicName,
+    WholeNumber,
+    client_options,
+    epilog,
+    json_option,
+    with_admin,
+    yes_option,
+)
+from zbroker.cli.terminal import (
+    confirm,
+    log_to_stderr,
+    print_error,
+    print_info,
+    print_json,
+    print_json_line,
+    print_list,
+    print_table,
+)
+from zbroker.errors import InvalidSetting, ZBrokerError
+
+if TYPE_CHECKING:
+    from zbroker import Admin
+    from zbroker.client.admin.batch_client import BatchClient
+    from zbroker.client.records import JobDescription, QueueDescription
+    from zbroker.protocol.batch import PayloadRecord
+
+Place = tuple[str, int, int]
+
+SHOWN_BYTES = 40
+"""Of a key or a value in a table."""
+READ_BYTES = 64 << 10
+
+_COUNTS = ("workers", "waiting", "delayed", "leased", "dead", "lost")
+_PLACE = re.compile(r"([^/]+)/([0-9]{1,9})/([0-9]{1,18})")
+
+
+def _read_setting(text: str) -> tuple[str, str]:
+    from zbroker.queue_settings import settings_to_send
+
+    name, equals, value = text.partition("=")
+    if not equals:
+        raise ValueError(f"found {text!r}, expected KEY=VALUE, such as attempts=3")
+    name, value = name.strip().replace("-", "_"), value.strip()
+    try:
+        settings_to_send({name: value})
+    except InvalidSetting as problem:
+        raise ValueError(str(problem)) from None
+    return name, value
+
+
+def _read_place(text: str) -> Place:
+    if not (found := _PLACE.fullmatch(text)):
+        raise ValueError(f"found {text!r}, expected TOPIC/PARTITION/OFFSET, such as photos/0/17")
+    return found[1], int(found[2]), int(found[3])
+
+
+set_option = click.option(
+    "--set",
+    "pairs",
+    metavar="KEY=VALUE",
+    type=ParsedText(_read_setting),
+    multiple=True,
+    help="A setting of the queue, such as attempts=3. Can be repeated.",
+)
+_queue_argument = click.argument("name", metavar="QUEUE", type=QueueName())
+_jobs_argument = click.argument("places", metavar="[JOB]...", nargs=-1, type=ParsedText(_read_place))
+_all_option = click.option("--all", "every", is_flag=True, help="All dead jobs.")
+
+
+@click.group(cls=CommandGroup, epilog=epilog("zbroker queue declare resize photos --set attempts=3"))
+def queue() -> None:
+    """Manage work queues and their dead jobs."""
+
+
+@queue.command(epilog=epilog("zbroker queue declare resize photos --set attempts=3 --set order=key"))
+@_queue_argument
+@click.argument("topics", metavar="[TOPIC]...", nargs=-1, type=TopicName())
+@set_option
+@json_option
+@with_admin
+def declare(
+    admin: Admin, name: str, topics: tuple[str, ...], pairs: tuple[tuple[str, str], ...], as_json: bool
+) -> None:
+    """Create a queue, add topics to it, or change its settings.
+
+    What you leave out stays as it is. The settings, with their defaults: attempts=5, backoff=1s, backoff_max=10m,
+    lease=30s, keep_dead=14d, hold_retention=yes (or no), start=earliest (or latest), order=none (or key).
+    """
+    log_to_stderr()
+    found = admin.declare_queue(name, *topics, **dict(pairs))
+    if as_json:
+        print_json(found)
+    print_info(f"declared queue {name} on {', '.join(found.topics) or 'no topic yet'}")
+
+
+@queue.command("list", epilog=epilog("zbroker queue list"))
+@json_option
+@with_admin
+def list_queues(admin: Admin, as_json: bool) -> None:
+    """List queues.
+
+    On a terminal this is a table, in a pipe only the names, one per line.
+    """
+    print_list(
+        admin.queues(),
+        as_json,
+        ["queue", "topics", *_COUNTS],
+        lambda one: [one.name, ",".join(one.topics), *(f"{getattr(one, count):,}" for count in _COUNTS)],
+        numbers=_COUNTS,
+        empty="there are no queues yet; `zbroker queue declare QUEUE TOPIC` creates one",
+    )
+
+
+@queue.command(
+    epilog=epilog(
+        "zbroker queue describe resize", "zbroker queue describe resize --max-waiting 1000 --max-dead 0 > /dev/null"
+    )
+)
+@_queue_argument
+@click.option("--max-waiting", metavar="N", type=WholeNumber(0), help="Exit with status 1 if more jobs are waiting.")
+@click.option("--max-dead", metavar="N", type=WholeNumber(0), help="Exit with status 1 if more jobs are dead.")
+@json_option
+@with_admin
+def describe(admin: Admin, name: str, max_waiting: int | None, max_dead: int | None, as_json: bool) -> None:
+    """Show a queue's settings, and count its jobs."""
+    found = admin.describe_queue(name)
+    if as_json:
+        print_json(found)
+    else:
+        facts = [
+            ("queue", found.name),
+            ("topics", ", ".join(found.topics) or "none"),
+            ("settings", " ".join(f"{setting}={value}" for setting, value in found.settings.items())),
+            ("coordinator", found.coordinator),
+            *((count, f"{getattr(found, count):,}") for count in _COUNTS),
+        ]
+        click.echo("\n".join(align_facts(facts)))
+    if excess := list(_excess(found, max_waiting, max_dead)):
+        raise click.ClickException(f"queue {name} has {'; and '.join(excess)}")
+
+
+def _excess(found: QueueDescription, max_waiting: int | None, max_dead: int | None) -> Iterator[str]:
+    if max_waiting is not None and found.waiting > max_waiting:
+        workers = format_count(found.workers, "worker")
+        yield f"{format_count(found.waiting, 'waiting job')}, more than {max_waiting:,}, with {workers}"
+    if max_dead is not None and found.dead > max_dead:
+        command = command_line("queue jobs", found.name)
+        yield f"{format_count(found.dead, 'dead job')}, more than {max_dead:,}: see `{command}`"
+
+
+@queue.command(epilog=epilog("zbroker queue jobs resize", "zbroker queue jobs resize --state delayed --json"))
+@_queue_argument
+@click.option(
+    "--state", type=click.Choice(["dead", "delayed", "leased"]), default="dead", show_default=True, help="Which jobs."
+)
+@click.option("--limit", metavar="N", type=WholeNumber(1), default=1000, show_default=True, help="The most to list.")
+@json_option
+@client_options
+def jobs(name: str, state: str, limit: int, as_json: bool, servers: str, timeout: float) -> None:
+    """List a queue's dead, delayed or leased jobs.
+
+    The table has the beginning of each key and value. JSON has one object a line, with the whole record.
+    """
+    from zbroker.client.admin.batch_client import BatchClient
+
+    rows = []
+    with BatchClient(servers, timeout) as client:
+        found = client.jobs(name, state, limit + 1)
+        for job, record in _with_records(client, found[:limit]):
+            if as_json:
+                print_json_line(_as_json(job, record))
+                continue
+            key, value = (_beginning(record.key), _beginning(record.value)) if record else ("?", "?")
+            last = {"dead": job.error, "leased": job.worker or "-"}.get(state, format_known(job.due, format_timestamp))
+            rows.append([f"{job.topic}/{job.partition}/{job.offset}", str(job.attempts), key, value, last])
+    if rows:
+        title = {"dead": "error", "leased": "worker", "delayed": "due"}[state]
+        print_table(["job", "attempts", "key", "value", title], rows, numbers=["attempts"])
+    if not found and not as_json:
+        print_info(f"queue {name} has no {state} jobs")
+    elif len(found) > limit:
+        print_info(f"there are more than {format_count(limit, f'{state} job')}; --limit lists more")
+
+
+def _with_records(
+    client: BatchClient, found: Sequence[JobDescription]
+) -> Iterator[tuple[JobDescription, PayloadRecord | None]]:
+    """Each job with its record, or with None and a warning. Jobs come by offset, so each batch is read once."""
+    from zbroker.protocol.batch import iter_batches
+    from zbroker.protocol.chunks import Batch
+
+    topics = {topic.name: topic for topic in client.metadata().topics} if found else {}
+    for (topic, partition), some in groupby(found, lambda job: (job.topic, job.partition)):
+        records: dict[int, PayloadRecord] = {}
+        end, why, is_down = 0, "it was removed", topic not in topics
+        for job in some:
+            try:
+                if job.offset >= end and not is_down:
+                    read = client.read(topics[topic], partition, job.offset, size=READ_BYTES)
+                    batches = (Batch(read.batches, *one) for one in iter_batches(read.batches))
+                    parts = (part for batch in batches for part in batch.slices(job.offset))
+                    records = {at: one for part in parts for at, one in zip(*part, strict=True)}
+                    end, why = read.next_offset, "it was removed"
+            except ZBrokerError as error:
+                why, is_down = str(error), error.retriable  # or each job would wait as long again
+            if job.offset not in records:
+                print_error(f"the record of {topic}/{partition}/{job.offset} cannot be read: {why}", kind="warning")
+            yield job, records.get(job.offset)
+
+
+def _as_json(job: JobDescription, record: PayloadRecord | None) -> dict[str, Any]:
+    """A record that cannot be read has no fields, since a null would be a tombstone."""
+    from msgspec.structs import asdict
+
+    from zbroker.client.record_json import to_text
+
+    if record is None:
+        return asdict(job)
+    headers = [(name, to_text(value)) for name, value in record.headers]
+    return asdict(job) | {"key": to_text(record.key), "value": to_text(record.value), "headers": headers}
+
+
+def _beginning(data: bytes | None) -> str:
+    if data is None:
+        return "-"
+    return data[:SHOWN_BYTES].decode(errors="backslashreplace") + "…" * (len(data) > SHOWN_BYTES)
+
+
+@queue.command(epilog=epilog("zbroker queue redrive resize photos/0/17", "zbroker queue redrive resize --all"))
+@_queue_argument
+@_jobs_argument
+@_all_option
+@with_admin
+def redrive(admin: Admin, name: str, places: tuple[Place, ...], every: bool) -> None:
+    """Let dead jobs start again, with no attempts used.
+
+    A JOB is TOPIC/PARTITION/OFFSET, as `zbroker queue jobs` shows it. The exit status is 1 if one was not dead.
+    """
+    chosen = _choose(places, every)
+    _report(name, admin.redrive(name, chosen), chosen, "redriven", "dead")
+
+
+@queue.command(epilog=epilog("zbroker queue discard resize photos/0/17", "zbroker queue discard resize --all --yes"))
+@_queue_argument
+@_jobs_argument
+@_all_option
+@yes_option
+@with_admin
+def discard(admin: Admin, name: str, places: tuple[Place, ...], every: bool, yes: bool) -> None:
+    """Finish dead or delayed jobs without running them.
+
+    A JOB is TOPIC/PARTITION/OFFSET, as `zbroker queue jobs` shows it. The exit status is 1 if one was neither dead nor
+    delayed. The records stay in their topics. On a terminal, the command asks first.
+    """
+    chosen = _choose(places, every)
+    what = "all dead jobs" if chosen is None else format_count(len(chosen), "job")
+    confirm(lambda: f"discard {what} of queue {name}? This cannot be undone", yes=yes)
+    _report(name, admin.discard(name, chosen), chosen, "discarded", "dead or delayed")
+
+
+def _choose(places: tuple[Place, ...], every: bool) -> list[Place] | None:
+    if bool(places) == every:
+        raise click.UsageError("give either jobs, such as photos/0/17, or --all")
+    return None if every else list(dict.fromkeys(places))
+
+
+def _report(name: str, count: int, chosen: list[Place] | None, done: str, states: str) -> None:
+    if chosen is not None and count < len(chosen):
+        raise click.ClickException(
+            f"queue {name}: {count:,} of {format_count(len(chosen), 'job')} {done}, since {len(chosen) - count:,} "
+            f"{'was' if len(chosen) - count == 1 else 'were'} not {states}; see `{command_line('queue jobs', name)}`"
+        )
+    print_info(f"queue {name}: {format_count(count, 'job')} {done}")
+
+
+@queue.command(epilog=epilog("zbroker queue delete resize --yes"))
+@_queue_argument
+@yes_option
+@with_admin
+def delete(admin: Admin, name: str, yes: bool) -> None:
+    """Delete a queue and its jobs.
+
+    Its topics and their records stay, and its workers end with an error. On a terminal, the command asks first.
+    """
+    confirm(lambda: f"delete queue {name}? It forgets which jobs are finished, delayed and dead", yes=yes)
+    admin.delete_queue(name)
+    print_info(f"deleted queue {name}")
