@@ -25,6 +25,8 @@ from zbroker.errors import ERRORS_BY_CODE, LOCAL_ERRORS, ZBrokerError
 from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS
 from zbroker.protocol import batch, compression, frames, messages
 from zbroker.protocol.messages import ClusterChange, Push, Reply, Request
+from zbroker.queue_settings import SETTINGS as QUEUE_SETTINGS
+from zbroker.queue_settings import QueueSettings
 
 DOCUMENTS = [Path(__file__).with_name(name) for name in ("protocol.md", "topics.md", "monitoring.md", "errors.md")]
 PACKAGE = Path(__file__).parents[1] / "zbroker" / "__init__.py"
@@ -262,6 +264,13 @@ def settings() -> str:
         for name, setting in topics.SETTINGS.items()
     )  # fmt: skip
     return table(["setting", "default", "may change", "meaning"], rows)
+
+
+def queue_settings() -> str:
+    """Every setting of a queue."""
+    defaults = QueueSettings().to_strings()
+    rows = ([f"`{name}`", f"`{defaults[name]}`", setting.description] for name, setting in QUEUE_SETTINGS.items())
+    return table(["setting", "default", "meaning"], rows)
 
 
 def layout() -> str:

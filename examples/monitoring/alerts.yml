@@ -5,7 +5,7 @@ groups:
     rules:
       # Every node reports the cluster's findings, so they are merged. Two minutes allow for a restart.
       - alert: ZbrokerUnhealthy
-        expr: max by (job, code, subject) (zbroker_finding{code!~"one_copy|files_differ|two_of_one_name|wrong_address|disk_filling|no_keys|kafka_configs_differ|not_in_sync"}) == 1
+        expr: max by (job, code, subject) (zbroker_finding{code!~"one_copy|files_differ|two_of_one_name|wrong_address|disk_filling|no_keys|kafka_configs_differ|queue_holds_retention|queue_dead_jobs|queue_lost_jobs|not_in_sync"}) == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -22,7 +22,7 @@ groups:
           description: "`zbroker cluster status` shows how far behind it is."
 
       - alert: ZbrokerFinding
-        expr: max by (job, code, subject) (zbroker_finding{code=~"one_copy|files_differ|two_of_one_name|wrong_address|disk_filling|no_keys|kafka_configs_differ"}) == 1
+        expr: max by (job, code, subject) (zbroker_finding{code=~"one_copy|files_differ|two_of_one_name|wrong_address|disk_filling|no_keys|kafka_configs_differ|queue_holds_retention|queue_dead_jobs|queue_lost_jobs"}) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -102,6 +102,26 @@ groups:
         annotations:
           summary: "Group {{ $labels.group }} is more than 15 minutes behind in {{ $labels.topic }}"
           description: "`zbroker group describe {{ $labels.group }}` shows its members. Delete a group that nobody uses."
+
+  # Dead and lost jobs are findings. A worker whose handler hangs keeps its lease, so only the lease's age tells.
+  - name: zbroker-queues
+    rules:
+      - alert: ZbrokerQueueWithoutWorkers
+        expr: |
+          max by (job, queue) (zbroker_queue_jobs{state="waiting"}) > 0
+            and max by (job, queue) (zbroker_queue_workers) == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Jobs wait in queue {{ $labels.queue }}, and it has no worker"
+          description: "Start a worker. Delete a queue that nobody uses, since it keeps its records from expiring."
+
+      - alert: ZbrokerJobHangs
+        expr: max by (job, queue) (zbroker_queue_oldest_lease_seconds) > 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "A job of queue {{ $labels.queue }} has run for over an hour"
+          description: "`zbroker queue jobs {{ $labels.queue }} --state leased` names its worker. Set a job timeout."
 
   - name: zbroker-users
     rules:

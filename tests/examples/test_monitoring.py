@@ -187,6 +187,16 @@ def test_alerts_on_series_that_only_trouble_brings(seen, tmp_path):
     firing(tmp_path, seen.healthy, expected, CAUGHT_UP, more)
 
 
+def test_alerts_on_the_series_of_queues(seen, tmp_path):
+    more = [
+        ('zbroker_queue_jobs{job="zbroker",queue="mail",state="waiting"}', "3+0x40"),
+        ('zbroker_queue_workers{job="zbroker",queue="mail"}', "1+0x9 0+0x30"),
+        ('zbroker_queue_oldest_lease_seconds{job="zbroker",queue="resize"}', "1800+60x40"),
+    ]
+    expected = {24: "", 26: "QueueWithoutWorkers", 32: "QueueWithoutWorkers JobHangs"}
+    firing(tmp_path, seen.healthy, expected, CAUGHT_UP, more)
+
+
 def test_prometheus_takes_the_files_as_they_are_and_runs_every_rule(seen):
     promtool("check", "config", FOLDER / "prometheus.yml")
     assert [rule["health"] for rule in seen.rules] == ["ok"] * len(RULES)

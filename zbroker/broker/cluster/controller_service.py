@@ -417,6 +417,12 @@ class ControllerService:
         """Raises the feature level if every node knows it. Other nodes check this before they ask the controller."""
         return feature_levels.raise_level(draft, request.level, self._peers.feature_levels())
 
+    def check_controller_knows(self, level: int) -> None:
+        """Refuses a level by naming the old nodes, unless the controller can judge that, which hears all nodes."""
+        known = self._peers.feature_levels()
+        if known.get(self._quorum.leader or "", 0) < level:
+            feature_levels.raise_level(self._quorum.cluster_state, level, known)
+
     def create_topic(self, draft: ClusterState, _node: str, request: CreateTopic) -> Sequence[MetadataRecord]:
         """A topic is made, if the nodes carry it."""
         return self._check_limits(draft, topic_lifecycle.create_topic(draft, request, self._new_id()))

@@ -60,9 +60,8 @@ class QueueChanges:
             elif state.feature_level >= QUEUES_LEVEL:
                 declare()
             else:
-                level = RaiseFeatureLevel(level=QUEUES_LEVEL)
-                self._controller.raise_feature_level(state, "", level)  # refuses by naming the old nodes
-                self._ask(to, level, declare, now)
+                self._controller.check_controller_knows(QUEUES_LEVEL)
+                self._ask(to, RaiseFeatureLevel(level=QUEUES_LEVEL), declare, now)
 
         declare = partial(self._ask, to, request, partial(self._answer, to, request, now), now)
         self._controller_channel.when_caught_up(partial(self._go_on, to, change), now)
