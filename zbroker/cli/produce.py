@@ -7,11 +7,13 @@ sent at once: one that is typed on a terminal does not wait for the next.
 from __future__ import annotations
 
 import os
+import re
 import stat
 import sys
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal
 
@@ -23,12 +25,14 @@ from zbroker.cli.files.options import check_file_options, file_options
 from zbroker.cli.formatting import escape_bytes, format_count, format_size
 from zbroker.cli.parsing import (
     SECONDS,
+    ParsedText,
     TopicName,
     check_exclusive,
     check_separator,
     client_options,
     epilog,
     open_admin,
+    parse_seconds,
     separator_option,
 )
 from zbroker.cli.terminal import (
@@ -77,6 +81,8 @@ STOP_TIMEOUT_S = 5.0
 REPORTED_MAX = 10
 """Skipped records that are reported. The others are only counted."""
 
+JOB_HEADERS = ("zbroker-delay", "zbroker-not-before")
+
 RECORD_ERRORS = (
     InvalidRecord,
     InvalidRequest,
@@ -94,12 +100,25 @@ Advance = Callable[[int, int], None]
 """Shows progress: so many more bytes, and so many more records."""
 
 
+def _read_delay(text: str) -> dict[str, Any]:
+    """As `job_headers` takes it. A script may compute a delay of 0."""
+    return {"delay": 0 if re.fullmatch(r"0+(\.0+)?(ms|[smhd])?", text) else parse_seconds(text)}
+
+
+def _read_not_before(text: str) -> dict[str, Any]:
+    try:
+        return {"not_before": datetime.fromisoformat(text).astimezone()}
+    except (ValueError, OverflowError, OSError):
+        raise ValueError(f"found {text!r}, expected a time such as 2027-01-04T06:00 or 2027-01-04T05:00Z") from None
+
+
 @click.command(
     epilog=epilog(
         "seq 10 | zbroker produce numbers",
         r"zbroker produce sales --key-separator '\t' < sales.tsv",
         """echo '{"key": "k", "value": "v", "headers": [["a", "b"]]}' | zbroker produce sales --json""",
         "zbroker produce readings --csv --key-field sensor --time-field time < readings.csv",
+        "echo cat.jpg | zbroker produce photos --delay 10s",
     )
 )
 @click.argument("topic", type=TopicName())
@@ -110,6 +129,18 @@ Advance = Callable[[int, int], None]
 @click.option("--csv", "as_csv", is_flag=True, help="Read a table: each row becomes a JSON object.")
 @click.option("--jsonl", is_flag=True, help="Each JSON object is a value: one per line, indented, or in a list.")
 @file_options
+@click.option(
+    "--delay",
+    metavar="SECONDS",
+    type=ParsedText(_read_delay),
+    help="Queues hand each record out so much later, such as 10s or 2h. Consumers get it at once.",
+)
+@click.option(
+    "--not-before",
+    metavar="TIME",
+    type=ParsedText(_read_not_before),
+    help="The same from a time on, such as 2027-01-04T06:00. Without a zone, it is this machine's.",
+)
 @click.option(
     "--acks",
     type=click.Choice(["all", "leader", "none"]),
@@ -148,6 +179,8 @@ def produce(
     text: bool,
     as_csv: bool,
     jsonl: bool,
+    delay: dict[str, Any] | None,
+    not_before: dict[str, Any] | None,
     acks: Literal["all", "leader", "none"],
     compression: Literal["none", "lz4", "zstd"],
     on_error: str,
@@ -174,14 +207,16 @@ def produce(
     check_exclusive(json=as_json, null=null)
     check_exclusive(json=as_json, key_separator=separator)
     check_exclusive(text=text, null=null)
+    check_exclusive(delay=delay, not_before=not_before)
     for other in ({"json": as_json}, {"text": text}, {"null": null}, {"key_separator": separator}):
         check_exclusive(csv=as_csv, jsonl=jsonl, **other)
     check_file_options(how, is_csv=as_csv, is_jsonl=jsonl)
     check_separator(separator, null)
-    from zbroker import Producer
+    from zbroker import Producer, job_headers
     from zbroker.cli.record_format import RecordSplitter
     from zbroker.cli.text_input import TextDecoder
 
+    headers = job_headers(**(delay or not_before or {}))
     log_to_stderr()
     if sys.stdin is None:
         raise click.ClickException("standard input is closed, but records are read from it")
@@ -193,7 +228,9 @@ def produce(
     buffer: dict[str, Any] = {"buffer_bytes": max(FILE_BUFFER, 2 * limit)} if is_file else {}
     producer = Producer(servers, acks=acks, compression=compression, delivery_timeout=delivery_timeout, **buffer)
     unit = "line" if is_file else "record"
-    sender = RecordSender(producer, topic, limit=limit, skip=on_error == "skip", report=print_info, unit=unit)
+    sender = RecordSender(
+        producer, topic, limit=limit, skip=on_error == "skip", report=print_info, unit=unit, headers=headers
+    )
     if is_file:
         _run(producer, sender, partial(_send_file, sender, how, as_csv), timeout)
         return
@@ -390,6 +427,7 @@ class RecordSender:
         skip: whether to leave out a record that is refused. Otherwise it ends the command.
         report: gets a sentence about each skipped record.
         unit: what the numbers of records count, for messages.
+        headers: of `job_headers`, for every record. They take the place of a record's own delay.
     """
 
     def __init__(
@@ -401,7 +439,9 @@ class RecordSender:
         skip: bool,
         report: Callable[[str], None],
         unit: str = "record",
+        headers: Sequence[tuple[str, bytes]] = (),
     ) -> None:
+        self._headers = headers
         self._producer = producer
         self._topic = topic
         self.limit = limit
@@ -423,7 +463,7 @@ class RecordSender:
         keys: Sequence[bytes | None] | None,
         times: Sequence[int] | None = None,
     ) -> None:
-        """Sends records without headers and partitions. `numbers` are the records' numbers."""
+        """Sends records without headers of their own and partitions. `numbers` are the records' numbers."""
         if not values:
             return
         largest = len(max(values, key=len))
@@ -431,8 +471,10 @@ class RecordSender:
             largest += max(map(len, filter(None, keys)), default=0)
         if largest + BATCH_OVERHEAD <= self.limit:
             try:
-                timed: dict[str, Any] = {"timestamps": times} if times else {}
-                delivery = self._producer.send_many(self._topic, values, keys, **timed)
+                more: dict[str, Any] = {"timestamps": times} if times else {}
+                if self._headers:
+                    more["headers"] = self._headers
+                delivery = self._producer.send_many(self._topic, values, keys, **more)
             except KeyboardInterrupt:
                 self.unknown += len(values)  # some of them may be in the log
                 raise
@@ -449,6 +491,9 @@ class RecordSender:
 
     def send(self, number: int, record: InputRecord) -> None:
         """Sends a record."""
+        headers: Sequence[tuple[str, bytes | None]] = record.headers
+        if self._headers:
+            headers = [*(pair for pair in headers if pair[0] not in JOB_HEADERS), *self._headers]
         try:
             if len(record.value or b"") + len(record.key or b"") > self.limit:
                 largest = units.format_size(self.limit)
@@ -459,7 +504,7 @@ class RecordSender:
                 record.key,
                 partition=record.partition,
                 timestamp=record.timestamp,
-                headers=record.headers,
+                headers=headers,
             )
         except KeyboardInterrupt:
             self.unknown += 1

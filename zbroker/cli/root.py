@@ -1,8 +1,6 @@
 """The root command: finds every other command, and ends the process with an exit status and at most one sentence.
 
-=========================== ====== =================================================================
 what ended the command      status what is said
-=========================== ====== =================================================================
 nothing: it is done         0
 a closed pipe               0      nothing: the program that read it has had enough
 `ZBrokerError`, `OSError`   1      the error's sentence, and what to do
@@ -11,7 +9,6 @@ Ctrl-C                      130    what the command wants to say about it
 SIGTERM                     143    the same
 SIGHUP                      129    the same: the terminal was closed
 any other exception         1      the exception's name; `ZBROKER_DEBUG=1` shows the traceback
-=========================== ====== =================================================================
 """
 
 from __future__ import annotations
@@ -37,6 +34,7 @@ COMMANDS = {
     "produce": "zbroker.cli.produce:produce",
     "consume": "zbroker.cli.consume:consume",
     "table": "zbroker.cli.table:table",
+    "work": "zbroker.cli.work:work",
     "bridge": "zbroker.cli.bridge:bridge",
     "group": "zbroker.cli.group:group",
     "queue": "zbroker.cli.queue:queue",

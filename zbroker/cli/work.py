@@ -1,0 +1,271 @@
+"""`zbroker work`: runs a command for each job of a queue.
+
+Signals never raise here, since that could leave a command running that nobody knows of. They stop the worker or kill
+the commands, and each job's thread then sees its command end.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import select
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator, Sequence
+from functools import partial
+from types import FrameType
+from typing import IO, TYPE_CHECKING
+
+import click
+
+from zbroker.cli.parsing import SECONDS, QueueName, TopicName, WholeNumber, client_options, epilog
+from zbroker.cli.queue import set_option
+from zbroker.cli.terminal import ReaderGone, log_to_stderr, print_error, print_info
+
+if TYPE_CHECKING:
+    from zbroker import Job, QueueWorker
+
+REJECT_STATUS = 65
+"""`EX_DATAERR` of sysexits.h: the input is wrong."""
+TAIL_BYTES = 900
+"""Of a command's standard error, for the job's error. With the status, that is what a coordinator keeps."""
+KEY_BYTES_MAX = 32_000
+"""A longer key is left out of the environment, where it could keep the command from starting."""
+PIPE_BYTES = 4096
+"""What every pipe takes without a reader."""
+SIGNAL_DELAY_S = 1.0
+"""How much later than a command the worker may get a signal that is sent to both, as systemd does."""
+DRAIN_S = 1.0
+"""How long standard error is awaited after a command's end. A child that it has left behind may keep it open."""
+SIGNALS = [getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGHUP") if hasattr(signal, name)]
+
+
+class _TakesCommand(click.Command):
+    """Passes what follows `--` as the argument `command`. Click would take it for more topics."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        at = args.index("--") if "--" in args else len(args)
+        command = args[at + 1 :]
+        if not (command or ctx.resilient_parsing or set(args) & set(ctx.help_option_names)):
+            raise click.UsageError("the command is missing: write it after --, as in `--queue resize -- ./resize.sh`")
+        rest = super().parse_args(ctx, args[:at])
+        ctx.params["command"] = command
+        return rest
+
+    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
+        return [*super().collect_usage_pieces(ctx), "-- COMMAND [ARGUMENT]..."]
+
+
+@click.command(
+    cls=_TakesCommand,
+    epilog=epilog(
+        "zbroker work photos --queue resize --concurrency 4 --job-timeout 10m -- ./resize.sh",
+        "zbroker work urgent normal --queue mail --set attempts=9 --until-empty -- sendmail -t",
+    ),
+)
+@click.argument("topics", metavar="[TOPIC]...", type=TopicName(), nargs=-1)
+@click.option("--queue", metavar="NAME", type=QueueName(), required=True, help="The queue to take jobs from.")
+@set_option
+@click.option("--concurrency", type=WholeNumber(1, 1000), default=1, show_default=True, help="Commands at a time.")
+@click.option("--job-timeout", metavar="SECONDS", type=SECONDS, help="Kill a command after so long, and retry its job.")
+@click.option("--until-empty", is_flag=True, help="End once no job is waiting, delayed or leased.")
+@client_options
+def work(
+    topics: tuple[str, ...],
+    queue: str,
+    pairs: Sequence[tuple[str, str]],
+    concurrency: int,
+    job_timeout: float | None,
+    until_empty: bool,
+    servers: str,
+    timeout: float,
+    command: list[str],
+) -> None:
+    """Run a command for each job of a queue.
+
+    The queue is declared if a topic or a setting is missing there. Earlier topics go first; without any, all of the
+    queue's are taken.
+
+    The command runs without a shell. Its standard input is the job's value, and its environment has ZBROKER_JOB_TOPIC,
+    ZBROKER_JOB_PARTITION, ZBROKER_JOB_OFFSET, ZBROKER_JOB_ATTEMPT and, if the key is text, ZBROKER_JOB_KEY. Exit status
+    0 finishes the job, 65 makes it dead, and any other has it retried.
+
+    Ctrl-C or SIGTERM waits for the running commands. A second one kills them, and gives their jobs back.
+    """
+    from zbroker import QueueWorker
+
+    if shutil.which(command[0]) is None:
+        raise click.ClickException(_cannot_start(command[0], "there is no such program, or it is not executable"))
+    log_to_stderr()
+    logger = logging.getLogger("zbroker")
+    for part in (logger, *logger.handlers):  # that a queue was declared is worth a line
+        click.get_current_context().call_on_close(partial(part.setLevel, part.level))
+        part.setLevel(logging.INFO)
+    worker = QueueWorker(
+        servers, *topics, queue=queue, settings=dict(pairs), job_timeout=job_timeout, request_timeout=timeout,
+        client_id="zbroker-work",
+    )  # fmt: skip
+    commands = Commands(command, worker)
+    with commands.handling_signals(), worker:
+        worker.run(commands.run, concurrency=concurrency, until_empty=until_empty)
+    if commands.error is not None:
+        raise commands.error
+    if commands.first_signal:
+        click.get_current_context().exit(128 + commands.first_signal)
+
+
+class Commands:
+    """Runs one command for each job, in any number of threads, and gives the job the outcome that its end means."""
+
+    def __init__(self, command: Sequence[str], worker: QueueWorker) -> None:
+        from zbroker.client.latch import Latch
+
+        self.error: Exception | None = None
+        """Why no more commands can run."""
+        self.first_signal = 0
+        self._command = command
+        self._worker = worker
+        self._running: set[subprocess.Popen[bytes]] = set()
+        self._signalled = Latch()
+        self._is_aborted = False
+
+    def run(self, job: Job) -> None:
+        """The worker's handler."""
+        try:
+            process = subprocess.Popen(
+                self._command, bufsize=0, stdin=subprocess.PIPE, stderr=subprocess.PIPE, env=job_environment(job),
+                start_new_session=True,  # a mere process group would be stopped for ever if it asked the terminal
+            )  # fmt: skip
+        except OSError as error:
+            self._give_up(job, click.ClickException(_cannot_start(self._command[0], error.strerror or str(error))))
+            return
+        self._running.add(process)
+        job._interrupt = partial(_kill, process)
+        try:
+            if self._is_aborted or job._timed_out:
+                _kill(process)
+            tail = _communicate(process, job.value or b"")
+        finally:
+            _kill(process)
+            self._running.discard(process)
+        if process.returncode and not job._timed_out:
+            self._on_failure(job, process.returncode, tail)
+
+    def _on_failure(self, job: Job, status: int, tail: str) -> None:
+        number = -status if status < 0 else status - 128  # a shell reports a signal this way
+        if self._is_aborted or (number in SIGNALS and self._signalled.wait(SIGNAL_DELAY_S)):
+            job.release()
+        elif _is_reader_gone():  # every command would fail, until all jobs are dead
+            self._give_up(job, ReaderGone())
+        else:
+            what = f"exit status {status}" if status > 0 else f"killed by signal {number} ({signal.strsignal(number)})"
+            (job.reject if status == REJECT_STATUS else job.retry)(error=f"{what}: {tail}" if tail else what)
+            print_error(f"{job!r} {'is rejected' if status == REJECT_STATUS else 'has failed'}: {what}", "warning")
+
+    def _give_up(self, job: Job, error: Exception) -> None:
+        self.error = error
+        self._worker.stop()
+        job.release()
+
+    @contextlib.contextmanager
+    def handling_signals(self) -> Iterator[None]:
+        """Takes the signals that end a command. One that is ignored, as under `nohup`, stays so."""
+        is_main = threading.current_thread() is threading.main_thread()
+        before = {n: signal.getsignal(n) for n in SIGNALS if is_main and signal.getsignal(n) is not signal.SIG_IGN}
+        try:
+            for number in before:
+                signal.signal(number, self._on_signal)
+            yield
+        finally:
+            for number, handler in before.items():
+                signal.signal(number, handler)
+
+    def _on_signal(self, number: int, _frame: FrameType | None) -> None:
+        from zbroker.client.logger import log
+
+        if not self.first_signal:
+            self.first_signal = number
+            self._worker.stop()
+            self._signalled.set()
+            if self._running:
+                sentence = "waiting for the running commands; a second signal kills them, and gives their jobs back"
+                log.call_later(partial(print_info, sentence))
+        elif number != getattr(signal, "SIGHUP", None):  # when a terminal closes, the system and the shell both send it
+            self._is_aborted = True
+            for process in list(self._running):
+                _kill(process)
+
+
+def job_environment(job: Job) -> dict[str, str]:
+    """The environment of a job's command."""
+    environment = dict(os.environ)
+    for field in ("topic", "partition", "offset", "attempt"):
+        environment[f"ZBROKER_JOB_{field.upper()}"] = str(getattr(job, field))
+    environment.pop("ZBROKER_JOB_KEY", None)  # of a job whose command has started this worker
+    if job.key is not None and b"\0" not in job.key and len(job.key) <= KEY_BYTES_MAX:
+        with contextlib.suppress(UnicodeDecodeError):
+            job.key.decode()
+            environment["ZBROKER_JOB_KEY"] = os.fsdecode(job.key)  # the same bytes in any locale
+    return environment
+
+
+def _cannot_start(program: str, reason: str) -> str:
+    advice = "; for a line of a shell, write `-- sh -c '…'`" if " " in program else ""
+    advice = advice or ("; a script's first line must name its interpreter after #!" if shutil.which(program) else "")
+    advice = advice or (f"; for the file here, write ./{program}" if shutil.which(program, path=os.curdir) else "")
+    return f"cannot start {program!r}: {reason}{advice}"
+
+
+def _communicate(process: subprocess.Popen[bytes], value: bytes) -> str:
+    """Gives a command its input, passes its standard error on, and waits for its end. Returns the last of that text."""
+    assert process.stdin is not None
+    tail = bytearray()
+    reader = threading.Thread(target=_pass_on, args=(process.stderr, tail), daemon=True)
+    reader.start()
+    if len(value) <= PIPE_BYTES:
+        _feed(process.stdin, value)
+    else:
+        threading.Thread(target=_feed, args=(process.stdin, value), daemon=True).start()
+    process.wait()
+    reader.join(DRAIN_S)
+    return tail.decode(errors="replace").encode()[-TAIL_BYTES:].decode(errors="ignore").strip()
+
+
+def _feed(pipe: IO[bytes], value: bytes) -> None:
+    rest = memoryview(value)
+    with contextlib.suppress(OSError), pipe:  # a command need not read its input
+        while rest:
+            rest = rest[pipe.write(rest) :]
+
+
+def _pass_on(pipe: IO[bytes], tail: bytearray) -> None:
+    with pipe:
+        while chunk := pipe.read(1 << 16):
+            tail[:] = (tail + chunk)[-TAIL_BYTES:]
+            # Not by `sys.stderr`, whose lock this thread might hold when the interpreter ends.
+            with contextlib.suppress(OSError):
+                while chunk:
+                    chunk = chunk[os.write(2, chunk) :]
+
+
+def _kill(process: subprocess.Popen[bytes]) -> None:
+    """Kills a command that still runs, with its children."""
+    if process.returncode is None:
+        with contextlib.suppress(OSError):
+            if sys.platform == "win32":
+                process.kill()
+            else:
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+def _is_reader_gone() -> bool:
+    """Whether standard output is a pipe that nobody reads any more."""
+    if not hasattr(select, "poll"):
+        return False
+    poller = select.poll()
+    poller.register(1, 0)
+    return any(events & (select.POLLERR | select.POLLHUP) for _, events in poller.poll(0))
