@@ -102,9 +102,9 @@ def work(
         raise click.ClickException(_cannot_start(command[0], "there is no such program, or it is not executable"))
     log_to_stderr()
     logger = logging.getLogger("zbroker")
-    for part in (logger, *logger.handlers):  # that a queue was declared is worth a line
-        click.get_current_context().call_on_close(partial(part.setLevel, part.level))
-        part.setLevel(logging.INFO)
+    click.get_current_context().call_on_close(partial(logger.setLevel, logger.level))
+    logger.setLevel(logging.INFO)  # that a queue was declared is worth a line
+    logger.handlers[0].setLevel(logging.INFO)
     worker = QueueWorker(
         servers, *topics, queue=queue, settings=dict(pairs), job_timeout=job_timeout, request_timeout=timeout,
         client_id="zbroker-work",
