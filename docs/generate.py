@@ -376,7 +376,7 @@ def examples() -> str:
     """Heads in hex, with what they say."""
     parts = []
     for title, message in example_messages():
-        data = frames.encode(message)
+        data = msgspec.msgpack.encode(msgspec.msgpack.decode(frames.encode(message)))  # in the shortest form
         said = msgspec.json.encode(msgspec.msgpack.decode(data)).decode()
         parts.append(f"{title}, {len(data)} bytes:\n\n```json\n{said}\n```\n\n```hex\n{dump(data)}\n```\n")
     return "\n".join(parts)

@@ -1185,7 +1185,7 @@ Reply = (
     | DrainNodeReply | ForgetNodeReply | ChangeVotersReply | RecoverQuorumReply | AcceptLossReply
     | ValidateTopicReply | DeleteRecordsReply | StatsReply | StatusReply
     | FindCoordinatorReply | GroupHeartbeatReply | CommitOffsetsReply | FetchOffsetsReply
-    | DescribeGroupReply | ListGroupsReply | DeleteGroupReply | DescribeUsersReply | AlterUsersReply | ErrorReply
+    | DescribeGroupReply | ListGroupsReply | DeleteGroupReply | DescribeUsersReply | AlterUsersReply
     | ProduceIfReply | DeclareQueueReply | DeleteQueueReply | WorkReply | DescribeQueueReply | ListJobsReply
-    | AlterJobsReply
+    | AlterJobsReply | ErrorReply
 )  # fmt: skip
