@@ -40,6 +40,8 @@ def of(kind: inspect.Type) -> st.SearchStrategy[Any]:
             return st.integers(low, 2**63 - 1 if kind.le is None else kind.le)
         case inspect.StrType():
             return st.text(max_size=12)
+        case inspect.BytesType():
+            return st.binary(max_size=kind.max_length)
         case inspect.BoolType():
             return st.booleans()
         case inspect.FloatType():
