@@ -8,6 +8,7 @@ change of leader, and its records have no sequence numbers.
 from __future__ import annotations
 
 import random
+from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -33,7 +34,7 @@ from zbroker.client.network.network_client import (
 from zbroker.client.producer.accumulator import Accumulator
 from zbroker.client.producer.producer_loop import ProducerLoop
 from zbroker.client.producer.sender import SenderSettings
-from zbroker.client.records import RecordMetadata, TopicPartition
+from zbroker.client.records import Headers, RecordMetadata, TopicPartition
 from zbroker.errors import (
     Diverged,
     OffsetOutOfRange,
@@ -194,6 +195,61 @@ class SimulatedClient:
         self.network.on_reply(self.addresses[node], reply, body, self.now)
 
 
+class FallibleClient(SimulatedClient):
+    """A client whose process can crash and freeze."""
+
+    def __init__(self, name: str, cluster: SimulatedCluster) -> None:
+        super().__init__(name, cluster)
+        self.is_frozen = False
+        self._backlog: deque[tuple[str, str, Any]] = deque()
+
+    def crash(self) -> None:
+        """Ends the process at once."""
+        self.cluster.trace.note(self.name, "crashes")
+        self.stop()
+
+    def freeze(self) -> None:
+        """Stops the process where it is. Its connections stay open."""
+        if not self.stopped:
+            self.cluster.trace.note(self.name, "frozen")
+            self.is_frozen = True
+
+    def thaw(self) -> None:
+        """Lets the process go on, with the messages that waited."""
+        if self.is_frozen and not self.stopped:
+            self.cluster.trace.note(self.name, "thawed")
+            self.is_frozen = False
+            self.on_thaw(self._read_backlog)
+            self.wake_soon()
+
+    def on_thaw(self, read_backlog: Callable[[], None]) -> None:
+        """The threads go on. The application's may do so before the client's reads the messages that waited."""
+        read_backlog()
+
+    def _read_backlog(self) -> None:
+        while self._backlog:
+            super().receive(*self._backlog.popleft())
+
+    def run_once(self) -> None:
+        """See `SimulatedClient`."""
+        if not self.is_frozen:
+            super().run_once()
+
+    def receive(self, node: str, lane: str, content: Any) -> None:
+        """See `cluster.Client`."""
+        if self.is_frozen:
+            self._backlog.append((node, lane, content))
+        else:
+            super().receive(node, lane, content)
+
+    def connection_lost(self, node: str) -> None:
+        """See `cluster.Client`."""
+        if self.is_frozen:
+            self.connections[node] += 1  # its sockets see that for it; the core hears of it by a timeout
+        else:
+            super().connection_lost(node)
+
+
 class SimulatedProducer(SimulatedClient):
     """An application that sends unique values to all partitions of its topics, through a real producer's core.
 
@@ -250,7 +306,7 @@ class SimulatedProducer(SimulatedClient):
         if self.accumulator.linger:
             self.wake_soon()
 
-    def put(self, topic: str, partition: int) -> Send:
+    def put(self, topic: str, partition: int, key: bytes | None = None, headers: Headers = ()) -> Send:
         """Sends one record."""
         self._order += 1
         value = f"{self.name}:{self._order}".encode().ljust(self.rng.randint(1, self.size), b".")
@@ -261,7 +317,7 @@ class SimulatedProducer(SimulatedClient):
         self.history.sends.append(sent)
         try:
             self.accumulator.append(
-                topic, value, None, partition, None, (),
+                topic, value, key, partition, None, headers,
                 lambda metadata, error: self._on_delivery(sent, metadata, error), block=0,
             )  # fmt: skip
         except ZBrokerError as error:

@@ -9,7 +9,6 @@ before the member can know.
 from __future__ import annotations
 
 import random
-from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -24,7 +23,7 @@ from zbroker.client.consumer.subscription import SubscriptionState, TopicPartiti
 from zbroker.client.records import TopicPartition
 from zbroker.errors import ZBrokerError
 from zbroker.protocol import messages
-from zbroker.testing.simulator.clients import REQUEST_TIMEOUT, SimulatedClient
+from zbroker.testing.simulator.clients import REQUEST_TIMEOUT, FallibleClient
 from zbroker.testing.simulator.errors import InvariantViolated
 from zbroker.testing.simulator.timeline import MS, SECOND
 
@@ -126,7 +125,7 @@ def _add_range(
     spans_of[partition] = sorted([*kept, span], key=lambda each: each.first)
 
 
-class SimulatedMember(SimulatedClient):
+class SimulatedMember(FallibleClient):
     """An application that polls its share of its topics, through the cores of a real consumer.
 
     Attributes:
@@ -160,12 +159,11 @@ class SimulatedMember(SimulatedClient):
         super().__init__(name, cluster)
         self.deliveries = deliveries
         self.errors: list[ZBrokerError] = []
-        self.is_frozen = self.is_leaving = False
+        self.is_leaving = False
         self.instance = instance
         self.on_replaced: Callable[[], None] = lambda: None
         self._pace = pace
         self.commit_share = commits
-        self._backlog: deque[tuple[str, str, Any]] = deque()
         self._in_hand: list[tuple[str, int, OffsetRange]] = []
         """Topic ids, partitions and offsets of the records that the last call returned."""
         self._polling = False
@@ -230,29 +228,11 @@ class SimulatedMember(SimulatedClient):
 
     # What happens to it ---
 
-    def crash(self) -> None:
-        """Ends the process at once."""
-        self.cluster.trace.note(self.name, "crashes")
-        self.stop()
-
-    def freeze(self) -> None:
-        """Stops the process where it is. Its connections stay open."""
-        if not self.stopped:
-            self.cluster.trace.note(self.name, "frozen")
-            self.is_frozen = True
-
-    def thaw(self) -> None:
-        """Lets the process go on, with the messages that waited."""
-        if not self.is_frozen or self.stopped:
-            return
-        self.cluster.trace.note(self.name, "thawed")
-        self.is_frozen = False
+    def on_thaw(self, read_backlog: Callable[[], None]) -> None:
+        """See `FallibleClient`."""
         self._poll()  # the application may be the first to wake up, and asks for records
-        backlog, self._backlog = self._backlog, deque()
-        for node, lane, content in backlog:
-            super().receive(node, lane, content)
+        read_backlog()
         self._application()
-        self.wake_soon()
 
     def leave(self, seconds: float = 2.0) -> None:
         """Commits, leaves the group and ends. A static member keeps its partitions for a session."""
@@ -268,24 +248,9 @@ class SimulatedMember(SimulatedClient):
 
     def run_once(self) -> None:
         """See `SimulatedClient`."""
-        if not self.is_frozen:
-            super().run_once()
-            if self._polling and not self.stopped:
-                self._take_ready()
-
-    def receive(self, node: str, lane: str, content: Any) -> None:
-        """See `cluster.Client`."""
-        if self.is_frozen:
-            self._backlog.append((node, lane, content))
-        else:
-            super().receive(node, lane, content)
-
-    def connection_lost(self, node: str) -> None:
-        """See `cluster.Client`."""
-        if self.is_frozen:
-            self.connections[node] += 1  # its sockets see that for it; the core hears of it by a timeout
-        else:
-            super().connection_lost(node)
+        super().run_once()
+        if self._polling and not self.stopped and not self.is_frozen:
+            self._take_ready()
 
     def step(self) -> float | None:
         """See `SimulatedClient`."""
