@@ -698,7 +698,7 @@ class Work(Message, tag_field="op", tag="work"):
     max_jobs: Annotated[Uint, Meta(description="how many new jobs it takes; 0 only reports and renews")] = 0
     max_bytes: Annotated[Uint, Meta(description="about how large they may be together; one always fits")] = 1 << 20
     max_wait: Annotated[Uint, Meta(description="ms to wait for a job; cut to a third of `lease`")] = 0
-    leave: Annotated[bool, Meta(description="the worker ends: what it has not settled is released")] = False
+    leave: Annotated[bool, Meta(description="the worker ends: the attempts in `holding` have failed")] = False
     until_empty: Annotated[bool, Meta(description="asks for `empty`, and ends the wait once that is so")] = False
     client_id: Annotated[str, Meta(description="for people: the client's name", max_length=255)] = ""
 
