@@ -348,7 +348,7 @@ def test_closing_fails_the_jobs_in_hand_and_leaves():
     script.loop.leave(left.append, script.now + 3)
     script.answer(1)  # nobody has seen this job, so it is not counted
     work = script.works[-1]
-    assert (work.leave, work.holding, [one.receipt for one in work.retry], left) == (True, [], [receipt(1)], [])
+    assert (work.leave, work.holding, work.retry, left) == (True, [receipt(1)], [], [])
     script.answer()
     assert left == [None]
 

@@ -11,7 +11,7 @@ an outcome is `LINGER` old, a demand has more  ends a request that waits, whose 
 room than before, or at `flush`
 nobody wants jobs any more, and one waits      ends that request
 jobs are in hand, after a third of `lease`     renews their leases
-the worker closes                              fails the jobs in hand, and leaves
+the worker closes                              leaves, which fails the jobs in hand
 a request was not answered                     is made anew with a higher number, for the coordinator of that moment
 ============================================== =======================================================================
 
@@ -203,10 +203,13 @@ class WorkerLoop(LoopHandler):
             on_done(self.failure)
 
     def leave(self, on_done: OnDone, deadline: float) -> None:
-        """Counts the jobs in hand as failed, commits all outcomes, and leaves the queue. Gives up at the deadline."""
+        """Commits all outcomes, and leaves the queue. Gives up at the deadline.
+
+        The jobs in hand are left as after a crash, not retried: so the coordinator hands them out apart, and one that
+        ends its workers does not take the others with it.
+        """
         self._is_leaving, self._on_left, self._give_up_at = True, on_done, deadline
         self.end_all()
-        self._take_back(list(self._held), "retry", "the worker was closed while it had the job")
         if self.failure is not None or not self._sent.number:
             self.on_failure(ClientClosed("the worker was closed"))
 
