@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import heapq
 import os
-import select
 import stat
 import sys
 import time
@@ -377,7 +376,7 @@ class ConsumeLoop:
                 self.write(records)
                 quiet_since = time.monotonic()
                 continue
-            if consumer.ended or _is_reader_gone():
+            if consumer.ended or terminal.is_reader_gone():
                 return
             if self._waiting:
                 print_info(self._waiting)
@@ -410,18 +409,6 @@ def _commit_at_exit(consumer: Consumer, offsets: dict[TopicPartition, int]) -> N
             f"the group will read the last records again, since their offsets were not committed: {error}",
             kind="warning",
         )
-
-
-def _is_reader_gone() -> bool:
-    """Whether standard output is a pipe that nobody reads any more."""
-    if not hasattr(select, "poll"):
-        return False
-    try:
-        poll = select.poll()
-        poll.register(sys.stdout.fileno(), 0)
-        return any(event & (select.POLLERR | select.POLLHUP) for _, event in poll.poll(0))
-    except (OSError, ValueError):
-        return False
 
 
 # The last records ---------------------------------------------------------------------------------

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import os
+import threading
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
@@ -128,4 +129,11 @@ def watch(opened: KeyValueTable, prefix: str, as_json: bool) -> None:
     A line is KEY=VALUE, or KEY alone for a key that was deleted. Ctrl-C ends it.
     """
     terminal.check_output()
-    _print(opened.watch(os.fsencode(prefix)), as_json, b"=")
+    records = opened.watch(os.fsencode(prefix))
+
+    def end_with_reader() -> None:  # behind `| grep -m 1`, no further change may come whose write would fail
+        if terminal.is_reader_gone(wait=True):
+            opened.close()
+
+    threading.Thread(target=end_with_reader, daemon=True).start()
+    _print(records, as_json, b"=")

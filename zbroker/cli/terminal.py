@@ -211,6 +211,18 @@ def check_output() -> None:
         raise _closed_error()
 
 
+def is_reader_gone(*, wait: bool = False) -> bool:
+    """Whether standard output is a pipe that nobody reads any more; `wait` for that, where it can be told."""
+    if not hasattr(select, "poll"):
+        return False
+    try:
+        poll = select.poll()
+        poll.register(sys.stdout.fileno(), 0)
+        return any(event & (select.POLLERR | select.POLLHUP) for _, event in poll.poll(None if wait else 0))
+    except (OSError, ValueError):
+        return False
+
+
 def write(data: bytes, sizes: list[int]) -> None:
     """Writes all of `data` to standard output.
 

@@ -11,7 +11,16 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from click.testing import CliRunner
 
-from zbroker import Admin, ClientClosed, Conflict, InvalidRequest, InvalidTopic, KeyValueTable, Producer
+from zbroker import (
+    Admin,
+    ClientClosed,
+    Conflict,
+    InvalidRequest,
+    InvalidTopic,
+    KeyValueTable,
+    Producer,
+    RequestTimedOut,
+)
 from zbroker.cli.root import cli
 from zbroker.testing.nodes import ClusterProcesses, running_node, wait_for
 
@@ -39,7 +48,7 @@ def table(shared_node, topic):
 def test_wrong_arguments_are_refused_before_anything_is_sent():
     with pytest.raises(InvalidTopic):
         KeyValueTable(None, "__groups")
-    for timeout in (0, None, float("inf"), "1"):
+    for timeout in (0, None, float("nan"), "1"):
         with pytest.raises(InvalidRequest, match="request_timeout"):
             KeyValueTable(None, "t", request_timeout=timeout)
     with KeyValueTable(None, "t") as table:
@@ -101,6 +110,30 @@ def test_commands(shared_node, topic):
             assert watch.wait(PATIENCE) == 130
         finally:
             watch.kill()
+
+
+@pytest.mark.processes
+def test_the_command_watch_ends_with_its_reader_though_nothing_changes(shared_node, topic, table):
+    table.put("ready", "yes")
+    command = [sys.executable, "-m", "zbroker", "table", "watch", topic, "--servers", shared_node.servers]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as watch:
+        try:
+            assert watch.stdout.readline() == "ready=yes\n"
+            watch.stdout.close()
+            assert (watch.wait(PATIENCE), watch.stderr.read()) == (0, "")
+        finally:
+            watch.kill()
+
+
+@pytest.mark.processes
+def test_a_thread_that_gets_no_turn_gives_up_and_writes_nothing(table):
+    with table._turn(), ThreadPoolExecutor() as pool:  # as a call that the cluster does not answer
+        table._timeout = 0.05
+        error = pool.submit(table.put, "k", "late").exception(PATIENCE)
+        table._timeout = PATIENCE
+    assert isinstance(error, RequestTimedOut)
+    assert not error.outcome_unknown
+    assert table.create("k", "first") == 0
 
 
 @pytest.mark.processes

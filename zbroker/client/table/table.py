@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -13,6 +12,7 @@ from zbroker.client.admin.admin import BaseAdmin
 from zbroker.client.admin.operations import Operation, Result
 from zbroker.client.admin.suspension import retry_if_suspended
 from zbroker.client.base_client import FORKED, require
+from zbroker.client.consumer.consumer_settings import check_seconds
 from zbroker.client.logger import log
 from zbroker.client.records import Record
 from zbroker.client.serializers import to_bytes
@@ -53,11 +53,7 @@ class KeyValueTable(BaseAdmin):
     ) -> None:
         require(isinstance(topic, str), f"topic is a topic's name, not {topic!r}")
         check_name(topic)
-        require(
-            type(request_timeout) is not bool and isinstance(request_timeout, int | float)
-            and 0 < request_timeout < math.inf,
-            f"request_timeout is a number of seconds above 0; found {request_timeout!r}",
-        )  # fmt: skip
+        check_seconds(request_timeout=request_timeout)
         super().__init__(servers, request_timeout, key=key, client_id="zbroker-table")
         self._reader = TableReader(topic, request_timeout, time.monotonic)
         self._writer = TableWriter(self._reader, time.time)
