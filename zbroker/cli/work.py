@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import select
 import shutil
 import signal
 import subprocess
@@ -24,7 +23,7 @@ import click
 
 from zbroker.cli.parsing import SECONDS, QueueName, TopicName, WholeNumber, client_options, epilog
 from zbroker.cli.queue import set_option
-from zbroker.cli.terminal import ReaderGone, log_to_stderr, print_error, print_info
+from zbroker.cli.terminal import ReaderGone, is_reader_gone, log_to_stderr, print_error, print_info
 
 if TYPE_CHECKING:
     from zbroker import Job, QueueWorker
@@ -159,7 +158,7 @@ class Commands:
         number = -status if status < 0 else status - 128  # a shell reports a signal this way
         if self._is_aborted or (number in SIGNALS and self._signalled.wait(SIGNAL_DELAY_S)):
             job.release()
-        elif _is_reader_gone():  # every command would fail, until all jobs are dead
+        elif is_reader_gone():  # every command would fail, until all jobs are dead
             self._give_up(job, ReaderGone())
         else:
             what = f"exit status {status}" if status > 0 else f"killed by signal {number} ({signal.strsignal(number)})"
@@ -260,12 +259,3 @@ def _kill(process: subprocess.Popen[bytes]) -> None:
                 process.kill()
             else:
                 os.killpg(process.pid, signal.SIGKILL)
-
-
-def _is_reader_gone() -> bool:
-    """Whether standard output is a pipe that nobody reads any more."""
-    if not hasattr(select, "poll"):
-        return False
-    poller = select.poll()
-    poller.register(1, 0)
-    return any(events & (select.POLLERR | select.POLLHUP) for _, events in poller.poll(0))
