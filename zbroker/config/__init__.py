@@ -10,7 +10,6 @@ port or makes a folder.
 
 from __future__ import annotations
 
-import importlib.resources
 import os
 import re
 from collections.abc import Callable, Mapping
@@ -157,6 +156,8 @@ def loads(text: str, file: str | os.PathLike[str] = "node.yaml") -> Config:
 
 def template() -> str:
     """The commented configuration of a cluster of one node that `zbroker config init` writes."""
+    import importlib.resources  # it brings tempfile and shutil, which a node does not need
+
     return importlib.resources.files("zbroker").joinpath("node1.yaml").read_text(encoding="utf-8")
 
 
