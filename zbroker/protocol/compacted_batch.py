@@ -91,7 +91,7 @@ def iter_keys(batch: Buffer, header: BatchHeader) -> Iterator[list[bytes | None]
     Raises:
         InvalidRecord, UnsupportedAttribute: as `decode_records`.
     """
-    for piece in _iter_chunks(batch, header):
+    for piece in iter_pieces(batch, header):
         rows = _decode_chunk(header, _decode_whole if len(piece) <= CHUNK_BYTES else _decode_apart, piece)
         yield [None if row is None else row.key for row in rows]
 
@@ -110,7 +110,7 @@ def _decode_apart(piece: Buffer) -> list[_LargeRecord | None]:
 
 def iter_records(batch: Buffer, header: BatchHeader) -> Iterator[list[RawRecord | None]]:
     """The records of a batch, piece by piece. Raises as `iter_keys` does."""
-    for piece in _iter_chunks(batch, header):
+    for piece in iter_pieces(batch, header):
         yield _decode_chunk(header, _decode_rows, piece)
 
 
@@ -164,7 +164,7 @@ def stamp_compacted(batch: bytearray, header: BatchHeader) -> None:
     )  # fmt: skip
 
 
-def _iter_chunks(batch: Buffer, header: BatchHeader) -> Iterator[Buffer]:
+def iter_pieces(batch: Buffer, header: BatchHeader) -> Iterator[Buffer]:
     """The payload as arrays of at most `CHUNK_RECORDS` records."""
     check_attributes(header)
     try:

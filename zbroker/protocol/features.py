@@ -35,6 +35,8 @@ ADDED: dict[str, int] = {
     "QueueDeclared": 4,
     "QueueDeleted": 4,
     "QueueFloors": 4,
+    "QueueRead": 4,
+    "QueueReadReply": 4,
     "QueueSettings": 4,
     "QueueState": 4,
     "SnapshotState.queues": 4,

@@ -1,9 +1,10 @@
 """Every message between nodes, as a typed struct: elections, replication, requests to the controller.
 
 A message is `[envelope][head][batch]…`. The envelope names sender and receiver, the head is a MessagePack map with an
-`op`. Only `append_entries` has batches, and `install_snapshot` has a part of the snapshot in their place.
+`op`. Only `append_entries` and `queue_read_reply` have batches, and `install_snapshot` has a part of the snapshot in
+their place.
 
-Snapshots and `append_entries` of data partitions travel on the data lane, everything else on the control lane.
+Snapshots, queues' reads and `append_entries` of data partitions travel on the data lane, all else on the control lane.
 
 The metadata partition has an empty topic id. Numbers outside their range are refused here, so that the code behind need
 not check them again.
@@ -30,8 +31,13 @@ from zbroker.protocol.messages import (
     DeleteQueue,
     DeleteTopic,
     DrainNode,
+    ErrorReply,
+    Fetch,
+    FetchReply,
     Finding,
     ForgetNode,
+    ListOffsets,
+    ListOffsetsReply,
     ReassignPartitions,
 )
 
@@ -497,9 +503,30 @@ class ForwardedReply(PeerMessage, tag="forwarded_reply"):
     outcome_unknown: bool = False
 
 
+class QueueRead(PeerMessage, tag="queue_read"):
+    """A queue's coordinator asks a partition's leader as a client would. A `fetch` of 0 bytes only checks its position.
+
+    Attributes:
+        number: chosen by the sender, and never used again in its incarnation.
+        confirm: a `fetch` is answered only by a leader that is confirmed as such, and knows all that is committed.
+    """
+
+    number: Offset
+    request: Fetch | ListOffsets
+    confirm: bool = False
+
+
+class QueueReadReply(PeerMessage, tag="queue_read_reply"):
+    """The leader's answer. A chunk of batches may follow it, in one frame."""
+
+    number: Offset
+    reply: FetchReply | ListOffsetsReply | ErrorReply
+
+
 Peer = (
     Handshake | NameInUse | BootstrapCluster | ConnectionsRefused | QueueFloors | FloorsWanted
     | VoteRequest | VoteReply | TimeoutNow | InstallSnapshot | InstallSnapshotReply
+    | QueueRead | QueueReadReply
     | AppendEntries | AppendEntriesReply | ForwardedRequest | ForwardedReply
 )  # fmt: skip
 """Every message between nodes."""

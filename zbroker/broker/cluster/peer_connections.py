@@ -65,6 +65,8 @@ SILENT_MS = 2500
 TICK_MAX_MS = 500
 """How much silence counts between two ticks: in a longer pause this node itself did not run."""
 
+_ALWAYS_DATA = (InstallSnapshot, peer_messages.QueueRead, peer_messages.QueueReadReply)
+
 Received = tuple[str, int, Peer, Sequence[Frame]]
 
 
@@ -160,7 +162,8 @@ class PeerConnections:
             self.dropped["other_version"] += 1  # it was started with an older version after the level had risen
             return
         has_records = isinstance(message, AppendEntries) and message.topic_id != METADATA_TOPIC_ID
-        lane: Literal["control", "data"] = "data" if has_records or isinstance(message, InstallSnapshot) else "control"
+        is_data = has_records or isinstance(message, _ALWAYS_DATA)
+        lane: Literal["control", "data"] = "data" if is_data else "control"
         self._peer_transport.send(node, lane, [self._envelope(node, peer), peer_messages.encode(message), *batches])
 
     def _envelope(self, node: str, peer: PeerConnection) -> bytes:

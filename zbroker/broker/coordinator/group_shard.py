@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from zbroker.broker.coordinator.replicated_state import Decisions, ReplicatedState
-from zbroker.broker.interfaces import ReportEvent, RequestContext, Response
+from zbroker.broker.coordinator.service import Requester
+from zbroker.broker.interfaces import ReportEvent, Response
 from zbroker.broker.partitions.partition import Partition
 from zbroker.errors import ZBrokerError
 from zbroker.groups.coordinator import GroupCoordinator, GroupRequest
@@ -21,16 +22,6 @@ from zbroker.protocol.features import level_of
 from zbroker.protocol.messages import ListGroups
 
 EXPIRE_OFFSETS_MS = 60_000
-
-
-class Requester:
-    """A request of a group: where the reply goes, and whether it is counted as in flight."""
-
-    __slots__ = ("counted", "to")
-
-    def __init__(self, to: RequestContext) -> None:
-        self.to = to
-        self.counted = True
 
 
 class GroupShard:

@@ -1,8 +1,8 @@
 """State that every replica of a partition makes of its records, and that the partition's leader decides on.
 
 Owns which records are applied, when decisions may be made on them, and when those may be answered. Knows nothing of
-what the records mean: a `StateMachine` does. Consumer groups live on it (`group_shard`). Kafka's name for this is
-coordinator runtime.
+what the records mean: a `StateMachine` does. Groups and queues live on it (`group_shard`, `queue_shard`). Kafka's name
+for this is coordinator runtime.
 
 ========= ======================================== ========= ==========================================================
 state     on                                       next      effect
@@ -124,7 +124,7 @@ class StateMachine(Protocol):
         """About every 100 ms while this node leads. Returns what is decided by then."""
 
 
-class _DelayedResponse(msgspec.Struct):
+class _DelayedResponse(msgspec.Struct, eq=False):
     """One answer. `end`: all below this offset must be committed first. `appended`: some of it for this answer."""
 
     requester: Requester
@@ -157,6 +157,7 @@ class ReplicatedState:
         self._kind = kind
         self._leader: Leader | None = None
         self._delayed: deque[_DelayedResponse] = deque()
+        self._confirming: dict[_DelayedResponse, None] = {}
         self._applied, self._applied_epoch = 0, -1
         """Where the log goes on after what is applied, and the leader epoch of the last record before that."""
         self._generation = 0
@@ -236,13 +237,19 @@ class ReplicatedState:
 
     def _respond_when_confirmed(self, delayed: _DelayedResponse) -> None:
         def on_confirmed(error: ZBrokerError | None) -> None:
+            del self._confirming[delayed]
             if error is None:
                 self._respond(delayed.requester, delayed.response)
             else:
                 refusal = NotCoordinator(f"this node may not coordinate the {self._kind} any more: {error}")
                 self._respond(delayed.requester, refusal)
 
+        self._confirming[delayed] = None
         self._partition.when_leadership_confirmed(on_confirmed)
+
+    def unconfirmed_for(self, now: int) -> int:
+        """For how many ms the oldest answer has waited that waits for the leadership to be confirmed."""
+        return now + COMMIT_TIMEOUT_MS - next(iter(self._confirming)).deadline if self._confirming else 0
 
     def _refuse_delayed(self, now: int) -> None:
         """Refuses the answers that can no longer be committed, and those that have waited for too long."""

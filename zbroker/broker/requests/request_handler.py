@@ -22,6 +22,7 @@ from zbroker.broker.backlog import Job
 from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.cluster.controller_service import ControllerService, Decide
 from zbroker.broker.coordinator.group_service import GroupService
+from zbroker.broker.coordinator.queue_service import QueueService
 from zbroker.broker.first_release import EXTRA_BEACONS
 from zbroker.broker.interfaces import BrokerSettings, RequestContext
 from zbroker.broker.partitions.intake import Intake
@@ -114,6 +115,7 @@ class RequestHandler:
         groups: GroupService,
         controller_channel: ControllerChannel,
         *,
+        queues: QueueService,
         request_channel: RequestChannel,
         authorizer: Authorizer,
         recover_quorum: Callable[[RequestContext, RecoverQuorum, int, int], None],
@@ -156,13 +158,21 @@ class RequestHandler:
             DeleteRecords: Api("manage", self._delete_records),
             messages.InitProducerId: Api("known", admin.init_producer_id),
             # Groups ---
-            messages.FindCoordinator: Api("known", groups.find_coordinator),
+            messages.FindCoordinator: Api(
+                "known",
+                lambda to, request, *time: (queues if request.queue else groups).find_coordinator(to, request, *time),
+            ),
             messages.GroupHeartbeat: Api("group", groups.handle),
             messages.CommitOffsets: Api("group", groups.handle),
             messages.FetchOffsets: Api("group", groups.handle),
             messages.DescribeGroup: Api("group", groups.handle),
             messages.ListGroups: Api("known", groups.list_groups),
             messages.DeleteGroup: Api("group", groups.handle),
+            # Queues ---
+            messages.Work: Api("group", queues.handle),
+            messages.DescribeQueue: Api("group", queues.handle),
+            messages.ListJobs: Api("group", queues.handle),
+            messages.AlterJobs: Api("group", queues.handle),
             # The node and the cluster as they are ---
             messages.Hello: Api("known", admin.hello),
             messages.Status: Api("known", admin.status),

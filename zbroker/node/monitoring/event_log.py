@@ -114,6 +114,16 @@ EVENTS: dict[str, tuple[int, str]] = {
         "{partition} was not closed in order: {bytes} bytes after its last checkpoint were checked",
     ),
     "coordinating": (logging.INFO, "this node now coordinates the {groups} groups of {partition}"),
+    "coordinating_queues": (logging.INFO, "this node now coordinates the {queues} queues of {partition}"),
+    "queue_worker_out": (logging.WARNING, "queue {queue}: worker {client} {reason}; its {jobs} jobs count as failed"),
+    "queue_jobs_lost": (
+        logging.WARNING,
+        "queue {queue} has lost {jobs} jobs of partition {partition} of topic {topic}: {reason}",
+    ),
+    "queue_went_back": (
+        logging.WARNING,
+        "queue {queue} goes back from offset {before} to {offset}: partition {partition} of topic {topic} lost records",
+    ),
     "group_assigned": (
         logging.INFO,
         "group {group}: {partitions} partitions for {members} members (epoch {epoch}, {assignor})",

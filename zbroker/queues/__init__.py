@@ -1,0 +1,17 @@
+"""Work queues: what a queue's coordinator decides. It uses no socket, file or clock.
+
+The state lists what is unfinished, never what is acknowledged. For each partition a *cursor* says how far its records
+were looked at. A job before the cursor is leased to a worker, or is set aside in a *page*, or else is finished.
+
+============= ========================================================================================================
+`records`     what is stored in `__queues`, and how it is replayed
+`ledger`      what all parts of a queue share: the time, counts, timers, and what is to be written
+`jobs`        the cursor, pages, leases and keys of one partition
+`chunks`      records that were read from a leader
+`reader`      which reads are made, and what follows if a log has lost records
+`dispatch`    which jobs a request gets
+`workers`     leases and outcomes
+`coordinator` one queue: loads it, and lets the parts above act in turn
+`operations`  describes a queue, and lists, redrives, discards and restores jobs
+============= ========================================================================================================
+"""

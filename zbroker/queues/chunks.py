@@ -1,0 +1,101 @@
+"""Records as a leader has sent them. Batches stay encoded, and only a record that is wanted is decoded."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator
+
+import msgspec
+
+from zbroker.errors import InvalidRecord, UnsupportedAttribute
+from zbroker.protocol.batch import DECODE_ERRORS, BatchHeader, Buffer, PayloadRecord, iter_batches
+from zbroker.protocol.compacted_batch import CHUNK_RECORDS, iter_pieces
+from zbroker.queues.ledger import Ledger
+
+BATCH_BYTES = 400
+"""What a batch takes in memory besides its bytes."""
+
+_decode_rows = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_decode_record = msgspec.msgpack.Decoder(PayloadRecord | None).decode
+
+
+class Gap(msgspec.Struct, gc=False):
+    """There is no record before the offset `stop`. If that is the offset asked for, more work is needed: ask again.
+
+    Attributes:
+        epoch: the leader epoch just before `stop`, or -1.
+        error: why there are records that cannot be read; empty if compaction has removed them.
+    """
+
+    stop: int
+    epoch: int
+    error: str = ""
+
+
+class Chunk:
+    """The records from the offset `first` up to `stop`.
+
+    Attributes:
+        epoch: the leader epoch just before `stop`, or -1.
+        size: bytes in memory, about.
+        header: that of the batch of the record that was last returned.
+        used_at: monotonic ms.
+    """
+
+    header: BatchHeader
+
+    def __init__(self, data: Buffer, first: int, stop: int, epoch: int, error: str = "") -> None:
+        """
+        Args:
+            error: why none of the records can be read.
+
+        Raises:
+            ZBrokerError: the data are not intact batches.
+        """
+        self.first, self.stop, self.epoch = first, stop, epoch
+        self._data, self._error = memoryview(data), error
+        self._batches = list(iter_batches(data))
+        self._stops = [header.next_offset for _, header in self._batches]
+        self.size = BATCH_BYTES + sum(header.uncompressed_size + BATCH_BYTES for _, header in self._batches)
+        self.used_at = 0
+        self._open = -1
+        self._pieces: list[Buffer] = []
+        self._more_pieces: Iterator[Buffer] = iter(())
+        self._rows: list[msgspec.Raw] = []
+        self._rows_first = 0
+
+    def record(self, offset: int, ledger: Ledger) -> PayloadRecord | Gap:
+        """What there is at an offset. The work is charged to the ledger."""
+        if not 0 <= offset - self._rows_first < len(self._rows) and (gap := self._seek(offset, ledger)) is not None:
+            return gap
+        try:
+            record: PayloadRecord | None = _decode_record(self._rows[offset - self._rows_first])
+        except DECODE_ERRORS as error:
+            return Gap(offset + 1, self.header.leader_epoch, f"the record at offset {offset} is malformed: {error}")
+        return record or Gap(offset + 1, self.header.leader_epoch)
+
+    def _seek(self, offset: int, ledger: Ledger) -> Gap | None:
+        """Finds the rows around an offset. A large batch is split one piece at a time."""
+        index = bisect_right(self._stops, offset)
+        if index == len(self._stops):
+            return Gap(self.stop, self.epoch, self._error)
+        at, header = self._batches[index]
+        if offset < header.base_offset:
+            return Gap(header.base_offset, -1)
+        if index != self._open:
+            self._open, self.header, self._rows, self._pieces = index, header, [], []
+            self._more_pieces = iter_pieces(self._data[at : at + header.size], header)
+            ledger.budget -= 5 + header.uncompressed_length // 2000
+        piece = (offset - header.base_offset) // CHUNK_RECORDS
+        ledger.budget -= min(header.span, CHUNK_RECORDS) // 5
+        try:
+            if piece >= len(self._pieces):
+                self._pieces.append(next(self._more_pieces))
+                if piece >= len(self._pieces):
+                    return Gap(offset, -1)
+            self._rows = _decode_rows(self._pieces[piece])
+        except (InvalidRecord, UnsupportedAttribute, *DECODE_ERRORS) as error:
+            self._open, self._rows = -1, []
+            return Gap(header.next_offset, header.leader_epoch, str(error))
+        self._rows_first = header.base_offset + piece * CHUNK_RECORDS
+        return None

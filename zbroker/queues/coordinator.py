@@ -1,0 +1,363 @@
+"""The coordinator of one queue: loads it, keeps the requests that wait, and lets its parts act in turn.
+
+A decision is `ledger.begin`, then a request, an answer of a leader or a tick, then `advance`, then `take_records`. It
+does a slice of work at most; while the queue `is_busy`, further decisions are wanted.
+
+The records of a decision may be cut between batches when the node fails. They are pages, then workers, then cursors, so
+that any beginning of them loses no job: loading drops what lies beyond a cursor, and leases that contradict a page.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from heapq import heapify, heappop
+from typing import NamedTuple
+
+from zbroker.errors import NotReady, UnknownQueue, UnknownTopic
+from zbroker.protocol.batch import EncodedRecord
+from zbroker.protocol.messages import Work, WorkReply
+from zbroker.queue_settings import QueueSettings
+from zbroker.queues.dispatch import Demand, Dispatcher
+from zbroker.queues.ledger import Ledger, Requester
+from zbroker.queues.reader import AWAIT_MS, RETRY_MS, EndCheck, Reader, Source, Topic
+from zbroker.queues.records import StoredQueue
+from zbroker.queues.workers import Worker, Workers
+
+UPKEEP_MS = 1000
+STALE_TIMERS_MAX = 1000
+"""Timers beyond twice the pages that may be in a heap before those of pages that are gone are taken out."""
+
+
+class TopicView(NamedTuple):
+    """What the metadata say of a queue's topic.
+
+    Attributes:
+        latest: how many of its first partitions begin at their end.
+        leaders: of each partition, the node and its leader epoch.
+    """
+
+    topic_id: str
+    name: str
+    latest: int
+    restoring: bool
+    leaders: tuple[tuple[str | None, int], ...]
+
+
+class QueueView(NamedTuple):
+    """What the metadata say of a queue."""
+
+    name: str
+    settings: QueueSettings
+    topics: tuple[TopicView, ...]
+
+
+class QueueCoordinator:
+    """See the module.
+
+    Attributes:
+        view: None once the queue is deleted.
+        topics: by id, in the queue's order. `named`: the same by name.
+        sources: the partitions, by tag.
+        held: requests that wait for a check of the ends or for a task, each with the check and what answers it.
+    """
+
+    def __init__(self, queue_id: str, view: QueueView | None, stored: StoredQueue, random: Callable[[], float]) -> None:
+        self.view = view
+        self.is_loaded = False
+        self.ledger = Ledger(queue_id, random)
+        self.topics: dict[str, Topic] = {}
+        self.named: dict[str, Topic] = {}
+        self.sources: dict[int, Source] = {}
+        self.held: dict[Requester, tuple[EndCheck, Callable[[], None]] | None] = {}
+        self.tasks: deque[Iterator[None]] = deque([self._load(stored)])
+        self.workers = Workers(self.ledger, self.sources)
+        self.reader = Reader(self.ledger, self.tasks.append, self.workers.drop_leases)
+        self._dispatcher = Dispatcher(self.ledger, self.reader, self.workers)
+        self._demands: dict[Worker, Demand] = {}
+        self._overdue: dict[Worker, Demand] = {}
+        self._silent: list[Worker] = []
+        self._check: EndCheck | None = None
+        self._checks = self._next_check = self._next_upkeep = self._until_empty = 0
+        if view is not None:
+            self.ledger.name, self.ledger.settings = view.name, view.settings
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the last decision has left work undone."""
+        return self.ledger.budget <= 0 and self.ledger.moment.refusal is None
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the queue is deleted, and all its records are."""
+        return self.view is None and not self.tasks
+
+    def check_loaded(self) -> None:
+        """That requests are taken."""
+        if not self.is_loaded:
+            raise self.ledger.moment.refusal or NotReady(
+                f"this node is loading queue {self.ledger.name!r}; try again in a moment"
+            )
+
+    # Metadata ---
+
+    def _load(self, stored: StoredQueue) -> Iterator[None]:
+        for (topic_id, number), partition in stored.partitions.items():
+            yield from self._source(topic_id, number).load(partition)
+        yield from self.workers.load(stored.workers)
+        for source in self.sources.values():
+            for number in list(source.numbers):
+                source.review(number)
+                yield
+        self.is_loaded = True
+        self.update(self.view)
+        for worker in self.workers.by_id.values():
+            self.workers.renew(worker)
+
+    def _source(self, topic_id: str, number: int) -> Source:
+        topic = self.topics.get(topic_id) or self.topics.setdefault(topic_id, Topic())
+        if number not in topic.sources:
+            source = topic.sources[number] = Source(self.ledger, topic, topic_id, number)
+            self.sources[source.tag] = source
+        return topic.sources[number]
+
+    def update(self, view: QueueView | None) -> None:
+        """The metadata of the queue or of its topics have changed; None: it is deleted."""
+        self.view, ledger = view, self.ledger
+        if view is not None:
+            ledger.name, ledger.settings = view.name, view.settings
+        if not self.is_loaded:
+            return
+        views = {} if view is None else {topic.topic_id: topic for topic in view.topics}
+        for topic_id in [each for each in self.topics if each not in views]:
+            self._drop(self.topics.pop(topic_id))
+        for topic_id, seen in views.items():
+            for number, leader in enumerate(seen.leaders):
+                source = self._source(topic_id, number)
+                if (source.leader, source.topic.restoring) != (leader, seen.restoring):
+                    source.leader = leader
+                    self.reader.invalidate(source)
+            topic = self.topics[topic_id] = self.topics.pop(topic_id)
+            topic.name, topic.latest, topic.restoring = seen.name, seen.latest, seen.restoring
+        self.named = {topic.name: topic for topic in self.topics.values()}
+        for demand in self._demands.values():
+            demand.topics = self._topics_of(demand.request)
+        self._next_upkeep = 0
+        if view is None:
+            for requester in self.take_waiting():
+                ledger.answers.append((requester, UnknownQueue(f"queue {ledger.name!r} was deleted")))
+            self._silent = []
+            for worker in list(self.workers.by_id.values()):
+                self.workers.remove(worker, "")
+
+    def _drop(self, topic: Topic) -> None:
+        for source in topic.sources.values():
+            self.workers.drop_leases(source, 0)
+            source.repairs += 1
+            self.reader.invalidate(source)
+            del self.sources[source.tag]
+            self.tasks.append(self.reader.cut_from(source, None))
+
+    # Workers ---
+
+    def work(self, requester: Requester, request: Work) -> None:
+        """Takes a worker's request; it is answered by this decision or a later one.
+
+        Raises:
+            ZBrokerError: it is refused, and nothing has changed.
+        """
+        ledger, workers, now = self.ledger, self.workers, self.ledger.moment.now
+        self.check_loaded()
+        if ledger.moment.refusal is not None:
+            raise ledger.moment.refusal
+        has_outcomes, topics = bool(request.ack or request.retry or request.reject), self._topics_of(request)
+        # A deleted topic keeps no worker from reporting, or from its other topics.
+        is_new = not topics or request.worker_id not in workers.by_id
+        if len(topics) < len(request.topics) and is_new and not (has_outcomes or request.holding or request.leave):
+            for name in request.topics:
+                self.topic_named(name)
+        worker = workers.hear(request)
+        if worker in self._demands:
+            self._answer(self._demands[worker])
+        lost = workers.settle(worker, request)
+        demand = self._demands[worker] = Demand(requester, request, worker, topics)
+        demand.lost, demand.checks_before = lost, self._checks
+        self._until_empty += request.until_empty
+        if request.leave:
+            self._answer(demand)
+            workers.remove(worker, "left with jobs in hand")
+            return
+        demand.deadline = now + min(request.max_wait, ledger.settings.lease // 3)
+        demand.patience = now if has_outcomes else now + min(AWAIT_MS, ledger.settings.lease // 3)
+        if demand.deadline <= now:
+            self._overdue[worker] = demand
+        if demand.room:
+            self.reader.asked_at = now
+
+    def topic_named(self, name: str) -> Topic:
+        """A topic of the queue. Raises `UnknownTopic`."""
+        if name not in self.named:
+            has = ", ".join(self.named) or "none"
+            raise UnknownTopic(f"queue {self.ledger.name!r} has no topic {name!r} (it has {has}); declare it with that")
+        return self.named[name]
+
+    def _topics_of(self, request: Work) -> list[Topic]:
+        named = self.named
+        return [named[name] for name in dict.fromkeys(request.topics or named) if name in named]
+
+    def _answer(self, demand: Demand, *, empty: bool = False) -> None:
+        del self._demands[demand.worker]
+        self._overdue.pop(demand.worker, None)
+        self._until_empty -= demand.request.until_empty
+        reply = WorkReply(lease=self.ledger.settings.lease, lost=demand.lost, jobs=demand.jobs, empty=empty)
+        self.ledger.answers.append((demand.requester, reply))
+
+    def take_waiting(self) -> list[Requester]:
+        """Returns the requests that are not answered, and forgets them."""
+        waiting = [*(demand.requester for demand in self._demands.values()), *self.held]
+        self._demands, self._overdue, self.held, self._until_empty = {}, {}, {}, 0
+        return waiting
+
+    # Going on ---
+
+    def on_tick(self, lease_time: int) -> None:
+        """About every 100 ms. `lease_time`: how much of the time since the last tick counts against leases."""
+        ledger, now = self.ledger, self.ledger.moment.now
+        if not self.is_loaded:
+            return
+        self.workers.clock += lease_time
+        self._silent = self.workers.silent()
+        self.reader.on_tick()
+        self._overdue.update((worker, each) for worker, each in self._demands.items() if each.deadline <= now)
+        for kind, timers in enumerate(ledger.timers):
+            if len(timers) > 2 * ledger.pages + STALE_TIMERS_MAX:
+                timers[:] = {timer: None for timer in timers if self._is_set(kind, *timer)}
+                heapify(timers)
+
+    def advance(self) -> None:
+        """Does what has become possible, as far as the slice allows."""
+        ledger = self.ledger
+        if ledger.moment.refusal is None:
+            if self.is_loaded:
+                self._expire()
+            if self.tasks:
+                self._run_tasks()
+            if self.is_loaded and self._demands:
+                self._dispatch()
+        if not self.is_loaded:
+            return
+        if ledger.moment.now >= self._next_upkeep:
+            self._keep_up()
+        if self._until_empty:
+            self._look_for_empty()
+        for requester, waits in list(self.held.items()):
+            if waits is not None and not waits[0].pending:
+                del self.held[requester]
+                waits[1]()
+        for demand in list(self._overdue.values()):
+            is_checked = self._check is not None and demand.request.until_empty
+            if ledger.moment.now >= demand.patience or not (demand.is_blocked or is_checked or self.is_busy):
+                self._answer(demand)
+            demand.is_blocked = False
+
+    def _run_tasks(self) -> None:
+        """Tasks get half of the slice while workers wait, so that a long one holds nobody up."""
+        ledger = self.ledger
+        kept = ledger.budget // 2 if self._demands else 0
+        while self.tasks and ledger.budget > kept:
+            if next(self.tasks[0], self) is self:
+                self.tasks.popleft()
+        if self.tasks and self.is_loaded and self._demands:
+            self._dispatch()
+        if self.tasks:
+            ledger.budget = 0
+
+    def _expire(self) -> None:
+        """Ends the leases that have run out, and looks at the pages whose time has come."""
+        ledger, workers = self.ledger, self.workers
+        while self._silent and ledger.budget > 0:
+            worker = self._silent.pop()
+            if worker.deadline < workers.clock and workers.by_id.get(worker.worker_id) is worker:
+                if worker in self._demands:
+                    self._answer(self._demands[worker])
+                workers.remove(worker, "was not heard within its lease")
+        for kind, timers in enumerate(ledger.timers):
+            while timers and timers[0][0] <= ledger.reached[kind] and ledger.budget > 0:
+                due, tag, number = heappop(timers)
+                ledger.budget -= 2
+                if self._is_set(kind, due, tag, number):
+                    self.sources[tag].review(number)
+
+    def _is_set(self, kind: int, due: int, tag: int, number: int) -> bool:
+        page = self.sources[tag].pages.get(number) if tag in self.sources else None
+        return page is not None and page.wakes[kind] == due
+
+    def _dispatch(self) -> None:
+        """Serves the requests that wait, the oldest first."""
+        ledger, topics, served = self.ledger, self.topics.values(), []
+        unserved: dict[tuple[object, ...], bool] = {}
+        for worker, demand in self._demands.items():
+            if ledger.budget <= 0 or not any(topic.due or topic.turns for topic in topics):
+                break
+            if not demand.room:
+                continue
+            # What one request did not get, no other gets that asks for the same.
+            wish = (worker.suspect in worker.leases, (demand.request.partitions and worker) or None, *demand.topics)
+            if wish not in unserved:
+                demand.is_blocked = False
+                self._dispatcher.fill(demand)
+                if demand.jobs:
+                    self.workers.renew(worker)
+                    served.append(demand)
+                    continue
+                unserved[wish] = demand.is_blocked
+            demand.is_blocked = unserved[wish]
+        for demand in served:
+            self._answer(demand)
+
+    def _keep_up(self) -> None:
+        ledger, pause = self.ledger, UPKEEP_MS
+        for source in self.sources.values():
+            self.reader.look_after(source)
+            if source.cursor is None and not source.topic.restoring:
+                pause = RETRY_MS // 2
+            if source.unreported[0]:
+                (jobs, why), source.unreported = source.unreported, (0, "")
+                ledger.report(
+                    "queue_jobs_lost", topic=source.topic.name, partition=source.number, jobs=jobs, reason=why
+                )
+        self._next_upkeep = ledger.moment.now + pause
+
+    def _look_for_empty(self) -> None:
+        """Tells those who ask that the queue is empty, by ends that were confirmed after they asked."""
+        check, now = self._check, self.ledger.moment.now
+        if check is not None and check.pending:
+            return
+        self._check = None
+        for source in self.sources.values():
+            if source.leases or source.aside > source.dead or not source.cursor or source.cursor.offset < source.end:
+                return
+        if check is not None and check.has_failed:
+            self._next_check = now + RETRY_MS
+        elif check is not None:
+            for demand in list(self._demands.values()):
+                if demand.request.until_empty and demand.checks_before < self._checks:
+                    self._answer(demand, empty=True)
+        if self._until_empty and now >= self._next_check:
+            self._checks += 1
+            self._check = self.reader.check_ends(list(self.sources.values()))
+            if not self._check.pending:
+                self._look_for_empty()
+
+    # Results ---
+
+    def take_records(self) -> list[EncodedRecord]:
+        """The records of what has changed, in the order in which they must be appended."""
+        changed, records = self.ledger.changed, list[EncodedRecord]()
+        for source in changed:
+            source.write_pages(records)
+        self.workers.write(records)
+        for source in changed:
+            source.write_cursor(records)
+        changed.clear()
+        return records

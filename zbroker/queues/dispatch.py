@@ -1,0 +1,229 @@
+"""Which jobs a request gets: by the order of its topics, due jobs before new ones, and partitions in turn.
+
+A new record is looked at only when a request reaches it. It is then leased, or set aside for its delay or its key.
+"""
+
+from __future__ import annotations
+
+from zbroker.protocol.batch import APPEND_TIME, BatchHeader, Headers, PayloadRecord
+from zbroker.protocol.messages import LeasedJob, Work
+from zbroker.queues.chunks import Gap
+from zbroker.queues.ledger import Ledger, Requester
+from zbroker.queues.reader import Reader, Source, Topic
+from zbroker.queues.records import BY_RUN_TIME, BY_WALL, EXPIRED, Lease, hash_key
+from zbroker.queues.workers import Worker, Workers
+
+LEASES_MAX = 1000
+"""The most jobs that one worker may have."""
+REPLY_BYTES_MAX = 4 << 20
+JOB_BYTES = 100
+"""What a job takes in a reply besides its record and its topic's name."""
+RECORD_US = 4
+DELAY, NOT_BEFORE = "zbroker-delay", "zbroker-not-before"
+
+
+class Demand:
+    """A `work` request that is not answered yet.
+
+    Attributes:
+        room, room_bytes: how much more it takes.
+        deadline: when it is answered without a job. `patience`: the same while it `is_blocked`.
+        is_blocked: there may be a job for it, once a read or a slice of work is done.
+        checks_before: how many checks for emptiness had begun when it came.
+    """
+
+    __slots__ = (
+        "checks_before", "deadline", "is_blocked", "jobs", "lost", "patience", "request", "requester", "room",
+        "room_bytes", "topics", "worker",
+    )  # fmt: skip
+
+    def __init__(self, requester: Requester, request: Work, worker: Worker, topics: list[Topic]) -> None:
+        self.requester, self.request, self.worker, self.topics = requester, request, worker, topics
+        self.room = min(request.max_jobs, LEASES_MAX - len(worker.leases))
+        self.room_bytes = min(request.max_bytes, REPLY_BYTES_MAX)
+        self.jobs: list[LeasedJob] = []
+        self.lost: list[bytes] = []
+        self.deadline = self.patience = self.checks_before = 0
+        self.is_blocked = False
+
+
+class Dispatcher:
+    """See the module."""
+
+    def __init__(self, ledger: Ledger, reader: Reader, workers: Workers) -> None:
+        self._ledger, self._reader, self._workers = ledger, reader, workers
+
+    def fill(self, demand: Demand) -> None:
+        """Leases the jobs that a request can have now."""
+        for topic in demand.topics:
+            if topic.restoring:
+                continue
+            numbers = demand.request.partitions.get(topic.name)
+            wanted = None if numbers is None else set(numbers)
+            if topic.due:
+                self._fill_due(demand, topic, wanted)
+            if topic.turns and demand.room and not demand.is_blocked and not self._ledger.is_full:
+                self._fill_new(demand, topic, wanted)
+            if demand.is_blocked or not demand.room:
+                return
+
+    # Jobs that were set aside ---
+
+    def _fill_due(self, demand: Demand, topic: Topic, wanted: set[int] | None) -> None:
+        for _ in range(len(topic.due)):
+            source = next(iter(topic.due))
+            topic.due.move_to_end(source)
+            if wanted is None or source.number in wanted:
+                self._take_due(demand, source)
+            if not source.waiting:
+                del topic.due[source]
+            if not demand.room or self._ledger.budget <= 0:
+                demand.is_blocked = True
+                return
+
+    def _take_due(self, demand: Demand, source: Source) -> None:
+        ledger, worker, chunk = self._ledger, demand.worker, None
+        while demand.room and ledger.budget > 0:
+            offset = source.next_ready(suspect=worker.suspect not in worker.leases)
+            if offset is None:
+                return
+            if chunk is None or not chunk.first <= offset < chunk.stop:
+                chunk = self._reader.find(source, offset)
+                if chunk is None:
+                    demand.is_blocked |= self._reader.is_awaited(source, "again")
+                    return
+            ledger.budget -= 2 * RECORD_US
+            record = chunk.record(offset, ledger)
+            if not isinstance(record, Gap):
+                entry = source.entry(offset)
+                assert entry is not None
+                self._lease(demand, source, chunk.header, offset, record, entry[2], entry[1] & EXPIRED, entry[4])
+            elif record.stop > offset:
+                source.finish(offset)
+                if record.error:
+                    source.count_lost(1, record.error)
+                else:
+                    ledger.outcomes["compacted"] += 1
+
+    # New records ---
+
+    def _fill_new(self, demand: Demand, topic: Topic, wanted: set[int] | None) -> None:
+        reader, lacking = self._reader, []
+        for _ in range(len(topic.turns)):
+            source = next(iter(topic.turns))
+            topic.turns.move_to_end(source)
+            if wanted is not None and source.number not in wanted:
+                continue
+            if source.ahead:
+                self._take_new(demand, source)
+            reader.read_ahead(source)
+            if not source.ahead:
+                if reader.is_polled(source):
+                    del topic.turns[source]
+                else:
+                    lacking.append(source)
+            if not demand.room or self._ledger.budget <= 0 or self._ledger.is_full:
+                demand.is_blocked = not self._ledger.is_full
+                return
+        for source in lacking:
+            reader.read_ahead(source, is_urgent=True)
+            demand.is_blocked |= reader.is_awaited(source, "ahead")
+
+    def _take_new(self, demand: Demand, source: Source) -> None:
+        ledger, cursor = self._ledger, source.cursor
+        assert cursor is not None
+        by_key = ledger.settings.order == "key"
+        while source.ahead and demand.room and ledger.budget > 0:
+            chunk, offset = source.ahead[0], cursor.offset
+            self._reader.touch(chunk)
+            while offset < chunk.stop and demand.room and ledger.budget > 0:
+                ledger.budget -= RECORD_US
+                record = chunk.record(offset, ledger)
+                if isinstance(record, Gap):
+                    if record.stop > offset:
+                        source.count_lost(record.stop - offset if record.error else 0, record.error)
+                        source.advance(cursor, record.stop, record.epoch)
+                        offset = record.stop
+                    continue
+                header, key = chunk.header, hash_key(record.key) if by_key and record.key is not None else 0
+                is_aside = bool(record.headers or key) and self._set_aside(source, header, offset, record, key)
+                if not (is_aside or self._lease(demand, source, header, offset, record, 0, 0, key)):
+                    break
+                offset += 1
+                if header.leader_epoch != cursor.epoch:
+                    source.advance(cursor, offset, header.leader_epoch)
+                cursor.offset = offset
+                source.set_cursor(cursor)
+                if is_aside and ledger.is_full:
+                    break
+            if offset >= chunk.stop:
+                self._reader.on_passed(source)
+            if ledger.is_full:
+                return
+
+    def _set_aside(self, source: Source, header: BatchHeader, offset: int, record: PayloadRecord, key: int) -> bool:
+        """Sets a new job aside unless it can run now. Returns whether it has."""
+        ledger = self._ledger
+        try:
+            kind, due = _due_time(record.headers, header)
+        except ValueError as error:
+            source.bury(offset, 0, key, str(error), ledger.moment.stamp)
+            return True
+        if due <= ledger.reached[kind]:
+            if key not in source.keys:
+                return False
+            kind, due = BY_RUN_TIME, 0
+        source.set_aside(offset, kind, 0, due, key)
+        return True
+
+    def _lease(
+        self,
+        demand: Demand,
+        source: Source,
+        header: BatchHeader,
+        offset: int,
+        record: PayloadRecord,
+        attempts: int,
+        flags: int,
+        key: int,
+    ) -> bool:
+        """Adds a job to the reply, unless it is too large for that. Returns whether it has."""
+        topic, moment = source.topic.name, self._ledger.moment
+        size = JOB_BYTES + len(topic) + len(record.key or b"") + len(record.value or b"")
+        for name, value in record.headers:
+            size += 8 + len(name) + len(value or b"")
+        if size > demand.room_bytes and demand.jobs:
+            demand.room = 0
+            return False
+        demand.room -= 1
+        demand.room_bytes -= size
+        lease = Lease(source.tag, offset, moment.serial, attempts + 1, flags, key, moment.run_time)
+        timestamp = header.append_time
+        if not header.stamp_attributes & APPEND_TIME:  # a producer's delta may be anything
+            timestamp = min(header.base_timestamp + record.timestamp_delta, 2**63 - 1)
+        job = LeasedJob(
+            receipt=self._workers.grant(demand.worker, source, lease), topic=topic, partition=source.number,
+            offset=offset, timestamp=timestamp, key=record.key, value=record.value, headers=record.headers,
+            attempt=attempts + 1,
+        )  # fmt: skip
+        demand.jobs.append(job)
+        return True
+
+
+def _due_time(headers: Headers, batch: BatchHeader) -> tuple[int, int]:
+    """By which clock and when a record's headers let it run.
+
+    Raises:
+        ValueError: they are malformed.
+    """
+    found = None
+    for name, value in headers:
+        if name in (DELAY, NOT_BEFORE):
+            if found is not None:
+                raise ValueError(f"found more than one of the headers {DELAY} and {NOT_BEFORE}, expected one")
+            if value is None or not value.isdigit() or len(value) > 18:
+                shown = "no value" if value is None else repr(value[:40])[1:]
+                raise ValueError(f"header {name}: found {shown}, expected milliseconds as 1 to 18 decimal digits")
+            time = int(value)
+            found = (BY_WALL, time) if name == NOT_BEFORE else (BY_RUN_TIME, time and batch.run_time + time)
+    return found or (BY_RUN_TIME, 0)

@@ -1,0 +1,408 @@
+"""The unfinished jobs of one partition of a queue: its cursor, pages and leases, and whose turn it is for each key.
+
+The only place that changes them, and so the one that knows what is to be written. Pages stay packed as they are stored;
+what else is known of their jobs is in bit masks. A page has one timer for each kind of entry, not one for each job.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections import OrderedDict
+from collections.abc import Iterator
+from heapq import heappush
+from typing import Any
+
+import msgspec
+
+from zbroker.protocol.batch import EncodedRecord
+from zbroker.queues.ledger import Ledger
+from zbroker.queues.records import (
+    BY_RUN_TIME,
+    DEAD,
+    ENTRY,
+    EXPIRED,
+    KIND,
+    CursorValue,
+    Entry,
+    ErrorValue,
+    Lease,
+    PageValue,
+    StoredPartition,
+    partition_tag,
+)
+
+ERRORS_MAX, ERROR_BYTES = 10_000, 1000
+"""For how many dead jobs of a queue the error is kept, and how much of it."""
+EPOCHS_KEPT = 8
+NEVER = 1 << 63
+JOB_US, PAGE_US = 8, 30
+"""What it costs to change one entry, and to look at all of a page's."""
+
+
+class Page(msgspec.Struct, gc=False):
+    """The jobs that are set aside among 64 offsets. In a mask, bit n stands for the nth of these offsets.
+
+    Attributes:
+        ready, suspect: jobs that a worker can have now. Each is in one of the two.
+        wakes: for each kind of entry, the time of the page's timer.
+    """
+
+    data: bytes = b""
+    present: int = 0
+    dead: int = 0
+    leased: int = 0
+    ready: int = 0
+    suspect: int = 0
+    wakes: tuple[int, ...] = (NEVER, NEVER, NEVER)
+
+
+def offsets_in(number: int, mask: int) -> Iterator[int]:
+    """The offsets of a mask of one page, in order."""
+    while mask:
+        bit = mask & -mask
+        mask ^= bit
+        yield (number << 6) + bit.bit_length() - 1
+
+
+class PartitionJobs:
+    """See the module.
+
+    Attributes:
+        cursor: None until the leader has said where the queue begins.
+        leases: by offset, each with its worker.
+        numbers: those of the pages, sorted.
+        ready, suspects: numbers of pages that may have such jobs, in the order in which they got one.
+        due: the partitions of the topic that may have any of those; this one enters itself.
+        keys: by a key's hash, the sorted offsets of its jobs before the cursor that are neither finished nor dead.
+        aside: how many jobs in pages are not leased. Of these, `dead` are dead and `waiting` are ready or suspect.
+    """
+
+    def __init__(self, ledger: Ledger, topic_id: str, number: int) -> None:
+        self.ledger = ledger
+        self.topic_id, self.number = topic_id, number
+        self.tag = partition_tag(ledger.queue_id, topic_id, number)
+        self.cursor: CursorValue | None = None
+        self.leases: dict[int, tuple[Lease, Any]] = {}
+        self.pages: dict[int, Page] = {}
+        self.numbers: list[int] = []
+        self.errors: dict[int, str] = {}
+        self.ready: OrderedDict[int, None] = OrderedDict()
+        self.suspects: OrderedDict[int, None] = OrderedDict()
+        self.due: OrderedDict[Any, None] = OrderedDict()
+        self.keys: dict[int, list[int]] = {}
+        self.aside = self.dead = self.waiting = 0
+        self._leased_keys: set[int] = set()
+        self._changed_pages: dict[int, None] = {}
+        self._changed_errors: dict[int, None] = {}
+        self._new_timers: dict[tuple[int, int], None] = {}
+        self._is_cursor_changed = False
+
+    # The cursor ---
+
+    def set_cursor(self, cursor: CursorValue | None) -> None:
+        """The cursor is another one, or was changed in place."""
+        self.cursor, self._is_cursor_changed = cursor, True
+        self.ledger.changed[self] = None
+
+    def advance(self, cursor: CursorValue, offset: int, epoch: int) -> None:
+        """All before an offset has been looked at; `epoch` is that of the record before it."""
+        if epoch > (cursor.epochs[-1][0] if cursor.epochs else -1):
+            cursor.epochs = (*cursor.epochs[1 - EPOCHS_KEPT :], (epoch, cursor.offset))
+        cursor.offset, cursor.epoch = offset, epoch
+        self.set_cursor(cursor)
+
+    def first_aside(self) -> int:
+        """The lowest offset of a job that is in a page and not leased."""
+        for number in self.numbers:
+            page = self.pages[number]
+            if mask := page.present & ~page.leased:
+                return next(offsets_in(number, mask))
+        return NEVER
+
+    def numbers_from(self, number: int, count: int) -> list[int]:
+        """The numbers of so many pages from one on."""
+        at = bisect_left(self.numbers, number)
+        return self.numbers[at : at + count]
+
+    # What happens to a job ---
+
+    def entry(self, offset: int) -> Entry | None:
+        """A job's entry in its page."""
+        page, bit = self.pages.get(offset >> 6), 1 << (offset & 63)
+        if page is None or not page.present & bit:
+            return None
+        return ENTRY.unpack_from(page.data, (page.present & (bit - 1)).bit_count() * ENTRY.size)
+
+    def lease(self, lease: Lease, worker: object) -> None:
+        """A worker has a job now: a new one, or one of a page."""
+        offset = lease.offset
+        self.leases[offset] = lease, worker
+        if lease.key:
+            self._enter_key(lease.key, offset)
+            self._leased_keys.add(lease.key)
+        page, bit = self.pages.get(offset >> 6), 1 << (offset & 63)
+        if page is not None and page.present & bit:
+            self._withdraw(page, bit)
+            page.leased |= bit
+            self.aside -= 1
+
+    def can_lease(self, lease: Lease) -> bool:
+        """Whether a stored lease agrees with the rest: a decision may have been cut short."""
+        entry = self.entry(lease.offset)
+        return (
+            self.cursor is not None
+            and lease.offset < self.cursor.offset
+            and lease.offset not in self.leases
+            and (entry is None or (entry[1] & KIND != DEAD and entry[2] == lease.attempt - 1))
+        )
+
+    def is_leased(self, key: int) -> bool:
+        """Whether a worker has a job of a key."""
+        return key in self._leased_keys
+
+    def set_aside(self, offset: int, flags: int, attempts: int, due: int, key: int) -> None:
+        """A job waits in its page, or is dead there, whatever it was before. See `ENTRY` for the arguments."""
+        number, bit, is_dead = offset >> 6, 1 << (offset & 63), flags & KIND == DEAD
+        page = self.pages.get(number)
+        if page is None:
+            page = self._add_page(number, Page())
+        self._end_lease(offset)
+        self._replace(number, page, offset, ENTRY.pack(offset & 63, flags, attempts, due, key))
+        page.present |= bit
+        self.aside += 1
+        if is_dead:
+            page.dead |= bit
+            self.dead += 1
+        if key:
+            (self._leave_key if is_dead else self._enter_key)(key, offset)
+        if is_dead or due > self.ledger.reached[flags & KIND]:
+            self._set_timer(number, page, flags & KIND, due)
+        elif not key:
+            self._offer(number, page, bit, flags, attempts)
+        if key:
+            self._offer_key(key)
+
+    def bury(self, offset: int, attempts: int, key: int, error: str, died: int) -> None:
+        """A job is dead since a run time."""
+        ledger = self.ledger
+        self.set_aside(offset, DEAD, attempts, died, key)
+        ledger.dead_error = error = error.encode(errors="replace")[:ERROR_BYTES].decode(errors="ignore")
+        if error and ledger.errors < ERRORS_MAX:
+            ledger.errors += 1
+            self.errors[offset] = error
+            self._changed_errors[offset] = None
+
+    def finish(self, offset: int) -> None:
+        """A job is no more, whatever it was."""
+        key = self._end_lease(offset)
+        if self.pages and (entry := self.entry(offset)) is not None:
+            number, key = offset >> 6, entry[4]
+            page = self.pages[number]
+            self._replace(number, page, offset, b"")
+            if not page.present:
+                del self.pages[number], self.numbers[bisect_left(self.numbers, number)]
+                self.ready.pop(number, None)
+                self.suspects.pop(number, None)
+                self.ledger.pages -= 1
+        if key:
+            self._leave_key(key, offset)
+            self._offer_key(key)
+
+    def walk(self, first: int = 0, stop: int = NEVER, *, dead: bool = False) -> Iterator[list[int]]:
+        """The offsets of the jobs in pages that are not leased, or of the dead ones, page by page.
+
+        Anything may change between two pages.
+        """
+        number = first >> 6
+        while (at := bisect_left(self.numbers, number)) < len(self.numbers) and self.numbers[at] << 6 < stop:
+            number = self.numbers[at]
+            page = self.pages[number]
+            self.ledger.budget -= 2
+            mask = page.dead if dead else page.present & ~page.leased
+            yield [offset for offset in offsets_in(number, mask) if first <= offset < stop]
+            number += 1
+
+    def _end_lease(self, offset: int) -> int:
+        """Returns the lease's key, or 0."""
+        held = self.leases.pop(offset, None)
+        if held is None:
+            return 0
+        self._leased_keys.discard(held[0].key)
+        return held[0].key
+
+    def _add_page(self, number: int, page: Page) -> Page:
+        self.pages[number] = page
+        insort(self.numbers, number)
+        self.ledger.pages += 1
+        return page
+
+    def _replace(self, number: int, page: Page, offset: int, entry: bytes) -> None:
+        """Puts an entry, or none, at an offset's place, and leaves the offset in no mask and no count."""
+        ledger, data, bit = self.ledger, page.data, 1 << (offset & 63)
+        at = behind = (page.present & (bit - 1)).bit_count() * ENTRY.size
+        if page.present & bit:
+            behind += ENTRY.size
+            page.present ^= bit
+            self._withdraw(page, bit)
+            if page.leased & bit:
+                page.leased ^= bit
+            else:
+                self.aside -= 1
+            if page.dead & bit:
+                page.dead ^= bit
+                self.dead -= 1
+                if self.errors.pop(offset, None):
+                    ledger.errors -= 1
+                    self._changed_errors[offset] = None
+        page.data = data[:at] + entry + data[behind:]
+        ledger.pages_bytes += len(entry) - (behind - at)
+        ledger.budget -= JOB_US
+        ledger.changed[self] = self._changed_pages[number] = None
+
+    # Whose turn it is ---
+
+    def next_ready(self, *, suspect: bool) -> int | None:
+        """The offset of the job in a page that is to be leased next; `suspect`: it may be a suspect."""
+        for numbers in (self.suspects, self.ready) if suspect else (self.ready,):
+            while numbers:
+                number = next(iter(numbers))
+                page = self.pages[number]
+                if mask := page.ready if numbers is self.ready else page.suspect:
+                    return (number << 6) + (mask & -mask).bit_length() - 1
+                del numbers[number]
+        return None
+
+    def is_suspect(self, flags: int, attempts: int) -> bool:
+        """Whether a job that has used so many attempts may be what kills its workers."""
+        return bool(flags & EXPIRED) and attempts >= self.ledger.settings.attempts // 2
+
+    def _offer(self, number: int, page: Page, bit: int, flags: int, attempts: int) -> None:
+        if (page.ready | page.suspect) & bit:
+            return
+        if flags & EXPIRED and self.is_suspect(flags, attempts):
+            page.suspect |= bit
+            self.suspects[number] = None
+        else:
+            page.ready |= bit
+            self.ready[number] = None
+        self.waiting += 1
+        self.due[self] = None
+
+    def _withdraw(self, page: Page, bit: int) -> None:
+        if (page.ready | page.suspect) & bit:
+            page.ready &= ~bit
+            page.suspect &= ~bit
+            self.waiting -= 1
+
+    def _offer_key(self, key: int) -> None:
+        """Offers a key's first job, if it is due and the key is free."""
+        offsets = self.keys.get(key)
+        if offsets and key not in self._leased_keys and (entry := self.entry(offsets[0])) is not None:
+            slot, flags, attempts, due, _ = entry
+            number = offsets[0] >> 6
+            if due <= self.ledger.reached[flags & KIND]:
+                self._offer(number, self.pages[number], 1 << slot, flags, attempts)
+            else:  # its timer may have rung already, if a clock has gone back since
+                self._set_timer(number, self.pages[number], flags & KIND, due)
+
+    def _enter_key(self, key: int, offset: int) -> None:
+        offsets = self.keys.setdefault(key, [])
+        at = bisect_left(offsets, offset)
+        if at == len(offsets) or offsets[at] != offset:
+            if at == 0 and offsets and (page := self.pages.get(offsets[0] >> 6)) is not None:
+                self._withdraw(page, 1 << (offsets[0] & 63))
+            offsets.insert(at, offset)
+            self.ledger.keyed += 1
+
+    def _leave_key(self, key: int, offset: int) -> None:
+        offsets = self.keys.get(key, [])
+        at = bisect_left(offsets, offset)
+        if at < len(offsets) and offsets[at] == offset:
+            del offsets[at]
+            self.ledger.keyed -= 1
+            if not offsets:
+                del self.keys[key]
+
+    # Time ---
+
+    def review(self, number: int) -> None:
+        """Offers the jobs of a page that are due, discards those that are dead for too long, and sets its timers."""
+        page, reached = self.pages[number], self.ledger.reached
+        self.ledger.budget -= PAGE_US
+        page.wakes, wakes, busy = (NEVER, NEVER, NEVER), [NEVER, NEVER, NEVER], page.leased | page.ready | page.suspect
+        for slot, flags, attempts, due, key in ENTRY.iter_unpack(page.data):
+            kind = flags & KIND
+            if due > reached[kind]:
+                if due < wakes[kind]:
+                    wakes[kind] = due
+            elif not busy >> slot & 1:
+                self.ledger.budget -= 1
+                if kind == DEAD:
+                    self.finish((number << 6) + slot)
+                elif key:
+                    self._offer_key(key)
+                else:
+                    self._offer(number, page, 1 << slot, flags, attempts)
+        for kind, due in enumerate(wakes):
+            self._set_timer(number, page, kind, due)
+
+    def _set_timer(self, number: int, page: Page, kind: int, due: int) -> None:
+        """The timer gets into its heap with `write_pages`, so that filling a page sets only one."""
+        if due < page.wakes[kind]:
+            page.wakes = (*page.wakes[:kind], due, *page.wakes[kind + 1 :])
+            self.ledger.changed[self] = self._new_timers[number, kind] = None
+
+    # Storing ---
+
+    def load(self, stored: StoredPartition) -> Iterator[None]:
+        """Takes over what is stored, in steps, without what lies beyond the cursor. `review` has to follow."""
+        self.cursor, ledger = stored.cursor, self.ledger
+        end = 0 if stored.cursor is None else stored.cursor.offset
+        self.errors = stored.errors
+        ledger.errors += len(self.errors)
+        for number in sorted(stored.pages):
+            data = stored.pages.pop(number)
+            page = self._add_page(number, Page(data))
+            for slot, flags, _, _, key in ENTRY.iter_unpack(data):
+                page.present |= 1 << slot
+                if flags & KIND == DEAD:
+                    page.dead |= 1 << slot
+                elif key:
+                    self._enter_key(key, (number << 6) + slot)
+                    ledger.budget -= 2
+            self.aside += page.present.bit_count()
+            self.dead += page.dead.bit_count()
+            ledger.pages_bytes += len(data)
+            ledger.budget -= PAGE_US
+            yield
+        for offsets in self.walk(end):
+            for offset in offsets:
+                self.finish(offset)
+            yield
+        for offset in list(self.errors):
+            if (self.entry(offset) or (0, BY_RUN_TIME))[1] & KIND != DEAD:
+                del self.errors[offset]
+                ledger.errors -= 1
+                ledger.changed[self] = self._changed_errors[offset] = None
+            ledger.budget -= 2
+            yield
+
+    def write_pages(self, records: list[EncodedRecord]) -> None:
+        """Adds the records of the errors and pages that have changed."""
+        ledger, place = self.ledger, (self.topic_id, self.number)
+        for offset in self._changed_errors:
+            text = self.errors.get(offset)
+            records.append(ledger.record("error", (*place, offset), ErrorValue(text) if text else None))
+        for number in self._changed_pages:
+            page = self.pages.get(number)
+            records.append(ledger.record("page", (*place, number), None if page is None else PageValue(page.data)))
+        for number, kind in self._new_timers:
+            if (page := self.pages.get(number)) is not None and page.wakes[kind] != NEVER:
+                heappush(ledger.timers[kind], (page.wakes[kind], self.tag, number))
+        self._changed_errors, self._changed_pages, self._new_timers = {}, {}, {}
+
+    def write_cursor(self, records: list[EncodedRecord]) -> None:
+        """Adds the cursor's record, if it has changed."""
+        if self._is_cursor_changed:
+            self._is_cursor_changed = False
+            records.append(self.ledger.record("cursor", (self.topic_id, self.number), self.cursor))

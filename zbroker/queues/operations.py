@@ -1,0 +1,241 @@
+"""What operators ask of a queue: its counts, lists of its jobs, and to redrive, discard or restore jobs."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from heapq import merge
+from itertools import groupby
+
+from zbroker.errors import InvalidRequest, UnknownPartition
+from zbroker.protocol.messages import (
+    AlterJobs,
+    AlterJobsReply,
+    DescribeQueue,
+    DescribeQueueReply,
+    JobId,
+    JobListing,
+    ListJobs,
+    ListJobsReply,
+    Queue,
+    QueueCursor,
+)
+from zbroker.queues.coordinator import QueueCoordinator
+from zbroker.queues.jobs import Page, offsets_in
+from zbroker.queues.ledger import Requester
+from zbroker.queues.reader import Source
+from zbroker.queues.records import BY_RUN_TIME, BY_WALL, DEAD, ENTRY, EXPIRED, KIND, CursorValue
+from zbroker.queues.workers import DELAY_MAX
+
+LISTED_MAX = 1000
+"""The most jobs in one page of a list."""
+PAGES_SEARCHED_MAX = 4000
+"""The most pages that are looked at for it."""
+SAVED_FORMAT = 1
+"""`JobListing.saved` is an `ENTRY` with this in place of the offset, and with a run time relative to the listing."""
+
+
+# Looking ---
+
+
+def count_jobs(queue: QueueCoordinator) -> dict[str, int]:
+    """How many jobs are in each state, by the ends that were last heard of."""
+    counts = dict.fromkeys(("waiting", "delayed", "leased", "dead"), 0)
+    for source in queue.sources.values():
+        counts["waiting"] += source.waiting + (max(0, source.end - source.cursor.offset) if source.cursor else 0)
+        counts["delayed"] += source.aside - source.dead - source.waiting
+        counts["leased"] += len(source.leases)
+        counts["dead"] += source.dead
+    return counts
+
+
+def count_lost(queue: QueueCoordinator) -> int:
+    """How many jobs were lost with their records."""
+    return sum(source.cursor.lost for source in queue.sources.values() if source.cursor)
+
+
+def floors(queue: QueueCoordinator) -> dict[tuple[str, int], tuple[int, int]]:
+    """By topic id and partition, the lowest offset that is unfinished or dead, and the cursor's leader epoch."""
+    return {
+        (source.topic_id, source.number): (min(cursor.offset, source.first_aside(), *source.leases), cursor.epoch)
+        for source in queue.sources.values()
+        if (cursor := source.cursor) is not None
+    }
+
+
+def describe(queue: QueueCoordinator, requester: Requester, request: DescribeQueue, node: str) -> None:
+    """Answers once the leaders have said where their partitions end, or have not in time."""
+    ledger = queue.ledger
+
+    def answer() -> None:
+        declared = Queue(
+            name=ledger.name, queue_id=ledger.queue_id, topics=list(queue.named), settings=ledger.settings.to_strings()
+        )
+        counts = count_jobs(queue)
+        reply = DescribeQueueReply(
+            queue=declared, coordinator=node, workers=len(queue.workers.by_id), waiting=counts["waiting"],
+            delayed=counts["delayed"], leased=counts["leased"], dead=counts["dead"], lost=count_lost(queue),
+        )  # fmt: skip
+        if request.include_cursors:
+            reply.cursors = [
+                QueueCursor(topic=each.topic.name, topic_id=each.topic_id, partition=each.number, offset=cursor.offset)
+                for each in _in_order(queue)
+                if (cursor := each.cursor) is not None
+            ]
+        ledger.answers.append((requester, reply))
+
+    queue.held[requester] = queue.reader.check_ends(list(queue.sources.values())), answer
+
+
+def _in_order(queue: QueueCoordinator) -> list[Source]:
+    return [topic.sources[number] for topic in queue.topics.values() for number in sorted(topic.sources)]
+
+
+def _find(queue: QueueCoordinator, place: JobId | QueueCursor) -> Source:
+    sources = queue.topic_named(place.topic).sources
+    if place.partition not in sources:
+        raise UnknownPartition(f"topic {place.topic!r} has partitions 0 to {len(sources) - 1}, not {place.partition}")
+    return sources[place.partition]
+
+
+def list_jobs(queue: QueueCoordinator, request: ListJobs) -> ListJobsReply:
+    """A page of the jobs in a state."""
+    sources, first, state = _in_order(queue), 0, request.state
+    if request.start is not None:
+        sources, first = sources[sources.index(_find(queue, request.start)) :], request.start.offset
+    jobs: list[JobListing] = []
+    limit, searched, no_page = min(request.limit, LISTED_MAX), 0, Page()
+    for source in sources:
+        leased: defaultdict[int, int] = defaultdict(int)
+        for offset in source.leases if state in ("leased", "all") else ():
+            leased[offset >> 6] |= 1 << (offset & 63)
+        numbers = [] if state == "leased" else source.numbers_from(first >> 6, PAGES_SEARCHED_MAX + 1)
+        for number, _ in groupby(merge(numbers, sorted(each for each in leased if each >= first >> 6))):
+            page, searched = source.pages.get(number, no_page), searched + 1
+            aside = {"dead": page.dead, "delayed": page.present & ~page.dead & ~page.leased, "all": page.present}
+            if searched > PAGES_SEARCHED_MAX:
+                following = JobId(topic=source.topic.name, partition=source.number, offset=number << 6)
+                return ListJobsReply(jobs=jobs, next=following)
+            for offset in offsets_in(number, aside.get(state, 0) | leased.get(number, 0)):
+                if offset >= first:
+                    if len(jobs) >= limit:
+                        following = JobId(topic=source.topic.name, partition=source.number, offset=offset)
+                        return ListJobsReply(jobs=jobs, next=following)
+                    jobs.append(_listing(queue, source, offset, with_saved=state == "all"))
+        first = 0
+    return ListJobsReply(jobs=jobs)
+
+
+def _listing(queue: QueueCoordinator, source: Source, offset: int, *, with_saved: bool) -> JobListing:
+    ledger, moment = queue.ledger, queue.ledger.moment
+    job = JobListing(topic=source.topic.name, partition=source.number, offset=offset, state="delayed")
+    if offset in source.leases:
+        lease, worker = source.leases[offset]
+        job.state, job.attempts, job.worker = "leased", lease.attempt, worker.name
+        job.due = moment.wall + worker.deadline - queue.workers.clock
+        flags, attempts, time, key = lease.flags, lease.attempt - 1, 0, lease.key
+    else:
+        entry = source.entry(offset)
+        assert entry is not None
+        _, flags, attempts, time, key = entry
+        job.attempts = attempts
+        if flags & KIND == DEAD:
+            time -= moment.run_time
+            job.state, job.error = "dead", source.errors.get(offset, "")
+            job.due = moment.wall + time + ledger.settings.keep_dead
+        elif flags & KIND == BY_WALL:
+            job.due = time
+        else:
+            time = max(0, time - moment.run_time)
+            job.due = moment.wall + time
+    if with_saved:
+        job.saved = ENTRY.pack(SAVED_FORMAT, flags, attempts, time, key)
+    return job
+
+
+# Changing ---
+
+
+def alter_jobs(queue: QueueCoordinator, requester: Requester, request: AlterJobs) -> None:
+    """Begins a change, which is made in slices and then answered.
+
+    Raises:
+        ZBrokerError: it is refused, and nothing has changed.
+    """
+    ledger = queue.ledger
+    if ledger.moment.refusal is not None:
+        raise ledger.moment.refusal
+    if request.action == "restore":
+        steps = _restore(queue, request, *_check_restore(queue, request))
+    elif request.jobs is None:
+        steps = (
+            sum(_alter(source, offset, request.action) for offset in offsets)
+            for source in _in_order(queue)
+            for offsets in source.walk(dead=True)
+        )
+    else:
+        named = [(_find(queue, job), job.offset) for job in request.jobs]
+        steps = (_alter(source, offset, request.action) for source, offset in named)
+
+    def task() -> Iterator[None]:
+        count = 0
+        for changed in steps:
+            count += changed
+            ledger.budget -= 2
+            yield
+        if queue.held.pop(requester, queue) is None:  # else the queue was deleted meanwhile
+            ledger.answers.append((requester, AlterJobsReply(count=count)))
+
+    queue.held[requester] = None
+    queue.tasks.append(task())
+
+
+def _alter(source: Source, offset: int, action: str) -> int:
+    entry = source.entry(offset)
+    if entry is None or offset in source.leases:
+        return 0
+    if action == "discard":
+        source.finish(offset)
+    elif entry[1] & KIND == DEAD:
+        source.set_aside(offset, BY_RUN_TIME, 0, 0, entry[4])
+    else:
+        return 0
+    return 1
+
+
+def _check_restore(queue: QueueCoordinator, request: AlterJobs) -> tuple[dict[Source, int], list[Source]]:
+    """The offsets of the cursors, and the partition of each job."""
+    cursors = {_find(queue, cursor): cursor.offset for cursor in request.cursors}
+    sources = [_find(queue, job) for job in request.restored]
+    for source in (*cursors, *sources):
+        if not source.topic.restoring:
+            raise InvalidRequest(f"topic {source.topic.name!r} is not being restored, so its jobs cannot be")
+    for job, source in zip(request.restored, sources, strict=True):
+        name = f"{job.topic}/{job.partition}/{job.offset}"
+        if job.offset >= cursors.get(source, source.cursor.offset if source.cursor else 0):
+            raise InvalidRequest(f"job {name} is not below its partition's cursor; restore that first")
+        if len(job.saved) < ENTRY.size or job.saved[0] != SAVED_FORMAT or job.saved[1] & KIND > DEAD:
+            raise InvalidRequest(f"job {name}: expected `saved` as list_jobs gives it for the state `all`")
+    return cursors, sources
+
+
+def _restore(
+    queue: QueueCoordinator, request: AlterJobs, cursors: dict[Source, int], sources: list[Source]
+) -> Iterator[int]:
+    ledger = queue.ledger
+    for source, offset in cursors.items():
+        if source.topic.restoring:
+            yield from (0 for _ in queue.reader.cut_from(source, CursorValue(offset)))
+    for job, source in zip(request.restored, sources, strict=True):
+        if not source.topic.restoring or source.cursor is None or job.offset >= source.cursor.offset:
+            continue  # another request came between
+        _, flags, attempts, time, key = ENTRY.unpack_from(job.saved)
+        time, attempts = max(-DELAY_MAX, min(time, 2 * DELAY_MAX)), min(attempts, 1000)
+        key = key if ledger.settings.order == "key" else 0
+        source.finish(job.offset)
+        if flags & KIND == DEAD:
+            source.bury(job.offset, attempts, key, job.error, ledger.moment.stamp + time)
+        else:
+            due = ledger.moment.stamp + time if flags & KIND == BY_RUN_TIME and time else time
+            source.set_aside(job.offset, flags & (KIND | EXPIRED), attempts, due, key)
+        yield 1

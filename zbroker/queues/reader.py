@@ -1,0 +1,439 @@
+"""Reads a queue's records from the leaders of its partitions, and follows when a log has lost some.
+
+Owns the reads that are under way and the records in memory. Each partition has at most one read at its cursor's end,
+which waits at the leader if there is nothing new, and one for a job that was set aside. Under a new leader nothing is
+handed out until it has agreed that the record before the cursor is the one that was seen there.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from typing import Literal
+
+import msgspec
+
+from zbroker.errors import DataDamaged, Diverged, OffsetOutOfRange, ZBrokerError
+from zbroker.protocol.batch import Buffer
+from zbroker.protocol.messages import Fetch, FetchReply, ListOffsets, ListOffsetsReply
+from zbroker.queues.chunks import Chunk
+from zbroker.queues.jobs import PartitionJobs
+from zbroker.queues.ledger import Ledger
+from zbroker.queues.records import CursorValue
+
+CACHE_BYTES = 16 << 20
+CACHE_MS = 5000
+"""How long records stay in memory without being used."""
+CHUNKS_BEHIND = 32
+READ_BYTES, REREAD_BYTES = 128 << 10, 64 << 10
+LARGE_READS_MAX = 8
+"""Reads of a backlog that may be under way at once."""
+POLL_MS = 2000
+"""How long a read waits at the leader for a new record."""
+ANSWER_MS = 1000
+"""How much longer an answer may take before the read is repeated. It still counts if it comes later."""
+RETRY_MS = 100
+FRESH_MS = 100
+"""How long it is believed that a partition has nothing new, without a read that waits there."""
+PEEK_MS = 5000
+"""How often a partition's start and end are asked for, at least."""
+AWAIT_MS = 1000
+"""How long jobs that come later wait for a read."""
+
+Kind = Literal["begin", "ahead", "again", "peek", "confirm"]
+
+
+class Topic:
+    """A topic of a queue.
+
+    Attributes:
+        latest: how many of its first partitions begin at their end.
+        turns: partitions that may have new records or need a read, the next one first.
+        due: partitions that may have jobs ready in their pages.
+    """
+
+    def __init__(self) -> None:
+        self.name = ""
+        self.latest = 0
+        self.restoring = False
+        self.sources: dict[int, Source] = {}
+        self.turns: OrderedDict[Source, None] = OrderedDict()
+        self.due: OrderedDict[Source, None] = OrderedDict()
+
+
+class Source(PartitionJobs):
+    """A partition of a queue: its jobs, and how far its records are read.
+
+    Attributes:
+        leader: the node and its leader epoch, as the metadata have them.
+        generation: grows whenever what was read before must not be used.
+        is_checked: the present leader has agreed with the cursor.
+        repairs: how many cuts of its jobs are still to be made. It is not read until then.
+        end: the highest end that the leader has named, at `heard_at`.
+        ahead: the chunks from the cursor on, without a gap. `behind`: others, the newest last.
+        reads: those that are under way, by their kind.
+        awaited: since when a worker lacks a read, by its kind.
+        unreported: how many jobs were lost since that was last logged, and why.
+    """
+
+    def __init__(self, ledger: Ledger, topic: Topic, topic_id: str, number: int) -> None:
+        super().__init__(ledger, topic_id, number)
+        self.topic, self.due = topic, topic.due
+        self.leader: tuple[str | None, int] = (None, -1)
+        self.generation = self.repairs = self.end = self.retry_at = 0
+        self.heard_at = -PEEK_MS
+        self.is_checked = False
+        self.ahead: list[Chunk] = []
+        self.behind: list[Chunk] = []
+        self.reads: dict[Kind, Read] = {}
+        self.awaited: dict[Kind, int] = {}
+        self.unreported = (0, "")
+
+    def count_lost(self, count: int, why: str) -> None:
+        """Jobs are gone with their records."""
+        if count and self.cursor is not None:
+            self.cursor.lost += count
+            self.set_cursor(self.cursor)
+            self.ledger.lost_at = self.ledger.moment.now
+            self.unreported = (self.unreported[0] + count, why)
+
+
+class EndCheck(msgspec.Struct, eq=False):
+    """Asks the confirmed leader of every partition where it ends. `has_failed`: one of them did not say."""
+
+    pending: int = 0
+    has_failed: bool = False
+
+
+class Read(msgspec.Struct, eq=False):
+    """A question to a partition's leader. The owner sends it, and hands the answer to `Reader.on_answer`."""
+
+    source: Source
+    node: str
+    kind: Kind
+    request: Fetch | ListOffsets
+    generation: int
+    sent_at: int
+    deadline: int
+    check: EndCheck | None = None
+
+
+class Reader:
+    """See the module.
+
+    Attributes:
+        outbox: reads to send. The owner clears it.
+        asked_at: when a worker last asked for jobs.
+    """
+
+    def __init__(
+        self, ledger: Ledger, start_task: Callable[[Iterator[None]], None], drop_leases: Callable[[Source, int], None]
+    ) -> None:
+        """
+        Args:
+            start_task: has work done in steps.
+            drop_leases: ends a partition's leases from an offset on, without a trace.
+        """
+        self.outbox: list[Read] = []
+        self.asked_at = -CACHE_MS
+        self._ledger, self._start_task, self._drop_leases = ledger, start_task, drop_leases
+        self._pending: dict[Read, None] = {}
+        self._large: set[Read] = set()
+        self._ahead: OrderedDict[Chunk, Source] = OrderedDict()
+        self._behind: OrderedDict[Chunk, Source] = OrderedDict()
+        self._ahead_bytes = self._behind_bytes = 0
+
+    # Asking ---
+
+    def read_ahead(self, source: Source, *, is_urgent: bool = False) -> None:
+        """Reads on from the cursor, if there is room or a worker has nothing else."""
+        cursor, ahead, now = source.cursor, source.ahead, self._ledger.moment.now
+        if cursor is None or "ahead" in source.reads or len(ahead) > 1:
+            return
+        offset, epoch = (ahead[-1].stop, ahead[-1].epoch) if ahead else (cursor.offset, cursor.epoch)
+        is_large = source.end > offset
+        if not is_urgent and (is_large or ahead) and self._ahead_bytes >= CACHE_BYTES // (4 if ahead else 2):
+            return
+        if is_large and len(self._large) >= LARGE_READS_MAX:
+            return
+        waits = source.is_checked and not is_large and now - source.heard_at <= FRESH_MS
+        read = self._send(source, "ahead", offset, epoch, READ_BYTES, POLL_MS if waits else 0)
+        if read is not None and is_large:
+            self._large.add(read)
+
+    def is_polled(self, source: Source) -> bool:
+        """Whether a read waits at the leader, and nothing new is known."""
+        read = source.reads.get("ahead")
+        return (
+            read is not None
+            and isinstance(read.request, Fetch)
+            and read.request.max_wait > 0
+            and source.end <= read.request.offset
+        )
+
+    def is_awaited(self, source: Source, kind: Kind) -> bool:
+        """A worker lacks a read. Whether it is to wait for that, rather than take what comes later."""
+        now = self._ledger.moment.now
+        return now - source.awaited.setdefault(kind, now) < AWAIT_MS
+
+    def find(self, source: Source, offset: int) -> Chunk | None:
+        """The chunk with an offset before the cursor. If there is none, it is read."""
+        if not source.is_checked:
+            self.read_ahead(source, is_urgent=True)
+            return None
+        for chunk in (*source.ahead[:1], *reversed(source.behind)):
+            if chunk.first <= offset < chunk.stop:
+                self.touch(chunk)
+                return chunk
+        if "again" not in source.reads and len(self._large) < 2 * LARGE_READS_MAX:
+            read = self._send(source, "again", offset, -1, REREAD_BYTES)
+            if read is not None:
+                self._large.add(read)
+        return None
+
+    def check_ends(self, sources: list[Source]) -> EndCheck:
+        """Begins a check."""
+        check = EndCheck()
+        for source in sources:
+            cursor = source.cursor
+            if cursor is None:
+                read = self._send(source, "begin")
+            else:
+                read = self._send(source, "confirm", cursor.offset, cursor.epoch)
+            if read is None or cursor is None:
+                check.has_failed = True
+            if read is not None:
+                read.check = check
+                check.pending += 1
+        return check
+
+    def look_after(self, source: Source) -> None:
+        """Asks where a partition begins if it has no cursor, or for its figures if they are old."""
+        if source.cursor is None:
+            if "begin" not in source.reads:
+                self._send(source, "begin")
+        elif self._ledger.moment.now - source.heard_at >= PEEK_MS and "peek" not in source.reads:
+            self._send(source, "peek", source.cursor.offset, source.cursor.epoch)
+
+    def _send(
+        self, source: Source, kind: Kind, offset: int = 0, epoch: int = -1, size: int = 0, wait: int = 0
+    ) -> Read | None:
+        node, now = source.leader[0], self._ledger.moment.now
+        if node is None or source.repairs or source.topic.restoring or (now < source.retry_at and kind != "confirm"):
+            return None
+        request: Fetch | ListOffsets
+        if kind == "begin":
+            at: Literal["earliest", "latest"] = "latest" if source.number < source.topic.latest else "earliest"
+            request = ListOffsets(topic_id=source.topic_id, partition=source.number, at=at)
+        else:
+            request = Fetch(
+                topic_id=source.topic_id, partition=source.number, offset=offset, last_fetched_epoch=epoch,
+                max_bytes=size, max_wait=wait,
+            )  # fmt: skip
+        read = source.reads[kind] = Read(source, node, kind, request, source.generation, now, now + wait + ANSWER_MS)
+        self._pending[read] = None
+        self.outbox.append(read)
+        return read
+
+    # Answers ---
+
+    def on_answer(self, read: Read, answer: object, data: Buffer) -> None:
+        """A leader has answered with a reply or an error."""
+        source, request, moment = read.source, read.request, self._ledger.moment
+        is_current = read.generation == source.generation
+        is_good = isinstance(answer, FetchReply | ListOffsetsReply) and answer.leader_epoch == source.leader[1]
+        self._end(read, has_failed=not (is_current and is_good))
+        if not is_current:
+            return
+        if is_good and isinstance(answer, FetchReply) and isinstance(request, Fetch):
+            self._on_fetched(read, request, answer, data)
+        elif moment.refusal is not None:
+            source.retry_at = moment.now + RETRY_MS
+        elif is_good and isinstance(answer, ListOffsetsReply):
+            if source.cursor is None:
+                epoch = answer.last_fetched_epoch
+                source.set_cursor(CursorValue(answer.offset, epoch, ((epoch, answer.offset),) if epoch >= 0 else ()))
+                source.end = answer.high_watermark
+                source.awaited.clear()
+        elif not (
+            isinstance(answer, ZBrokerError) and isinstance(request, Fetch) and self._mend(read, request, answer)
+        ):
+            source.retry_at = moment.now + RETRY_MS
+
+    def _on_fetched(self, read: Read, request: Fetch, reply: FetchReply, data: Buffer) -> None:
+        source, now = read.source, self._ledger.moment.now
+        assert source.cursor is not None
+        source.is_checked, source.heard_at = True, now
+        source.end = max(source.end, reply.high_watermark)
+        if reply.log_start_offset > min(source.cursor.offset, source.first_aside()):
+            self._cut_before(source, reply.log_start_offset)
+        elif reply.next_offset > request.offset:
+            first = min(reply.base_offset, request.offset)
+            try:
+                self._keep(read, request, Chunk(data, first, reply.next_offset, reply.last_fetched_epoch))
+            except ZBrokerError:  # changed on its way, since the leader has checked it
+                source.retry_at = now + RETRY_MS
+        elif request.max_bytes:
+            if reply.high_watermark > request.offset or now - read.sent_at < min(request.max_wait, RETRY_MS):
+                source.retry_at = now + RETRY_MS  # a leader that is stopping lets nothing wait
+                return
+            source.awaited.clear()
+            if now - self.asked_at < CACHE_MS:
+                self.read_ahead(source)
+
+    def _mend(self, read: Read, request: Fetch, error: ZBrokerError) -> bool:
+        """Follows a log that has not got what was asked for. Returns whether the error says that."""
+        source = read.source
+        match error:
+            case OffsetOutOfRange(details={"start": int(start)}) if request.offset < start:
+                self._cut_before(source, start)
+            case OffsetOutOfRange(details={"end": int(end)}):
+                self._on_diverged(source, end, None)
+            case Diverged(details={"end": int(end), "epoch": int(epoch)}):
+                self._on_diverged(source, end, epoch)
+            case DataDamaged(details={"next": int(stop)}) if stop > request.offset:
+                source.is_checked = True
+                self._keep(read, request, Chunk(b"", request.offset, stop, -1, str(error)))
+            case _:
+                return False
+        return True
+
+    def _end(self, read: Read, *, has_failed: bool) -> None:
+        source = read.source
+        if read in self._pending:
+            del self._pending[read]
+            self._large.discard(read)
+            if read.check is not None:
+                read.check.pending -= 1
+                read.check.has_failed |= has_failed
+        if source.reads.get(read.kind) is read:
+            del source.reads[read.kind]
+        source.topic.turns[source] = None
+
+    def on_tick(self) -> None:
+        """Gives up reads that are not answered, and forgets records that nobody uses."""
+        now = self._ledger.moment.now
+        for read in [each for each in self._pending if each.deadline <= now]:
+            self._end(read, has_failed=True)
+        for chunks in self._ahead, self._behind:
+            while chunks and now - (oldest := next(iter(chunks))).used_at >= CACHE_MS:
+                self._evict(oldest)
+
+    # Logs that have lost records ---
+
+    def invalidate(self, source: Source) -> None:
+        """Nothing counts that was read of a partition, or is being read."""
+        source.generation += 1
+        source.is_checked, source.retry_at, source.heard_at = False, 0, self._ledger.moment.now - PEEK_MS
+        source.awaited.clear()
+        for read in list(source.reads.values()):
+            self._end(read, has_failed=True)
+        for chunk in (*reversed(source.ahead), *source.behind):
+            self._evict(chunk)
+        source.topic.turns[source] = None
+
+    def _repair(self, source: Source, steps: Iterator[None]) -> None:
+        def task() -> Iterator[None]:
+            yield from steps
+            source.repairs -= 1
+            self.invalidate(source)
+
+        source.repairs += 1
+        self.invalidate(source)
+        self._start_task(task())
+
+    def _cut_before(self, source: Source, start: int) -> None:
+        """The records before an offset are deleted. Workers keep the jobs that they have."""
+
+        def steps() -> Iterator[None]:
+            why = f"the records before offset {start} were deleted"
+            for offsets in source.walk(0, start):
+                for offset in offsets:
+                    source.finish(offset)
+                source.count_lost(len(offsets), why)
+                yield
+            if source.cursor is not None and source.cursor.offset < start:
+                source.count_lost(start - source.cursor.offset, why)
+                source.advance(source.cursor, start, -1)
+
+        self._repair(source, steps())
+
+    def _on_diverged(self, source: Source, end: int, epoch: int | None) -> None:
+        """The leader's log agrees with what was seen only up to `end` at most, where it has `epoch`."""
+        cursor = source.cursor
+        assert cursor is not None
+        if epoch is not None:  # the leader's epoch may go on where a later one was seen
+            end = min([end, *(first for seen, first in cursor.epochs if seen > epoch)])
+        end = min(end, cursor.offset)
+        epochs = tuple(each for each in cursor.epochs if each[1] < end)
+        before = -1 if epoch is None else epochs[-1][0] if epochs else epoch
+        self._ledger.report(
+            "queue_went_back", topic=source.topic.name, partition=source.number, before=cursor.offset, offset=end
+        )
+        self._repair(source, self.cut_from(source, CursorValue(end, before, epochs)))
+
+    def cut_from(self, source: Source, cursor: CursorValue | None) -> Iterator[None]:
+        """Drops the jobs from a new cursor on, or all, and then sets it. The partition must not be read meanwhile."""
+        first = source.end = 0 if cursor is None else cursor.offset
+        self._drop_leases(source, first)
+        for offsets in source.walk(first):
+            for offset in offsets:
+                source.finish(offset)
+            yield
+        if cursor is not None and source.cursor is not None:
+            cursor.lost, cursor.valid_from = source.cursor.lost, self._ledger.moment.serial
+        source.set_cursor(cursor)
+
+    # Records in memory ---
+
+    def _keep(self, read: Read, request: Fetch, chunk: Chunk) -> None:
+        source = read.source
+        assert source.cursor is not None
+        chunk.used_at = self._ledger.moment.now
+        if read.kind == "again":
+            self._keep_behind(source, chunk)
+        elif request.offset == (source.ahead[-1].stop if source.ahead else source.cursor.offset):
+            source.ahead.append(chunk)
+            self._ahead[chunk] = source
+            self._ahead_bytes += chunk.size
+        else:
+            return
+        source.awaited.clear()
+        # The new chunk stays however large it is: somebody waits for it.
+        while self._ahead_bytes + self._behind_bytes > CACHE_BYTES:
+            others = (each for chunks in (self._behind, self._ahead) for each in chunks if each is not chunk)
+            oldest = next(others, None)
+            if oldest is None:
+                break
+            self._evict(oldest)
+
+    def _keep_behind(self, source: Source, chunk: Chunk) -> None:
+        source.behind.append(chunk)
+        self._behind[chunk] = source
+        self._behind_bytes += chunk.size
+        if len(source.behind) > CHUNKS_BEHIND:
+            self._evict(source.behind[0])
+
+    def touch(self, chunk: Chunk) -> None:
+        """A chunk is used."""
+        chunk.used_at = self._ledger.moment.now
+        (self._ahead if chunk in self._ahead else self._behind).move_to_end(chunk)
+
+    def on_passed(self, source: Source) -> None:
+        """The cursor has passed its chunk. That is kept a while, for jobs that come back."""
+        chunk = source.ahead.pop(0)
+        del self._ahead[chunk]
+        self._ahead_bytes -= chunk.size
+        self._keep_behind(source, chunk)
+
+    def _evict(self, chunk: Chunk) -> None:
+        if (source := self._behind.pop(chunk, None)) is not None:
+            source.behind.remove(chunk)
+            self._behind_bytes -= chunk.size
+            return
+        source = self._ahead[chunk]
+        source.topic.turns[source] = None
+        while chunk in self._ahead:  # with all that follows it
+            last = source.ahead.pop()
+            del self._ahead[last]
+            self._ahead_bytes -= last.size
