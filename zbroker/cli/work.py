@@ -128,12 +128,19 @@ class Commands:
         self.first_signal = 0
         self._command = command
         self._worker = worker
-        self._running: set[subprocess.Popen[bytes]] = set()
+        self._running: set[Job] = set()
         self._signalled = Latch()
         self._is_aborted = False
 
     def run(self, job: Job) -> None:
         """The worker's handler."""
+        self._running.add(job)
+        try:
+            self._run(job)
+        finally:
+            self._running.discard(job)
+
+    def _run(self, job: Job) -> None:
         try:
             process = subprocess.Popen(
                 self._command, bufsize=0, stdin=subprocess.PIPE, stderr=subprocess.PIPE, env=job_environment(job),
@@ -142,7 +149,6 @@ class Commands:
         except OSError as error:
             self._give_up(job, click.ClickException(_cannot_start(self._command[0], error.strerror or str(error))))
             return
-        self._running.add(process)
         job._interrupt = partial(_kill, process)
         try:
             if self._is_aborted or job._timed_out:
@@ -150,7 +156,6 @@ class Commands:
             tail = _communicate(process, job.value or b"")
         finally:
             _kill(process)
-            self._running.discard(process)
         if process.returncode and not job._timed_out:
             self._on_failure(job, process.returncode, tail)
 
@@ -195,8 +200,9 @@ class Commands:
                 log.call_later(partial(print_info, sentence))
         elif number != getattr(signal, "SIGHUP", None):  # when a terminal closes, the system and the shell both send it
             self._is_aborted = True
-            for process in list(self._running):
-                _kill(process)
+            for job in list(self._running):
+                if job._interrupt is not None:
+                    job._interrupt()
 
 
 def job_environment(job: Job) -> dict[str, str]:

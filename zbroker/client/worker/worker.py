@@ -192,6 +192,8 @@ class _Threads:
         try:
             result = self._handler(job) if worker._deserialize(job) else None
         except BaseException as error:
+            if not isinstance(error, Exception):
+                worker.stop()  # first, or the job could come back to another thread
             if self._is_aborted or isinstance(error, KeyboardInterrupt):
                 job.release()
             else:

@@ -1,0 +1,199 @@
+"""`zbroker work`, and the delays of `zbroker produce`, on one real node."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+from click.testing import CliRunner
+
+from zbroker import Admin, Consumer, Producer, QueueWorker
+from zbroker.cli.root import cli
+from zbroker.testing.nodes import running_node, wait_for
+
+WAIT = 30
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with running_node(tmp_path_factory.mktemp("node")) as node:
+        yield node.servers
+
+
+class Queue:
+    """A topic, and the commands for a queue of the same name."""
+
+    def __init__(self, servers, admin, name):
+        self.servers, self.admin, self.name = servers, admin, name
+        admin.create_topic(name)
+
+    def send(self, *values, keys=None):
+        with Producer(self.servers) as producer:
+            producer.send_many(self.name, values, keys).result(WAIT)
+
+    def arguments(self, options, command):
+        common = [self.name, "--queue", self.name, "--servers", self.servers, "--set", "backoff=0s"]
+        return ["work", *common, *options.split(), "--", *command]
+
+    def work(self, options, *command):
+        """Runs it in this process until the queue is empty. The commands write to this process's descriptors."""
+        return CliRunner().invoke(cli, self.arguments(f"--until-empty {options}", command))
+
+    def start(self, options, script):
+        command = [sys.executable, "-m", "zbroker", *self.arguments(options, ["sh", "-c", script])]
+        return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+
+    def dead(self):
+        return {job.offset: (job.attempts, job.error) for job in self.admin.jobs(self.name)}
+
+    def rest(self):
+        """The offsets and attempts of the jobs that another worker gets."""
+        found = []
+        with QueueWorker(self.servers, queue=self.name) as worker:
+            worker.run(lambda job: found.append((job.offset, job.attempt)), until_empty=True)
+        return sorted(found)
+
+
+@pytest.fixture
+def queue(server):
+    with Admin(server, timeout=WAIT) as admin:
+        yield Queue(server, admin, f"q{len(admin.topics())}")
+
+
+def is_gone(pid):
+    """Also true of a zombie: in a container, perhaps nobody collects orphans."""
+    try:
+        os.kill(pid, 0)
+        with open(f"/proc/{pid}/stat") as status:
+            return ") Z " in status.read()
+    except ProcessLookupError:
+        return True
+    except FileNotFoundError:
+        return False
+
+
+def test_a_command_gets_the_job_and_the_key_only_if_that_is_text(queue, capfdbinary, monkeypatch):
+    monkeypatch.setenv("ZBROKER_JOB_KEY", "inherited")
+    keys = ["Ä $(id)", b"a\0b", b"\xff", None, b"k" * 200_000, b""]
+    queue.send(b"\0\xff", None, b"2", b"3", b"4", b"5", keys=keys)
+    names = "$ZBROKER_JOB_TOPIC/$ZBROKER_JOB_PARTITION/$ZBROKER_JOB_OFFSET $ZBROKER_JOB_ATTEMPT ${ZBROKER_JOB_KEY-none}"
+    assert queue.work("", "sh", "-c", f'cat; echo " {names} $0"', "--queue").exit_code == 0
+    found = [(b"\0\xff", "Ä $(id)"), (b"", "none"), (b"2", "none"), (b"3", "none"), (b"4", "none"), (b"5", "")]
+    lines = [value + f" {queue.name}/0/{at} 1 {key} --queue".encode() for at, (value, key) in enumerate(found)]
+    assert capfdbinary.readouterr().out.splitlines() == lines
+
+
+def test_the_exit_status_is_the_outcome(queue, capfd):
+    loud = "head -c 3000000 /dev/zero | tr '\\0' x >&2; echo ' the end' >&2; exit 3"
+    queue.send("exit 0", "echo no photo >&2; exit 65", "[ $ZBROKER_JOB_ATTEMPT = 2 ]", "kill -9 $$", loud)
+    assert queue.work("--concurrency 3 --set attempts=2", "sh").exit_code == 0
+    dead = queue.dead()
+    assert dead.pop(3)[1].startswith("killed by signal 9")
+    assert dead == {1: (1, "exit status 65: no photo"), 4: (2, f"exit status 3: {'x' * 891} the end")}
+    assert capfd.readouterr().err.count("x" * 1000) >= 1
+
+
+def test_a_command_need_not_read_its_input_and_may_leave_a_child_behind(queue, capfd):
+    queue.send(b"x" * 1_000_000, b"y" * 1_000_000)
+    script = "if [ $ZBROKER_JOB_OFFSET = 0 ]; then exec 3<&0; sleep 600 <&3 & echo $!; else wc -c; fi"
+    status = queue.work("", "sh", "-c", script).exit_code
+    child, size = map(int, capfd.readouterr().out.split())
+    os.kill(child, signal.SIGKILL)
+    assert (status, size, queue.dead()) == (0, 1_000_000, {})
+
+
+def test_job_timeout_kills_a_hung_command_with_its_children(queue, capfd):
+    queue.send(b"")
+    assert queue.work("--job-timeout 2s --set attempts=1", "sh", "-c", "sleep 600 & echo $!; wait").exit_code == 0
+    assert queue.dead() == {0: (1, "it took longer than job_timeout (2 s)")}
+    child = int(capfd.readouterr().out)
+    wait_for(lambda: is_gone(child), WAIT, "the child's end")
+
+
+def test_a_command_that_cannot_start_costs_no_attempt(queue, tmp_path):
+    queue.send(b"")
+    script = tmp_path / "job"
+    script.write_text("echo no interpreter\n")
+    script.chmod(0o755)
+    for program, advice in ((str(script), "#!"), ("echo hello", "sh -c"), ("no-such-program", "no such program")):
+        result = queue.work("", program)
+        assert (result.exit_code, advice in result.output) == (1, True), result.output
+    assert queue.rest() == [(0, 1)]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "said"),
+    [
+        ("work t --queue q ./resize.sh", "write it after --"),
+        ("work t --queue q --", "write it after --"),
+        ("work t -- true", "--queue"),
+        ("work t --queue q --set atempts=3 -- true", "attempts"),
+        ("produce t --delay soon", "expected seconds"),
+        ("produce t --not-before 06:00", "expected a time"),
+        ("produce t --delay 0 --not-before 2027-01-04", "cannot be used together"),
+    ],
+)
+def test_wrong_arguments(arguments, said):
+    result = CliRunner().invoke(cli, arguments.split())
+    assert (result.exit_code, said in result.output) == (2, True), result.output
+
+
+# Signals ---
+
+
+def test_a_signal_waits_for_the_commands_and_releases_the_job_of_one_that_it_killed(queue, tmp_path):
+    queue.send(b"", b"", b"")
+    script = f"echo $ZBROKER_JOB_OFFSET $$; until [ -e '{tmp_path}/go' ]; do sleep 0.05; done"
+    with queue.start("--concurrency 2", script) as worker:
+        pids = dict(map(int, worker.stdout.readline().split()) for _ in range(2))
+        worker.send_signal(signal.SIGTERM)
+        assert b"declared queue" in worker.stderr.readline()
+        assert b"a second signal" in worker.stderr.readline()
+        os.killpg(pids[1], signal.SIGTERM)
+        (tmp_path / "go").touch()
+        assert (worker.communicate(timeout=WAIT), worker.returncode) == ((b"", b""), 143)
+    assert queue.rest() == [(1, 1), (2, 1)]
+
+
+def test_a_second_signal_kills_the_commands_and_releases_their_jobs(queue):
+    queue.send(b"")
+    with queue.start("--set lease=1h", "sleep 600 & echo $!; wait") as worker:
+        child = int(worker.stdout.readline())
+        worker.send_signal(signal.SIGINT)
+        while b"a second signal" not in next(worker.stderr):
+            pass
+        worker.send_signal(signal.SIGINT)
+        assert (worker.communicate(timeout=WAIT), worker.returncode) == ((b"", b""), 130)
+    wait_for(lambda: is_gone(child), WAIT, "the child's end")
+    assert queue.rest() == [(0, 1)]
+
+
+def test_a_closed_pipe_ends_the_worker_and_fails_no_job(queue):
+    with queue.start("", "echo done") as worker:
+        worker.stdout.close()
+        queue.send(b"", b"")
+        assert worker.wait(WAIT) == 0
+    assert queue.rest() == [(0, 1), (1, 1)]
+
+
+# Delays ---
+
+
+def test_produce_delays_records_of_every_format(queue):
+    own = '{"value": "v", "headers": [["a", "b"], ["zbroker-delay", "5"]]}'
+    for options, given in (
+        ("--delay 10s", "line"),
+        ("--delay 0s --key-separator =", "k=v"),
+        ("--delay 1.5 --csv", "a,b\n1,2"),
+        ("--not-before 2027-01-04T05:00Z --json", own),
+    ):
+        result = CliRunner().invoke(cli, ["produce", queue.name, "--servers", queue.servers, *options.split()], given)
+        assert result.exit_code == 0, result.output
+    with Consumer(queue.servers, queue.name, start="earliest", until_end=True) as consumer:
+        assert [record.headers for record in consumer] == [
+            *((("zbroker-delay", delay),) for delay in (b"10000", b"0", b"1500")),
+            (("a", b"b"), ("zbroker-not-before", b"1799038800000")),
+        ]

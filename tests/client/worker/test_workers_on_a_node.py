@@ -1,0 +1,463 @@
+"""`QueueWorker` and `AsyncQueueWorker` as programs use them, on one real node."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import multiprocessing
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from client.tracing import interrupted
+from security.lab import Lab
+
+from zbroker import (
+    Admin,
+    AsyncQueueWorker,
+    ClientClosed,
+    Forbidden,
+    InvalidRequest,
+    InvalidSetting,
+    InvalidTopic,
+    KeyRefused,
+    LeaseLost,
+    Producer,
+    QueueWorker,
+    ServersUnreachable,
+    UnknownQueue,
+    UnknownTopic,
+    WaitTimedOut,
+)
+from zbroker.client.logger import log
+from zbroker.testing.nodes import free_ports, running_node, wait_for
+
+WAIT = 30
+NAMES = (f"q{number}" for number in itertools.count())
+
+
+class Queue:
+    """A queue and its topic, of the same name."""
+
+    def __init__(self, servers, admin, producer):
+        self.servers, self.admin, self.producer, self.name = servers, admin, producer, next(NAMES)
+        admin.create_topic(self.name)
+
+    def fill(self, *values, **settings):
+        self.admin.declare_queue(self.name, self.name, **{"backoff": "0s", **settings})
+        self.producer.send_many(self.name, values).result(WAIT)
+
+    def worker(self, kind=QueueWorker, **options):
+        return kind(self.servers, self.name, queue=self.name, **options)
+
+    def run(self, handler, is_async, concurrency=1, **options):
+        async def run_async():
+            async with self.worker(AsyncQueueWorker, **options) as worker:
+                await worker.run(handler, concurrency=concurrency, until_empty=True)
+
+        if is_async:
+            asyncio.run(run_async())
+        else:
+            with self.worker(**options) as worker:
+                worker.run(handler, concurrency=concurrency, until_empty=True)
+
+    def dead(self):
+        return {job.offset: (job.attempts, job.error) for job in self.admin.jobs(self.name)}
+
+    def rest(self):
+        """The values and attempts of the jobs that another worker gets."""
+        found = []
+        self.run(lambda job: found.append((job.value, job.attempt)), False)
+        return sorted(found)
+
+
+@pytest.fixture(scope="module")
+def clients(tmp_path_factory):
+    with (
+        running_node(tmp_path_factory.mktemp("node")) as node,
+        Admin(node.servers, timeout=WAIT) as admin,
+        Producer(node.servers) as producer,
+    ):
+        yield node.servers, admin, producer
+
+
+@pytest.fixture
+def queue(clients):
+    return Queue(*clients)
+
+
+FACES = pytest.mark.parametrize(("is_async", "concurrency"), [(False, 1), (False, 3), (True, 3)])
+
+
+# Handlers ---
+
+
+class Unprintable(Exception):
+    def __str__(self):
+        raise RuntimeError
+
+
+@FACES
+def test_how_a_handler_ends_is_its_jobs_outcome(queue, is_async, concurrency):
+    queue.fill('"good"', '"flaky"', '"bad"', '"huge"', '"odd"', "no JSON", None, attempts=2)
+    calls = []
+
+    def handler(job):
+        calls.append(job.offset)
+        if job.value == "bad":
+            job.reject("not a photo")
+        elif job.value == "huge" or (job.value == "flaky" and job.attempt == 1):
+            raise ValueError("x" * 1_000_000)
+        elif job.value == "odd":
+            raise Unprintable
+
+    async def async_handler(job):
+        handler(job)
+
+    queue.run(async_handler if is_async else handler, is_async, concurrency, deserializer="json")
+    assert sorted(calls) == [0, 1, 1, 2, 3, 3, 4, 4, 6]
+    dead = queue.dead()
+    assert dead.pop(5)[1].startswith("the value cannot be deserialized: DecodeError")
+    assert dead == {2: (1, "not a photo"), 3: (2, "ValueError: " + "x" * 988), 4: (2, "Unprintable")}
+
+
+def test_handlers_run_side_by_side_and_no_job_waits_in_the_worker(queue):
+    queue.fill(*[b""] * 8)
+    leased = []
+    together = threading.Barrier(4, lambda: leased.append(queue.admin.describe_queue(queue.name).leased), WAIT)
+    queue.run(lambda _job: together.wait(), False, 4)
+    assert leased == [4, 4]
+
+
+@FACES
+def test_an_exit_in_a_handler_fails_its_job_and_ends_the_run(queue, is_async, concurrency):
+    queue.fill(b"exits")
+    with pytest.raises(SystemExit, match="3"):
+        queue.run(lambda _job: sys.exit(3), is_async, concurrency)
+    assert queue.rest() == [(b"exits", 2)]
+
+
+def test_a_handler_that_would_not_do_its_work_is_refused_and_costs_no_attempt(queue):
+    queue.fill(b"kept")
+
+    async def coroutine(_job):
+        pass
+
+    def generator(_job):
+        yield
+
+    def takes_nothing():
+        pass
+
+    for handler in (coroutine, lambda job: coroutine(job), generator, takes_nothing, None):
+        with pytest.raises(InvalidRequest, match="handler"):
+            queue.run(handler, False)
+    with pytest.raises(InvalidRequest, match="yield"):
+        queue.run(generator, True)
+    assert queue.rest() == [(b"kept", 1)]
+
+
+def test_a_coroutine_whose_own_task_was_cancelled_has_failed(queue):
+    queue.fill(b"", attempts=1)
+
+    async def handler(_job):
+        inner = asyncio.ensure_future(asyncio.Event().wait())
+        inner.cancel()
+        await inner
+
+    queue.run(handler, True)
+    assert queue.dead() == {0: (1, "CancelledError")}
+
+
+# What users of other queues have reported ---
+
+
+def test_a_job_of_ten_leases_runs_once_even_if_it_blocks_the_event_loop(queue):
+    queue.fill(b"long", b"long", lease="1s")
+    calls = []
+
+    def block(job):
+        calls.append((job.offset, job.attempt))
+        time.sleep(10 if job.attempt == 1 else 0)
+
+    async def block_the_loop(job):
+        block(job)
+
+    with ThreadPoolExecutor() as pool:
+        runs = [pool.submit(queue.run, block, False), pool.submit(queue.run, block_the_loop, True)]
+        wait_for(lambda: len(calls) == 2, WAIT, "both jobs to begin")
+        assert queue.rest() == []
+        for run in runs:
+            run.result()
+    assert sorted(calls) == [(0, 1), (1, 1)]
+
+
+def test_a_job_that_kills_its_worker_is_free_after_its_lease_and_dead_after_its_attempts(queue):
+    queue.fill(b"poison", attempts=2, lease="1s")
+    program = (
+        "import os, sys, zbroker\n"
+        "worker = zbroker.QueueWorker(sys.argv[1], queue=sys.argv[2])\n"
+        "worker.run(lambda job: (os.write(1, b'%d' % job.attempt), os.kill(os.getpid(), 9)))"
+    )
+    for attempt in (b"1", b"2"):
+        ended = subprocess.run([sys.executable, "-c", program, queue.servers, queue.name], capture_output=True)
+        assert (ended.returncode, ended.stdout) == (-signal.SIGKILL, attempt)
+    assert queue.rest() == []
+    assert queue.dead()[0][0] == 2
+
+
+def test_a_job_that_ends_its_workers_does_not_take_its_neighbours_with_it(queue):
+    queue.fill(b"poison", *[b""] * 19, attempts=3)
+    for _ in range(20):
+        with queue.worker() as worker:
+            while (jobs := worker.take(0.2, 100)) and all(job.value == b"" for job in jobs):
+                for job in jobs:
+                    job.ack()
+        if queue.dead():
+            break
+    queue.rest()
+    assert list(queue.dead()) == [0]
+
+
+def test_jobs_are_free_at_once_after_an_orderly_stop(queue):
+    queue.fill(b"done", b"released", b"in hand", lease="1h")
+    with queue.worker() as worker:
+        done, released, in_hand = [worker.take(WAIT)[0] for _ in range(3)]
+        done.ack()
+        released.release()
+    found = queue.admin.describe_queue(queue.name)
+    assert (found.workers, found.leased, in_hand.lost) == (0, 0, True)
+    assert queue.rest() == [(b"in hand", 2), (b"released", 1)]
+    with pytest.raises(ClientClosed):
+        worker.take()
+
+
+def test_job_timeout_ends_a_hung_coroutine(queue):
+    queue.fill(b"", attempts=2)
+    queue.run(lambda _job: asyncio.Event().wait(), True, job_timeout=0.1)
+    assert queue.dead() == {0: (2, "it took longer than job_timeout (0.1 s)")}
+
+
+def test_job_timeout_ends_the_job_of_a_hung_thread_which_keeps_its_slot(queue):
+    queue.fill(b"", attempts=2)
+    let_go, threads = threading.Event(), []
+
+    def handler(_job):
+        threads.append(threading.current_thread())
+        let_go.wait()
+
+    with queue.worker(job_timeout=0.5) as worker:
+        worker.run(handler, concurrency=3, until_empty=True)
+        assert queue.dead()[0][0] == 2
+        let_go.set()
+        for thread in threads:
+            thread.join(WAIT)
+        assert len(set(threads)) == len(threads) > 0
+        with pytest.raises(LeaseLost):
+            worker.flush()
+        worker.flush()
+
+
+# Stopping ---
+
+
+@pytest.mark.parametrize(("number", "concurrency"), [(signal.SIGINT, 1), (signal.SIGTERM, 2)])
+def test_a_signal_lets_the_jobs_in_hand_finish(queue, number, concurrency):
+    queue.fill(*[b""] * 4)
+    together = threading.Barrier(concurrency, lambda: os.kill(os.getpid(), number), WAIT)
+    before = signal.getsignal(number)
+
+    def handler(_job):
+        together.wait()
+        wait_for(lambda: worker._is_stopping, WAIT, "the signal")
+
+    with queue.worker() as worker:
+        worker.run(handler, concurrency=concurrency)
+        assert queue.admin.describe_queue(queue.name).leased == 0
+    assert signal.getsignal(number) == before
+    assert queue.rest() == [(b"", 1)] * (4 - concurrency)
+
+
+@pytest.mark.parametrize(
+    ("number", "concurrency", "error"), [(signal.SIGINT, 2, KeyboardInterrupt), (signal.SIGTERM, 1, SystemExit)]
+)
+def test_a_second_signal_releases_them(queue, number, concurrency, error):
+    queue.fill(b"long")
+    let_go = threading.Event()
+
+    def handler(_job):
+        os.kill(os.getpid(), number)
+        wait_for(lambda: worker._is_stopping, WAIT, "the signal")
+        os.kill(os.getpid(), number)
+        let_go.wait(WAIT)
+
+    with pytest.raises(error), queue.worker() as worker:
+        worker.run(handler, concurrency=concurrency)
+    let_go.set()
+    assert queue.rest() == [(b"long", 1)]
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_process_that_a_handler_has_forked_can_be_terminated(queue):
+    queue.fill(b"")
+    context, ends = multiprocessing.get_context("fork"), []
+
+    def handler(_job):
+        begun = context.Event()
+        child = context.Process(target=lambda: (begun.set(), [time.sleep(0.05) for _ in range(20 * WAIT)]))
+        child.start()
+        begun.wait(WAIT)
+        child.terminate()
+        child.join()
+        ends.append(child.exitcode)
+
+    queue.run(handler, False)
+    assert ends == [-signal.SIGTERM]
+
+
+def test_a_stop_before_the_run_counts_once(queue):
+    queue.fill(b"1")
+    calls = []
+    with queue.worker() as worker:
+        worker.stop()
+        assert worker.take(None) == []
+        worker.run(calls.append)
+        assert calls == []
+        worker.run(calls.append, until_empty=True)
+    assert len(calls) == 1
+
+
+def test_cancelling_a_run_or_a_take_releases_the_jobs(queue):
+    queue.fill(b"1", b"2", lease="1h")
+    cleaned = []
+
+    async def main():
+        begun = asyncio.Barrier(3)
+
+        async def handler(job):
+            try:
+                await begun.wait()
+                await asyncio.Event().wait()
+            finally:
+                cleaned.append(job.value)
+
+        async with queue.worker(AsyncQueueWorker) as worker:
+            running = asyncio.create_task(worker.run(handler, concurrency=2))
+            await begun.wait()
+            running.cancel()
+            await asyncio.wait([running])
+            assert sorted(cleaned) == [b"1", b"2"]
+            taking = asyncio.create_task(worker.take(WAIT, 2))
+            await asyncio.sleep(0)
+            wait_for(lambda: worker._loop._held and worker._loop._committed == 2, WAIT, "the jobs to arrive")
+            taking.cancel()
+            await asyncio.wait([taking])
+
+    asyncio.run(main())
+    assert queue.rest() == [(b"1", 1), (b"2", 1)]
+
+
+def test_ctrl_c_anywhere_in_a_take_or_an_ack_strands_no_job(queue):
+    queue.fill(*[b"1"] * 40, lease="1h")
+    with queue.worker(deserializer="json") as worker:
+        for at in itertools.count(1):
+            jobs = []
+            was_interrupted = interrupted(lambda jobs=jobs: (jobs.extend(worker.take(WAIT)), jobs[0].ack()), at)
+            for job in jobs:
+                job.ack()
+            if not was_interrupted:
+                break
+        assert at > 10
+        worker.run(lambda _job: None, until_empty=True)
+
+
+def test_threads_share_a_worker_and_its_close_ends_their_waits(queue):
+    queue.fill(b"1", b"2", b"3")
+    with ThreadPoolExecutor(4) as pool, queue.worker() as worker:
+        takes = [pool.submit(worker.take, None) for _ in range(4)]
+        wait_for(lambda: sum(take.done() for take in takes) == 3 and worker._loop._demands, WAIT, "three jobs")
+    assert sorted(job.value for take in takes for job in take.result()) == [b"1", b"2", b"3"]
+
+
+# Queues and nodes that are not there ---
+
+
+def test_a_worker_declares_its_queue_and_says_so_once(queue, caplog):
+    caplog.set_level(logging.INFO, "zbroker")
+    for _ in range(2):
+        queue.run(print, False, settings={"lease": "60s", "hold_retention": False})
+    assert queue.admin.describe_queue(queue.name).settings["lease"] == "1m"
+    assert log.flush(WAIT)
+    assert caplog.text.count(f"declared queue {queue.name!r}") == 1
+
+
+def test_a_worker_of_a_deleted_queue_raises(queue):
+    queue.fill(b"")
+    with queue.worker() as worker:
+        with pytest.raises(UnknownQueue):
+            worker.run(lambda _job: queue.admin.delete_queue(queue.name), concurrency=2)
+        with pytest.raises(UnknownQueue):
+            worker.take()
+
+
+def test_a_wrong_name_is_an_error_and_declares_nothing(queue):
+    with QueueWorker(queue.servers, queue="typo") as worker, pytest.raises(UnknownQueue):
+        worker.take(WAIT)
+    with QueueWorker(queue.servers, "typo", queue="typo") as worker, pytest.raises(UnknownTopic):
+        worker.take()
+    assert "typo" not in [found.name for found in queue.admin.queues()]
+
+
+def test_a_worker_outlives_a_restart_of_its_node_and_needs_only_the_rights_to_work(tmp_path):
+    with Lab(tmp_path) as lab:
+        topic, key = lab.topic(), lab.user(read=["*"], group=["q"])
+        with QueueWorker(lab.servers, topic, queue="q", key=key) as worker:
+            with pytest.raises(Forbidden, match="manage"):
+                worker.take()
+            lab.admin.declare_queue("q", topic)
+            with Producer(lab.servers, key=lab.key) as producer:
+                producer.send_many(topic, [b"1", b"2", b"3"]).result(WAIT)
+            (first,) = worker.take(WAIT)
+            lab.node.kill()
+            first.ack()
+            with pytest.raises(WaitTimedOut):
+                worker.flush(0.1)
+            lab.node.start()
+            worker.flush(WAIT)
+            assert [job.value for job in worker.take(WAIT)] == [b"2"]
+            lab.admin.deny(key.stem, group=["q"])
+            with pytest.raises(Forbidden):
+                worker.run(lambda _job: None)
+        with QueueWorker(lab.servers, queue="q", key="") as worker, pytest.raises(KeyRefused):
+            worker.take()
+
+
+def test_a_node_that_is_down_is_an_error_at_first():
+    worker = QueueWorker(f"127.0.0.1:{free_ports(1)}", "t", queue="q", request_timeout=0.2)
+    with worker, pytest.raises(ServersUnreachable):
+        worker.run(print, concurrency=2)
+
+
+@pytest.mark.parametrize(
+    ("topics", "options"),
+    [
+        ([["a", "b"]], {}),
+        (["a b"], {}),
+        ([], {"queue": ""}),
+        ([], {"queue": None}),
+        ([], {"settings": {"atempts": 3}}),
+        ([], {"settings": "attempts=3"}),
+        ([], {"job_timeout": "10m"}),
+        ([], {"job_timeout": 0}),
+        ([], {"deserializer": "xml"}),
+    ],
+)
+def test_a_wrong_argument_is_refused_at_once(topics, options):
+    with pytest.raises((InvalidRequest, InvalidSetting, InvalidTopic)):
+        QueueWorker("localhost:1", *topics, **{"queue": "q", **options})
