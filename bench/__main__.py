@@ -6,6 +6,7 @@ Without a scenario, it measures what the docs publish. Each run measures every s
 medians, spread, and how many times better zbroker's best client is. Whoever loses, doubles or reorders a record fails.
 
 Stream processing has other peers and options: `python -m bench streams --help`.
+Work queues beside nats-py and Dramatiq: `python -m bench queues --help`.
 Kafka's clients at zbroker and at Kafka: `python -m bench gateway`, or `--peers kafka,gateway` for any scenario.
 The bridges' CPU time for each message: `python -m bench bridges`.
 """
@@ -25,6 +26,7 @@ from bench.harness.session import Plan, Session
 from bench.peers.base import System
 from bench.peers.zb import Checkout
 from bench.probes import bridges, gateway
+from bench.queues import command as queues
 from bench.report import pages, table
 from bench.streams import command as streams
 from zbroker.units import parse_size
@@ -37,6 +39,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     if argv[:1] == ["streams"]:
         return streams.main(argv[1:])
+    if argv[:1] == ["queues"]:
+        return queues.main(argv[1:])
     if argv[:1] == ["gateway"]:
         return gateway.main(argv[1:])
     if argv[:1] == ["bridges"]:

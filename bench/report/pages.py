@@ -11,6 +11,7 @@ from pathlib import Path
 
 from bench.harness.results import Results, Row, better
 from bench.harness.worker import ROOT
+from bench.queues import page as queue_page
 from bench.report import chart, figures
 from bench.report.figures import TITLES, Figure, mine, number, peers, said
 from bench.scenarios import fleet
@@ -168,8 +169,18 @@ def agreement(results: Results, repeat: Results) -> str:
     )
 
 
+def queues(path: Path) -> str:
+    """The figures of `python -m bench queues`, which has a file of its own."""
+    if not path.exists():
+        return "No measurement is published.\n"
+    said, races, alone = queue_page.rows(path)
+    header = ("case", "worker", "jobs/s", "CPU time of a job, µs", "jobs for each CPU second, the peer's as 1")
+    return "\n".join((said, table(header, races), table(("zbroker alone", "measured"), alone)))
+
+
 WRITERS: dict[str, Callable[[Results], str]] = {
     **{writer.__name__: writer for writer in (headline, slower, conditions, medians, ratios, clients)},
+    "queues": lambda _: queues(RESULTS / "queues.json"),
     "agreement": lambda results: agreement(results, publishable(REPEAT)) if REPEAT.exists() else MEASURED_ONCE,
 }
 

@@ -1,0 +1,1 @@
+"""`python -m bench queues`: work queues beside NATS JetStream and Dramatiq on Redis."""
