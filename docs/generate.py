@@ -28,7 +28,9 @@ from zbroker.protocol.messages import ClusterChange, Push, Reply, Request
 from zbroker.queue_settings import SETTINGS as QUEUE_SETTINGS
 from zbroker.queue_settings import QueueSettings
 
-DOCUMENTS = [Path(__file__).with_name(name) for name in ("protocol.md", "topics.md", "monitoring.md", "errors.md")]
+DOCUMENTS = [
+    Path(__file__).with_name(f"{name}.md") for name in ("protocol", "topics", "queues", "monitoring", "errors")
+]
 PACKAGE = Path(__file__).parents[1] / "zbroker" / "__init__.py"
 CODE_PART = re.compile(r"( *# generated: ([\w ]+)\n).*?( *# end\n)", re.DOTALL)
 PART = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
