@@ -4,6 +4,7 @@
 `partition_copier` saves one partition, or adds what is new
 `restore_job`      `restore`: checks a backup, makes its topics and fills them
 `app_backup`       saves stream apps so that they can go on; `app_restore` has them go on; `app_logs` serves both
+`queues`           saves and restores queues with their unfinished jobs
 `users`            saves and restores users
 `backup_folder`    the folder on disk, which is whole after a crash at any moment
 `manifest`         the file in it that lists all others

@@ -1,6 +1,6 @@
 """`backup`: saves what a cluster has committed in a folder, and in later runs only what is new.
 
-Groups' offsets are read before the records, so that none points behind the last saved record, and stream apps
+Groups and queues are read before the records, so that no offset points behind the last saved record, and stream apps
 in between. What the cluster has deleted stays in the folder until `prune`. A backup changes nothing in the cluster.
 """
 
@@ -17,6 +17,7 @@ from zbroker.backup.backup_folder import BackupFolder, partition_folder
 from zbroker.backup.manifest import Manifest, SavedOffset, SavedPartition, SavedTopic
 from zbroker.backup.parallel import run_parallel
 from zbroker.backup.partition_copier import BackupReport, PartitionCopier, Progress, now_ms
+from zbroker.backup.queues import save_queues
 from zbroker.backup.users import save_users
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.topic_patterns import matches
@@ -27,6 +28,7 @@ from zbroker.errors import (
     InvalidTopic,
     ServersUnreachable,
     TopicChanged,
+    UnknownQueue,
     UnknownTopic,
     ZBrokerError,
 )
@@ -46,7 +48,7 @@ def backup(
     timeout: float = 10.0,
     progress: Progress = lambda _size, _done, _count: None,
 ) -> BackupReport:
-    """Saves a cluster's records, topics, offsets, stream apps and users in a folder. Later runs add what is new.
+    """Saves a cluster's records, topics, offsets, queues, stream apps and users in a folder. Later runs add the rest.
 
     The backup on disk is whole at any moment. After an error or Ctrl-C it has what was copied before.
 
@@ -134,7 +136,9 @@ class BackupJob:
             if topic.restoring
         ]
         chosen = [topic for topic in chosen if not topic.restoring]
-        groups = self._committed_offsets({topic.topic_id for topic in chosen if not app_of(topic.name)})
+        ids = {topic.name: topic.topic_id for topic in chosen if not app_of(topic.name)}
+        groups = self._committed_offsets({*ids.values()})
+        save_queues(self._client, manifest, report, ids, self._is_hidden)
         save_users(self._client, cluster, manifest, report)
         try:
             self._save_topics(chosen, found, patterns)
@@ -191,14 +195,14 @@ class BackupJob:
         return None
 
     def _is_hidden(self, describe: Callable[[str], object], name: str) -> bool:
-        """Whether a saved topic or group is not listed because the user has no right on it. It may still exist."""
+        """Whether a saved topic, group or queue is not listed because the user has no right on it. It may exist."""
         try:
             if self._has_user:
                 describe(name)
         except Forbidden as error:
             self.report.problems.append(f"{name} stays in the backup as it was: {error}")
             return True
-        except UnknownTopic:
+        except (UnknownTopic, UnknownQueue):
             pass
         return False
 
@@ -314,10 +318,14 @@ class BackupJob:
         known = {topic.topic_id for topic in manifest.topics}
         groups = {name: [one for one in offsets if one.topic_id in known] for name, offsets in manifest.groups.items()}
         manifest.groups = {name: offsets for name, offsets in groups.items() if offsets}
+        for queue in manifest.queues:
+            queue.topics = [one for one in queue.topics if one.topic_id in known]
+        manifest.set_queues([queue for queue in manifest.queues if queue.topics or not queue.deleted])
 
     def _count_totals(self) -> None:
         report = self.report
         report.groups = len(self._manifest.groups)
+        report.queues = sum(not queue.deleted for queue in self._manifest.queues)
         living = {app_of(topic.name) for topic in self._manifest.topics if not topic.deleted}
         report.apps = [app for app in self._manifest.apps if app in living]
         for topic in self._manifest.topics:

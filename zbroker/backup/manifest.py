@@ -3,7 +3,7 @@
 Only what the manifest lists belongs to the backup. Files that it does not name, and bytes beyond a listed size, were
 left behind by an interrupted run. This module makes and reads the manifest's bytes, and touches no file.
 
-    manifest.json                      the cluster, its topics with settings, their files, groups, users
+    manifest.json                      the cluster, its topics with settings, their files, groups, queues, users
     lock                               held by the backup or restore that runs; `lock.held` if the disk has no locks
     topics/NAME-ID/PARTITION/BASE.log  batches back to back, as in a node's segments: `zbroker log show` reads them
 
@@ -25,7 +25,9 @@ UNFINISHED = "manifest.tmp"
 LOCK = "lock"
 LOCK_BY_NAME = "lock.held"
 TOPICS = "topics"
-FORMAT = 1
+FORMAT = 2
+"""That of a backup with queues. A tool that knows only format 1 would drop them, and workers would repeat every job."""
+FORMAT_WITHOUT_QUEUES = 1
 
 
 class SavedFile(msgspec.Struct):
@@ -89,6 +91,30 @@ class SavedOffset(msgspec.Struct, omit_defaults=True):
     metadata: str = ""
 
 
+class SavedJobs(msgspec.Struct):
+    """A queue's jobs in one topic.
+
+    Attributes:
+        cursors: by partition; None if no run could read them.
+        pages: the unfinished jobs, also some beyond the cursors. There may be millions, so each page is a list of
+            `JobListing` in MessagePack, compressed by zlib.
+    """
+
+    topic_id: str
+    cursors: dict[int, int] | None = None
+    pages: list[bytes] = []
+
+
+class SavedQueue(msgspec.Struct):
+    """A queue. One that the cluster has `deleted` is kept only with topics that were deleted too."""
+
+    name: str
+    queue_id: str
+    settings: dict[str, str | int]
+    topics: list[SavedJobs] = []
+    deleted: bool = False
+
+
 class Manifest(msgspec.Struct):
     """The whole backup.
 
@@ -106,7 +132,7 @@ class Manifest(msgspec.Struct):
 
     cluster_id: str
     cluster_name: str
-    format: int = FORMAT
+    format: int = FORMAT_WITHOUT_QUEUES
     started: int = -1
     finished: int = -1
     topics: list[SavedTopic] = []
@@ -117,6 +143,13 @@ class Manifest(msgspec.Struct):
     cluster_keys: list[str] = []
     apps: list[str] = []
     wanted_apps: list[str] = []
+    queues: list[SavedQueue] = []
+
+    def set_queues(self, queues: list[SavedQueue]) -> None:
+        """Replaces the queues, and takes the oldest format that can have them."""
+        self.queues, needed = queues, FORMAT if queues else FORMAT_WITHOUT_QUEUES
+        if needed != self.format:
+            self.format, self.software = needed, __version__
 
     def topic(self, topic_id: str) -> SavedTopic | None:
         """The topic of that id."""

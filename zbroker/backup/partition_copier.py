@@ -47,7 +47,7 @@ class BackupReport(msgspec.Struct):
 
     Attributes:
         topics, partitions: how many this run saved.
-        groups, records, bytes, users: how much is saved in all. The internal records of apps are not counted.
+        groups, queues, records, bytes, users: how much is saved in all. The internal records of apps are not counted.
         apps: the stream apps that can go on from the backup.
         new_records, new_bytes: how much this run added.
         removed_bytes: how much of the backup the cluster no longer has. `prune` removes it.
@@ -69,6 +69,7 @@ class BackupReport(msgspec.Struct):
     damaged: list[str] = []
     users: int = 0
     apps: list[str] = []
+    queues: int = 0
 
 
 class _HistoryReplaced(Exception):

@@ -1,8 +1,8 @@
 """`restore`: fills a cluster with the topics of a backup. Records keep their offsets, and groups their positions.
 
 First everything that is to be restored is read and checked. Then each topic is made, closed to all other clients, gets
-its records and the groups' offsets, and is opened. If a restore is interrupted, the next one goes on with it, since the
-cluster remembers from which saved topic each topic is restored.
+its records, the groups' offsets and the queues' jobs, and is opened. If a restore is interrupted, the next one goes on
+with it, since the cluster remembers from which saved topic each topic is restored.
 
 =================================== =================================================================================
 the cluster has, of the same name   what happens
@@ -32,6 +32,7 @@ from zbroker.backup.app_restore import AppRestore
 from zbroker.backup.backup_folder import BackupFolder
 from zbroker.backup.manifest import Manifest, SavedFile, SavedOffset, SavedPartition, SavedTopic
 from zbroker.backup.parallel import run_parallel
+from zbroker.backup.queues import QueueRestore
 from zbroker.backup.users import users_to_restore
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.topic_patterns import matches
@@ -86,7 +87,7 @@ class RestoreReport(msgspec.Struct):
     Attributes:
         cluster: the name of the cluster that was backed up.
         saved: when the last complete backup ended, in ms since the epoch. -1 if there was none.
-        groups, records, bytes: how much there is to restore, without topics that are `done`.
+        groups, queues, records, bytes: how much there is to restore, without topics that are `done`.
         users: how many are added. `apps`: the stream apps that go on without a reset.
         notes: sentences about what is worth knowing.
         damaged: with `dry_run`, a sentence about each file that is damaged or missing.
@@ -104,6 +105,7 @@ class RestoreReport(msgspec.Struct):
     refused: str = ""
     users: int = 0
     apps: list[str] = []
+    queues: int = 0
 
 
 class _Plan(msgspec.Struct):
@@ -142,9 +144,9 @@ def restore(
 ) -> RestoreReport:
     """Restores topics as they were at the last backup into a cluster that has no topics of these names.
 
-    Records keep their offsets and times, and groups go on where they were. Other clients cannot use a topic until it is
-    whole. After an interruption, the same call goes on with the restore. Stream apps go on if all their topics are
-    restored. Without `topics`, a new cluster gets the users too.
+    Records keep their offsets and times, and groups and queues go on where they were. Other clients cannot use a topic
+    until it is whole. After an interruption, the same call goes on with the restore. Stream apps go on if all their
+    topics are restored. Without `topics`, a new cluster gets the users too.
 
     Args:
         topics: names, or patterns such as `sensors.*`. If left out, all topics that the cluster had at the last backup.
@@ -159,7 +161,7 @@ def restore(
         BackupError: the folder is no backup, or damaged. The sentence names the file.
         TopicExists: the cluster has topics of these names. Nothing was restored.
         UnknownTopic: the backup has no topic of a name.
-        Forbidden: the user lacks a right on a topic or a group. Nothing was restored.
+        Forbidden: the user lacks a right on a topic, a group or a queue. Nothing was restored.
         ZBrokerError: the cluster cannot take the topics.
     """
     with (
@@ -202,6 +204,9 @@ class _RestoreJob:
             plans = self._prepare(report, chosen, offered, replicas, checked=dry_run)
             groups = _offsets_in(manifest, {plan.saved.topic_id for plan in plans})
             self._check_rights(plans, groups)
+            queues = QueueRestore(
+                self._client, manifest, [one.saved for one in plans], every=bool(plans and not patterns)
+            )
             apps = self._prepare_apps(report, manifest, chosen)
             users = [] if patterns else users_to_restore(self._client, manifest, report.notes, is_repeated=not plans)
         except ZBrokerError as error:
@@ -209,9 +214,10 @@ class _RestoreJob:
                 raise
             report.refused = str(error)
             return report
-        report.groups, report.users = len(groups), len(users)
+        report.groups, report.queues, report.users = len(groups), len(queues.queues), len(users)
+        report.notes += queues.notes
         if not dry_run:
-            self._restore(plans, groups, apps)
+            self._restore(plans, groups, queues, apps)
             if users:
                 self._client.restore_users(users)
         return report
@@ -348,7 +354,10 @@ class _RestoreJob:
 
     # Changes of the cluster ---
 
-    def _restore(self, plans: list[_Plan], groups: dict[str, list[SavedOffset]], apps: AppRestore) -> None:
+    def _restore(
+        self, plans: list[_Plan], groups: dict[str, list[SavedOffset]], queues: QueueRestore, apps: AppRestore
+    ) -> None:
+        queues.declare()
         self._done_size, self._total_size = 0, sum(plan.topic.bytes for plan in plans)
         made = {plan.saved.topic_id: self._create_topic(plan) for plan in plans}
         ids = {one.restored_from: one.topic_id for one in (*self._client.metadata().topics, *made.values())}
@@ -362,6 +371,7 @@ class _RestoreJob:
         for group, offsets in groups.items():
             for part in _split_offsets(offsets, made):
                 self._client.commit(group, part)
+        queues.fill(made)
         for plan in sorted(plans, key=_opening_order):
             wanted = {"max_batch": plan.topic.settings["max_batch"]}
             self._client.end_restore(made[plan.saved.topic_id], wanted)

@@ -44,9 +44,9 @@ def backup(
 ) -> None:
     """Back up a running cluster to a folder.
 
-    DIR gets all records, topics, groups' offsets and stream apps, and from an administrator the users. The next run
-    adds what is new. If a backup is interrupted, `zbroker restore` has everything that was saved by then, and the next
-    run continues. With --prune, the command asks first on a terminal.
+    DIR gets all records, topics, groups' offsets, queues and stream apps, and from an administrator the users. The next
+    run adds what is new. If a backup is interrupted, `zbroker restore` has everything that was saved by then, and the
+    next run continues. With --prune, the command asks first on a terminal.
 
     The exit status is 1 if something could not be saved, or if files in DIR are missing or cut short. To check all that
     is in the files, use `zbroker restore DIR --dry-run`.
@@ -68,7 +68,7 @@ def backup(
 
 
 def _apps_and_users(report: BackupReport | RestoreReport) -> str:
-    counts = (len(report.apps), "stream app"), (report.users, "user")
+    counts = (report.queues, "queue"), (len(report.apps), "stream app"), (report.users, "user")
     return "".join(f", {format_count(count, noun)}" for count, noun in counts if count)
 
 
@@ -134,7 +134,7 @@ def restore(
     and groups keep their offsets. DIR is checked first, and topics that exist are never changed. Clients cannot use a
     topic until it is complete. After an interruption, the same command continues.
 
-    Stream apps go on where they were. With the same cluster key, the users' key files work as before.
+    Queues and stream apps go on where they were. With the same cluster key, the users' key files work as before.
 
     With --dry-run, the exit status is 1 if a file in DIR is damaged. Run that now and then against the cluster that you
     back up.

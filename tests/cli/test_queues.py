@@ -1,0 +1,130 @@
+"""`zbroker queue`, and the calls of `Admin` behind it, on a real node."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+
+import pytest
+from click.testing import CliRunner
+from support.bare_worker import PATIENCE, BareWorker, send
+
+from zbroker import Admin, AsyncAdmin, InvalidRequest, InvalidSetting, UnknownQueue
+from zbroker.cli.root import cli
+from zbroker.testing.nodes import running_node
+
+pytestmark = pytest.mark.slow
+
+ERROR = "bad\x1b[2J\nphoto"
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory):
+    with running_node(tmp_path_factory.mktemp("node"), topics={"fsync": "never"}) as node:
+        yield node.servers
+
+
+@pytest.fixture
+def admin(servers):
+    with Admin(servers, PATIENCE) as client:
+        yield client
+
+
+@pytest.fixture
+def run(servers):
+    def invoke(*arguments, status=0):
+        done = CliRunner().invoke(cli, ["queue", *arguments, "--servers", servers, "--timeout", str(PATIENCE)])
+        assert done.exit_code == status, done.output
+        return done
+
+    return invoke
+
+
+@pytest.fixture
+def name(admin, servers):
+    """A queue and its topic: two dead jobs, a delayed one, a leased one and a waiting one."""
+    name = admin.create_topic(f"t{secrets.token_hex(4)}").name
+    admin.declare_queue(name, name, lease="1h")
+    send(servers, name, b"\xff" * 50, None, b"later", b"leased", b"new", key=b"\x1b]0;ann", headers=[("h", b"1")])
+    with BareWorker(servers, name) as worker:
+        jobs = worker.take(4)
+        worker.settle(reject=jobs[:2], retry=jobs[2:3], error=ERROR, delay=3_600_000)
+    return name
+
+
+def test_a_queue_is_declared_changed_listed_and_deleted(run, admin):
+    for topic in ("photos", "scans"):
+        admin.create_topic(topic)
+    run("declare", "resize", "photos", "--set", "attempts=3", "--set", "keep-dead=1d")
+    found = json.loads(run("declare", "resize", "scans", "--set", "lease=60s", "--json").stdout)
+    assert found["topics"] == ["photos", "scans"]
+    assert found["settings"].items() >= {"attempts": 3, "keep_dead": "1d", "lease": "1m"}.items()
+    assert found in json.loads(run("list", "--json").stdout)
+    assert "resize" in run("list").stdout.split()
+    assert "did you mean 'attempts'" in run("declare", "resize", "--set", "atempts=3", status=2).stderr
+    assert "zbroker topic create" in run("declare", "resize", "nothing", status=1).stderr
+    run("delete", "resize", "--yes")
+    assert "zbroker queue list" in run("describe", "resize", status=1).stderr
+
+
+def test_describe_counts_and_fails_beyond_a_limit(run, name):
+    found = json.loads(run("describe", name, "--json", "--max-waiting", "1", "--max-dead", "2").stdout)
+    assert [found[one] for one in ("workers", "waiting", "delayed", "leased", "dead", "lost")] == [1, 1, 1, 1, 2, 0]
+    done = run("describe", name, "--max-waiting", "0", "--max-dead", "1", status=1)
+    assert "1 waiting job, more than 0, with 1 worker; and 2 dead jobs, more than 1" in done.stderr
+    assert ["dead", "2"] in [line.split() for line in done.stdout.splitlines()]
+
+
+def test_jobs_are_listed_with_their_records_as_text(run, name):
+    first, second = map(json.loads, run("jobs", name, "--json").stdout.splitlines())
+    assert (first["error"], first["key"], first["headers"]) == (ERROR, "\x1b]0;ann", [["h", "1"]])
+    assert ([*first["value"]], second["value"], second["offset"]) == (["base64"], None, 1)
+    done = run("jobs", name, "--limit", "1")
+    assert done.stdout.splitlines()[1].split() == [
+        f"{name}/0/0", "1", r"\x1b]0;ann", r"\xff" * 40 + "…", r"bad\x1b[2J\nphoto",
+    ]  # fmt: skip
+    assert "there are more than 1 dead job" in done.stderr
+    assert json.loads(run("jobs", name, "--state", "delayed", "--json").stdout)["value"] == "later"
+    assert json.loads(run("jobs", name, "--state", "leased", "--json").stdout)["worker"]
+
+
+def test_redrive_and_discard_take_only_what_is_named(run, admin, name):
+    for wrong in ([], [f"{name}/0/0", "--all"], [f"{name}/0"]):
+        run("redrive", name, *wrong, status=2)
+    assert (admin.redrive(name, []), admin.discard(name, iter(()))) == (0, 0)
+    assert "1 of 2 jobs redriven" in run("redrive", name, f"{name}/0/0", f"{name}/0/3", status=1).stderr
+    assert "1 job discarded" in run("discard", name, f"{name}/0/2", f"{name}/0/2").stderr
+    assert "1 job discarded" in run("discard", name, "--all", "--yes").stderr
+    found = admin.describe_queue(name)
+    assert (found.waiting, found.delayed, found.leased, found.dead) == (2, 0, 1, 0)
+
+
+def test_wrong_arguments_are_named(admin, name):
+    for call, sentence in (
+        (lambda: admin.redrive(name, (name, 0, 1)), "a list of"),
+        (lambda: admin.discard(name, [(name, 0, -1)]), "a list of"),
+        (lambda: admin.jobs(name, "all"), "state is"),
+        (lambda: admin.jobs(name, limit=0), "limit is"),
+        (lambda: admin.declare_queue(name, [name]), "a name of its own"),
+        (lambda: admin.describe_queue(""), "queue name"),
+    ):
+        with pytest.raises(InvalidRequest, match=sentence):
+            call()
+    with pytest.raises(InvalidSetting, match="order"):
+        admin.declare_queue(name, order="key")
+
+
+def test_the_calls_are_awaited_too(servers, name):
+    async def calls():
+        async with AsyncAdmin(servers, PATIENCE) as admin:
+            found = await admin.declare_queue(name, hold_retention=False)
+            assert (found.settings["hold_retention"], found.dead) == ("no", 2)
+            assert found in await admin.queues()
+            assert [job.offset for job in await admin.jobs(name)] == [0, 1]
+            assert (await admin.discard(name, [(name, 0, 0)]), await admin.redrive(name)) == (1, 1)
+            await admin.delete_queue(name)
+            with pytest.raises(UnknownQueue):
+                await admin.describe_queue(name)
+
+    asyncio.run(calls())

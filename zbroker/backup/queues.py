@@ -1,0 +1,165 @@
+"""Queues in a backup: their settings, their cursors, and the unfinished jobs below these.
+
+They are read in this order, and before the records. So a job that the backup does not list is finished, or lies behind
+a saved cursor and runs after a restore. The manifest has them at once: records that an interrupted run has saved would
+all be jobs again without them. A restore cuts them to the saved records, and writes them while the topics are closed.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from itertools import groupby
+
+import msgspec
+from msgspec.structs import replace
+
+from zbroker._util.text import command_line
+from zbroker.backup.manifest import Manifest, SavedJobs, SavedQueue, SavedTopic
+from zbroker.backup.partition_copier import BackupReport
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.errors import ClientClosed, InvalidSetting, UnknownQueue, ZBrokerError
+from zbroker.protocol import messages
+
+TIMEOUTS_MAX = 3
+"""Queues in a row whose coordinators do not answer. The others are not asked then."""
+
+
+def save_queues(
+    client: BatchClient,
+    manifest: Manifest,
+    report: BackupReport,
+    chosen: Mapping[str, str],
+    is_hidden: Callable[[Callable[[str], object], str], bool],
+) -> None:
+    """Puts the queues into the manifest: their jobs in the chosen topics are read, and those in others stay.
+
+    Args:
+        chosen: the ids of the topics that this run saves, by name.
+        is_hidden: tells whether a queue is not listed because the user has no right on it.
+    """
+    before = {queue.name: queue for queue in manifest.queues}
+    deleted = {topic.topic_id for topic in manifest.topics if topic.deleted}
+    ids = {topic.name: topic.topic_id for topic in manifest.topics if not topic.deleted} | dict(chosen)
+    queues: list[SavedQueue] = []
+    timeouts: list[ZBrokerError] = []
+    for queue in client.declared_queues():
+        old = before.pop(queue.name, None)
+        saved = SavedQueue(queue.name, queue.queue_id, dict(queue.settings))
+        known = {one.topic_id: one for one in old.topics} if old and old.queue_id == queue.queue_id else {}
+        wanted = {name: chosen[name] for name in queue.topics if name in chosen}
+        try:
+            if wanted and len(timeouts) >= TIMEOUTS_MAX:
+                raise timeouts[-1]
+            if wanted:
+                known |= _read_jobs(client, queue, wanted)
+                timeouts.clear()
+        except ClientClosed:
+            raise
+        except ZBrokerError as error:
+            timeouts += [error] if error.retriable else []
+            stay = "stay in the backup as they were" if known else "were not saved"
+            report.problems.append(f"the jobs of queue {queue.name} {stay}: {error}")
+        known = {one: SavedJobs(one) for one in wanted.values()} | known
+        # In the queue's order, which is the priority for workers that name no topics; then the deleted topics.
+        saved.topics = [known.pop(ids[name]) for name in queue.topics if ids.get(name) in known] + [*known.values()]
+        if saved.topics or not queue.topics:
+            queues.append(saved)
+    for old in before.values():
+        if not old.deleted and is_hidden(client.describe_queue, old.name):
+            queues.append(old)
+        elif kept := [one for one in old.topics if one.topic_id in deleted]:  # for `restore --removed`
+            queues.append(replace(old, topics=kept, deleted=True))
+    manifest.set_queues(queues)
+
+
+def _read_jobs(client: BatchClient, queue: messages.Queue, wanted: Mapping[str, str]) -> dict[str, SavedJobs]:
+    """By topic id. A topic that is deleted meanwhile is left out."""
+    first = client.queue_cursors(queue.name)
+    pages: dict[str, list[bytes]] = {name: [] for name in wanted}
+    for page in client.unfinished_jobs(queue.name):
+        for name, jobs in groupby(page, lambda job: job.topic):
+            if name in pages:
+                pages[name].append(zlib.compress(msgspec.msgpack.encode(list(jobs))))
+    last = client.queue_cursors(queue.name)  # after an unclean election a cursor goes back, and drops jobs
+    if {first.queue.queue_id, last.queue.queue_id} != {queue.queue_id}:
+        raise UnknownQueue("it was deleted and declared again meanwhile")
+    ends = {(one.topic_id, one.partition): one.offset for one in last.cursors}
+    cursors: dict[str, dict[int, int]] = {}
+    for one in first.cursors:
+        if (end := ends.get((one.topic_id, one.partition))) is not None:
+            cursors.setdefault(one.topic_id, {})[one.partition] = min(one.offset, end)
+    return {one: SavedJobs(one, cursors[one], pages[name]) for name, one in wanted.items() if one in cursors}
+
+
+class QueueRestore:
+    """The queues of one run of `restore`: `declare` comes before the topics are made, and `fill` before they open.
+
+    Attributes:
+        queues: those to restore, with only the topics that are restored. `notes`: sentences about them.
+    """
+
+    def __init__(self, client: BatchClient, manifest: Manifest, topics: list[SavedTopic], *, every: bool) -> None:
+        """Changes nothing yet.
+
+        Args:
+            topics: those that are not open yet. `every`: also restore the queues that have none of them.
+
+        Raises:
+            InvalidSetting, Forbidden: a queue cannot be restored.
+        """
+        self._client, self._topics = client, {topic.topic_id: topic for topic in topics}
+        self.queues: list[SavedQueue] = []
+        self.notes: list[str] = []
+        present = {queue.name: queue for queue in client.declared_queues()} if manifest.queues else {}
+        has_user = bool(manifest.queues and client.metadata().user)
+        for queue in manifest.queues:
+            parts = [one for one in queue.topics if one.topic_id in self._topics]
+            if parts or (every and not queue.deleted and queue.name not in present):
+                self.queues.append(replace(queue, topics=parts))
+                self.notes += self._compare(self.queues[-1], present.get(queue.name, messages.Queue()))
+                if has_user:  # a queue takes the same rights as a group of its name
+                    client.check_commit_right(queue.name, [self._topics[one.topic_id].name for one in parts])
+
+    def _compare(self, queue: SavedQueue, present: messages.Queue) -> Iterator[str]:
+        other = {name: value for name, value in present.settings.items() if value != queue.settings.get(name, value)}
+        if other.pop("order", None) and present.topics:
+            raise InvalidSetting(
+                f"queue {queue.name} has order={present.settings['order']} in the cluster and "
+                f"order={queue.settings['order']} in the backup, and nothing is restored; delete it with "
+                f"`{command_line('queue delete', queue.name)}`, or name the other topics with --topic",
+                setting="order",
+            )
+        if other:
+            kept = ", ".join(f"{name}={value} (it was {queue.settings[name]})" for name, value in other.items())
+            yield f"queue {queue.name} exists, and keeps {kept}"
+        for name in (self._topics[one.topic_id].name for one in queue.topics if one.cursors is None):
+            yield f"no run has saved the jobs of queue {queue.name} in topic {name}, so all its records are jobs again"
+
+    def declare(self) -> None:
+        """Declares the queues without topics. Once these exist, a running worker would do so, with its own settings."""
+        for queue in self.queues:
+            self._client.begin_queue(queue.name, [], queue.settings)
+
+    def fill(self, made: Mapping[str, messages.Topic]) -> None:
+        """Gives the queues their topics, cursors and jobs. `made` has the closed topics by their ids in the backup."""
+        for queue in self.queues:
+            self._client.begin_queue(queue.name, [made[one.topic_id].name for one in queue.topics], queue.settings)
+            for saved in queue.topics:
+                topic, copies = made[saved.topic_id], self._topics[saved.topic_id].partitions
+                ends = {
+                    one.partition: min((saved.cursors or {}).get(one.partition, one.start_offset), one.end_offset)
+                    for one in copies
+                }
+                cursors = [
+                    messages.QueueCursor(topic=topic.name, topic_id=topic.topic_id, partition=number, offset=end)
+                    for number, end in ends.items()
+                ]
+                self._client.restore_jobs(queue.name, cursors, _jobs_below(saved, ends))
+
+
+def _jobs_below(saved: SavedJobs, ends: Mapping[int, int]) -> Iterator[messages.JobListing]:
+    for page in saved.pages:
+        for job in msgspec.msgpack.decode(zlib.decompress(page), type=list[messages.JobListing]):
+            if job.offset < ends.get(job.partition, 0):
+                yield job
