@@ -178,6 +178,8 @@ def test_a_user_sees_and_does_only_what_the_broker_allows(lab: Lab, shared: Cons
         "plan-reset": {"name": secret, "to": "latest"},
         "reset-group": {"name": secret, "offsets": [[own, "0", "0"]]},
         "delete-group": {"name": secret},
+        "redrive": {"name": secret, "jobs": None},
+        "discard": {"name": secret, "jobs": [[own, "0", "0"]]},
         "drain": {"name": "node1"},
         "change-voters": {"name": "node1", "change": "remove"},
     }

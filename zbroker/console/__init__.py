@@ -18,6 +18,7 @@ module        owns
 `filters`     the filter language; pure
 `fields`      the fields of a value, and the numbers and times in them; pure
 `plot`        a field over time, with its peaks, in bounded memory; pure
+`dead_jobs`   a queue's dead jobs with their records
 `users`       users and their clients, from what each node remembers; pure
 `views`       the cluster as pages get it; pure
 `forms`       a record as text, JSON, MessagePack and hex; pure

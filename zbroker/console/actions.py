@@ -21,7 +21,7 @@ _NO_HEADERS = msgspec.Raw(b"[]")
 
 
 class Action(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of a POST. `name` is the topic, the group or the node."""
+    """The body of a POST. `name` is the topic, the group, the queue or the node."""
 
     BODY_BYTES_MAX: ClassVar[int] = STRUCTURE_BYTES_MAX
 
@@ -132,6 +132,25 @@ class DeleteGroup(Action):
         await client.delete_group(self.name)
 
 
+class Redrive(Action):
+    """`jobs` are topics, partitions and offsets. Only an explicit null means all dead jobs."""
+
+    jobs: Annotated[list[tuple[Name, str, str]], msgspec.Meta(max_length=1000)] | None
+
+    async def run(self, client: ConsoleClient) -> int:
+        return await client.redrive(self.name, self._places())
+
+    def _places(self) -> list[tuple[str, int, int]] | None:
+        if self.jobs is None:
+            return None
+        return [(topic, parse_number(part, "partition"), parse_number(at, "offset")) for topic, part, at in self.jobs]
+
+
+class Discard(Redrive):
+    async def run(self, client: ConsoleClient) -> int:
+        return await client.discard(self.name, self._places())
+
+
 class Drain(Action):
     undo: bool = False
 
@@ -154,6 +173,8 @@ ACTIONS: dict[str, type[Action]] = {
     "plan-reset": PlanReset,
     "reset-group": ResetGroup,
     "delete-group": DeleteGroup,
+    "redrive": Redrive,
+    "discard": Discard,
     "drain": Drain,
     "change-voters": ChangeVoters,
 }

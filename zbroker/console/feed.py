@@ -7,6 +7,8 @@ cluster   nodes and topics: when a node pushes a change, and with new figures ev
 history   new events of the time line; with `first`, all of them
 groups    the consumer groups
 apps      the stream apps
+queues    the queues, or the one that is named
+dead      that queue's dead jobs, whenever they change
 clients   users and their clients
 choices   which fields can be plotted, and which are
 plot      what has changed in the plot. Its numbers are not text
@@ -31,6 +33,7 @@ from typing import Any, Literal
 import msgspec
 
 from zbroker.console.client import CLIENT_ID, Clients, ConsoleClient
+from zbroker.console.dead_jobs import DeadJobs
 from zbroker.console.plot import PlotQuery
 from zbroker.console.plot_reader import PlotReader
 from zbroker.console.query import Query, parse_positions
@@ -57,13 +60,13 @@ FORBIDDEN_RETRY_S = 30.0
 APPS_PAUSE_S = {"groups": 5.0, "mesh": 30.0, "topics": 60.0}
 GROUPS_EVERY = {"groups": 2, "topics": 8}
 """The pages that show groups, and with which look at the figures they ask for them again."""
-CLIENTS_PAUSE_S = 2.0
+CLIENTS_PAUSE_S = QUEUES_PAUSE_S = 2.0
 
 
 class Subscription(msgspec.Struct, frozen=True):
-    """What a page shows. `name` is its topic or group, and `live` asks for the tail."""
+    """What a page shows. `name` is its topic, group or queue, and `live` asks for the tail."""
 
-    page: Literal["mesh", "topics", "topic", "groups", "clients", "cluster"]
+    page: Literal["mesh", "topics", "topic", "groups", "queues", "clients", "cluster"]
     name: str = ""
     records: bool = False
     live: bool = False
@@ -101,6 +104,8 @@ class Feed:
             sources["apps"] = self._apps
         if self._wanted.page == "clients":
             sources["clients"] = self._users_and_clients
+        if self._wanted.page == "queues":
+            sources["queues"] = self._one_queue if self._wanted.name else self._queues
         if query is not None:
             sources["records"] = lambda: self._records(query, plot)
         try:
@@ -177,6 +182,22 @@ class Feed:
             await self._emit("clients", found | {"has_keys": has_keys, "only_own": not may_list})
             await self._works("clients")
             await asyncio.sleep(CLIENTS_PAUSE_S + len(found["clients"]) / 500)
+
+    # Queues ---
+
+    async def _queues(self) -> None:
+        while True:
+            await self._emit("queues", found := await self._client.queues())
+            await self._works("queues")
+            await asyncio.sleep(QUEUES_PAUSE_S + len(found) / 20)
+
+    async def _one_queue(self) -> None:
+        dead = DeadJobs(self._client, self._wanted.name, self._emit)
+        while True:
+            await self._emit("queues", [await self._client.describe_queue(self._wanted.name)])
+            await self._works("queues")
+            await dead.refresh()
+            await asyncio.sleep(QUEUES_PAUSE_S)
 
     # Stream apps ---
 

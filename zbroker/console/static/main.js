@@ -6,11 +6,12 @@ import { ClientsPage } from "./clients.js";
 import { ClusterPage } from "./cluster.js";
 import { GroupsPage } from "./groups.js";
 import { MeshPage } from "./mesh.js";
+import { QueuesPage } from "./queues.js";
 import { TopicPage } from "./topic.js";
 import { TopicsPage } from "./topics.js";
 
-const PAGES = { "/": MeshPage, "/topics": TopicsPage, "/topic": TopicPage, "/groups": GroupsPage, "/clients": ClientsPage, "/cluster": ClusterPage };
-const MENU = { "/": "Mesh", "/topics": "Topics", "/groups": "Groups", "/clients": "Clients", "/cluster": "Cluster" };
+const PAGES = { "/": MeshPage, "/topics": TopicsPage, "/topic": TopicPage, "/groups": GroupsPage, "/queues": QueuesPage, "/clients": ClientsPage, "/cluster": ClusterPage };
+const MENU = { "/": "Mesh", "/topics": "Topics", "/groups": "Groups", "/queues": "Queues", "/clients": "Clients", "/cluster": "Cluster" };
 
 async function signIn(body) {
   localStorage.setItem("proof", (await post("sign-in", body)).proof);

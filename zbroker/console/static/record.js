@@ -42,7 +42,7 @@ export function RecordDialog({ name, row: { partition, offset, timestamp, header
   return html`
     <${Dialog} title="Partition ${partition}, offset ${number(offset)}" onClose=${onClose}>
       <div class="form">
-        <p><${Time} ms=${timestamp} /> <small>· ${zone()} · ${timestamp} ms</small></p>
+        ${timestamp != null && html`<p><${Time} ms=${timestamp} /> <small>· ${zone()} · ${timestamp} ms</small></p>`}
         <${Problem} error=${error} />
         ${record && html`
           <${Forms} title="Key" forms=${record.key} ...${shared} />
