@@ -111,6 +111,7 @@ class QueueCoordinator:
                 yield
         self.is_loaded = True
         self.update(self.view)
+        self.workers.ticked_at = self.ledger.moment.now
         for worker in self.workers.by_id.values():
             self.workers.renew(worker)
 
@@ -191,8 +192,6 @@ class QueueCoordinator:
         demand.patience = now if has_outcomes else now + min(AWAIT_MS, ledger.settings.lease // 3)
         if demand.deadline <= now:
             self._overdue[worker] = demand
-        if demand.room:
-            self.reader.asked_at = now
 
     def topic_named(self, name: str) -> Topic:
         """A topic of the queue. Raises `UnknownTopic`."""
@@ -220,19 +219,24 @@ class QueueCoordinator:
 
     # Going on ---
 
-    def on_tick(self, lease_time: int) -> None:
-        """About every 100 ms. `lease_time`: how much of the time since the last tick counts against leases."""
+    def on_tick(self, *, is_stalled: bool) -> bool:
+        """About every 100 ms; `is_stalled`: answers are held up. Returns whether `advance` may have work."""
         ledger, now = self.ledger, self.ledger.moment.now
         if not self.is_loaded:
-            return
-        self.workers.clock += lease_time
-        self._silent = self.workers.silent()
+            return True
+        self._silent = self.workers.on_tick(is_stalled=is_stalled)
         self.reader.on_tick()
         self._overdue.update((worker, each) for worker, each in self._demands.items() if each.deadline <= now)
+        has_work = bool(self._silent or self._overdue or self._until_empty or self.held or self.tasks)
         for kind, timers in enumerate(ledger.timers):
             if len(timers) > 2 * ledger.pages + STALE_TIMERS_MAX:
                 timers[:] = {timer: None for timer in timers if self._is_set(kind, *timer)}
                 heapify(timers)
+            has_work |= bool(timers) and timers[0][0] <= ledger.reached[kind]
+        return has_work or now >= self._next_upkeep or (bool(self._demands) and self._may_have_jobs())
+
+    def _may_have_jobs(self) -> bool:
+        return any(topic.due or topic.turns for topic in self.topics.values())
 
     def advance(self) -> None:
         """Does what has become possible, as far as the slice allows."""
@@ -251,7 +255,7 @@ class QueueCoordinator:
         if self._until_empty:
             self._look_for_empty()
         for requester, waits in list(self.held.items()):
-            if waits is not None and not waits[0].pending:
+            if waits is not None and not waits[0].pending and not self._is_repairing():
                 del self.held[requester]
                 waits[1]()
         for demand in list(self._overdue.values()):
@@ -259,6 +263,9 @@ class QueueCoordinator:
             if ledger.moment.now >= demand.patience or not (demand.is_blocked or is_checked or self.is_busy):
                 self._answer(demand)
             demand.is_blocked = False
+
+    def _is_repairing(self) -> bool:
+        return self.ledger.moment.refusal is None and any(source.repairs for source in self.sources.values())
 
     def _run_tasks(self) -> None:
         """Tasks get half of the slice while workers wait, so that a long one holds nobody up."""
@@ -294,10 +301,10 @@ class QueueCoordinator:
 
     def _dispatch(self) -> None:
         """Serves the requests that wait, the oldest first."""
-        ledger, topics, served = self.ledger, self.topics.values(), []
+        ledger, served = self.ledger, []
         unserved: dict[tuple[object, ...], bool] = {}
         for worker, demand in self._demands.items():
-            if ledger.budget <= 0 or not any(topic.due or topic.turns for topic in topics):
+            if ledger.budget <= 0 or not self._may_have_jobs():
                 break
             if not demand.room:
                 continue

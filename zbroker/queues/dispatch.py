@@ -55,6 +55,7 @@ class Dispatcher:
 
     def fill(self, demand: Demand) -> None:
         """Leases the jobs that a request can have now."""
+        self._reader.asked_at = self._ledger.moment.now
         for topic in demand.topics:
             if topic.restoring:
                 continue

@@ -138,6 +138,7 @@ class PartitionJobs:
         offset = lease.offset
         self.leases[offset] = lease, worker
         if lease.key:
+            self._withdraw_key(lease.key)
             self._enter_key(lease.key, offset)
             self._leased_keys.add(lease.key)
         page, bit = self.pages.get(offset >> 6), 1 << (offset & 63)
@@ -305,12 +306,17 @@ class PartitionJobs:
             else:  # its timer may have rung already, if a clock has gone back since
                 self._set_timer(number, self.pages[number], flags & KIND, due)
 
+    def _withdraw_key(self, key: int) -> None:
+        offsets = self.keys.get(key)
+        if offsets and (page := self.pages.get(offsets[0] >> 6)) is not None:
+            self._withdraw(page, 1 << (offsets[0] & 63))
+
     def _enter_key(self, key: int, offset: int) -> None:
         offsets = self.keys.setdefault(key, [])
         at = bisect_left(offsets, offset)
         if at == len(offsets) or offsets[at] != offset:
-            if at == 0 and offsets and (page := self.pages.get(offsets[0] >> 6)) is not None:
-                self._withdraw(page, 1 << (offsets[0] & 63))
+            if at == 0:
+                self._withdraw_key(key)
             offsets.insert(at, offset)
             self.ledger.keyed += 1
 

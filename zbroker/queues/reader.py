@@ -33,8 +33,6 @@ POLL_MS = 2000
 ANSWER_MS = 1000
 """How much longer an answer may take before the read is repeated. It still counts if it comes later."""
 RETRY_MS = 100
-FRESH_MS = 100
-"""How long it is believed that a partition has nothing new, without a read that waits there."""
 PEEK_MS = 5000
 """How often a partition's start and end are asked for, at least."""
 AWAIT_MS = 1000
@@ -145,9 +143,12 @@ class Reader:
 
     # Asking ---
 
-    def read_ahead(self, source: Source, *, is_urgent: bool = False) -> None:
-        """Reads on from the cursor, if there is room or a worker has nothing else."""
-        cursor, ahead, now = source.cursor, source.ahead, self._ledger.moment.now
+    def read_ahead(self, source: Source, *, is_urgent: bool = False, may_wait: bool = False) -> None:
+        """Reads on from the cursor, if there is room or a worker has nothing else.
+
+        A read may wait at the leader only right after another. Else its silence would pass for an empty partition.
+        """
+        cursor, ahead = source.cursor, source.ahead
         if cursor is None or "ahead" in source.reads or len(ahead) > 1:
             return
         offset, epoch = (ahead[-1].stop, ahead[-1].epoch) if ahead else (cursor.offset, cursor.epoch)
@@ -156,8 +157,7 @@ class Reader:
             return
         if is_large and len(self._large) >= LARGE_READS_MAX:
             return
-        waits = source.is_checked and not is_large and now - source.heard_at <= FRESH_MS
-        read = self._send(source, "ahead", offset, epoch, READ_BYTES, POLL_MS if waits else 0)
+        read = self._send(source, "ahead", offset, epoch, READ_BYTES, POLL_MS if may_wait and not is_large else 0)
         if read is not None and is_large:
             self._large.add(read)
 
@@ -195,7 +195,7 @@ class Reader:
         """Begins a check."""
         check = EndCheck()
         for source in sources:
-            cursor = source.cursor
+            cursor, source.retry_at = source.cursor, 0
             if cursor is None:
                 read = self._send(source, "begin")
             else:
@@ -219,7 +219,7 @@ class Reader:
         self, source: Source, kind: Kind, offset: int = 0, epoch: int = -1, size: int = 0, wait: int = 0
     ) -> Read | None:
         node, now = source.leader[0], self._ledger.moment.now
-        if node is None or source.repairs or source.topic.restoring or (now < source.retry_at and kind != "confirm"):
+        if node is None or source.repairs or source.topic.restoring or now < source.retry_at:
             return None
         request: Fetch | ListOffsets
         if kind == "begin":
@@ -253,8 +253,8 @@ class Reader:
             if source.cursor is None:
                 epoch = answer.last_fetched_epoch
                 source.set_cursor(CursorValue(answer.offset, epoch, ((epoch, answer.offset),) if epoch >= 0 else ()))
-                source.end = answer.high_watermark
                 source.awaited.clear()
+            source.end = max(source.end, answer.high_watermark)
         elif not (
             isinstance(answer, ZBrokerError) and isinstance(request, Fetch) and self._mend(read, request, answer)
         ):
@@ -263,6 +263,8 @@ class Reader:
     def _on_fetched(self, read: Read, request: Fetch, reply: FetchReply, data: Buffer) -> None:
         source, now = read.source, self._ledger.moment.now
         assert source.cursor is not None
+        if not source.is_checked:
+            source.awaited.clear()
         source.is_checked, source.heard_at = True, now
         source.end = max(source.end, reply.high_watermark)
         if reply.log_start_offset > min(source.cursor.offset, source.first_aside()):
@@ -277,9 +279,9 @@ class Reader:
             if reply.high_watermark > request.offset or now - read.sent_at < min(request.max_wait, RETRY_MS):
                 source.retry_at = now + RETRY_MS  # a leader that is stopping lets nothing wait
                 return
-            source.awaited.clear()
-            if now - self.asked_at < CACHE_MS:
-                self.read_ahead(source)
+            source.awaited.pop("ahead", None)
+        if read.kind == "ahead" and now - self.asked_at < CACHE_MS:
+            self.read_ahead(source, may_wait=True)
 
     def _mend(self, read: Read, request: Fetch, error: ZBrokerError) -> bool:
         """Follows a log that has not got what was asked for. Returns whether the error says that."""
@@ -398,7 +400,7 @@ class Reader:
             self._ahead_bytes += chunk.size
         else:
             return
-        source.awaited.clear()
+        source.awaited.pop(read.kind, None)
         # The new chunk stays however large it is: somebody waits for it.
         while self._ahead_bytes + self._behind_bytes > CACHE_BYTES:
             others = (each for chunks in (self._behind, self._ahead) for each in chunks if each is not chunk)
@@ -433,6 +435,8 @@ class Reader:
             return
         source = self._ahead[chunk]
         source.topic.turns[source] = None
+        if "ahead" in source.reads:
+            self._end(source.reads["ahead"], has_failed=True)
         while chunk in self._ahead:  # with all that follows it
             last = source.ahead.pop()
             del self._ahead[last]

@@ -1,6 +1,6 @@
 """A queue's workers: their leases, the outcomes that they report, and what follows when one falls silent.
 
-Leases go by a clock of their own, which the owner stops while workers could not be heard or answered.
+Leases go by a clock of their own, which stands still while workers could not be heard or answered.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ WORKERS_MAX = 10_000
 FORMER_KEPT = 1000
 """Of how many workers that are gone the last number is kept, to refuse requests that come late."""
 DELAY_MAX = 10**18
+STALL_MS = 250
+"""The most time between two ticks that counts against leases. A longer pause is the node's own."""
 RECEIPT = struct.Struct("<QQQ")
 """A lease's tag, offset and serial."""
 
@@ -52,7 +54,7 @@ class Workers:
     """See the module.
 
     Attributes:
-        clock: the leases', ms.
+        clock: the leases', ms, as of the monotonic time `ticked_at`.
     """
 
     def __init__(self, ledger: Ledger, sources: dict[int, Source]) -> None:
@@ -61,7 +63,7 @@ class Workers:
             sources: by tag; changed by the owner.
         """
         self.by_id: dict[str, Worker] = {}
-        self.clock = 0
+        self.clock = self.ticked_at = 0
         self._ledger, self._sources = ledger, sources
         self._former: dict[str, int] = {}
         self._changed: dict[Worker, None] = {}
@@ -93,7 +95,8 @@ class Workers:
 
     def renew(self, worker: Worker) -> None:
         """A worker's leases begin anew."""
-        worker.deadline = self.clock + self._ledger.settings.lease
+        ledger = self._ledger
+        worker.deadline = self.clock + min(ledger.moment.now - self.ticked_at, STALL_MS) + ledger.settings.lease
 
     def settle(self, worker: Worker, request: Work) -> list[bytes]:
         """Applies a request's outcomes, and releases what it does not name. Returns the receipts that are lost."""
@@ -190,9 +193,11 @@ class Workers:
             self._changed[worker] = None
         self._ledger.budget -= 10
 
-    def silent(self) -> list[Worker]:
-        """The workers whose leases have run out."""
-        clock = self.clock
+    def on_tick(self, *, is_stalled: bool) -> list[Worker]:
+        """Moves the leases' clock, unless answers are held up. Returns the workers whose leases have run out."""
+        now = self._ledger.moment.now
+        clock = self.clock = self.clock + (0 if is_stalled else min(now - self.ticked_at, STALL_MS))
+        self.ticked_at = now
         return [worker for worker in self.by_id.values() if worker.deadline < clock]
 
     # Storing ---

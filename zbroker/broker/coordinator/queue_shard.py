@@ -26,9 +26,7 @@ from zbroker.queues.coordinator import QueueCoordinator, QueueView, TopicView
 from zbroker.queues.ledger import Moment
 from zbroker.queues.reader import Read
 from zbroker.queues.records import StoredQueue
-
-STALL_MS = 250
-"""The most time between two ticks that counts against leases, and how long commits or confirmations may stand still."""
+from zbroker.queues.workers import STALL_MS
 
 AskLeader = Callable[[str, Fetch | ListOffsets, bool, Callable[[Response, Buffer, int], None], int], None]
 Floors = dict[tuple[str, int], tuple[int, int]]
@@ -73,7 +71,7 @@ class QueueShard:
         self._random, self._report = random, report
         self._declared: dict[str, QueueState] = {}
         self._is_asking = False
-        self._ticked_at = self._committed = self._committed_at = 0
+        self._committed = self._committed_at = 0
         self._floors: dict[str, Floors] = {}
         self._next_floors: tuple[int, dict[str, Floors]] | None = None
         """Floors that hold once the log is committed up to an offset."""
@@ -217,7 +215,7 @@ class QueueShard:
 
     def on_loaded(self) -> None:
         """This node coordinates the queues from now on; their leases begin anew."""
-        now = self._ticked_at = self.partition.now
+        now = self.partition.now
         self.on_metadata(set(), now)
         if self._declared:
             self._report("coordinating_queues", partition=self.partition.name, queues=len(self._declared))
@@ -231,16 +229,15 @@ class QueueShard:
 
     def on_tick(self, now: int) -> Decisions:
         """Tells the coordinators the time. Those with something to do decide in their turn, and so this has nothing."""
-        partition, passed, self._ticked_at = self.partition, min(now - self._ticked_at, STALL_MS), now
+        partition = self.partition
         if partition.high_watermark != self._committed or partition.high_watermark >= partition.log.end_offset:
             self._committed, self._committed_at = partition.high_watermark, now
         stalled_for = max(now - self._committed_at, self._replicated.unconfirmed_for(now))
-        if stalled_for > STALL_MS or self._replicated.append_error() is not None:
-            passed = 0
+        is_stalled = stalled_for > STALL_MS or self._replicated.append_error() is not None
         for queue in self.coordinators.values():
             self._begin(queue, now)
-            queue.on_tick(passed)
-            self._busy[queue] = self
+            if queue.on_tick(is_stalled=is_stalled):
+                self._busy[queue] = self
         return (), ()
 
 
