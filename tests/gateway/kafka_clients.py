@@ -19,6 +19,7 @@ from kafka.record.memory_records import MemoryRecords
 
 from zbroker import Consumer
 from zbroker.kafka import records, wire
+from zbroker.kafka.apis.configs import FROM_GROUP, FROM_TOPIC, TOPIC
 from zbroker.kafka.apis.table import APIS
 from zbroker.kafka.consumer_protocol import encode_subscription
 from zbroker.kafka.errors import Code
@@ -58,6 +59,15 @@ def member(bootstrap: str, key: str | Path, group: str, *topics: str, **more: An
     """A consumer of librdkafka that has subscribed, and commits only when it is told to."""
     settings = rdkafka(bootstrap, key, group_id=group, auto_offset_reset="earliest", enable_auto_commit=False, **more)
     with contextlib.closing(confluent_kafka.Consumer(settings)) as consumer:
+        consumer.subscribe(list(topics))
+        yield consumer
+
+
+@contextlib.contextmanager
+def share_consumer(bootstrap: str, key: str | Path, group: str, *topics: str, **more: Any) -> Iterator[Any]:
+    """A share consumer of librdkafka that has subscribed, and acknowledges only what it is told to."""
+    settings = rdkafka(bootstrap, key, group_id=group, share_acknowledgement_mode="explicit", **more)
+    with contextlib.closing(confluent_kafka.ShareConsumer(settings)) as consumer:
         consumer.subscribe(list(topics))
         yield consumer
 
@@ -120,16 +130,16 @@ def create(client: RawClient, name: str, configs: dict[str, object], partitions:
     assert found.error_code == 0, found.error_message
 
 
-def set_configs(client: RawClient, name: str, configs: dict[str, str | None], **fields: Any) -> int:
+def set_configs(client: RawClient, name: str, configs: dict[str, str | None], kind: int = TOPIC, **fields: Any) -> int:
     """None deletes a config. Returns the error code."""
     listed = [{"name": each, "value": text, "config_operation": text is None} for each, text in configs.items()]
-    resource = {"resource_type": 2, "resource_name": name, "configs": listed}
+    resource = {"resource_type": kind, "resource_name": name, "configs": listed}
     return client.ask("IncrementalAlterConfigs", resources=[resource], **fields).responses[0].error_code
 
 
-def own_configs(client: RawClient, name: str) -> dict[str, str]:
-    (found,) = client.ask("DescribeConfigs", resources=[{"resource_type": 2, "resource_name": name}]).results
-    return {each.name: each.value for each in found.configs if each.config_source == 1}
+def own_configs(client: RawClient, name: str, kind: int = TOPIC) -> dict[str, str]:
+    (found,) = client.ask("DescribeConfigs", resources=[{"resource_type": kind, "resource_name": name}]).results
+    return {each.name: each.value for each in found.configs if each.config_source in (FROM_TOPIC, FROM_GROUP)}
 
 
 def frame(key: int, version: int, body: bytes, correlation_id: int = 0) -> bytes:
@@ -264,3 +274,43 @@ class RawClient:
 
     def group(self, name: str) -> Any:
         return self.ask("DescribeGroups", groups=[name]).groups[0]
+
+
+class RawShare:
+    """A share session on one partition."""
+
+    def __init__(self, client: RawClient, group: str, topic: str, partition: int = 0) -> None:
+        self.client, self.epoch, self._partition = client, 0, partition
+        self._me = {"group_id": group, "member_id": "m"}
+        self._topic_id = client.ask("Metadata", topics=[{"name": topic}]).topics[0].topic_id
+
+    def send(self, api: str, acks: dict[int, int] | None = None, **fields: Any) -> None:
+        """`acks` has the type for each offset."""
+        batches = [{"first_offset": at, "last_offset": at, "acknowledge_types": [acks[at]]} for at in acks or ()]
+        partition = {"partition_index": self._partition, "acknowledgement_batches": batches}
+        usual = {"share_session_epoch": self.epoch, "topics": [{"topic_id": self._topic_id, "partitions": [partition]}]}
+        self.epoch += 1
+        self.client.send(api, **self._me | usual | fields)
+
+    def acknowledge(self, acks: dict[int, int], **fields: Any) -> int:
+        """Returns the error code."""
+        self.send("ShareAcknowledge", acks, **fields)
+        reply = self.client.receive()
+        return reply.error_code or reply.responses[0].partitions[0].error_code
+
+    def fetch(self, max_records: int = 500, **fields: Any) -> Any:
+        self.send("ShareFetch", max_records=max_records, **fields)
+        return self.client.receive()
+
+    def take(self, count: int) -> dict[int, int]:
+        """The delivery counts of the next records, by offset."""
+        found: dict[int, int] = {}
+
+        def has_all() -> bool:
+            for topic in self.fetch(count - len(found), max_wait_ms=500).responses:
+                for run in topic.partitions[0].acquired_records:
+                    found.update(dict.fromkeys(range(run.first_offset, run.last_offset + 1), run.delivery_count))
+            return len(found) == count
+
+        wait_for(has_all, WAIT, f"{count} records")
+        return found

@@ -27,7 +27,7 @@ from zbroker.units import Address
 ORACLE = {name: kind for module in (admin, consumer, metadata, producer, sasl) for name, kind in vars(module).items()}
 
 
-@pytest.mark.parametrize("api", [name for name in KEYS if not name.startswith("ConsumerGroup")])
+@pytest.mark.parametrize("api", [name for name in KEYS if not name.startswith(("ConsumerGroup", "Share"))])
 def test_kafka_python_reads_and_writes_the_same_bytes(api):
     dice, offered = random.Random(api), APIS[KEYS[api]]
     for name in (f"{api}Request", f"{api}Response"):

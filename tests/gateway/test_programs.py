@@ -11,11 +11,13 @@ from pathlib import Path
 import pytest
 import trustme
 from console.visitors import Visitor
-from gateway.kafka_clients import WAIT, credentials, member, stored, take
+from gateway.kafka_clients import WAIT, RawShare, batch, credentials, member, set_configs, stored, take
 from gateway.programs import EXAMPLES, FOREIGN, java, output, running
 from support.tools import need
 
 from zbroker import Consumer, Producer
+from zbroker.kafka.apis.configs import GROUP
+from zbroker.kafka.share_session import ACCEPT, CLOSE
 from zbroker.security.keys import cluster_key
 from zbroker.testing.console import ConsoleProcess
 from zbroker.testing.nodes import free_ports, running_node, wait_for
@@ -159,3 +161,40 @@ def test_distributed_connect_copies_a_file_through_a_topic(node, topic, tmp_path
     ):
         wait_for(lambda: add("Source") and add("Sink"), 3 * WAIT)
         wait_for(lambda: sorted((tmp_path / "Sink").read_text().split()) == ["one", "two"], 3 * WAIT)
+
+
+def test_javas_share_consumer(node, admin, raw, topic, tmp_path):
+    def start(out):
+        return running(out, *java(), Path(__file__).parent / "consumers" / "Jobs.java", node.kafka, topic)
+
+    def counts():
+        found = admin.describe_queue(topic)
+        return found.waiting + found.delayed, found.leased, found.dead
+
+    configs = {"share.auto.offset.reset": "earliest", "share.delivery.count.limit": "2"}
+    assert set_configs(raw, topic, configs | {"share.record.lock.duration.ms": "5000"}, GROUP) == 0
+    raw.produce(topic, batch(b"accept", b"reject", b"release"))
+    with start(out := tmp_path / "first") as process:
+        wait_for(lambda: "release 2" in out.read_text() and counts() == (0, 0, 2), 3 * WAIT)
+        raw.produce(topic, batch(b"renew"))
+        wait_for(lambda: counts() == (0, 0, 2), WAIT)
+        raw.produce(topic, batch(b"close"))
+        assert process.wait(WAIT) == 0
+    assert out.read_text().splitlines() == ["accept 1", "reject 1", "release 1", "release 2", "renew 1", "close 1"]
+    share = RawShare(raw, topic, topic)
+    assert share.take(1) == {4: 1}
+    assert share.acknowledge({4: ACCEPT}, share_session_epoch=CLOSE) == 0
+
+    admin.declare_queue(topic, lease="10m")
+    raw.produce(topic, batch(b"die"))
+    for attempt in (1, 2):
+        with start(out) as process:
+            assert (process.wait(3 * WAIT), out.read_text()) == (1, f"die {attempt}\n")
+    wait_for(lambda: counts() == (0, 0, 3), WAIT)
+
+    raw.produce(topic, batch(b"accept"))
+    with start(out) as process:
+        wait_for(lambda: counts() == (0, 0, 3), 3 * WAIT)
+        admin.delete_queue(topic)
+        assert process.wait(WAIT) == 0
+    assert "GroupIdNotFoundException" in out.read_text()

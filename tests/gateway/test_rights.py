@@ -1,12 +1,14 @@
 """With keys, the gateway shows and allows what a node would, also from its own memory and in dry runs."""
 
 import pytest
-from gateway.kafka_clients import RawClient
+from gateway.kafka_clients import RawClient, RawShare, batch, set_configs
 
 from zbroker import Admin
 from zbroker.errors import Forbidden
+from zbroker.kafka.apis.configs import GROUP
 from zbroker.kafka.consumer_protocol import encode_assignment, encode_subscription, read_assignment, read_subscription
 from zbroker.kafka.errors import Code
+from zbroker.kafka.share_session import ACCEPT
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import running_node, wait_for
 
@@ -119,3 +121,27 @@ def test_members_are_removed_only_with_the_right_on_their_group(raw, user, topic
     raw.ask("ConsumerGroupHeartbeat", **fields)
     reply = user.ask("LeaveGroup", group_id=group, members=[{"member_id": "m"}])
     assert (reply.error_code, len(raw.group(group).members)) == (Code.GROUP_AUTHORIZATION_FAILED, 1)
+
+
+def test_a_share_consumer_needs_the_rights_of_a_worker(admin, raw, user, topic):
+    def join(group, *topics, epoch=0):
+        fields = {"group_id": group, "member_id": "m", "member_epoch": epoch, "subscribed_topic_names": list(topics)}
+        return user.ask("ShareGroupHeartbeat", **fields).error_code
+
+    other, hidden = f"{topic}-other", admin.create_topic(f"{topic}-hidden").name
+    admin.declare_queue(other, topic)
+    assert join(other, topic) == RawShare(user, other, topic).fetch().error_code == Code.GROUP_AUTHORIZATION_FAILED
+    for is_dry in (True, False):
+        code = set_configs(user, other, {"share.delivery.count.limit": "1"}, GROUP, validate_only=is_dry)
+        assert code == Code.GROUP_AUTHORIZATION_FAILED
+    (described,) = user.ask("DescribeConfigs", resources=[{"resource_type": GROUP, "resource_name": other}]).results
+    assert described.error_code == Code.GROUP_AUTHORIZATION_FAILED
+    assert join(topic, topic, hidden) == Code.TOPIC_AUTHORIZATION_FAILED
+    assert join(topic, topic) == 0
+    admin.declare_queue(topic, hidden, hold_retention="yes")  # which the user could not have declared
+    assert join(topic, topic) == 0
+    raw.produce(topic, batch(b"a"))
+    share = RawShare(user, topic, topic)
+    assert (share.take(1), share.acknowledge({0: ACCEPT})) == ({0: 1}, 0)
+    admin.deny(topic, group=topic)
+    assert join(topic, topic, epoch=1) == share.fetch().error_code == Code.GROUP_AUTHORIZATION_FAILED

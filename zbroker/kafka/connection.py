@@ -84,6 +84,7 @@ class Connection(asyncio.Protocol):
         if reason:
             self.session.warn(event, f"connection closed: {reason}")
         self._connections.remove(self)
+        self.session.abandon_share()
         self._gateway.memory -= self.memory
         self._chunks.clear()
         self._pipeline.clear()
@@ -100,8 +101,12 @@ class Connection(asyncio.Protocol):
             self.close("" if self.active_at > self._opened_at else "it has not logged in")
         elif login is not None and login.error is not None:
             self.close(_KEY_REFUSED)
-        elif self._has_ended if self._is_waiting else now - self.active_at > IDLE_TIMEOUT:
+        elif self._has_ended if self._is_waiting else self._is_idle(now):
             self.close()
+
+    def _is_idle(self, now: float) -> bool:
+        share = self.session.share
+        return now - self.active_at > IDLE_TIMEOUT and not (share and share.is_busy(now))
 
     # The transport ---
 
@@ -253,7 +258,7 @@ class Connection(asyncio.Protocol):
             request, elements = await self._gateway.decoding.run(partial(decode, wire.ELEMENTS_MAX), is_long=True)
         self._handling += elements * ELEMENT_BYTES
         self._count_memory()
-        self._is_waiting = api.name in ("Fetch", "JoinGroup", "SyncGroup")
+        self._is_waiting = api.name in ("Fetch", "ShareFetch", "JoinGroup", "SyncGroup")
         response = await api.handle(self.session, request)
         self._is_waiting = False
         if key == PRODUCE:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Any
 
-from zbroker.errors import ZBrokerError
+from zbroker.errors import UnknownOperation, UnsupportedVersion, ZBrokerError
 
 
 class Code(IntEnum):
@@ -70,6 +70,9 @@ class Code(IntEnum):
     UNSUPPORTED_ASSIGNOR = 112
     STALE_MEMBER_EPOCH = 113
     MISMATCHED_ENDPOINT_TYPE = 114
+    INVALID_RECORD_STATE = 121
+    SHARE_SESSION_NOT_FOUND = 122
+    INVALID_SHARE_SESSION_EPOCH = 123
     INVALID_REGULAR_EXPRESSION = 128
 
 
@@ -118,6 +121,7 @@ CODES = {
     "unknown_group": Code.GROUP_ID_NOT_FOUND,
     "unknown_partition": Code.UNKNOWN_TOPIC_OR_PARTITION,
     "unknown_producer": Code.UNKNOWN_PRODUCER_ID,
+    "unknown_queue": Code.GROUP_ID_NOT_FOUND,
     "unknown_topic": Code.UNKNOWN_TOPIC_OR_PARTITION,
     "unsupported_attribute": Code.UNSUPPORTED_COMPRESSION_TYPE,
 }
@@ -146,3 +150,9 @@ def failure(error: Refusal, temporary: Code = Code.REQUEST_TIMED_OUT) -> dict[st
 def group_failure(error: Refusal) -> dict[str, Any]:
     """The same for a request to a group's coordinator."""
     return failure(error, Code.COORDINATOR_NOT_AVAILABLE)
+
+
+def share_failure(error: Refusal, temporary: Code) -> dict[str, Any]:
+    """The same for a request about a share group, which a node of an older release cannot serve."""
+    is_too_old = isinstance(error, UnknownOperation | UnsupportedVersion)
+    return failure(KafkaError(Code.UNSUPPORTED_VERSION, str(error)) if is_too_old else error, temporary)

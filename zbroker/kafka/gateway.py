@@ -13,12 +13,15 @@ from concurrent.futures import ThreadPoolExecutor
 from time import monotonic, process_time
 from typing import TypeVar
 
+import msgspec
+
 from zbroker.kafka.classic_coordinator import ClassicCoordinator
 from zbroker.kafka.client.cluster_client import READERS_MAX, ClusterClient
 from zbroker.kafka.client.logins import Logins
 from zbroker.kafka.log import totals, warn
 from zbroker.kafka.monitor import Monitor
 from zbroker.kafka.sequences import Sequences
+from zbroker.kafka.share_session import ShareSession
 from zbroker.kafka.subscriptions import Subscriptions
 from zbroker.kafka_metrics import DOWN, METRICS, Counts, encode_line
 from zbroker.kafka_settings import GatewaySettings
@@ -120,6 +123,15 @@ def _tell_node(data: bytes) -> None:
         os.write(1, data)
 
 
+class ShareMember(msgspec.Struct):
+    """A member of a share group. `assignment` is what it was last told: the number of partitions by topic id."""
+
+    queue: str
+    member_id: str
+    topics: list[str]
+    assignment: dict[str, int] | None = None
+
+
 class Session:
     """One connection.
 
@@ -129,6 +141,7 @@ class Session:
         has_mechanism: SaslHandshake has succeeded.
         closing: why the connection is closed after this response; empty if it is not.
         repeats: one for each of its batches with acks=0 that a node has refused; done once that is settled.
+        share, share_member: its share session, and the member whose heartbeats it carries.
     """
 
     def __init__(self, gateway: Gateway, host: str) -> None:
@@ -141,12 +154,21 @@ class Session:
         self.has_mechanism = False
         self.closing = ""
         self.repeats: set[asyncio.Future[None]] = set()
+        self.share: ShareSession | None = None
+        self.share_member: ShareMember | None = None
 
     @property
     def client(self) -> ClusterClient:
         """The client with the rights of this connection's user."""
         assert self.login is not None
         return self.login
+
+    def abandon_share(self) -> None:
+        """Ends a share session that was not closed. The jobs in hand have failed: one may have killed the consumer."""
+        if self.share is not None:
+            work, self.share = self.share.report(), None
+            work.leave = True
+            self.client.send(work)
 
     def warn(self, event: str, sentence: str) -> None:
         """Logs a warning about this client. Many of Kafka's responses have no room for a sentence."""

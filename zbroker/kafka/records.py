@@ -18,6 +18,7 @@ from zbroker.kafka.errors import NO_TRANSACTIONS, Code, KafkaError
 from zbroker.protocol import batch as native
 from zbroker.protocol.batch import BatchHeader, Buffer, crc32c
 from zbroker.protocol.chunks import HEADERS_MAX, SLICE_BYTES, Batch
+from zbroker.protocol.messages import LeasedJob
 from zbroker.protocol.timestamps import TIMESTAMP_MAX, check_timestamp_max
 
 HEADER = struct.Struct(">qiibIhiqqqhii")
@@ -223,7 +224,7 @@ def to_kafka(chunk: Buffer, at: int, header: BatchHeader, codec: int = codecs.NO
 
     The batch keeps its last offset even if compaction has removed that record, or all: consumers go on from there.
     """
-    builder = DefaultRecordBatchBuilder(MAGIC, codecs.NONE, 0, -1, -1, -1, 2**31 - 1)
+    builder = _new_builder()
     append, base = builder.append, header.base_timestamp
     try:
         for first, rows in Batch(chunk, at, header).decode_slices(_decode_stored):
@@ -232,15 +233,32 @@ def to_kafka(chunk: Buffer, at: int, header: BatchHeader, codec: int = codecs.NO
                     append(index, base + row.timestamp_delta, row.key, row.value, row.headers)
     except (OverflowError, *native.DECODE_ERRORS) as error:
         raise native.malformed_records(header, error) from None
+    is_append_time = bool(header.stamp_attributes & native.APPEND_TIME)
+    return _finish(builder, header.base_offset, header.span, header.visible_max_timestamp, is_append_time, codec)
+
+
+def jobs_to_kafka(jobs: list[LeasedJob], is_append_time: bool, codec: int) -> bytearray:
+    """Kafka's batch for jobs with consecutive offsets."""
+    builder = _new_builder()
+    for index, job in enumerate(jobs):
+        builder.append(index, job.timestamp, job.key, job.value, list(job.headers))
+    return _finish(builder, jobs[0].offset, len(jobs), max(job.timestamp for job in jobs), is_append_time, codec)
+
+
+def _new_builder() -> Any:
+    return DefaultRecordBatchBuilder(MAGIC, codecs.NONE, 0, -1, -1, -1, 2**31 - 1)
+
+
+def _finish(builder: Any, offset: int, span: int, max_timestamp: int, is_append_time: bool, codec: int) -> bytearray:
     batch: bytearray = builder.build()
     built = KafkaHeader._make(HEADER.unpack_from(batch))
-    attributes = APPEND_TIME if header.stamp_attributes & native.APPEND_TIME else 0
+    attributes = APPEND_TIME if is_append_time else 0
     if codec and built.record_count:
         batch[HEADER.size :] = codecs.compress(codec, memoryview(batch)[HEADER.size :])
         attributes |= codec
     HEADER.pack_into(
-        batch, 0, header.base_offset, len(batch) - LENGTH_END, -1, MAGIC, 0, attributes, header.span - 1,
-        built.base_timestamp, header.visible_max_timestamp, -1, -1, -1, built.record_count,
+        batch, 0, offset, len(batch) - LENGTH_END, -1, MAGIC, 0, attributes, span - 1,
+        built.base_timestamp, max_timestamp, -1, -1, -1, built.record_count,
     )  # fmt: skip
     return _sealed(batch)
 

@@ -13,10 +13,10 @@ from zbroker.testing.nodes import wait_for
 ROUNDS = max(api.max_version - api.min_version + 1 for api in APIS.values())
 CHOSEN = {"topic_id", "member_id", "leader", "producer_id", "cluster_id", "port"}
 """Fields whose values a broker chooses. Each stands as the step in which it has first appeared."""
-SENTENCES = {"error_message", "batch_index_error_message"}
+SENTENCES = {"error_message", "acknowledge_error_message", "batch_index_error_message"}
 KEY_FIELDS = (
     "name", "topic", "topic_name", "resource_name", "group_id", "key", "partition_index", "index", "api_key",
-    "group_instance_id", "member_id",
+    "group_instance_id", "member_id", "topic_id",
 )  # fmt: skip
 """A list of structs with one of these has no order."""
 

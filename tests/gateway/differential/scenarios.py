@@ -9,8 +9,10 @@ from gateway.kafka_clients import NOW, WAIT, altered, batch
 from kafka.record.default_records import DefaultRecordBatchBuilder
 
 from zbroker.kafka import codecs
+from zbroker.kafka.apis.configs import GROUP
 from zbroker.kafka.consumer_protocol import encode_assignment, encode_subscription
 from zbroker.kafka.records import HEADER
+from zbroker.kafka.share_session import ACCEPT, REJECT, RELEASE, RENEW
 from zbroker.kafka_configs import CONFIGS
 from zbroker.testing.nodes import wait_for
 
@@ -542,3 +544,89 @@ def consumer_group(side):
     beat("later epoch", "e", epoch + 5)
     beat("leaves", "e", -1)
     look_at_group(side, "consumer, empty")
+
+
+@scenario
+def share_group(side):
+    topic, member = side.create(), "A" * 21 + "Q"  # a UUID, as the clients write it
+
+    def configure(step, configs):
+        resource = {"resource_type": GROUP, "resource_name": topic, "configs": listed(configs)}
+        side.ask("IncrementalAlterConfigs", f"group, {step}", resources=[resource])
+
+    def beat(step, epoch, **fields):
+        fields = {"group_id": topic, "member_id": member, "member_epoch": epoch, **fields}
+        return side.ask("ShareGroupHeartbeat", step, **fields)
+
+    configure("unknown", {"no.such.config": "1"})
+    configure("no number", {"share.record.lock.duration.ms": "1m"})
+    configure("no start", {"share.auto.offset.reset": "middle"})
+    configure("uncommitted", {"share.isolation.level": "read_uncommitted"})
+    configs = {"share.auto.offset.reset": "earliest", "share.record.lock.duration.ms": "45000"}
+    configure("set", configs | {"share.delivery.count.limit": "3"})
+    side.settle()
+    keys = [*configs, "share.delivery.count.limit"]
+    side.ask(
+        "DescribeConfigs", "group", least=1,
+        resources=[{"resource_type": GROUP, "resource_name": topic, "configuration_keys": keys}],
+    )  # fmt: skip
+    beat("without topics", 0)
+    beat("without a name", 0, member_id="", subscribed_topic_names=[topic])
+    beats = [SimpleNamespace(member_epoch=0)]
+
+    def assigned():  # Kafka takes several heartbeats
+        fields = {"group_id": topic, "member_id": member, "subscribed_topic_names": [topic]}
+        beats.append(side.client().ask("ShareGroupHeartbeat", member_epoch=beats[-1].member_epoch, **fields))
+        return beats[-1].assignment and beats[-1].assignment.topic_partitions
+
+    (assignment,) = wait_for(assigned, WAIT)
+    assert assignment.partitions == [0]
+    beat("goes on", beats[-1].member_epoch)
+    beat("stranger", 1, member_id="nobody")
+    side.client().produce(topic, batch(b"a", b"b", b"c", b"d", key=b"k"))
+    share_sessions(side, {"group_id": topic, "member_id": member}, assignment.topic_id)
+    beat("leaves", -1)
+
+
+def share_sessions(side, me, topic_id):
+    def acquired(reply):
+        """Kafka sends whole batches, of which only the acquired records count."""
+        for partition in (each for topic in reply.responses for each in topic.partitions):
+            ranges = getattr(partition, "acquired_records", ())
+            if any(each.delivery_count > 1 for each in ranges):
+                del partition.records
+        return reply
+
+    def ask(api, step, epoch, *acks, partition=0, topic_id=topic_id, **fields):
+        batches = [dict(zip(("first_offset", "last_offset", "acknowledge_types"), each, strict=True)) for each in acks]
+        topics = [
+            {"topic_id": topic_id, "partitions": [{"partition_index": partition, "acknowledgement_batches": batches}]}
+        ]
+        usual = {"max_wait_ms": 100, "min_bytes": 1, "max_records": 10, "batch_size": 10}
+        side.ask(api, step, shown=acquired, share_session_epoch=epoch, topics=topics, **me | usual | fields)
+
+    ask("ShareFetch", "no session", 3)
+    ask("ShareAcknowledge", "no session", 3)
+    ask("ShareAcknowledge", "opens", 0)
+    ask("ShareFetch", "opens and acknowledges", 0, (0, 0, [ACCEPT]))
+    ask("ShareFetch", "opens", 0, max_wait_ms=30_000)
+    ask("ShareFetch", "wrong epoch", 7)
+    ask("ShareAcknowledge", "wrong epoch", 7)
+    ask("ShareAcknowledge", "backwards", 1, (1, 0, [ACCEPT]))
+    ask("ShareAcknowledge", "overlapping", 2, (0, 2, [ACCEPT]), (1, 3, [ACCEPT]))
+    ask("ShareAcknowledge", "too few types", 3, (0, 2, [ACCEPT, ACCEPT]))
+    ask("ShareAcknowledge", "unknown type", 4, (0, 0, [9]))
+    ask("ShareAcknowledge", "renews without saying so", 5, (0, 0, [RENEW]))
+    ask("ShareAcknowledge", "renews", 6, (0, 3, [RENEW]), least=2, is_renew_ack=True)
+    nothing = {"max_wait_ms": 0, "min_bytes": 0, "max_bytes": 0, "max_records": 0}
+    ask("ShareFetch", "renews", 7, (0, 3, [RENEW]), least=2, is_renew_ack=True, **nothing)
+    ask("ShareAcknowledge", "each type", 8, (0, 2, [ACCEPT, RELEASE, REJECT]))
+    ask("ShareAcknowledge", "not acquired", 9, (1, 1, [ACCEPT]))
+    ask("ShareFetch", "again", 10, (3, 3, [ACCEPT]), max_wait_ms=30_000)
+    ask("ShareFetch", "not acquired", 11, (2, 3, [ACCEPT]))
+    ask("ShareAcknowledge", "no such partition", 12, (0, 0, [ACCEPT]), partition=5)
+    ask("ShareAcknowledge", "no such topic", 13, (0, 0, [ACCEPT]), topic_id="ab" * 16)
+    ask("ShareAcknowledge", "closes", -1)
+    ask("ShareFetch", "closed", 14)
+    ask("ShareFetch", "after a close", 0, max_wait_ms=30_000)
+    ask("ShareFetch", "closes", -1, (1, 1, [ACCEPT]))

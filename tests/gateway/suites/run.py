@@ -114,11 +114,12 @@ class Librdkafka:
 
     def run(self, test: str, bootstrap: str, log: Path) -> str:
         number, _, part = test.partition("-")
+        version = "4.2.0" if "0170" <= number <= "0186" else "4.0.0"  # the tests of share consumers
         conf = log.with_suffix(".conf")
         conf.write_text(f"bootstrap.servers={bootstrap}\ntest.timeout.multiplier=2\n")
         ok, said = run_test(
             ["./test-runner", "-p1", "-E", "-L"], self._source / "tests", log, TESTS=number, SUBTESTS=part,
-            TEST_KAFKA_VERSION="4.0.0", KAFKA_PATH=str(self._folder), BROKERS=bootstrap,
+            TEST_KAFKA_VERSION=version, KAFKA_PATH=str(self._folder), BROKERS=bootstrap,
             RDKAFKA_TEST_CONF=str(conf), TEST_CONSUMER_GROUP_PROTOCOL=self._protocol,
             LD_LIBRARY_PATH=f"{self._source}/src:{self._source}/src-cpp",
         )  # fmt: skip

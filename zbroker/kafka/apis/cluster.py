@@ -53,7 +53,7 @@ async def metadata(session: Session, request: Message) -> Fields:
 async def _names_asked_for(session: Session, wanted: list[Message]) -> tuple[list[str], list[Fields]]:
     """The names, and the responses for ids that no topic has."""
     ids = {topic.topic_id: None for topic in wanted if topic.topic_id}
-    by_id = {topic.topic_id: name for name, topic in session.client.topics.items() if topic.topic_id in ids}
+    by_id = {topic_id: name for topic_id, name in session.client.topic_names.items() if topic_id in ids}
     names = [topic.name or "" async for topic in paced(wanted) if not topic.topic_id] + list(by_id.values())
     missing = [
         {"error_code": Code.UNKNOWN_TOPIC_ID, "topic_id": topic_id}

@@ -1,11 +1,11 @@
-"""Describing the configs of topics and brokers, and changing those of topics."""
+"""Describing the configs of topics, groups and brokers, and changing those of topics and groups."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
 
-from zbroker.kafka.apis import changes
+from zbroker.kafka.apis import changes, share_groups
 from zbroker.kafka.errors import Code, KafkaError
 from zbroker.kafka.gateway import Session
 from zbroker.kafka.topic_configs import Change, TopicConfigs, resolve
@@ -13,15 +13,17 @@ from zbroker.kafka.wire import Fields, Message
 from zbroker.kafka_configs import BOOLEAN, CONFIGS, INT, LIST, to_configs
 from zbroker.protocol import messages
 
-TOPIC, BROKER = 2, 4
+TOPIC, BROKER, GROUP = 2, 4, 32
 """Types of resources."""
-FROM_TOPIC, FROM_FILE, FROM_DEFAULT = 1, 4, 5
+FROM_TOPIC, FROM_FILE, FROM_DEFAULT, FROM_GROUP = 1, 4, 5, 8
 """Sources of configs."""
 SET, DELETE, APPEND, SUBTRACT = range(4)
 CHANGES_MAX = 1000
 """Of one topic's configs in one request."""
 
 Given = dict[str, str | None]
+Read = Callable[[list[Message], dict[str, str]], Given]
+"""What a request asks for, given the present values."""
 
 
 def _names_of(resource: Message) -> Fields:
@@ -43,12 +45,18 @@ async def _describe(session: Session, resource: Message, with_synonyms: bool) ->
     name, brokers = resource.resource_name, map(str, session.gateway.monitor.brokers.ids.values())
     if resource.resource_type == TOPIC:
         configs = describe_topic(session, await session.client.topic(name))
+    elif resource.resource_type == GROUP:
+        configs = [
+            {"name": config, "value": value, "config_type": kind, "is_default": is_default}
+            | {"config_source": FROM_DEFAULT if is_default else FROM_GROUP}
+            for config, kind, value, is_default in await share_groups.group_configs(session, name)
+        ]
     elif resource.resource_type == BROKER and name in brokers:
         configs = _describe_broker(session, name)
     elif resource.resource_type == BROKER and not name:
         configs = []  # what was changed for all brokers while they ran
     else:
-        raise KafkaError(Code.INVALID_REQUEST, "only topics and this cluster's brokers have configs")
+        raise KafkaError(Code.INVALID_REQUEST, "only topics, groups and this cluster's brokers have configs")
     for config in configs if with_synonyms else ():
         config["synonyms"] = [{"name": config["name"], "value": config["value"], "source": config["config_source"]}]
     keys = set(resource.configuration_keys or ())
@@ -95,27 +103,29 @@ async def incremental_alter_configs(session: Session, request: Message) -> Field
 
 async def alter_configs(session: Session, request: Message) -> Fields:
     """The older request: every config that it does not name goes back to its default."""
-    return await _alter_all(session, request, lambda given, _: dict.fromkeys(CONFIGS) | _values(given))
+    return await _alter_all(session, request, lambda given, values: dict.fromkeys(values) | _values(given))
 
 
-async def _alter_all(
-    session: Session, request: Message, read: Callable[[list[Message], TopicConfigs], Given]
-) -> Fields:
+async def _alter_all(session: Session, request: Message, read: Read) -> Fields:
     await changes.refresh(session)
     step = partial(_alter, session, read, request.validate_only)
     return {"responses": await changes.change_each(session, request.resources, _names_of, step)}
 
 
-async def _alter(
-    session: Session, read: Callable[[list[Message], TopicConfigs], Given], validate_only: bool, resource: Message
-) -> None:
-    if resource.resource_type != TOPIC:
-        raise KafkaError(Code.INVALID_REQUEST, "only topics' configs can be changed; a node's are in its file")
+async def _alter(session: Session, read: Read, validate_only: bool, resource: Message) -> None:
+    if resource.resource_type not in (TOPIC, GROUP):
+        raise KafkaError(
+            Code.INVALID_REQUEST, "only topics and groups can be changed; a node's configs are in its file"
+        )
     if len(resource.configs) > CHANGES_MAX or len({each.name for each in resource.configs}) < len(resource.configs):
         raise KafkaError(Code.INVALID_REQUEST, f"expected at most {CHANGES_MAX} configs, and each of them once")
+    if resource.resource_type == GROUP:
+        given = read(resource.configs, dict.fromkeys(share_groups.CONFIGS, ""))
+        await share_groups.alter_group(session, resource.resource_name, given, validate_only)
+        return
     topic = await session.client.topic(resource.resource_name)
     configs = TopicConfigs(topic, session.client.topic_defaults)
-    change = plan(session, topic.name, configs, read(resource.configs, configs))
+    change = plan(session, topic.name, configs, read(resource.configs, configs.values))
     message = messages.AlterTopic(name=topic.name, topic_id=topic.topic_id, **change._asdict())
     await changes.alter(session, message, validate_only)
 
@@ -140,9 +150,9 @@ def _values(given: list[Message]) -> Given:
     return {config.name: config.value for config in given}
 
 
-def _incremental(given: list[Message], configs: TopicConfigs) -> Given:
+def _incremental(given: list[Message], values: dict[str, str]) -> Given:
     _values([change for change in given if change.config_operation != DELETE])
-    return {change.name: _new_value(change, configs.values) for change in given}
+    return {change.name: _new_value(change, values) for change in given}
 
 
 def _new_value(change: Message, values: dict[str, str]) -> str | None:
@@ -151,7 +161,7 @@ def _new_value(change: Message, values: dict[str, str]) -> str | None:
         return change.value if operation == SET else None
     if operation not in (APPEND, SUBTRACT):
         raise KafkaError(Code.INVALID_REQUEST, f"there is no operation {operation}")
-    if name not in CONFIGS or CONFIGS[name].type != LIST:
+    if name not in values or name not in CONFIGS or CONFIGS[name].type != LIST:
         raise KafkaError(Code.INVALID_CONFIG, f"{name} can only be set or deleted")
     present, given = values[name].split(","), dict.fromkeys(part.strip() for part in change.value.split(","))
     parts = [*present, *given] if operation == APPEND else [part for part in present if part not in given]

@@ -64,7 +64,7 @@ async def _coordinator(session: Session, kind: int, name: str) -> Broker:
         session.warn("transactions", NO_TRANSACTIONS)
         raise KafkaError(Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, NO_TRANSACTIONS)
     if kind != GROUP:
-        raise KafkaError(Code.INVALID_REQUEST, "zbroker has no share groups")
+        raise KafkaError(Code.INVALID_REQUEST, "only groups have coordinators that clients can ask")
     group, monitor = await describe(session, name), session.gateway.monitor
     if group is not None and group.gateway in monitor.brokers.configured.keys() - {""}:
         if group.gateway not in monitor.brokers.live:
@@ -77,7 +77,7 @@ async def _coordinator(session: Session, kind: int, name: str) -> Broker:
 # The classic protocol ---
 
 
-async def _check_right(session: Session, name: str) -> None:
+async def check_right(session: Session, name: str) -> None:
     """Has the node check the user's right on a group."""
     await session.client.ask(messages.FetchOffsets(group=name, partitions=[]))
 
@@ -86,7 +86,7 @@ async def held_group(session: Session, name: str) -> HeldGroup:
     """The classic group of a request from one of its members. Raises `KafkaError` or `ZBrokerError`."""
     held = session.gateway.classic.groups.get(group_name(name))
     if held is not None and held.client is not session.client:  # the gateway's heartbeats check that user all the time
-        await _check_right(session, name)
+        await check_right(session, name)
         held = session.gateway.classic.groups.get(name)
     if held is None or not held.member_id:
         group = await describe(session, name)
@@ -107,7 +107,7 @@ async def join_group(session: Session, request: Message) -> Fields:
     classic = session.gateway.classic
     try:
         join = await _read_join(session, request)
-        await _check_right(session, group_name(request.group_id))
+        await check_right(session, group_name(request.group_id))
         held = await classic.acquire(request.group_id, session.client)
         classic.reserve(held, join.size)
         # Assignors sort the members by id, so that static members get the same partitions again.

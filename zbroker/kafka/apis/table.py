@@ -16,6 +16,8 @@ from zbroker.kafka.apis import (
     membership,
     offsets,
     produce,
+    share_fetch,
+    share_groups,
     topics,
 )
 from zbroker.kafka.gateway import Session
@@ -89,5 +91,8 @@ APIS = {
     66: Api("ListTransactions", 0, 1, inventory.list_transactions),
     68: Api("ConsumerGroupHeartbeat", 0, 1, membership.consumer_group_heartbeat),
     69: Api("ConsumerGroupDescribe", 0, 1, groups.consumer_group_describe),
+    76: Api("ShareGroupHeartbeat", 1, 1, share_groups.share_group_heartbeat),
+    78: Api("ShareFetch", 1, 2, share_fetch.share_fetch),
+    79: Api("ShareAcknowledge", 1, 2, share_fetch.share_acknowledge),
 }
 """By API key."""

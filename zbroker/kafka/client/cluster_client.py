@@ -47,19 +47,22 @@ class ClusterClient:
     Attributes:
         metadata: the latest metadata. They follow the cluster's changes.
         topics: their topics by name.
+        topic_names: the names by id.
         error: why the client has ended, such as a key that was removed.
         used_at: when a call was last made, monotonic.
         readers: this user's share of the fetches that read at a time. One with a rate keeps the nodes' replies waiting.
         producing: bytes of this user's Produce requests that wait for their leaders.
+        working: this user's share sessions that wait for a coordinator.
     """
 
     def __init__(self, servers: tuple[Address, ...], key: KeyFile | None) -> None:
         self.metadata = messages.MetadataReply()
         self.topics: dict[str, messages.Topic] = {}
+        self.topic_names: dict[str, str] = {}
         self.error: ZBrokerError | None = None
         self.used_at = monotonic()
         self.readers = asyncio.Semaphore(READERS_MAX if key is None else READERS_MAX // 4)
-        self.producing = 0
+        self.producing = self.working = 0
         self.tails = Tails(self._subscribe)
         self._loop = asyncio.get_running_loop()
         self._core = RequestLoop(servers, self._deliver)
@@ -205,6 +208,7 @@ class ClusterClient:
                 self.tails.on_push(event.push, event.body, monotonic())
             elif isinstance(event, messages.MetadataReply):
                 self.metadata, self.topics = event, {topic.name: topic for topic in event.topics}
+                self.topic_names = {topic.topic_id: topic.name for topic in event.topics}
             else:
                 self.error = event
                 for future in list(self._pending):

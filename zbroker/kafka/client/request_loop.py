@@ -1,7 +1,8 @@
 """The core of the gateway's client, on that client's thread: takes calls to nodes, and hands back what arrives.
 
 Batches and fetches go to their partition's leader once, in order, as far as the node takes more requests. Kafka's
-clients repeat them, and only they know how. Every other call is an `AdminRequest`.
+clients repeat them, and only they know how. Every other call is an `AdminRequest`. A `work` is tried once too, since
+each try needs a number of its own.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from zbroker.client.admin.requests import AdminRequest, AdminRequests, GroupCoordinator, Target
+from zbroker.client.admin.requests import AdminRequest, AdminRequests, GroupCoordinator, QueueCoordinator, Target
 from zbroker.client.network.loop_handler import LoopHandler
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import (
@@ -171,7 +172,8 @@ class RequestLoop(LoopHandler):
             self._events.append(Completed(call.token, InvalidRequest("the request is too large for a node"), None))
             return
         has_all_topics = isinstance(message, messages.Metadata) and message.topics is None
-        request = AdminRequest(message, self._target_of(call), timeout=SILENCE_MAX, updates_metadata=has_all_topics)
+        attempts = 1 if isinstance(message, messages.Work) else None
+        request = AdminRequest(message, self._target_of(call), attempts, SILENCE_MAX, updates_metadata=has_all_topics)
         self._routed.submit(
             request, lambda outcome: self._events.append(Completed(call.token, outcome, None)), call.timeout, now
         )
@@ -179,5 +181,7 @@ class RequestLoop(LoopHandler):
     def _target_of(self, call: Call) -> Target:
         if isinstance(call.target, str) and call.target in self.metadata.nodes:
             return self.metadata.nodes[call.target]
+        if isinstance(call.message, messages.Work):
+            return QueueCoordinator(call.message.queue)
         group = getattr(call.message, "group", None)
         return None if group is None or isinstance(call.message, messages.FindCoordinator) else GroupCoordinator(group)
