@@ -106,7 +106,7 @@ def test_jobs_count_against_a_rate_and_leases_are_renewed_meanwhile(site):
     site.send(b"x" * 20_000, 5)
     site.grant(read=("*",), rate=10_000)
     began, held = site.cluster.now, []
-    while len(held) < 5:
+    while len(held) < 5 and site.cluster.now < began + 12:
         reply = site.user.call(work(holding=held, max_jobs=5, max_wait=300))
         assert reply.lost == []
         held = held + [job.receipt for job in reply.jobs]

@@ -39,8 +39,9 @@ class Site(Scenario):
         return self.admin.call(m.Work(queue=queue, worker_id="w", number=next(NUMBERS), **fields), node=node)
 
     def take(self, count, queue="q"):
-        jobs = []
+        jobs, deadline = [], self.cluster.now + 20
         while len(jobs) < count:
+            assert self.cluster.now < deadline, jobs
             holding = [job.receipt for job in jobs]
             jobs += self.work(queue, holding=holding, max_jobs=count - len(jobs), max_wait=1000).jobs
         return jobs
