@@ -38,7 +38,7 @@ def declare_queue(name: str, topics: Iterable[str], settings: dict[str, Any]) ->
 
 def describe_queue(name: str) -> Operation[QueueDescription]:
     """See `Admin.describe_queue`."""
-    message = messages.DescribeQueue(queue=name)
+    message = messages.DescribeQueue(queue=check_queue_name(name))
     return _describe((yield from ask(message, messages.DescribeQueueReply, QueueCoordinator(name))))
 
 
@@ -73,6 +73,7 @@ def jobs(name: str, state: Any, limit: int) -> Operation[list[JobDescription]]:
     require(type(limit) is int and limit > 0, f"limit is a whole number from 1 on, not {limit!r}")
     found: list[JobDescription] = []
     start = None
+    check_queue_name(name)
     while True:
         message = messages.ListJobs(queue=name, state=state, start=start, limit=min(PAGE_JOBS, limit - len(found)))
         page = yield from ask(message, messages.ListJobsReply, QueueCoordinator(name))
@@ -91,7 +92,7 @@ def alter_jobs(name: str, action: Literal["redrive", "discard"], places: Iterabl
     """See `Admin.redrive` and `Admin.discard`. No jobs are not all jobs, and still ask whether the queue exists."""
     count = 0
     for part in [None] if places is None else list(split_list(map(_job_id, places))) or [[]]:
-        message = messages.AlterJobs(queue=name, action=action, jobs=part)
+        message = messages.AlterJobs(queue=check_queue_name(name), action=action, jobs=part)
         try:
             count += (yield from ask(message, messages.AlterJobsReply, QueueCoordinator(name))).count
         except ZBrokerError as error:
