@@ -170,6 +170,7 @@ def test_a_user_sees_and_does_only_what_the_broker_allows(lab: Lab, shared: Cons
     assert {one["name"]: one["records"] for one in cluster["topics"]} == {own: "0", inbox: None, "__groups": None}
     assert (cluster["settings"], cluster["can_lose"]) == ({}, None)
     assert visitor.post("produce", name=inbox, value=["text", "x"]).status == 200
+    lab.admin.declare_queue(secret, own)
     refused = {
         "create-topic": {"name": "new"},
         "alter-topic": {"name": own, "settings": {"retention": "1h"}},

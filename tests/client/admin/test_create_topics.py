@@ -60,6 +60,13 @@ def test_what_is_wrong_with_all_ends_the_call_early(admin):
         admin.create_topics("abc")
 
 
+@pytest.mark.parametrize("odd", [None, 5, ["a"], "\udcff", "x" * 100_000], ids=lambda odd: ascii(odd)[:9])
+def test_a_name_that_cannot_be_sent_is_refused_and_the_client_lives_on(admin, odd):
+    with pytest.raises(InvalidRequest):
+        admin.create_topics(["unsent-1", odd, "unsent-2"])
+    assert names(admin, "unsent") == []
+
+
 def test_asyncio_has_the_call(server, admin):
     async def create():
         async with AsyncAdmin(server, timeout=30) as client:

@@ -38,7 +38,8 @@ from zbroker.client.records import (
 )
 from zbroker.client.waiter import Waiter, run, thread_waiter
 from zbroker.errors import InvalidRequest, ZBrokerError, clone_error
-from zbroker.protocol.messages import ClusterEvent, User
+from zbroker.protocol.frames import HEAD_MAX, encode
+from zbroker.protocol.messages import ClusterEvent, Message, User
 from zbroker.security.keys import KeyOption, find_key, read_key
 
 REPLY_MARGIN = 2.0
@@ -96,6 +97,8 @@ class BaseAdmin(BaseClient):
     ) -> list[ReplyOrError | None]:
         """Has the client's thread send requests and call `done` once all have ended. Returns the list of outcomes."""
         self._check_open()
+        for request in requests:
+            _check_sendable(request.message)
         outcomes: list[ReplyOrError | None] = [None] * len(requests)
         left = len(requests)
 
@@ -121,6 +124,15 @@ class BaseAdmin(BaseClient):
             self._closed_reason = "the admin client was closed"
             self._unregister()
             self._connection.stop()
+
+
+def _check_sendable(message: Message) -> None:
+    """Refuses in the caller's thread what would end the client's thread, or what a node cannot answer."""
+    try:
+        size = len(encode(message))
+    except (TypeError, ValueError, OverflowError) as error:
+        raise InvalidRequest(f"an argument cannot be sent: {error}") from None
+    require(size <= HEAD_MAX, f"the names and settings take {size} bytes, and a request has at most {HEAD_MAX}")
 
 
 class Admin(BaseAdmin):

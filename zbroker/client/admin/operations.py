@@ -128,6 +128,9 @@ def create_topics(names: Iterable[str], settings: dict[str, Any], exist_ok: bool
     """See `Admin.create_topics`. Ordinary requests travel together, so that the controller flushes many at a time."""
     if isinstance(names, str):
         raise InvalidRequest(f"names is a list, such as [{names[:260]!r}]; create_topic takes a single name")
+    names = list(names)
+    if others := [name for name in names if not isinstance(name, str)]:
+        raise InvalidRequest(f"a topic's name is a str, and one of these is a {type(others[0]).__name__}")
     wanted, encoded = list(dict.fromkeys(names)), encode_settings(settings)
     created: list[TopicDescription] = []
     refusals: dict[str, ZBrokerError] = {}
@@ -156,8 +159,9 @@ def _first_refusal(refusals: Mapping[str, ZBrokerError], created: int, wanted: i
     if wanted == 1:
         return error
     others = f" and {len(refusals) - 1:,} more" if len(refusals) > 1 else ""
-    sentence = f"{created:,} of {wanted:,} topics were created, but not {name[:260]!r}{others}: {error}"
     is_unknown = any(each.outcome_unknown for each in refusals.values())
+    but = "and perhaps" if is_unknown else "but not"
+    sentence = f"{created:,} of {wanted:,} topics were created, {but} {name[:260]!r}{others}: {error}"
     return type(error)(sentence, outcome_unknown=is_unknown, **error.details)
 
 

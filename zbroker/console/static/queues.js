@@ -9,8 +9,8 @@ const placeOf = (job) => `${job.topic}/${job.partition}/${job.offset}`;
 const Alarm = ({ value }) => (value > 0 ? html`<${Badge} tone="bad">${number(value)}<//>` : number(value));
 const Topics = ({ names }) => html`<${List}>${names.map((name) => html`<${TopicLink} key=${name} name=${name} />`)}<//>`;
 const ACTIONS = {
-  redrive: { label: "Redrive", tone: "primary", done: "redriven", effect: "Workers get each again, with no attempts used." },
-  discard: { label: "Discard", tone: "danger", done: "discarded", effect: "The queue forgets each for good. The records stay in their topics." },
+  redrive: { label: "Redrive", tone: "primary", done: "redriven", effect: "A redriven job starts again, with no attempts used." },
+  discard: { label: "Discard", tone: "danger", done: "discarded", effect: "A discarded job never runs. Its record stays in its topic." },
 };
 
 // The buttons for one dead job, or without `job` for all.
