@@ -251,3 +251,13 @@ def test_a_batch_that_is_larger_than_the_memory_is_delivered(monkeypatch):
     for _ in range(6):
         world["a"].work(retry=world["a"].take())
     assert len(world["a"].drain()) == 6
+
+
+def test_a_waiting_worker_is_served_while_many_jobs_come_due():
+    world = World()
+    world.produce(*[b"v"] * 6400, headers=delay(1000))
+    assert world["a"].work(max_jobs=1, max_wait=5000) is None
+    world.run_time += 1000
+    world.decide()
+    assert world.queue.is_busy
+    assert world["a"].reply().jobs

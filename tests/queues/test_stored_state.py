@@ -106,7 +106,7 @@ def test_a_restore_brings_back_delayed_and_dead_jobs_and_releases_leased_ones():
     for _ in range(2):
         world.restart()
         assert world.alter("restore", cursors=cursors, restored=jobs) == 4
-    assert (world["a"].take(), world.sent["ahead"]) == ([], 0)
+    assert (world["a"].take(), world.sent["ahead"], operations.floors(world.queue)) == ([], 0, {})
     for _, _, _, rows, _ in old.log.batches:
         world.log.append(rows, world.run_time)
     world.restoring = False

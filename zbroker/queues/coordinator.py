@@ -19,7 +19,7 @@ from zbroker.protocol.batch import EncodedRecord
 from zbroker.protocol.messages import Work, WorkReply
 from zbroker.queue_settings import QueueSettings
 from zbroker.queues.dispatch import Demand, Dispatcher
-from zbroker.queues.ledger import Ledger, Requester
+from zbroker.queues.ledger import SLICE_US, Ledger, Requester
 from zbroker.queues.reader import AWAIT_MS, RETRY_MS, EndCheck, Reader, Source, Topic
 from zbroker.queues.records import StoredQueue
 from zbroker.queues.workers import Worker, Workers
@@ -242,12 +242,7 @@ class QueueCoordinator:
         """Does what has become possible, as far as the slice allows."""
         ledger = self.ledger
         if ledger.moment.refusal is None:
-            if self.is_loaded:
-                self._expire()
-            if self.tasks:
-                self._run_tasks()
-            if self.is_loaded and self._demands:
-                self._dispatch()
+            self._use_slice()
         if not self.is_loaded:
             return
         if ledger.moment.now >= self._next_upkeep:
@@ -267,16 +262,21 @@ class QueueCoordinator:
     def _is_repairing(self) -> bool:
         return self.ledger.moment.refusal is None and any(source.repairs for source in self.sources.values())
 
-    def _run_tasks(self) -> None:
-        """Tasks get half of the slice while workers wait, so that a long one holds nobody up."""
+    def _use_slice(self) -> None:
+        """Requests that wait get half of it at least, so that neither long tasks nor many timers hold them up."""
         ledger = self.ledger
-        kept = ledger.budget // 2 if self._demands else 0
-        while self.tasks and ledger.budget > kept:
+        kept = SLICE_US // 2 if self._demands else 0
+        ledger.budget -= kept
+        if self.is_loaded:
+            self._expire()
+        while self.tasks and ledger.budget > 0:
             if next(self.tasks[0], self) is self:
                 self.tasks.popleft()
-        if self.tasks and self.is_loaded and self._demands:
+        is_unfinished = ledger.budget <= 0
+        if self._demands:
+            ledger.budget = max(ledger.budget, 0) + kept
             self._dispatch()
-        if self.tasks:
+        if is_unfinished:
             ledger.budget = 0
 
     def _expire(self) -> None:

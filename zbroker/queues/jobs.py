@@ -366,6 +366,7 @@ class PartitionJobs:
         end = 0 if stored.cursor is None else stored.cursor.offset
         self.errors = stored.errors
         ledger.errors += len(self.errors)
+        ledger.dead_error = next(reversed(self.errors.values()), ledger.dead_error)
         for number in sorted(stored.pages):
             data = stored.pages.pop(number)
             page = self._add_page(number, Page(data))

@@ -23,7 +23,7 @@ from zbroker.protocol.messages import (
 from zbroker.queues.coordinator import QueueCoordinator
 from zbroker.queues.jobs import Page, offsets_in
 from zbroker.queues.ledger import Requester
-from zbroker.queues.reader import Source
+from zbroker.queues.reader import ANSWER_MS, Source
 from zbroker.queues.records import BY_RUN_TIME, BY_WALL, DEAD, ENTRY, EXPIRED, KIND, CursorValue
 from zbroker.queues.workers import DELAY_MAX
 
@@ -55,17 +55,32 @@ def count_lost(queue: QueueCoordinator) -> int:
 
 
 def floors(queue: QueueCoordinator) -> dict[tuple[str, int], tuple[int, int]]:
-    """By topic id and partition, the lowest offset that is unfinished or dead, and the cursor's leader epoch."""
+    """By topic id and partition, the lowest offset that is unfinished or dead, and the cursor's leader epoch.
+
+    A restore sets cursors before the jobs below them, so a topic has no floors until that has ended.
+    """
     return {
         (source.topic_id, source.number): (min(cursor.offset, source.first_aside(), *source.leases), cursor.epoch)
         for source in queue.sources.values()
-        if (cursor := source.cursor) is not None
+        if (cursor := source.cursor) is not None and not source.topic.restoring
     }
 
 
 def describe(queue: QueueCoordinator, requester: Requester, request: DescribeQueue, node: str) -> None:
     """Answers once the leaders have said where their partitions end, or have not in time."""
-    ledger = queue.ledger
+    ledger, asked_at = queue.ledger, queue.ledger.moment.now
+
+    def ask_leaders(*, is_last: bool) -> None:
+        check = queue.reader.check_ends(list(queue.sources.values()))
+
+        def on_checked() -> None:
+            # A leader that has made the cursor move, or gave it its first place, is asked again.
+            if check.has_failed and not is_last and ledger.moment.now - asked_at < ANSWER_MS:
+                ask_leaders(is_last=True)
+            else:
+                answer()
+
+        queue.held[requester] = check, on_checked
 
     def answer() -> None:
         declared = Queue(
@@ -84,7 +99,7 @@ def describe(queue: QueueCoordinator, requester: Requester, request: DescribeQue
             ]
         ledger.answers.append((requester, reply))
 
-    queue.held[requester] = queue.reader.check_ends(list(queue.sources.values())), answer
+    ask_leaders(is_last=False)
 
 
 def _in_order(queue: QueueCoordinator) -> list[Source]:

@@ -86,7 +86,7 @@ class QueueService(CoordinatorService["QueueShard"]):
 
     def on_metadata(self, touched: Iterable[str]) -> None:
         """Topics have changed, or their leaders."""
-        if self._declared:
+        if self._quorum.cluster_state.queues:
             self._touched.update(touched)
 
     def _refresh(self, now: int) -> None:

@@ -188,8 +188,8 @@ class QueueShard:
                 self._next_floors = self.partition.log.end_offset, floors
         for queue_id, queue in queues.items():
             ledger = queue.ledger
-            firsts = (next(iter(each.leases.values()))[0] for each in queue.sources.values() if each.leases)
-            oldest = min((lease.since for lease in firsts), default=ledger.moment.run_time)
+            begun = (lease.since for source in queue.sources.values() for lease, _ in source.leases.values())
+            oldest = min(begun, default=ledger.moment.run_time)
             yield QueueReport(
                 queue_id=queue_id, name=ledger.name, floors=self._floors.get(queue_id, {}),
                 workers=len(queue.workers.by_id), jobs=operations.count_jobs(queue), outcomes=dict(ledger.outcomes),
