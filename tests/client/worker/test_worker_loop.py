@@ -16,6 +16,7 @@ from zbroker import (
     NotCoordinator,
     Record,
     ServersUnreachable,
+    UnknownOperation,
     UnknownQueue,
     UnsupportedVersion,
     job_headers,
@@ -62,6 +63,8 @@ class Script:
             self.works.append(request)
         elif self.is_down:
             self.network.on_disconnect(NODE, "the connection was refused", self.now)
+        elif isinstance(request, messages.DeclareQueue) and not self.network.connected[NODE].features:
+            self._reply(request, frames.to_error_reply(UnknownOperation("it is not known here"), 0))
         elif isinstance(request, messages.DeclareQueue):
             self.declared.append(request)
             self._reply(request, messages.DeclareQueueReply(queue=QUEUE))
@@ -131,7 +134,7 @@ def test_a_queue_is_declared_only_if_something_is_missing(settings, is_declared)
 
 
 def test_a_node_that_is_too_old_is_named():
-    script = Script(features=(), topics=("a",))
+    script = Script(features=(), topics=("c",))
     script.ask()
     assert isinstance(script.ends[0], UnsupportedVersion)
     assert "node1" in str(script.ends[0])
@@ -166,6 +169,7 @@ def test_outcomes_travel_with_the_next_take_and_wake_nobody():
     assert (work.ack, work.holding, work.max_jobs, work.max_wait) == ([receipt(0)], [], 4, 0)
     assert work.retry == [messages.Failure(receipt=receipt(1), delay=1100, error="KeyError: 'size'")]
     assert work.reject == [messages.Failure(receipt=receipt(2), error="no photo")]
+    assert script.step() > script.now + 1, "only the reply wakes the thread"
     script.answer()
     assert (script.works[-1].ack, script.works[-1].max_wait) == ([], 1000)
 

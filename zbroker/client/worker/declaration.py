@@ -16,7 +16,7 @@ from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import NetworkClient, ReplyOrError
 from zbroker.client.network.routed_request import HEDGE_DELAY, RoutedRequest
 from zbroker.client.network.routes import AnyNode
-from zbroker.errors import UnsupportedVersion, ZBrokerError
+from zbroker.errors import ZBrokerError
 from zbroker.protocol import messages
 
 
@@ -74,13 +74,9 @@ class Declaration:
 
     def _on_metadata(self, reply: messages.MetadataReply, now: float) -> None:
         self._metadata.update(reply, now)
-        assert self.request.answered_by is not None
-        hello, wanted = self._network.hellos[self.request.answered_by], self._settings
+        wanted = self._settings
         found = next((queue for queue in reply.queues if queue.name == wanted.queue), messages.Queue())
-        if hello.node and "queues" not in hello.features:
-            sentence = f"node {hello.node} is too old for queues; upgrade all nodes (docs/upgrading.md)"
-            self._on_complete(UnsupportedVersion(sentence))
-        elif set(wanted.topics) <= set(found.topics) and wanted.queue_settings.items() <= found.settings.items():
+        if set(wanted.topics) <= set(found.topics) and wanted.queue_settings.items() <= found.settings.items():
             # A bare name declares nothing: with a typing error in it, the worker would wait for ever.
             self._on_complete(None)
         else:

@@ -272,9 +272,10 @@ class WorkerLoop(LoopHandler):
             self._report_at, self.looks_soon = now + LINGER, True
         elif not self._outcomes and now >= self._report_at:
             self._report_at = inf
-        if self._report_at > now:
-            times.append(self._report_at)
         times.append(self._send(now))
+        has_all_told = self._request is not None and not self._held and self._sent_outcomes == len(self._outcomes)
+        if self._report_at > now and not has_all_told:
+            times.append(self._report_at)
         wake_at = min(times)
         return wake_at if wake_at < inf else None
 
