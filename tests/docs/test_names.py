@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from zbroker.broker.coordinator.group_service import GroupLag
+from zbroker.metadata.health.queue_report import QueueReport
 from zbroker.node.monitoring import event_log, metrics
 from zbroker.protocol.messages import Finding
 
@@ -69,6 +70,7 @@ def exposition() -> bytes:
     of_all["audit_events"] = {"refused": 1}
     of_all |= {"rates": (("u", 1024),), "slowed": (("u", "write", 1.0),)}
     of_all["lags"] = (GroupLag(group="g", topic="t", partition=0, lag=1),)
+    of_all["queues"] = (QueueReport(queue_id="id", name="q", jobs={"dead": 1}, outcomes={"ack": 1}),)
     of_all["findings"] = (Finding("disk_full", "n"),)
     return metrics.exposition(metrics.NodeMetrics(**of_all))
 

@@ -8,8 +8,11 @@ from zbroker.metadata.records import MetadataRecord
 from zbroker.protocol.peer_messages import Peer
 
 
-def shared_names():
-    """`Struct`, `Struct.field`, and `Struct.field=value` for each value of a field that has few."""
+def shared_names(with_level=()):
+    """`Struct`, `Struct.field`, and `Struct.field=value` for each value of a field that has few.
+
+    What is only inside the structs `with_level` is left out: it never reaches a node that does not know them.
+    """
     names = set()
 
     def visit(kind, place):
@@ -17,7 +20,7 @@ def shared_names():
             names.update(f"{place}={value}" for value in kind.values)
         elif hasattr(kind, "fields"):
             names.add(kind.cls.__name__)
-            for field in kind.fields:
+            for field in () if kind.cls.__name__ in with_level else kind.fields:
                 names.add(name := f"{kind.cls.__name__}.{field.encode_name}")
                 visit(field.type, name)
         else:

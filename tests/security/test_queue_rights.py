@@ -66,6 +66,8 @@ def test_a_user_works_on_the_topics_that_it_may_read_and_learns_of_no_other(site
         assert site.refusal(request) == ("read", "")
     assert site.refusal(work(topics=["other"])) == ("read", "other")
     assert [job.value for job in site.user.call(work(topics=["t"], max_jobs=1, max_wait=3000)).jobs] == [b"job"]
+    for name in ("secret", "missing"):
+        assert site.refusal(m.FindCoordinator(queue=name)) == ("group", name)
     (listed,) = site.user.call(m.Metadata(include_queues=True)).queues
     assert (listed.name, listed.topics) == ("q", ["t"])
     assert site.user.call(m.DeclareQueue(queue="q", topics=["t"], settings={"attempts": 5})).queue == listed

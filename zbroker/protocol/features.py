@@ -37,7 +37,6 @@ ADDED: dict[str, int] = {
     "QueueFloors": 4,
     "QueueRead": 4,
     "QueueReadReply": 4,
-    "QueueSettings": 4,
     "QueueState": 4,
     "SnapshotState.queues": 4,
 }

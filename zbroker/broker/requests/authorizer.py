@@ -165,6 +165,8 @@ class Authorizer:
         return screen
 
     def _check(self, user: User, request: Any, need: Need) -> None:
+        if isinstance(request, messages.FindCoordinator) and request.queue and not may(user, "group", request.queue):
+            raise forbidden(user.name, "group", request.queue)  # its answer tells whether the queue exists
         if user.admin or need == "known":
             return
         if need == "admin":
