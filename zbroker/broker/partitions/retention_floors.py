@@ -73,13 +73,9 @@ class RetentionFloors:
                 self._send(leader, QueueFloors(queue_id=report.queue_id, floors=floors))
 
     def _floors_in(self, report: QueueReport) -> list[tuple[str, int, int, int]]:
-        """A restore sets cursors before the jobs below them, so until it has ended a floor may be too high."""
+        """A report may be older than the metadata, and name a topic that is deleted."""
         topics = self._quorum.cluster_state.topics
-        return [
-            (topic_id, number, *floor)
-            for (topic_id, number), floor in report.floors.items()
-            if topic_id in topics and not topics[topic_id].restoring
-        ]
+        return [(topic_id, number, *floor) for (topic_id, number), floor in report.floors.items() if topic_id in topics]
 
     def _send(self, node: str | None, message: QueueFloors | FloorsWanted) -> None:
         if node == self._node:

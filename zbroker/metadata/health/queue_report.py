@@ -12,7 +12,8 @@ class QueueReport(msgspec.Struct, kw_only=True):
 
     Attributes:
         floors: by topic id and partition, for each partition whose cursor is committed: the lowest offset that is
-            unfinished or dead as committed, and the leader epoch of the record before the cursor, or -1.
+            unfinished or dead as committed, and the leader epoch of the record before the cursor, or -1. None for a
+            topic that is being restored, whose cursors come before the jobs below them.
         jobs: how many are `waiting`, `delayed`, `leased` and `dead`.
         outcomes: how many attempts have ended in each way since this node took over.
         lost: jobs whose records were deleted or unreadable, since the queue was declared.
