@@ -6,7 +6,6 @@ Whatever the frames contain, decoding them raises only errors that have a code. 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import cache
 from typing import Any, TypeVar, get_args
 
 import msgspec
@@ -40,19 +39,10 @@ _TEXT_MAX = 200
 _encoder = msgspec.msgpack.Encoder()
 encode = _encoder.encode
 """Encodes a message's head."""
+_decode_request: Callable[[Frame], Request] = msgspec.msgpack.Decoder(Request).decode
+_decode_reply: Callable[[Frame], Reply] = msgspec.msgpack.Decoder(Reply).decode
 _decode_push = msgspec.msgpack.Decoder(Push).decode
 _decode_change = msgspec.msgpack.Decoder(ClusterChange).decode
-
-
-# Each of these takes milliseconds to build, and most processes need only one.
-@cache
-def _request_decoder() -> Callable[[Frame], Request]:
-    return msgspec.msgpack.Decoder(Request).decode
-
-
-@cache
-def _reply_decoder() -> Callable[[Frame], Reply]:
-    return msgspec.msgpack.Decoder(Reply).decode
 
 
 class _HeadBeginning(msgspec.Struct):
@@ -105,7 +95,7 @@ def decode_request(head: Frame) -> Request:
     if len(head) > HEAD_MAX and not is_long_heartbeat(head):
         raise MessageTooLarge(f"a head has at most {HEAD_MAX} bytes, and this one has {len(head)}")
     try:
-        return _request_decoder()(head)
+        return _decode_request(head)
     except msgspec.ValidationError as error:
         text = str(error)
         if text.startswith("Invalid value") and text.endswith("at `$.op`"):
@@ -118,7 +108,7 @@ def decode_request(head: Frame) -> Request:
 def is_long_heartbeat(head: Frame) -> bool:
     """Whether a head may exceed `HEAD_MAX`."""
     try:
-        request = _request_decoder()(head) if len(head) <= HEARTBEAT_MAX else None
+        request = _decode_request(head) if len(head) <= HEARTBEAT_MAX else None
     except DECODE_ERRORS:
         return False
     return isinstance(request, GroupHeartbeat) and not request.classic_members
@@ -176,7 +166,7 @@ def decode_reply(head: Frame) -> Reply:
         MalformedMessage: it is not a reply of this protocol.
     """
     try:
-        return _reply_decoder()(head)
+        return _decode_reply(head)
     except DECODE_ERRORS as error:
         raise MalformedMessage(f"the server's reply is not one of this protocol: {_shorten(error)}") from None
 

@@ -8,8 +8,7 @@ tables in `docs/protocol.md` are generated from here.
 Fields with their default value are not sent, so a default can never change.
 """
 
-from __future__ import annotations
-
+# Without `from __future__ import annotations`: evaluating these types from strings would delay every start.
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -425,6 +424,27 @@ class KafkaMember(msgspec.Struct, omit_defaults=True, kw_only=True):
     regex: Annotated[str, Meta(description="the regular expression that it has subscribed to", max_length=1000)] = ""
 
 
+class GroupMember(msgspec.Struct, omit_defaults=True, kw_only=True):
+    """A member as the coordinator knows it."""
+
+    member_id: Annotated[str, Meta(description="the member's id")] = ""
+    instance_id: Annotated[str | None, Meta(description="a static member's name")] = None
+    client_id: Annotated[str, Meta(description="the client's name")] = ""
+    member_epoch: Annotated[int, Meta(description="the member's epoch")] = -1
+    state: Annotated[
+        Literal["stable", "releasing", "waiting", "away"],
+        Meta(
+            description="has its target; is to release some; waits for others' release; a static member between starts"
+        ),
+    ] = "stable"
+    subscribed_topics: Annotated[list[str], Meta(description="names and patterns subscribed to")] = []
+    assignment: Annotated[list[TopicPartitions], Meta(description="what it may read now")] = []
+    target: Annotated[list[TopicPartitions], Meta(description="what it is to have in the end")] = []
+    since_heartbeat: Annotated[int, Meta(description="ms since its last heartbeat")] = 0
+    rack: Annotated[str | None, Meta(description="node or rack that it is near")] = None
+    kafka_member: Annotated[KafkaMember | None, Meta(description="as in its last heartbeat")] = None
+
+
 class GroupHeartbeat(Message, tag_field="op", tag="group_heartbeat"):
     """Joins a group, stays in it, reports the member's partitions, or leaves; only the coordinator takes it.
 
@@ -559,27 +579,6 @@ class FetchOffsetsReply(Message, tag_field="op", tag="fetch_offsets"):
     """The committed offsets; `offset: -1` where a partition has none."""
 
     offsets: Annotated[list[GroupOffset], Meta(description="by topic and partition")] = []
-
-
-class GroupMember(msgspec.Struct, omit_defaults=True, kw_only=True):
-    """A member as the coordinator knows it."""
-
-    member_id: Annotated[str, Meta(description="the member's id")] = ""
-    instance_id: Annotated[str | None, Meta(description="a static member's name")] = None
-    client_id: Annotated[str, Meta(description="the client's name")] = ""
-    member_epoch: Annotated[int, Meta(description="the member's epoch")] = -1
-    state: Annotated[
-        Literal["stable", "releasing", "waiting", "away"],
-        Meta(
-            description="has its target; is to release some; waits for others' release; a static member between starts"
-        ),
-    ] = "stable"
-    subscribed_topics: Annotated[list[str], Meta(description="names and patterns subscribed to")] = []
-    assignment: Annotated[list[TopicPartitions], Meta(description="what it may read now")] = []
-    target: Annotated[list[TopicPartitions], Meta(description="what it is to have in the end")] = []
-    since_heartbeat: Annotated[int, Meta(description="ms since its last heartbeat")] = 0
-    rack: Annotated[str | None, Meta(description="node or rack that it is near")] = None
-    kafka_member: Annotated[KafkaMember | None, Meta(description="as in its last heartbeat")] = None
 
 
 class DescribeGroup(Message, tag_field="op", tag="describe_group"):
