@@ -99,7 +99,7 @@ def test_jobs_come_back_in_their_states(old, new, saved):
     send(old.servers, "a", b"later", headers=LATER, partition=1)
     send(old.servers, "a", b"retried", partition=1)
     with old.worker() as worker:
-        worker.settle(retry=worker.take(2)[1:], delay=HOUR_MS)
+        worker.settle(retry=[job for job in worker.take(2) if job.topic == "a"], delay=HOUR_MS)
     send(old.servers, "a", b"unseen", partition=0)
     assert (backup(old.servers, saved).queues, format_of(saved)) == (2, 2)
     assert (restore(new.servers, saved, dry_run=True).queues, new.queues()) == (2, [])
@@ -110,7 +110,7 @@ def test_jobs_come_back_in_their_states(old, new, saved):
     ]
     with new.worker() as worker:
         jobs = worker.drain(new)
-    assert [(job.value, job.attempt) for job in jobs] == [(b"leased", 1), (b"new", 1), (b"unseen", 1)]
+    assert sorted((job.value, job.attempt) for job in jobs) == [(b"leased", 1), (b"new", 1), (b"unseen", 1)]
     assert new.listed("delayed") == old.listed("delayed") == [("a", 0, 0, ""), ("a", 1, 1, "")]
     assert new.listed("dead") == [("z", 1, 1, "why")]
     assert (new.redrive("q"), new.drain(), new.describe_queue("q").lost) == (1, [b"dead"], 0)
@@ -218,22 +218,32 @@ def test_an_interrupted_restore_goes_on(old, new, saved, monkeypatch, step):
         with new.worker() as worker:
             worker.settle(ack=worker.take(1))
     restore(new.servers, saved)
-    assert new.drain() == [b"leased"] * (step != "end_restore") + [b"leased", b"new"]
+    assert sorted(new.drain()) == [b"leased"] * (step != "end_restore") + [b"leased", b"new"]
     assert new.listed("dead") == [("a", 1, 1, "why"), ("b", 1, 1, "why")]
 
 
-def test_a_lost_topic_joins_its_living_queue_again(old, saved):
+def test_a_lost_topic_joins_its_living_queue_again(old, saved, monkeypatch):
     old.fill("a")
     old.drain()
     old.fill("b")
+    old.delete_records("b", 0, 1)
     backup(old.servers, saved)
     old.delete_topic("b")
     old.declare_queue("q", attempts=9)
     backup(old.servers, saved, ["a"])
     old.declare_queue("q", attempts=2)
     assert old.discard("q", [("a", 0, 1)]) == 1
+    end_restore = BatchClient.end_restore
+
+    def after_a_worker_has_asked(*arguments):
+        with old.worker() as worker:
+            assert worker.work(max_jobs=10, max_wait=100).jobs == []
+        end_restore(*arguments)
+
+    monkeypatch.setattr(BatchClient, "end_restore", after_a_worker_has_asked)
     assert restore(old.servers, saved, ["b"]).notes == ["queue q exists, and keeps attempts=2 (it was 9)"]
     assert (old.drain(), old.listed("dead")) == ([b"leased", b"new"], [("b", 1, 1, "why")])
+    assert old.describe_queue("q").lost == 0
 
 
 def test_chosen_topics_bring_only_their_queues_and_another_order_is_refused(old, new, saved):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import secrets
 
 import pytest
@@ -32,7 +33,9 @@ def admin(servers):
 
 
 @pytest.fixture
-def run(servers):
+def run(servers, monkeypatch):
+    monkeypatch.setattr(logging.getLogger("zbroker"), "handlers", [])  # a command puts its own there
+
     def invoke(*arguments, status=0):
         done = CliRunner().invoke(cli, ["queue", *arguments, "--servers", servers, "--timeout", str(PATIENCE)])
         assert done.exit_code == status, done.output

@@ -22,7 +22,7 @@ class BareWorker(RawClient):
         self.queue, self.held = queue, []
         self._id, self._numbers = secrets.token_hex(8), itertools.count(1)
 
-    def _work(self, **fields: Any) -> WorkReply:
+    def work(self, **fields: Any) -> WorkReply:
         holding = [job.receipt for job in self.held]
         request = Work(queue=self.queue, worker_id=self._id, number=next(self._numbers), holding=holding, **fields)
         reply = self.ask(request, timeout=PATIENCE)
@@ -34,7 +34,7 @@ class BareWorker(RawClient):
         jobs: list[LeasedJob] = []
 
         def has_all() -> bool:
-            jobs.extend(self._work(max_jobs=count - len(jobs), max_wait=200).jobs)
+            jobs.extend(self.work(max_jobs=count - len(jobs), max_wait=200).jobs)
             return len(jobs) == count
 
         wait_for(has_all, PATIENCE)
@@ -42,7 +42,7 @@ class BareWorker(RawClient):
 
     def settle(self, ack: Any = (), retry: Any = (), reject: Any = (), error: str = "", delay: int = 0) -> None:
         self.held = [job for job in self.held if job not in (*ack, *retry, *reject)]
-        self._work(
+        self.work(
             ack=[job.receipt for job in ack],
             retry=[Failure(receipt=job.receipt, delay=delay) for job in retry],
             reject=[Failure(receipt=job.receipt, error=error) for job in reject],
@@ -53,7 +53,7 @@ class BareWorker(RawClient):
         jobs: list[LeasedJob] = []
 
         def is_drained() -> bool:
-            jobs.extend(taken := self._work(max_jobs=100, max_wait=50).jobs)
+            jobs.extend(taken := self.work(max_jobs=100, max_wait=50).jobs)
             self.settle(ack=taken)
             return not taken and not admin.describe_queue(self.queue).waiting
 

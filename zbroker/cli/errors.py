@@ -17,7 +17,6 @@ ADVICE: dict[type[ZBrokerError], str] = {
     errors.UnknownTopic: "list topics with `zbroker topic list`, or create one with `zbroker topic create`",
     errors.UnknownPartition: "see the topic's partitions with `zbroker topic describe`",
     errors.UnknownGroup: "list groups with `zbroker group list`",
-    errors.UnknownQueue: "list queues with `zbroker queue list`, or create one with `zbroker queue declare`",
     errors.TopicExists: "choose another name, or use --if-not-exists",
     errors.ServersUnreachable: "start a node with `zbroker dev`, or name one that runs with --servers HOST:PORT",
     errors.RequestTimedOut: "try again, or wait longer with --timeout",

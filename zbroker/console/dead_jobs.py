@@ -6,8 +6,6 @@ from functools import partial
 from time import monotonic
 from typing import Any
 
-import msgspec
-
 from zbroker.console.client import ConsoleClient
 from zbroker.console.forms import KEY_PREVIEW_BYTES, Row, preview, visible
 from zbroker.console.reading import Emit, aside, read_one
@@ -34,7 +32,8 @@ class DeadJobs:
 
         async def send() -> None:
             shown = [
-                msgspec.structs.asdict(job) | {"error": visible(job.error), "record": self._rows.get(place)}
+                {"topic": job.topic, "partition": job.partition, "offset": job.offset, "attempts": job.attempts}
+                | {"error": visible(job.error), "record": self._rows.get(place)}
                 for place, job in jobs.items()
             ]
             if shown != self._sent:
