@@ -104,7 +104,7 @@ class World:
         self.logs = {
             name: [Log() for _ in range(count)] for name, count in ({"t": 1} if topics is None else topics).items()
         }
-        self.restoring, self.is_deleted, self.refusal = False, False, None
+        self.restoring, self.compacts, self.is_deleted, self.refusal = False, False, False, None
         self.now, self.run_time, self.wall = 1000, 1000, WALL
         self.written, self.events = [], []
         self.answers, self.sent = {}, Counter()
@@ -117,9 +117,12 @@ class World:
     def view(self):
         latest = self.settings.start == "latest"
         topics = [
-            TopicView(f"id of {name}", name, len(logs) * latest, self.restoring, tuple(("n", e.epoch) for e in logs))
+            TopicView(
+                f"id of {name}", name, len(logs) * latest, self.restoring, tuple(("n", log.epoch) for log in logs),
+                self.compacts,
+            )
             for name, logs in self.logs.items()
-        ]
+        ]  # fmt: skip
         return None if self.is_deleted else QueueView("q", self.settings, tuple(topics))
 
     def stored(self):

@@ -64,6 +64,19 @@ def test_unreadable_records_are_stepped_over_and_counted():
     assert world.counts() == {"lost": 3}
 
 
+@pytest.mark.parametrize("spoil", [lambda data: b"", lambda data: data[:-1], lambda data: data[:-1] + b"?"])
+def test_a_chunk_that_was_spoilt_on_its_way_is_read_again(spoil):
+    world = World()
+    world.produce(b"0")
+    world.produce(b"1")
+    world["a"].send(max_jobs=9, max_wait=5000)
+    read = world.reads.pop()
+    reply, data = world.log.answer(read.request)
+    world.decide(lambda: world.queue.reader.on_answer(read, reply, spoil(data)))
+    world.tick()
+    assert [job.value for job in world["a"].reply().jobs] == [b"0", b"1"]
+
+
 def test_compacted_records_are_skipped_and_their_jobs_are_finished():
     world = World(order="key")
     world.produce(b"old", key=b"k", headers=delay(10_000))
@@ -76,6 +89,24 @@ def test_compacted_records_are_skipped_and_their_jobs_are_finished():
     world.tick(1000)
     assert [job.value for job in world["a"].drain()] == [b"new", b"3", b"5"]
     assert (world.counts(), world.floor(), world.queue.ledger.outcomes["compacted"]) == ({}, 7, 1)
+
+
+def test_jobs_that_compaction_removes_free_their_key_and_the_floor_before_they_are_due():
+    world = World(order="key")
+    world.compacts = True
+    world.update()
+    world.produce(b"dead" * 50_000, key=b"j")
+    world.produce(b"stays" * 50_000, key=b"i", headers=delay(3_600_000))
+    world.produce(b"delayed", key=b"k", headers=delay(3_600_000))
+    world.produce(b"new", key=b"k")
+    world["a"].work(reject=world["a"].take(9))
+    assert not world["a"].take()
+    world.tick(20_000)
+    assert world.counts() == {"dead": 1, "delayed": 3}
+    world.log.compact(0, 2)
+    world.tick(20_000)
+    assert (world.counts(), world.floor()) == ({"delayed": 1, "waiting": 1}, 1)
+    assert world.queue.ledger.outcomes["compacted"] == 2
 
 
 def test_a_cursor_goes_back_with_its_log_and_a_late_ack_finishes_no_other_record():

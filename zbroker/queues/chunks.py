@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from zbroker.errors import InvalidRecord, UnsupportedAttribute
+from zbroker.errors import CorruptBatch, InvalidRecord, UnsupportedAttribute
 from zbroker.protocol.batch import DECODE_ERRORS, BatchHeader, Buffer, PayloadRecord, iter_batches
 from zbroker.protocol.compacted_batch import CHUNK_RECORDS, iter_pieces
 from zbroker.queues.ledger import Ledger
@@ -56,6 +56,8 @@ class Chunk:
         self._data, self._error = memoryview(data), error
         self._batches = list(iter_batches(data))
         self._stops = [header.next_offset for _, header in self._batches]
+        if not error and self._stops[-1:] != [stop]:  # else what is missing would pass for compacted
+            raise CorruptBatch(f"the chunk does not reach offset {stop}")
         self.size = BATCH_BYTES + sum(header.uncompressed_size + BATCH_BYTES for _, header in self._batches)
         self.used_at = 0
         self._open = -1

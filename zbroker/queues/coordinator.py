@@ -42,6 +42,7 @@ class TopicView(NamedTuple):
     latest: int
     restoring: bool
     leaders: tuple[tuple[str | None, int], ...]
+    compacts: bool = False
 
 
 class QueueView(NamedTuple):
@@ -140,6 +141,7 @@ class QueueCoordinator:
                     self.reader.invalidate(source)
             topic = self.topics[topic_id] = self.topics.pop(topic_id)
             topic.name, topic.latest, topic.restoring = seen.name, seen.latest, seen.restoring
+            topic.compacts = seen.compacts
         self.named = {topic.name: topic for topic in self.topics.values()}
         for demand in self._demands.values():
             demand.topics = self._topics_of(demand.request)

@@ -100,11 +100,7 @@ class Dispatcher:
                 assert entry is not None
                 self._lease(demand, source, chunk.header, offset, record, entry[2], entry[1] & EXPIRED, entry[4])
             elif record.stop > offset:
-                source.finish(offset)
-                if record.error:
-                    source.count_lost(1, record.error)
-                else:
-                    ledger.outcomes["compacted"] += 1
+                source.finish_without_record(offset, record)
 
     # New records ---
 

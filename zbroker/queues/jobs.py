@@ -111,12 +111,13 @@ class PartitionJobs:
         cursor.offset, cursor.epoch = offset, epoch
         self.set_cursor(cursor)
 
-    def first_aside(self) -> int:
-        """The lowest offset of a job that is in a page and not leased."""
-        for number in self.numbers:
-            page = self.pages[number]
-            if mask := page.present & ~page.leased:
-                return next(offsets_in(number, mask))
+    def first_aside(self, first: int = 0) -> int:
+        """The lowest offset, from one on, of a job that is in a page and not leased."""
+        for at in range(bisect_left(self.numbers, first >> 6), len(self.numbers)):
+            page = self.pages[self.numbers[at]]
+            for offset in offsets_in(self.numbers[at], page.present & ~page.leased):
+                if offset >= first:
+                    return offset
         return NEVER
 
     def numbers_from(self, number: int, count: int) -> list[int]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
+from itertools import chain
 from typing import Literal
 
 import msgspec
@@ -16,8 +17,8 @@ import msgspec
 from zbroker.errors import DataDamaged, Diverged, OffsetOutOfRange, ZBrokerError
 from zbroker.protocol.batch import Buffer
 from zbroker.protocol.messages import Fetch, FetchReply, ListOffsets, ListOffsetsReply
-from zbroker.queues.chunks import Chunk
-from zbroker.queues.jobs import PartitionJobs
+from zbroker.queues.chunks import Chunk, Gap
+from zbroker.queues.jobs import JOB_US, NEVER, PartitionJobs
 from zbroker.queues.ledger import Ledger
 from zbroker.queues.records import CursorValue
 
@@ -34,11 +35,13 @@ ANSWER_MS = 1000
 """How much longer an answer may take before the read is repeated. It still counts if it comes later."""
 RETRY_MS = 100
 PEEK_MS = 5000
-"""How often a partition's start and end are asked for, at least."""
+"""How often a partition's start and end are asked for, at least; and how often it gets an audit's next read."""
 AWAIT_MS = 1000
 """How long jobs that come later wait for a read."""
 
-Kind = Literal["begin", "ahead", "again", "peek", "confirm"]
+Kind = Literal["begin", "ahead", "again", "peek", "confirm", "audit"]
+"""What a read is for: the first cursor, new records, a job that was set aside, the log's start and end, the same from a
+confirmed leader, or to find the jobs whose records compaction has removed."""
 
 
 class Topic:
@@ -53,7 +56,7 @@ class Topic:
     def __init__(self) -> None:
         self.name = ""
         self.latest = 0
-        self.restoring = False
+        self.restoring = self.compacts = False
         self.sources: dict[int, Source] = {}
         self.turns: OrderedDict[Source, None] = OrderedDict()
         self.due: OrderedDict[Source, None] = OrderedDict()
@@ -71,6 +74,7 @@ class Source(PartitionJobs):
         ahead: the chunks from the cursor on, without a gap. `behind`: others, the newest last.
         reads: those that are under way, by their kind.
         awaited: since when a worker lacks a read, by its kind.
+        audit_from, audit_at: where and when the audit goes on. It goes round and round the jobs that are set aside.
         unreported: how many jobs were lost since that was last logged, and why.
     """
 
@@ -78,7 +82,7 @@ class Source(PartitionJobs):
         super().__init__(ledger, topic_id, number)
         self.topic, self.due = topic, topic.due
         self.leader: tuple[str | None, int] = (None, -1)
-        self.generation = self.repairs = self.end = self.retry_at = 0
+        self.generation = self.repairs = self.end = self.retry_at = self.audit_from = self.audit_at = 0
         self.heard_at = -PEEK_MS
         self.is_checked = False
         self.ahead: list[Chunk] = []
@@ -86,6 +90,14 @@ class Source(PartitionJobs):
         self.reads: dict[Kind, Read] = {}
         self.awaited: dict[Kind, int] = {}
         self.unreported = (0, "")
+
+    def finish_without_record(self, offset: int, gap: Gap) -> None:
+        """A job that was set aside turns out to have no record."""
+        self.finish(offset)
+        if gap.error:
+            self.count_lost(1, gap.error)
+        else:
+            self.ledger.outcomes["compacted"] += 1
 
     def count_lost(self, count: int, why: str) -> None:
         """Jobs are gone with their records."""
@@ -208,11 +220,15 @@ class Reader:
         return check
 
     def look_after(self, source: Source) -> None:
-        """Asks where a partition begins if it has no cursor, or for its figures if they are old."""
+        """Asks where a partition begins if it has no cursor, or for its figures if they are old; and audits it."""
+        now = self._ledger.moment.now
+        if source.topic.compacts and source.aside and source.is_checked and now >= source.audit_at:
+            source.audit_at, offset = now + PEEK_MS, source.first_aside(source.audit_from)
+            self._send(source, "audit", source.first_aside() if offset == NEVER else offset, -1, READ_BYTES)
         if source.cursor is None:
             if "begin" not in source.reads:
                 self._send(source, "begin")
-        elif self._ledger.moment.now - source.heard_at >= PEEK_MS and "peek" not in source.reads:
+        elif now - source.heard_at >= PEEK_MS and "peek" not in source.reads:
             self._send(source, "peek", source.cursor.offset, source.cursor.epoch)
 
     def _send(
@@ -386,12 +402,28 @@ class Reader:
             cursor.lost, cursor.valid_from = source.cursor.lost, self._ledger.moment.serial
         source.set_cursor(cursor)
 
+    def _audit(self, source: Source, chunk: Chunk, generation: int) -> Iterator[None]:
+        """Finishes the jobs that a chunk has no records for. Else they would hold keys and the floor until due."""
+        source.audit_from = chunk.stop
+        for offset in chain.from_iterable(source.walk(chunk.first, chunk.stop)):
+            while isinstance(found := chunk.record(offset, self._ledger), Gap) and found.stop == offset:
+                yield
+            if source.generation != generation:
+                return
+            if isinstance(found, Gap) and not found.error and offset not in source.leases and source.entry(offset):
+                source.finish_without_record(offset, found)
+            self._ledger.budget -= JOB_US
+            yield
+
     # Records in memory ---
 
     def _keep(self, read: Read, request: Fetch, chunk: Chunk) -> None:
         source = read.source
         assert source.cursor is not None
         chunk.used_at = self._ledger.moment.now
+        if read.kind == "audit":
+            self._start_task(self._audit(source, chunk, read.generation))
+            return
         if read.kind == "again":
             self._keep_behind(source, chunk)
         elif request.offset == (source.ahead[-1].stop if source.ahead else source.cursor.offset):

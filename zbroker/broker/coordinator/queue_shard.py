@@ -246,5 +246,5 @@ def _view(metadata: ClusterState, queue: QueueState) -> QueueView:
     for topic_id, latest in queue.topics.items():
         topic = metadata.topics[topic_id]
         leaders = tuple((each.leader, each.epoch) for each in topic.partitions)
-        topics.append(TopicView(topic_id, topic.name, latest, topic.restoring, leaders))
+        topics.append(TopicView(topic_id, topic.name, latest, topic.restoring, leaders, topic.settings.compacts))
     return QueueView(queue.name, queue.settings, tuple(topics))
