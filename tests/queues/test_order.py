@@ -28,6 +28,7 @@ def test_a_job_behind_100_000_delayed_ones_is_delivered_in_slices():
     written = list(iter(world.step, None))
     assert [job.value for job in world["a"].reply().jobs] == [b"now"]
     assert max(written) < 20
+    assert sum(len(source.behind) for source in world.queue.sources.values()) < 5
     assert world.counts() == {"delayed": 100_000, "leased": 1}
     assert sum(map(len, world.queue.ledger.timers)) == 100_000 // 64 + 1
     world.restart()

@@ -459,6 +459,8 @@ class Reader:
         del self._ahead[chunk]
         self._ahead_bytes -= chunk.size
         self._keep_behind(source, chunk)
+        while self._behind_bytes > CACHE_BYTES // 8 and len(self._behind) > 1:  # most of it is never wanted again
+            self._evict(next(iter(self._behind)))
 
     def _evict(self, chunk: Chunk) -> None:
         if (source := self._behind.pop(chunk, None)) is not None:
