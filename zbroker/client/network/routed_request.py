@@ -223,11 +223,14 @@ class RoutedRequest:
 
     def _too_old(self, address: Address, error: ZBrokerError) -> ZBrokerError | None:
         """A clearer error from a node without queues, which misses the operation, or `find_coordinator`'s group."""
-        hello = self._network.connected.get(address)
-        code = "invalid_request" if isinstance(self._sent, messages.FindCoordinator) else "unknown_operation"
-        if error.code != code or not getattr(self._sent, "queue", "") or hello is None or "queues" in hello.features:
+        hello = self._network.connected.get(address)  # none if the node was still starting
+        is_old = error.code == "unknown_operation"
+        if isinstance(self._sent, messages.FindCoordinator) and hello is not None:
+            is_old = error.code == "invalid_request" and "queues" not in hello.features
+        if not is_old or not getattr(self._sent, "queue", ""):
             return None
-        return UnsupportedVersion(f"node {hello.node} does not know queues; upgrade all nodes", nodes=[hello.node])
+        node = hello.node if hello else str(address)
+        return UnsupportedVersion(f"node {node} does not know queues; upgrade all nodes", nodes=[node])
 
     def _is_final(self, error: ZBrokerError, now: float) -> bool:
         if error.code in ("unknown_topic", "topic_changed", "unknown_queue"):
