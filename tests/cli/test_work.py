@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import subprocess
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from click.testing import CliRunner
@@ -42,9 +45,14 @@ class Queue:
         """Runs it in this process until the queue is empty. The commands write to this process's descriptors."""
         return CliRunner().invoke(cli, self.arguments(f"--until-empty {options}", command))
 
+    @contextlib.contextmanager
     def start(self, options, script):
         command = [sys.executable, "-m", "zbroker", *self.arguments(options, ["sh", "-c", script])]
-        return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+            try:
+                yield process
+            finally:
+                process.kill()
 
     def dead(self):
         return {job.offset: (job.attempts, job.error) for job in self.admin.jobs(self.name)}
@@ -169,6 +177,28 @@ def test_a_second_signal_kills_the_commands_and_releases_their_jobs(queue):
         assert (worker.communicate(timeout=WAIT), worker.returncode) == ((b"", b""), 130)
     wait_for(lambda: is_gone(child), WAIT, "the child's end")
     assert queue.rest() == [(0, 1)]
+
+
+def test_a_signal_that_interrupts_no_wait_is_handled_while_the_command_runs(queue, tmp_path):
+    queue.send(b"", b"")
+    begun, go = tmp_path / "begun", tmp_path / "go"
+    before = signal.getsignal(signal.SIGINT)
+
+    def signal_this_thread():
+        wait_for(begun.exists, WAIT, "the command")
+        try:
+            signal.pthread_kill(threading.get_ident(), signal.SIGINT)
+            wait_for(lambda: handled, WAIT, "the signal's handler")
+        finally:
+            go.touch()
+
+    handled, stop = [], QueueWorker.stop
+    with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(1) as pool:
+        patch.setattr(QueueWorker, "stop", lambda worker: (stop(worker), handled.append(1)))
+        sent = pool.submit(signal_this_thread)
+        status = queue.work("", "sh", "-c", 'touch "$0"; until [ -e "$1" ]; do sleep 0.05; done', str(begun), str(go))
+    sent.result()
+    assert (status.exit_code, signal.getsignal(signal.SIGINT), queue.rest()) == (130, before, [(1, 1)])
 
 
 def test_a_closed_pipe_ends_the_worker_and_fails_no_job(queue):

@@ -7,6 +7,7 @@ the commands, and each job's thread then sees its command end.
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
 import os
 import shutil
@@ -40,6 +41,7 @@ SIGNAL_DELAY_S = 1.0
 """How much later than a command the worker may get a signal that is sent to both, as systemd does."""
 DRAIN_S = 1.0
 """How long standard error is awaited after a command's end. A child that it has left behind may keep it open."""
+LOOK_S = 0.2
 SIGNALS = [getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGHUP") if hasattr(signal, name)]
 
 
@@ -97,8 +99,7 @@ def work(
     """
     from zbroker import QueueWorker
 
-    if shutil.which(command[0]) is None:
-        raise click.ClickException(_cannot_start(command[0], "there is no such program, or it is not executable"))
+    _check_program(command[0])
     log_to_stderr()
     logger = logging.getLogger("zbroker")
     click.get_current_context().call_on_close(partial(logger.setLevel, logger.level))
@@ -147,7 +148,7 @@ class Commands:
                 start_new_session=True,  # a mere process group would be stopped for ever if it asked the terminal
             )  # fmt: skip
         except OSError as error:
-            self._give_up(job, click.ClickException(_cannot_start(self._command[0], error.strerror or str(error))))
+            self._give_up(job, _cannot_start(self._command[0], error))
             return
         job._interrupt = partial(_kill, process)
         try:
@@ -218,11 +219,19 @@ def job_environment(job: Job) -> dict[str, str]:
     return environment
 
 
-def _cannot_start(program: str, reason: str) -> str:
-    advice = "; for a line of a shell, write `-- sh -c '…'`" if " " in program else ""
-    advice = advice or ("; a script's first line must name its interpreter after #!" if shutil.which(program) else "")
-    advice = advice or (f"; for the file here, write ./{program}" if shutil.which(program, path=os.curdir) else "")
-    return f"cannot start {program!r}: {reason}{advice}"
+def _check_program(program: str) -> None:
+    """Refuses a command that is not there, before a queue is declared for it."""
+    if shutil.which(program) is None:
+        advice = "; for a line of a shell, write `-- sh -c '…'`" if " " in program else ""
+        if shutil.which(program, path=os.curdir):
+            advice = f"; for the file here, write ./{program}"
+        raise click.ClickException(f"cannot start {program!r}: no such program, or it is not executable{advice}")
+
+
+def _cannot_start(program: str, error: OSError) -> Exception:
+    is_script = error.errno in (errno.ENOEXEC, errno.ENOENT) and shutil.which(program)
+    advice = "; a script's first line must name its interpreter after #!, and end without CR" if is_script else ""
+    return click.ClickException(f"cannot start {program!r}: {error.strerror or error}{advice}")
 
 
 def _communicate(process: subprocess.Popen[bytes], value: bytes) -> str:
@@ -235,7 +244,13 @@ def _communicate(process: subprocess.Popen[bytes], value: bytes) -> str:
         _feed(process.stdin, value)
     else:
         threading.Thread(target=_feed, args=(process.stdin, value), daemon=True).start()
-    process.wait()
+    # No wait is endless: Python handles a signal that comes just before one only after it. The reader's end is the
+    # quicker sign, since `wait` with a timeout polls.
+    while reader.is_alive() and process.poll() is None:
+        reader.join(LOOK_S)
+    while process.returncode is None:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(LOOK_S)
     reader.join(DRAIN_S)
     return tail.decode(errors="replace").encode()[-TAIL_BYTES:].decode(errors="ignore").strip()
 
