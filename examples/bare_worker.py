@@ -2,8 +2,8 @@
 
     python bare_worker.py HOST:PORT[,HOST:PORT…] TOPIC QUEUE
 
-The program declares the queue, and prints each job's value as a number; other jobs are rejected. It ends when it has
-waited a second for a job. Needs pyzmq and msgpack. See docs/queues.md.
+The program declares the queue, and prints each job's value as a number; other jobs are rejected. It ends once the queue
+is empty. Needs pyzmq and msgpack. See docs/queues.md.
 """
 
 import itertools
@@ -62,7 +62,7 @@ def work(**fields):
     global coordinator
     while not (reply := ask(coordinator, "work", worker_id=me, number=next(numbers), **fields)):
         coordinator = find_coordinator()
-    return reply.get("jobs", [])
+    return reply
 
 
 while not ask(next(nodes), "declare_queue", topics=[topic]):
@@ -70,9 +70,9 @@ while not ask(next(nodes), "declare_queue", topics=[topic]):
 coordinator = find_coordinator()
 done, failed = [], []
 # Jobs that take longer than the queue's `lease` would need a `work(holding=receipts)` in between.
-while jobs := work(ack=done, reject=failed, max_jobs=10, max_wait=1000):
+while not (reply := work(ack=done, reject=failed, max_jobs=10, max_wait=5000, until_empty=True)).get("empty"):
     done, failed = [], []
-    for job in jobs:
+    for job in reply.get("jobs", []):
         try:
             print(float(job.get("value")), flush=True)
             done.append(job["receipt"])

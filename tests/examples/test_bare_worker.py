@@ -15,11 +15,9 @@ def test_it_acknowledges_numbers_and_rejects_the_rest(node):
     with Admin(node.servers) as admin, Producer(node.servers) as producer:
         admin.create_topic("prices", fsync="never")
         producer.send_many("prices", [*map(str, range(25)), "ten", None]).result()
-        printed = []
-        while len(printed) < 25 or admin.describe_queue("q").waiting:  # a busy machine may let it wait a second
-            command = [sys.executable, EXAMPLE, node.servers, "prices", "q"]
-            printed += subprocess.run(command, stdout=subprocess.PIPE, timeout=60, check=True).stdout.split()
+        command = [sys.executable, EXAMPLE, node.servers, "prices", "q"]
+        printed = subprocess.run(command, stdout=subprocess.PIPE, timeout=60, check=True).stdout.split()
         assert list(map(float, printed)) == list(range(25))
         assert [(job.offset, job.error) for job in admin.jobs("q")] == [(25, "not a number"), (26, "not a number")]
         queue = admin.describe_queue("q")
-        assert (queue.workers, queue.leased, queue.delayed) == (0, 0, 0)
+        assert (queue.workers, queue.waiting, queue.leased, queue.delayed) == (0, 0, 0, 0)
