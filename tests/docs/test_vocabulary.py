@@ -54,6 +54,7 @@ NOT_OURS = {
         heartbeat.interval.ms partitioner read_committed resetOffsets SASL_PLAINTEXT security.protocol setOffsets
         socket.timeout.ms topic.heartbeat.prefix transactional.id TransactionalIdAuthorizationException
         UnsupportedVersionException fetch.max.bytes max.partition.fetch.bytes mm2 properties
+        ACCEPT by_duration KafkaShareConsumer read_uncommitted REJECT RELEASE RENEW
     """,
     "monitoring.md": "LimitNOFILE local",
     "performance.md": "sync_interval",
@@ -61,6 +62,7 @@ NOT_OURS = {
         array bin bool float generated int map nil str t1 t10 true
         ZMQ_IDENTITY ZMQ_LINGER ZMQ_ROUTING_ID ZMQ_ZAP_DOMAIN ZMQ_ZAP_ENFORCE_DOMAIN
     """,
+    "queues.md": "ConnectionFailed max_retries",
     "replication.md": "nil",
     "running.md": "copytruncate Environment nohup Restart setsid",
     "security.md": "export lab2.x Lab2.X ZMQ_CURVE_PUBLICKEY ZMQ_CURVE_SECRETKEY ZMQ_CURVE_SERVERKEY",
@@ -156,6 +158,7 @@ def for_users() -> frozenset[str]:
     names |= {f"zbroker_{name}" for name in literals("zbroker/node/monitoring/metrics.py")}
     names |= {f"zbroker_kafka_{name}" for name in kafka_metrics.METRICS}
     names |= set(tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["optional-dependencies"])
+    names |= {f"ZBROKER_JOB_{name.upper()}" for name in literals("zbroker/cli/work.py")}
     names |= set(Code.__members__)
     for module, offered in public_names().items():
         names |= {*module.split("."), *offered}
