@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from zbroker.cli.errors import with_advice
 from zbroker.cli.record_format import find_surprise
 from zbroker.cli.root import cli
-from zbroker.errors import ServersUnreachable
+from zbroker.errors import ServersUnreachable, UnknownTopic
 
 
 def said(line: str) -> str:
@@ -70,6 +70,17 @@ def test_advice_takes_the_place_of_a_question() -> None:
     assert with_advice(error).startswith("no server answered (a:1) (it was asked before); start a node")
     error.details["servers"] = ["a:1", "b:1"]
     assert "; start those nodes with `zbroker run`, or name one" in with_advice(error)
+
+
+def test_a_missing_topic_gets_each_advice_once() -> None:
+    advised = with_advice(UnknownTopic("there is no topic 'a'; topics are made by `zbroker topic create`"))
+    assert (advised.count("topic create"), advised.count("topic list")) == (1, 1)
+    of_a_queue = "queue 'q' has no topic 'a' (it has b); declare it with that"
+    assert with_advice(UnknownTopic(of_a_queue)) == of_a_queue
+
+
+def test_a_negative_value_is_told_from_an_option() -> None:
+    assert "put -- before a value" in said("table put config cellar.min -5.5")
 
 
 @pytest.mark.parametrize("line", ["help", "help consume", "topic help", "help topic create"])

@@ -38,9 +38,9 @@ ADVICE: dict[type[ZBrokerError], str] = {
 }
 """What to do about each kind of error. The sentences of all other kinds say it themselves."""
 
-_IMPERATIVES = frozenset(
-    {"name", "start", "stop", "choose", "change", "try", "give", "create", "make", "use", "restore", "upgrade"}
-)
+_IMPERATIVES = frozenset({
+    "name", "start", "stop", "choose", "change", "try", "give", "create", "declare", "make", "use", "restore", "upgrade"
+})  # fmt: skip
 _QUESTION = re.compile(r"; [^;?]*\?")
 
 OTHER_COMMANDS = {
@@ -102,6 +102,8 @@ def with_advice(error: ZBrokerError) -> str:
     servers = error.details.get("servers")
     if isinstance(error, errors.ServersUnreachable) and isinstance(servers, list) and len(servers) > 1:
         advice = "start those nodes with `zbroker run`, or name one that runs with --servers HOST:PORT"
+    if isinstance(error, errors.UnknownTopic) and "`zbroker topic create`" in message:
+        advice = "list topics with `zbroker topic list`"
     if advice:
         message = _QUESTION.sub("", message)  # the advice answers the question
     _, semicolon, last = message.rpartition("; ")
@@ -175,6 +177,8 @@ def _suggest_option(error: click.NoSuchOption, path: str) -> str:
         return f"no such option {name!r}, did you mean {meant!r}?"
     if name == "--topic" and any(param.name in ("topic", "topics", "name") for param in command.params):
         return f"no such option {name!r}: the topic is an argument, as in `{path} sales`"
+    if name[1:2].isdigit() and any(param.name == "value" for param in command.params):
+        return f"no such option {name!r}: put -- before a value that begins with a minus"
     setting = name.lstrip("-").replace("-", "_")
     if setting in SETTINGS and "--set" in known:
         return f"no such option {name!r}, did you mean '--set {setting}=…'?"
