@@ -28,6 +28,7 @@ class Flags(TypedDict):
 
     streams: bool
     keys: bool
+    queues: bool | None
 
 
 @click.command()
@@ -40,6 +41,7 @@ class Flags(TypedDict):
 )  # fmt: skip
 @click.option("--jobs", default=1, show_default=True, help="Processes to run seeds in.")
 @click.option("--streams", is_flag=True, help="Run a stream app on each cluster.")
+@click.option("--queues/--no-queues", default=None, help="Whether a queue has workers; by the seed if left out.")
 @click.option("--keys", is_flag=True, help="Check rights; clients are a user who is no administrator.")
 @click.option("--replay", type=int, metavar="SEED", help="Run one seed again, and show all of it.")
 def main(
@@ -49,12 +51,13 @@ def main(
     profile: str,
     jobs: int,
     streams: bool,
+    queues: bool | None,
     keys: bool,
     replay: int | None,
 ) -> None:
     """Runs simulated clusters in which everything goes wrong, and says what was wrong with the brokers."""
     _prepare_process()
-    flags = Flags(streams=streams, keys=keys)
+    flags = Flags(streams=streams, keys=keys, queues=queues)
     if replay is not None:
         sys.exit(_replay(replay, "mixed" if profile == "all" else profile, flags))
     names = list(PROFILES) if profile == "all" else [profile]
@@ -138,6 +141,7 @@ def _show(result: Result, flags: Flags) -> None:
     options = f"--profile {result.profile} --replay {result.seed}" + "".join(
         f" --{name}" for name, on in flags.items() if on
     )
+    options += " --no-queues" * (flags["queues"] is False)
     click.echo(f"    again: PYTHONPATH=tests python -m simulation {options}")
 
 

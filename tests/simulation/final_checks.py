@@ -41,7 +41,7 @@ def _state(metadata: ClusterState) -> bytes:
     """The metadata as plain data that can be compared."""
     fields = (
         metadata.cluster_id, metadata.voters, metadata.nodes, metadata.fenced, metadata.topics, metadata.topic_ids,
-        metadata.next_producer_id, metadata.deletion_requests,
+        metadata.next_producer_id, metadata.deletion_requests, metadata.queues,
     )  # fmt: skip
     return msgspec.msgpack.encode(fields)
 

@@ -32,6 +32,8 @@ from zbroker.testing.simulator.disk_logs import DiskLog, StoredBatch, batch_iden
 from zbroker.testing.simulator.errors import InvariantViolated
 
 if TYPE_CHECKING:
+    from simulation.queue_invariants import QueueObserver
+
     from zbroker.replication.leader import Leader
     from zbroker.testing.simulator.cluster import Machine, Process, SimulatedCluster
 
@@ -55,6 +57,7 @@ class Invariants(Observer):
         unclean_elections: all unclean elections.
         groups, leader_answers: check consumer groups, and answers that only a leader may give.
         retention: checks which records expire; None in most runs.
+        queue: checks a queue; None in runs without one.
         all_keep_up: no fault holds a replica back, so none may leave an ISR.
         metadata: the newest committed metadata that any node has applied.
         checks: how often each comparison was made, to find checks that never run.
@@ -79,6 +82,7 @@ class Invariants(Observer):
         )
         self.leader_answers = LeaderObserver(self.committed_log, self._leader_at)
         self.retention: RetentionObserver | None = None
+        self.queue: QueueObserver | None = None
 
     def committed_log(self, folder: str) -> CommittedLog:
         """What was committed of the log in a folder."""
@@ -210,6 +214,8 @@ class Invariants(Observer):
         if quorum.applied_offset > self._applied:
             self._applied, self.metadata = quorum.applied_offset, quorum.cluster_state
             self._find_unclean_elections(process.cluster)
+        if self.queue is not None:
+            self.queue.on_broker_call(process)
         leader = quorum.replica.leader
         if leader is not None:
             self._check_leader(process, FOLDER, leader)
@@ -478,6 +484,8 @@ class Invariants(Observer):
         """See `Observer`."""
         self.groups.on_request(process, route, head)
         self.leader_answers.on_request(process, route, head)
+        if self.queue is not None:
+            self.queue.on_request(process, route, head)
         if b"produce" not in head:
             return
         try:
@@ -492,6 +500,8 @@ class Invariants(Observer):
         """See `Observer`."""
         self.groups.on_reply(process, to, message, body)
         self.leader_answers.on_reply(process, to, message, body)
+        if self.queue is not None:
+            self.queue.on_reply(process, to, message, body)
         if isinstance(message, ProduceReply):
             key = (process.name, process.incarnation, to.client, to.id)
             folder = self._produces.pop(key, None)
@@ -582,7 +592,7 @@ def _extent(copy: DiskLog) -> tuple[int, int]:
     """The epoch of a log's last batch before a hole, and the offset after that batch."""
     epoch, end = -1, copy.start
     for batch in copy.batches:
-        if batch.base > end:
+        if batch.base > max(end, copy.compacted_below):  # what compaction has removed is no hole
             break
         epoch, end = batch.epoch, max(end, batch.next)
     return epoch, end

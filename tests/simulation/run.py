@@ -24,6 +24,7 @@ from simulation.final_checks import find_differences
 from simulation.fleet_workload import FLEET_SHARE, FleetWorkload
 from simulation.group_workload import GroupWorkload
 from simulation.invariants import Invariants
+from simulation.queue_workload import QUEUE_SHARE, QUEUE_TOPICS, QueueWorkload
 from simulation.retention_invariants import RetentionObserver
 from simulation.stream_workload import StreamWorkload
 
@@ -112,6 +113,7 @@ class Simulation:
         streams: bool = False,
         keys: bool | None = None,
         fleet: bool | None = None,
+        queues: bool | None = None,
     ) -> None:
         """
         Args:
@@ -121,6 +123,7 @@ class Simulation:
             streams: whether a stream app runs, in place of the other producers and consumers.
             keys: whether brokers check rights, and clients are a user with few of them; as `pytest --keys` says.
             fleet: whether devices report together, and nodes take many requests in a turn; by the seed.
+            queues: whether a queue has workers, in place of the second producer and consumer; by the seed.
         """
         rng = self.rng = random.Random(f"{seed} simulation")
         chosen = rng.choices((3, 5, 1), (80, 14, 6))[0]
@@ -146,6 +149,9 @@ class Simulation:
         self._with_group = by_seed if group is None else group
         by_seed = random.Random(f"{seed} with a fleet").random() < FLEET_SHARE
         self._with_fleet = by_seed if fleet is None else fleet
+        self.queue: QueueWorkload | None = None
+        by_seed = random.Random(f"{seed} with a queue").random() < QUEUE_SHARE
+        self._with_queue = by_seed if queues is None else queues
         self.streams: StreamWorkload | None = None
         self._with_streams = streams
 
@@ -160,6 +166,7 @@ class Simulation:
             self._run_with_faults()
             self._heal()
             problems += [] if self.streams is None else self.streams.finish()
+            problems += [] if self.queue is None else self.queue.finish()
             problems += self._check_results()
         except (
             AssertionError,
@@ -187,6 +194,8 @@ class Simulation:
     def _more_checks(self) -> dict[str, int]:
         """Counts of the checks that only some runs make."""
         found = {} if self.invariants.retention is None else self.invariants.retention.checks
+        if self.queue is not None:
+            found = {**found, **self.queue.observer.checks}
         if self.streams is not None:
             return {**found, "exactly-once results": self.streams.checked}
         if self.group is None:
@@ -201,7 +210,7 @@ class Simulation:
         cluster.form()
         self.admin = SimulatedAdmin("admin", cluster)
         if cluster.keys:
-            topics = ("*",) if self._with_streams else ("a", "b", EXPIRING, FLOW)
+            topics = ("*",) if self._with_streams else ("a", "b", EXPIRING, FLOW, *QUEUE_TOPICS)
             self.admin.limit_clients(read=topics, write=topics, manage=("_streams.*",), group=("*",))
         self._make_topic("a", partitions=rng.choice((1, 2, 3)))
         if self.profile.churn:
@@ -218,7 +227,9 @@ class Simulation:
         if self._with_streams:
             self.streams = StreamWorkload(cluster, self.admin)
             return
-        for number, linger in enumerate((0.005, 0.0)):
+        if self._with_queue:
+            self.queue = QueueWorkload(cluster, self.invariants, self.profile, wild=self.name != "calm")
+        for number, linger in enumerate((0.005,) if self._with_queue else (0.005, 0.0)):
             self.producers.append(
                 SimulatedProducer(f"p{number}", cluster, self.history, dict(self.topics), linger=linger)
             )
@@ -309,6 +320,8 @@ class Simulation:
             self.group.stop_changes()
         if self.streams is not None:
             self.streams.stop_changes()
+        if self.queue is not None:
+            self.queue.stop_changes()
         until = cluster.now + HEAL_SECONDS
         self._wait_until(
             lambda: all(list(map(self._is_whole, cluster.machines.values()))),

@@ -145,7 +145,8 @@ def compare(seed: int, profile: str, nodes: int | None = None, seconds: float | 
     for fast in (True, False):
         with pytest.MonkeyPatch.context() as patch:
             runs.append(Recording(patch, fast=fast))
-            assert not simulate(seed, profile, nodes=nodes, group=True, seconds=seconds, fleet=False).problems
+            result = simulate(seed, profile, nodes=nodes, group=True, seconds=seconds, fleet=False, queues=False)
+            assert not result.problems
     for number, (on_fast_path, on_usual_path) in enumerate(zip(runs[0].steps, runs[1].steps, strict=True)):
         assert_same(on_fast_path, on_usual_path, f"step {number}")
     return +runs[0].taken

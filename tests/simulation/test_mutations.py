@@ -392,7 +392,7 @@ def test_a_mistake_is_noticed(
 ) -> None:
     mistake(monkeypatch)
     for seed in range(first, first + SEEDS):
-        problems = simulate(seed, profile, nodes=3).problems
+        problems = simulate(seed, profile, nodes=3, queues=False).problems
         assert not any(slip in problem for problem in problems for slip in SLIPS), problems
         if problems:
             return
@@ -413,7 +413,7 @@ def test_mistakes_are_noticed_where_all_topics_take_the_fast_path(monkeypatch: P
         Simulation, "_make_topic", lambda self, name, **more: real(self, name, **more | {"fsync": "never"})
     )
     monkeypatch.setattr("zbroker.testing.simulator.cluster.WRITES_NOW", 1.0)
-    assert not simulate(0, "network", nodes=3).problems
+    assert not simulate(0, "network", nodes=3, queues=False).problems
     for mistake in (commit_without_the_slowest, acknowledge_before_commit, forget_sequences):
         with monkeypatch.context() as patch:
             test_a_mistake_is_noticed(patch, mistake, "network", 0)
@@ -428,7 +428,7 @@ def test_a_folder_that_is_an_older_copy_and_is_believed_is_noticed(monkeypatch: 
     weights = {**PROCESS, "put_back": 20, "isolate": 2, "power_loss": 2}
     profile = Profile(about="folders are put back from copies", weights=weights)
     for seed in range(6, 6 + SEEDS):
-        if simulate(seed, profile).problems:
+        if simulate(seed, profile, queues=False).problems:
             return
     pytest.fail(f"nobody noticed in {SEEDS} seeds")
 

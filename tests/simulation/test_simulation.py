@@ -34,7 +34,7 @@ def test_a_cluster_keeps_its_promises_whatever_happens(profile: str, seed: int, 
 
 @pytest.mark.slow
 def test_a_cluster_with_keys_serves_a_user_with_few_rights() -> None:
-    simulation = Simulation(1000, nodes=3, seconds=3.0, group=True, keys=True)
+    simulation = Simulation(1000, nodes=3, seconds=3.0, group=True, queues=True, keys=True)
     assert not simulation.run().problems
     for machine in simulation.cluster.up:
         assert not machine.broker.authorizer.user_of(simulation.producers[0].key).admin
@@ -46,7 +46,7 @@ def test_every_check_is_made_and_every_outcome_is_met() -> None:
     checks: dict[str, int] = {}
     outcomes: dict[str, int] = {}
     for seed in range(5):
-        result = simulate(seed, "mixed", nodes=3)
+        result = simulate(seed, "mixed", nodes=3, queues=False)
         for name, count in result.checks.items():
             checks[name] = checks.get(name, 0) + count
         for name, count in result.outcomes.items():
@@ -85,7 +85,7 @@ TESTS = Path(__file__).parents[1]
 DIGESTS = """
 from simulation.run import simulate
 for seed, profile in ((1, "storm"), (3, "churn")):
-    print(simulate(seed, profile).digest)
+    print(simulate(seed, profile, queues=profile == "churn").digest)
 """
 
 

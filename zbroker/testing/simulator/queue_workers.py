@@ -109,7 +109,7 @@ class SimulatedWorker(FallibleClient):
         for attempt in list(self._in_hand.values()):
             if outcome != "retry":
                 self.loop.settle(attempt.job, outcome)
-            self._note_outcome(attempt, outcome)
+            self._note_outcome(attempt, outcome, 0)
         self.loop.leave(lambda _error: self.stop(), self.now + CLOSE_TIMEOUT)
         self.wake_soon()
 

@@ -1,0 +1,55 @@
+"""Faults of queues that random histories meet only rarely, by script."""
+
+from __future__ import annotations
+
+from simulation.queue_scenario import QUEUE, QueueScenario
+
+from zbroker.errors import InvalidRequest
+from zbroker.protocol.messages import Work
+from zbroker.testing.simulator.timeline import MS, SECOND
+
+
+def test_a_coordinator_hears_of_a_leader_that_is_elected_right_after_its_start() -> None:
+    scenario = QueueScenario(nodes=1, fsync="never")
+    scenario.worker()
+    scenario.done(scenario.put())
+    scenario.leader.lose_power()
+    scenario.cluster.form()
+    scenario.done(scenario.put())
+
+
+def test_a_frozen_worker_knows_that_its_job_is_lost_before_another_gets_it() -> None:
+    scenario = QueueScenario({"lease": "1s"}, nodes=1)
+    slow = scenario.worker(handler=lambda _attempt: (60 * SECOND, "ack", None))
+    (job,) = scenario.put()
+    scenario.cluster.run_until(lambda: job.last, 5, "it begins")
+    other = scenario.worker()
+    scenario.cluster.run(3)
+    slow.freeze()
+    scenario.done([job])
+    assert [attempt.job.attempt for attempt in (*slow.attempts, *other.attempts)] == [1, 2]
+
+
+def test_a_request_that_comes_late_releases_nothing() -> None:
+    scenario = QueueScenario(nodes=1)
+    slow = scenario.worker(handler=lambda _attempt: (3 * SECOND, "ack", None))
+    (job,) = scenario.put()
+    scenario.cluster.run_until(lambda: job.last, 5, "it begins")
+    other = scenario.worker()
+    late = scenario.ask("n1", Work(queue=QUEUE, worker_id=slow.name, number=1))
+    scenario.done([job])
+    assert isinstance(late[0], InvalidRequest)
+    assert not other.attempts
+
+
+def test_a_coordinator_that_is_cut_off_confirms_no_ack() -> None:
+    scenario = QueueScenario()
+    worker = scenario.worker(handler=lambda _attempt: (200 * MS, "ack", None))
+    (job,) = scenario.put()
+    scenario.cluster.run_until(lambda: job.last, 5, "it begins")
+    old = scenario.coordinator
+    scenario.cut_off(old)
+    scenario.cluster.run(0.4)
+    old.lose_power()
+    scenario.done([job, *scenario.put()])
+    assert [attempt.job.offset for attempt in worker.attempts] == [0, 1]
