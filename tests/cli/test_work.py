@@ -125,6 +125,7 @@ def test_a_command_that_cannot_start_costs_no_attempt(queue, tmp_path):
     queue.send(b"")
     script = tmp_path / "job"
     script.write_text("echo no interpreter\n")
+    assert "chmod +x" in queue.work("", str(script)).output
     script.chmod(0o755)
     for program, advice in ((str(script), "#!"), ("echo hello", "sh -c"), ("no-such-program", "no such program")):
         result = queue.work("", program)

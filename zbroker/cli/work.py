@@ -222,10 +222,12 @@ def job_environment(job: Job) -> dict[str, str]:
 def _check_program(program: str) -> None:
     """Refuses a command that is not there, before a queue is declared for it."""
     if shutil.which(program) is None:
-        advice = "; for a line of a shell, write `-- sh -c '…'`" if " " in program else ""
+        reason = "no such program" + ("; for a line of a shell, write `-- sh -c '…'`" if " " in program else "")
         if shutil.which(program, path=os.curdir):
-            advice = f"; for the file here, write ./{program}"
-        raise click.ClickException(f"cannot start {program!r}: no such program, or it is not executable{advice}")
+            reason = f"it is not on the PATH; for the file here, write ./{program}"
+        elif os.path.isfile(program):
+            reason = "the file is not executable; make it so with `chmod +x`"
+        raise click.ClickException(f"cannot start {program!r}: {reason}")
 
 
 def _cannot_start(program: str, error: OSError) -> Exception:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import itertools
 import logging
 import multiprocessing
@@ -161,6 +162,18 @@ def test_a_handler_that_would_not_do_its_work_is_refused_and_costs_no_attempt(qu
     with pytest.raises(InvalidRequest, match="yield"):
         queue.run(generator, True)
     assert queue.rest() == [(b"kept", 1)]
+
+
+def test_a_decorator_may_add_arguments_and_a_coroutine_may_return_a_task(queue):
+    queue.fill(b"")
+    calls = []
+
+    async def handler(job, session):
+        calls.append((job.attempt, session))
+        return asyncio.ensure_future(asyncio.sleep(0))
+
+    queue.run(functools.wraps(handler)(lambda job: handler(job, "session")), True)
+    assert calls == [(1, "session")]
 
 
 def test_a_coroutine_whose_own_task_was_cancelled_has_failed(queue):

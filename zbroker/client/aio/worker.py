@@ -146,7 +146,7 @@ class _Tasks:
                 self._stop_with(error)
             return
         try:
-            if result is not None:
+            if inspect.iscoroutine(result) or not inspect.isawaitable(result):  # a task or a delivery is under way
                 check_has_run(job, result)
             job.ack()
         except InvalidRequest as error:

@@ -58,8 +58,8 @@ class BaseWorker(BaseClient):
             check_name(topic)
         require(isinstance(settings, Mapping | None), f'settings is a dict such as {{"attempts": 3}}, not {settings!r}')
         check_seconds(request_timeout=request_timeout)
-        if job_timeout is not None:
-            check_seconds(job_timeout=job_timeout)
+        check_timeout(job_timeout, "job_timeout")
+        require(job_timeout != 0, "a job_timeout of 0 would fail every job; None is no limit")
         options = WorkerSettings(
             check_queue_name(queue), tuple(dict.fromkeys(topics)), settings_to_send(settings or {}), job_timeout,
             request_timeout, client_id[:255],
@@ -189,11 +189,11 @@ class BaseWorker(BaseClient):
             f"concurrency is a whole number from 1 to {LEASES_MAX:,}, not {concurrency!r}",
         )
         try:
-            inspect.signature(handler).bind(None)  # type: ignore[arg-type]
+            inspect.signature(handler, follow_wrapped=False).bind(None)  # type: ignore[arg-type]
         except TypeError as error:  # it would fail at every job, until all are dead
             raise InvalidRequest(f"a handler takes one argument, the job; this one does not: {error}") from None
-        except ValueError:
-            pass  # some built-in functions have no signature
+        except (ValueError, NameError):
+            pass  # some built-in functions have no signature, and Python 3.14 evaluates the annotations here
         require(not self._is_running, "this worker runs already; for more jobs at a time, raise `concurrency`")
 
     async def _end_run(self) -> None:

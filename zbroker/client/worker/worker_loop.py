@@ -442,7 +442,7 @@ class WorkerLoop(LoopHandler):
             self.failure = error
             if unsent := sum(report[1] != "release" for report in self._outcomes):
                 reason = self.trouble() or error
-                log.warning("%d outcomes were not confirmed, so their jobs may run again (%s)", unsent, reason)
+                log.warning("jobs whose outcome was not confirmed, and which may run again: %d (%s)", unsent, reason)
         for request in (self._request, self._declaration and self._declaration.request):
             if request:
                 request.cancel()
