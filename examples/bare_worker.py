@@ -16,6 +16,8 @@ from pathlib import Path
 import msgpack
 import zmq
 
+if len(sys.argv) != 4:
+    sys.exit(__doc__)
 _, servers, topic, queue = sys.argv
 nodes, numbers, me = itertools.cycle(servers.split(",")), itertools.count(1), os.urandom(8).hex()
 context, sockets = zmq.Context(), {}
@@ -45,8 +47,10 @@ def ask(address, op, **fields):
         return None
     if reply["op"] != "error":
         return reply
-    if reply.get("hint", "give_up") == "give_up":
+    if reply.get("hint", "give_up") == "give_up" or reply["code"] == "unknown_topic":
         sys.exit(f"{reply['message']} ({reply['code']})")
+    if reply["code"] not in ("not_ready", "not_coordinator"):  # these are usual at a start or a fail-over
+        print(f"{reply['message']}; trying again", file=sys.stderr)
     time.sleep(0.1)
     return None
 

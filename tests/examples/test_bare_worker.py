@@ -21,3 +21,6 @@ def test_it_acknowledges_numbers_and_rejects_the_rest(node):
         assert [(job.offset, job.error) for job in admin.jobs("q")] == [(25, "not a number"), (26, "not a number")]
         queue = admin.describe_queue("q")
         assert (queue.workers, queue.waiting, queue.leased, queue.delayed) == (0, 0, 0, 0)
+        command[3] = "missing"
+        refused = subprocess.run(command, capture_output=True, text=True, timeout=60)
+        assert (refused.returncode, refused.stderr.split()[-1]) == (1, "(unknown_topic)")
