@@ -39,6 +39,26 @@ def test_a_job_that_takes_ten_leases_runs_once():
     assert not world["a"].work(ack=jobs).lost
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(("before", "after"), [("1s", "9s"), ("9s", "1s")])
+@pytest.mark.parametrize("is_waiting", [False, True])
+def test_a_worker_has_the_lease_that_it_was_last_told(is_waiting, before, after, restarts):
+    world = World(lease=before)
+    world.produce(b"v")
+    world["a"].take()
+    world["a"].work(max_jobs=1, max_wait=200 if is_waiting else 0)
+    world.settings = world.settings.changed({"lease": after})
+    world.update()
+    world.tick(200)
+    told = world["a"].reply().lease
+    if restarts:
+        world.restart()
+    world.tick(told - 300)
+    assert world.counts() == {"leased": 1}
+    world.tick(max(told, world.settings.lease if restarts else 0) - told + 500)
+    assert world.counts() == {"waiting": 1}
+
+
 def test_jobs_are_free_after_the_lease_and_at_once_after_leaving():
     world = World(lease="1s", backoff="1h")
     world.produce(b"0", b"1")

@@ -25,6 +25,7 @@ def test_the_stored_format_stays_as_it_is():
         ("page", "id of q", "id of t", 0, 0): {"jobs": bytes.fromhex("00 02 0100 e803000000000000 ac52cb5ff985d463")},
         ("worker", "id of q", "a"): {
             "number": 2, "client_id": "mail", "leases": [[0x1636d6819bbe08e7, 1, 3, 1, 0, 0x63d485f95fcb52ac, 1000]],
+            "lease": 30_000,
         },
     }  # fmt: skip
 

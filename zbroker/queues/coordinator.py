@@ -210,7 +210,8 @@ class QueueCoordinator:
         del self._demands[demand.worker]
         self._overdue.pop(demand.worker, None)
         self._until_empty -= demand.request.until_empty
-        reply = WorkReply(lease=self.ledger.settings.lease, lost=demand.lost, jobs=demand.jobs, empty=empty)
+        lease = self.workers.tell_lease(demand.worker)
+        reply = WorkReply(lease=lease, lost=demand.lost, jobs=demand.jobs, empty=empty)
         self.ledger.answers.append((demand.requester, reply))
 
     def take_waiting(self) -> list[Requester]:

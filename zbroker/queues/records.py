@@ -92,6 +92,8 @@ class WorkerValue(msgspec.Struct, omit_defaults=True, gc=False):
     number: int
     leases: list[Lease] = []
     client_id: str = ""
+    lease: int = 0
+    """The setting as the worker was last told it, ms; 0: not known."""
 
 
 class StoredPartition(msgspec.Struct):

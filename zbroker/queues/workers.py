@@ -31,15 +31,16 @@ class Worker:
     Attributes:
         number: of its newest request.
         deadline: when its leases run out, by the leases' clock.
+        lease: the setting that it goes by, ms. It hears of another one only with an answer.
         leases: by receipt.
         suspect: the receipt of the last suspect that it got.
     """
 
-    __slots__ = ("client_id", "deadline", "is_stored", "leases", "number", "suspect", "worker_id")
+    __slots__ = ("client_id", "deadline", "is_stored", "lease", "leases", "number", "suspect", "worker_id")
 
     def __init__(self, worker_id: str) -> None:
         self.worker_id, self.client_id = worker_id, ""
-        self.number, self.deadline = -1, 0
+        self.number, self.deadline, self.lease = -1, 0, 0
         self.leases: dict[bytes, Lease] = {}
         self.suspect = b""
         self.is_stored = False
@@ -96,7 +97,18 @@ class Workers:
     def renew(self, worker: Worker) -> None:
         """A worker's leases begin anew."""
         ledger = self._ledger
-        worker.deadline = self.clock + min(ledger.moment.now - self.ticked_at, STALL_MS) + ledger.settings.lease
+        lease = max(worker.lease, ledger.settings.lease)
+        worker.deadline = self.clock + min(ledger.moment.now - self.ticked_at, STALL_MS) + lease
+
+    def tell_lease(self, worker: Worker) -> int:
+        """The setting `lease`, for an answer. If it is new to the worker, it counts from now on."""
+        cannot_store = worker.lease and self._ledger.moment.refusal is not None
+        if worker.lease != self._ledger.settings.lease and not cannot_store:
+            worker.lease = self._ledger.settings.lease
+            self.renew(worker)
+            if worker.leases:
+                self._changed[worker] = None
+        return worker.lease
 
     def settle(self, worker: Worker, request: Work) -> list[bytes]:
         """Applies a request's outcomes, and releases what it does not name. Returns the receipts that are lost."""
@@ -207,6 +219,7 @@ class Workers:
         for worker_id, value in stored.items():
             worker = self.by_id[worker_id] = Worker(worker_id)
             worker.number, worker.client_id, worker.is_stored = value.number, value.client_id, True
+            worker.lease = value.lease
             for lease in value.leases:
                 source = self._sources.get(lease.tag)
                 if source is None or not source.can_lease(lease):
@@ -227,7 +240,7 @@ class Workers:
         for worker in self._changed:
             value = None
             if self.by_id.get(worker.worker_id) is worker:
-                value = WorkerValue(worker.number, list(worker.leases.values()), worker.client_id)
+                value = WorkerValue(worker.number, list(worker.leases.values()), worker.client_id, worker.lease)
             worker.is_stored = True
             records.append(self._ledger.record("worker", (worker.worker_id,), value))
         self._changed.clear()
