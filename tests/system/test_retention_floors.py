@@ -12,6 +12,7 @@ from zbroker.metadata.health.queue_report import QueueReport
 from zbroker.node.monitoring import metrics
 from zbroker.protocol import messages as m
 from zbroker.protocol.batch import encode_batch
+from zbroker.queues import ledger
 
 NUMBERS = itertools.count(1)
 EXPIRED = 9
@@ -119,6 +120,21 @@ def test_a_malformed_header_is_named_by_a_finding():
     assert site.work(max_jobs=1, max_wait=1000).jobs == []
     site.cluster.run(2)
     assert "zbroker-delay" in site.findings()["queue_dead_jobs"].sentence
+
+
+def test_a_full_queue_is_a_finding_until_there_is_room(monkeypatch):
+    monkeypatch.setattr(ledger, "PAGES_BYTES_MAX", 1)
+    site = Site()
+    site.batch(2)
+    site.work(reject=[m.Failure(receipt=site.take(1)[0].receipt)])
+    assert site.work(max_jobs=1, max_wait=2000).jobs == []
+    full = site.findings()["queue_full"]
+    assert (full.subject, full.command, full.unhealthy) == ("q", "zbroker queue jobs q --state dead", True)
+    assert "0 delayed and 1 dead" in full.sentence
+    site.admin.call(m.AlterJobs(queue="q", action="discard"))
+    assert [job.offset for job in site.take(1)] == [1]
+    site.cluster.run(2)
+    assert "queue_full" not in site.findings()
 
 
 def test_the_metrics_count_jobs_and_show_the_age_of_a_lease():
