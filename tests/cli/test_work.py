@@ -113,9 +113,20 @@ def test_a_command_need_not_read_its_input_and_may_leave_a_child_behind(queue, c
     assert (status, size, queue.dead()) == (0, 1_000_000, {})
 
 
+def test_a_failure_is_seen_although_the_parent_ignores_the_end_of_children(queue):
+    queue.send(b"")
+    before = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    try:
+        queue.work("--set attempts=1", "false")
+    finally:
+        signal.signal(signal.SIGCHLD, before)
+    assert queue.dead() == {0: (1, "exit status 1")}
+
+
 def test_job_timeout_kills_a_hung_command_with_its_children(queue, capfd):
     queue.send(b"")
-    assert queue.work("--job-timeout 2s --set attempts=1", "sh", "-c", "sleep 600 & echo $!; wait").exit_code == 0
+    result = queue.work("--job-timeout 2s --set attempts=1", "sh", "-c", "sleep 600 & echo $!; wait")
+    assert (result.exit_code, "acknowledged" in result.stderr) == (0, False)
     assert queue.dead() == {0: (1, "it took longer than job_timeout (2 s)")}
     child = int(capfd.readouterr().out)
     wait_for(lambda: is_gone(child), WAIT, "the child's end")

@@ -157,12 +157,14 @@ class Commands:
             tail = _communicate(process, job.value or b"")
         finally:
             _kill(process)
-        if process.returncode and not job._timed_out:
+        if process.returncode:
             self._on_failure(job, process.returncode, tail)
 
     def _on_failure(self, job: Job, status: int, tail: str) -> None:
         number = -status if status < 0 else status - 128  # a shell reports a signal this way
-        if self._is_aborted or (number in SIGNALS and self._signalled.wait(SIGNAL_DELAY_S)):
+        if job._timed_out:
+            job.retry()  # as the worker has done already; returning without an outcome would be an ack
+        elif self._is_aborted or (number in SIGNALS and self._signalled.wait(SIGNAL_DELAY_S)):
             job.release()
         elif is_reader_gone():  # every command would fail, until all jobs are dead
             self._give_up(job, ReaderGone())
@@ -184,6 +186,9 @@ class Commands:
         try:
             for number in before:
                 signal.signal(number, self._on_signal)
+            if is_main and hasattr(signal, "SIGCHLD") and signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN:
+                # Inherited so, it makes the system drop exit statuses, and every command would pass for a success.
+                before[signal.SIGCHLD] = signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             yield
         finally:
             for number, handler in before.items():
