@@ -53,3 +53,19 @@ def test_a_coordinator_that_is_cut_off_confirms_no_ack() -> None:
     old.lose_power()
     scenario.done([job, *scenario.put()])
     assert [attempt.job.offset for attempt in worker.attempts] == [0, 1]
+
+
+def test_a_worker_that_starts_as_the_cluster_fails_goes_on_when_that_is_back() -> None:
+    scenario = QueueScenario()
+    cluster, (job,) = scenario.cluster, scenario.put()
+    coordinator = scenario.coordinator
+    worker = scenario.worker()
+    cluster.network.cut(worker.name, coordinator.name)
+    cluster.run(0.5)
+    for machine in cluster.up:
+        machine.lose_power()
+    cluster.network.mend()
+    cluster.run(5)
+    cluster.form()
+    cluster.run_until(lambda: job.is_confirmed or worker.errors, 20, "the job is done")
+    assert not worker.errors

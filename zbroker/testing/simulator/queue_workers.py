@@ -16,6 +16,8 @@ from zbroker.client.worker.declaration import WorkerSettings
 from zbroker.client.worker.job import Job, Outcome
 from zbroker.client.worker.worker_loop import CLOSE_TIMEOUT, Demand, WorkerLoop
 from zbroker.errors import ZBrokerError
+from zbroker.protocol import frames as wire
+from zbroker.protocol import messages
 from zbroker.testing.simulator.clients import FallibleClient
 from zbroker.testing.simulator.timeline import MS
 
@@ -97,6 +99,7 @@ class SimulatedWorker(FallibleClient):
         self._in_hand: dict[Job, Attempt] = {}
         self._demand: Demand | None = None
         self._asked_at = 0
+        self._greeted: set[str] = set()
         self._after_thaw: list[Callable[[], None]] = []
         self._later(0, self._ask)
 
@@ -128,9 +131,22 @@ class SimulatedWorker(FallibleClient):
 
     def send(self, node: str, frames: list[bytes]) -> None:
         """See `SimulatedClient`."""
+        if self.addresses[node] not in self.network.connected:
+            self._say_hello(node)
         if b"worker_id" in frames[0]:
             self._asked_at = self.cluster.timeline.now
         super().send(node, frames)
+
+    def connection_made(self, node: str) -> None:
+        """See `cluster.Client`."""
+        if node in self._greeted and not self.stopped:
+            self._say_hello(node)
+        super().connection_made(node)
+
+    def _say_hello(self, node: str) -> None:
+        """As a socket does when it connects: the core tells by the answer whether it has ever reached a node."""
+        self._greeted.add(node)
+        super().send(node, [wire.encode(messages.Hello())])
 
     # The application's threads ---
 
