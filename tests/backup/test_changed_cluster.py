@@ -59,6 +59,9 @@ class Cluster:
     def describe_topic(self, name: str) -> Topic:
         raise AssertionError(f"without users, nothing can hide {name}")
 
+    def declared_queues(self) -> list[Any]:
+        return []
+
     def groups(self) -> list[Any]:
         return [SimpleNamespace(name="g")]
 

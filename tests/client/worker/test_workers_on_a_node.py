@@ -191,6 +191,8 @@ def test_a_coroutine_whose_own_task_was_cancelled_has_failed(queue):
 # What users of other queues have reported ---
 
 
+@pytest.mark.slow
+@pytest.mark.timed
 def test_a_job_of_ten_leases_runs_once_even_if_it_blocks_the_event_loop(queue):
     queue.fill(b"long", b"long", lease="1s")
     calls = []
