@@ -123,6 +123,7 @@ def test_a_session_gets_records_of_its_partitions_only(raw, queue):
     assert [(each.partition_index, each.acquired_records) for each in topic.partitions] == [(1, [])]
     forgotten = [{"topic_id": topic.topic_id, "partitions": [1]}]
     assert share.acknowledge({0: RELEASE}) == 0
+    assert share.fetch(max_bytes=0).responses[0].partitions[0].acquired_records == []
     assert share.fetch(topics=[], forgotten_topics_data=forgotten, max_wait_ms=50).responses == []
     assert share.take(1) == {0: 2}
 

@@ -123,7 +123,8 @@ async def _exchange(
     for topic in request.forgotten_topics_data if deadline is not None else ():
         share.partitions.get(topic.topic_id, set()).difference_update(topic.partitions)
 
-    wants_jobs = deadline is not None and not is_closing and not request.is_renew_ack and request.max_records > 0
+    wants_jobs = deadline is not None and not is_closing and not request.is_renew_ack
+    wants_jobs = wants_jobs and min(request.max_records, request.max_bytes) > 0
     topics = _topics_of(session, share)
     share.topics = list(topics) or share.topics
     if is_closing:
@@ -184,7 +185,7 @@ def _ask_for_jobs(
 ) -> None:
     work.max_jobs = request.max_records
     limit = RESPONSE_SHORT if session.gateway.is_short_of_memory else RESPONSE_MAX
-    work.max_bytes = max(1, min(request.max_bytes, limit))
+    work.max_bytes = min(request.max_bytes, limit)
     # All of them are named: a partition that is added meanwhile may have another leader.
     work.partitions = {name: sorted(share.partitions[topic.topic_id]) for name, topic in topics.items()}
 
