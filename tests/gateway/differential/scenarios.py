@@ -603,7 +603,7 @@ def share_sessions(side, me, topic_id):
             {"topic_id": topic_id, "partitions": [{"partition_index": partition, "acknowledgement_batches": batches}]}
         ]
         usual = {"max_wait_ms": 100, "min_bytes": 1, "max_records": 10, "batch_size": 10}
-        side.ask(api, step, shown=acquired, share_session_epoch=epoch, topics=topics, **me | usual | fields)
+        side.ask(api, step, shown=acquired, share_session_epoch=epoch, **me | usual | {"topics": topics} | fields)
 
     ask("ShareFetch", "no session", 3)
     ask("ShareAcknowledge", "no session", 3)
@@ -626,7 +626,7 @@ def share_sessions(side, me, topic_id):
     ask("ShareFetch", "not acquired", 11, (2, 3, [ACCEPT]))
     ask("ShareAcknowledge", "no such partition", 12, (0, 0, [ACCEPT]), partition=5)
     ask("ShareAcknowledge", "no such topic", 13, (0, 0, [ACCEPT]), topic_id="ab" * 16)
-    ask("ShareAcknowledge", "closes", -1)
+    ask("ShareAcknowledge", "closes", -1, topics=[])
     ask("ShareFetch", "closed", 14)
     ask("ShareFetch", "after a close", 0, max_wait_ms=30_000)
     ask("ShareFetch", "closes", -1, (1, 1, [ACCEPT]))

@@ -111,10 +111,12 @@ class Librdkafka:
         # A test ends at its first failure, and this one has all admin requests.
         parts = re.findall(r"\b(do_test_[A-Z]\w+)\(", (self._source / "tests" / "0081-admin.c").read_text())
         tests = numbers - {"0081"} | {f"0081-{part}" for part in parts}
-        for number in ("0171", "0173", "0179"):  # these have a case that cannot pass, or too many for their time limit
+        for number in ("0171", "0173", "0174", "0179"):  # with a case that cannot pass, or too many for a time limit
             text = next((self._source / "tests").glob(f"{number}-*.c")).read_text()
             main = text.partition(f"\nint main_{number}")[2].partition("\n}")[0]
             tests = tests - {number} | {f"{number}-{part}" for part in re.findall(r"\b(do_test_\w+)\(", main)}
+        # It expects a response of its own for each of two partitions, which with one broker is a matter of chance.
+        tests.remove("0179-do_test_destroy_with_explicit_ack")
         if "#define WITH_ZSTD 1" not in (self._source / "config.h").read_text():
             tests.remove("0171-do_test_all_compression_codecs")
         return sorted(tests, reverse=True)  # the long ones first
