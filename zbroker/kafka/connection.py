@@ -129,6 +129,8 @@ class Connection(asyncio.Protocol):
         """What has arrived is still handled: a producer with acks=0 sends and closes."""
         self._transport, self._has_ended, self._is_blocked = None, True, False
         self._changed.set()
+        if self._is_waiting and self.session.share is not None:  # a job that it got now would lose an attempt
+            self.close()
 
     def pause_writing(self) -> None:
         self._is_blocked = True
