@@ -603,7 +603,9 @@ def share_sessions(side, me, topic_id):
             {"topic_id": topic_id, "partitions": [{"partition_index": partition, "acknowledgement_batches": batches}]}
         ]
         usual = {"max_wait_ms": 100, "min_bytes": 1, "max_records": 10, "batch_size": 10}
-        side.ask(api, step, shown=acquired, share_session_epoch=epoch, **me | usual | {"topics": topics} | fields)
+        return side.ask(
+            api, step, shown=acquired, share_session_epoch=epoch, **me | usual | {"topics": topics} | fields
+        )
 
     ask("ShareFetch", "no session", 3)
     ask("ShareAcknowledge", "no session", 3)
@@ -628,5 +630,10 @@ def share_sessions(side, me, topic_id):
     ask("ShareAcknowledge", "no such topic", 13, (0, 0, [ACCEPT]), topic_id="ab" * 16)
     ask("ShareAcknowledge", "closes", -1, topics=[])
     ask("ShareFetch", "closed", 14)
-    ask("ShareFetch", "after a close", 0, max_wait_ms=30_000)
+
+    def is_given_back():  # Kafka does that after it has answered, and wakes no fetch for it
+        side.answers.pop(("ShareFetch", "after a close", side.version("ShareFetch")), None)
+        return ask("ShareFetch", "after a close", 0).responses[0].partitions[0].acquired_records
+
+    wait_for(is_given_back, WAIT)
     ask("ShareFetch", "closes", -1, (1, 1, [ACCEPT]))
