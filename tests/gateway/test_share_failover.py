@@ -103,7 +103,7 @@ def test_a_member_is_refused_beside_an_old_node_and_joins_once_it_is_upgraded(tm
         wait_for(cluster._all_serve, WAIT)
         refusal = wait_for(lambda: (reply := join()).error_code != Code.COORDINATOR_NOT_AVAILABLE and reply, WAIT)
         assert (refusal.error_code, "node2" in refusal.error_message) == (Code.UNSUPPORTED_VERSION, True)
-        assert refusal.error_message in cluster.nodes["node1"].said()
+        wait_for(lambda: refusal.error_message in cluster.nodes["node1"].said(), WAIT)
         cluster.stop("node2")
         cluster.bring_back("node2", TODAY)
         wait_for(lambda: join().error_code == 0, WAIT)

@@ -72,6 +72,7 @@ def test_a_worker_and_a_share_consumer_have_one_queue(node, admin, raw, queue):
         (job,) = worker.take(WAIT, 10)
         assert (job.value, job.attempt) == (b"b", 2)
         job.ack()
+        worker.flush()
     assert counts(admin, queue) == (0, 0, 0)
 
 
