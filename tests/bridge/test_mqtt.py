@@ -72,3 +72,18 @@ def test_tls_passwords_and_the_brokers_rights(servers, topic, run, tmp_path, mon
         monkeypatch.setenv("ZBROKER_MQTT_USER", "ada")
         monkeypatch.setenv("ZBROKER_MQTT_PASSWORD", "s3/cr@t")
         assert send(f"mqtts://127.0.0.1:{port}/allowed")[0] == 0
+
+
+def test_a_record_at_which_the_broker_hangs_up_is_named(servers, topic, bridge, tmp_path):
+    fill(servers, topic, numbers(0, 4), [b"a", "\U0001fffe".encode(), b"b", b"level/" * 300])
+    with Mosquitto(tmp_path) as broker:
+        sink = bridge(f"topic:{topic}", f"{broker.url}/{{key}}", "--from", "earliest")
+        sink.wait_to_say(f"has ended the connection at offset 3 of {topic}/0")
+        assert sink.stop() == 1
+        assert sink.said.endswith("2 messages, 1 dropped\n")
+
+
+def test_a_broker_without_qos_1_is_refused(topic, run, tmp_path):
+    with Mosquitto(tmp_path, "allow_anonymous true", "max_qos 0") as broker:
+        status, said = run(f"topic:{topic}", f"{broker.url}/a", "--until-end")
+    assert (status, "takes only QoS 0" in said) == (1, True), said

@@ -59,6 +59,10 @@ def refusal(capsys, monkeypatch):
         ("mqtt://127.0.0.1/a/#/b topic:a", "# as its whole last level"),
         ("topic:a mqtt://127.0.0.1/a/#", "without + and #"),
         ("--config x.yaml --bind", "with --config, --bind belongs in the file"),
+        ("topic:a topic:b mqtt://ada:s3cret@127.0.0.1/a", "extra argument (mqtt://ada:***@127.0.0.1/a)"),
+        ("topic:a topic:b --to-servers mqtt://ada:s3cret@127.0.0.1/a", "expected HOST:PORT"),
+        ("mqtt://ada:s3cret topic:a", "a space as %20"),
+        ("mqtt://127.0..1/a topic:a", "expected mqtt://"),
     ],
 )
 def test_a_wrong_command_is_refused_with_its_cause(arguments, expected, refusal):
@@ -169,3 +173,25 @@ def test_two_fields_never_share_a_column():
 def test_no_password_is_shown_of_an_address_in_another_form(written):
     shown = without_password(written)
     assert ("s3" in shown, "cret" in shown, "***" in shown) == (False, False, True), shown
+
+
+@pytest.mark.parametrize("password", ["12/cret", "s3@cr/et", "s3\ncret/"])
+def test_no_password_is_shown_that_looks_like_a_host_and_a_topic(password):
+    assert without_password(f"mqtt://ada:{password}@127.0.0.1/a") == "mqtt://ada:***@127.0.0.1/a"
+
+
+@pytest.mark.parametrize(
+    "entry",
+    [
+        "mqtt://ada:s3cret@127.0.0.1/a topic:a",
+        "{source: \u201cmqtt://ada:s3cret@127.0.0.1/a\u201d, sink: 'topic:a'}",
+        "{source: mqtt://ada:s3,cret@127.0.0.1/a, sink: 'topic:a'}",
+        "{source:mqtt://ada:s3'cret@127.0.0.1/a, sink: 'topic:a'}",
+        "\n    source: mqtt://ada:s3 #cret@127.0.0.1/a\n    sink: topic:a",
+    ],
+)
+def test_no_password_is_shown_of_a_mistyped_file(entry, refusal, tmp_path):
+    file = tmp_path / "bridges.yaml"
+    file.write_text(f"bridges:\n  daq: {entry}\n", encoding="utf-8")
+    line = refusal("--config", file)[1].partition(f"{file}:")[2]
+    assert ("s3" in line, "cret" in line, "ada:***" in line) == (False, False, True), line

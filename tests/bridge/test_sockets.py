@@ -218,3 +218,38 @@ def test_a_blocked_member_gives_up_partitions_to_a_new_one(servers, admin, name,
     assert got in ([b"0"] * 3 + [b"1"] * 3, [b"1"] * 3 + [b"0"] * 3)
     assert (blocked.stop(), other.stop()) == (0, 0)
     assert admin.describe_group(name).lag == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("own", "right"), [("pull", zmq.PUSH), ("push", zmq.PULL)])
+def test_a_wrong_or_missing_peer_is_named_and_the_right_one_is_found(own, right, servers, topic, bridge, program):
+    address, is_source = tcp(), own == "pull"
+    wrong = program(zmq.PAIR, bind=address, linger=0)
+    if is_source:
+        one = bridge(f"{own}:{address}", f"topic:{topic}", "--timeout", "2")
+    else:
+        fill(servers, topic, [b"1"])
+        one = bridge(f"topic:{topic}", f"{own}:{address}", "--timeout", "2", "--from", "earliest")
+    one.wait_to_say(f"what listens at {address} is no ")
+    wrong.close()
+    one.wait_to_say(f" listens at {address}; the bridge keeps trying")
+    peer = program(right, bind=address)
+    if is_source:
+        peer.send(b"1")
+        wait_for(lambda: values(servers, topic) == [b"1"], PATIENCE)
+    else:
+        assert peer.recv() == b"1"
+
+
+@pytest.mark.slow
+def test_a_group_says_that_its_topic_is_deleted(servers, admin, topic, bridge, program):
+    address = tcp()
+    reader = program(zmq.PULL, bind=address)
+    sink = bridge(f"topic:{topic}", f"push:{address}", "--group", topic, "--from", "earliest")
+    fill(servers, topic, [b"old"])
+    assert reader.recv() == b"old"
+    admin.delete_topic(topic)
+    sink.wait_to_say(f"there is no topic {topic!r}; the bridge waits")
+    admin.create_topic(topic)
+    fill(servers, topic, [b"new"])
+    assert reader.recv() == b"new"

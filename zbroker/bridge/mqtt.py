@@ -45,7 +45,8 @@ PACKET_OVERHEAD = 10
 """The most bytes of a PUBLISH besides its topic and payload."""
 
 _PASSING = ("Server unavailable", "Server busy", "Quota exceeded", "Connection rate exceeded", "Unspecified error")
-_NOT_IN_A_TOPIC = re.compile("[+#\0-\x1f\x7f-\x9f\ufdd0-\ufdef\ufffe\uffff]")
+_PLANE_ENDS = "".join(chr(plane << 16 | last) for plane in range(17) for last in (0xFFFE, 0xFFFF))
+_NOT_IN_A_TOPIC = re.compile(f"[+#\0-\x1f\x7f-\x9f\ufdd0-\ufdef{_PLANE_ENDS}]")
 
 
 class Connection:
@@ -222,6 +223,10 @@ class MqttSource(Source):
             self._connection.close()
 
 
+def _place(record: Record) -> str:
+    return f"offset {record.offset} of {record.topic}/{record.partition}"
+
+
 class MqttSink(Sink):
     """A record is done with once the broker has acknowledged it."""
 
@@ -232,10 +237,18 @@ class MqttSink(Sink):
         self._sent: deque[int | str] = deque()
         """For each record in flight: the number of its message, or why it has none."""
         self._answers: dict[int, ReasonCode] = {}
+        self._suspects = 0
+        """How many records go one at a time, since a connection ended while they were in flight. A broker may end it
+        for a message that it dislikes, and those before that one would be repeated at each attempt."""
 
     def open(self, _topics: Sequence[str]) -> None:
         self._connection = Connection(self._job, self._job.settings.sink)
         self._connection.client.on_publish = self._on_publish
+        if getattr(self._connection.limits, "MaximumQoS", 1) == 0:
+            self.close()
+            raise BridgeError(
+                f"{self._job.settings.sink} takes only QoS 0; the bridge needs a broker that allows QoS 1"
+            )
 
     def _on_publish(self, _client: Client, _data: Any, number: int, answer: ReasonCode, _properties: Any) -> None:
         self._answers[number] = answer
@@ -245,12 +258,23 @@ class MqttSink(Sink):
             self.open(())
         assert self._connection is not None
         window = min(WINDOW, getattr(self._connection.limits, "ReceiveMaximum", WINDOW))
-        for record in records[len(self._sent) : window]:
+        for record in records[len(self._sent) : 1 if self._suspects else window]:
             self._sent.append(self._publish(self._connection, record))
-        self._turn(TICK_S if isinstance(self._sent[0], int) else 0)
+        sent = len(self._sent)
+        try:
+            self._turn(TICK_S if isinstance(self._sent[0], int) else 0)
+        except Away:
+            if self._suspects:
+                self._job.warn_seldom(
+                    "suspect",
+                    f"{self._job.settings.sink} has ended the connection at {_place(records[0])}; if that goes on, "
+                    "the broker's log may say what it has against that message's topic or size",
+                )
+            self._suspects = max(self._suspects, sent)
+            raise
         done = 0
         while self._sent and (isinstance(first := self._sent[0], str) or first in self._answers):
-            place = f"offset {records[done].offset} of {records[done].topic}/{records[done].partition}"
+            place = _place(records[done])
             if isinstance(first, str):
                 self._job.drop(f"{place} {first}")
             elif (answer := self._answers[first]).is_failure:
@@ -262,7 +286,7 @@ class MqttSink(Sink):
                 self._job.messages += 1
             self._sent.popleft()
             done += 1
-        self.in_flight = len(self._sent)
+        self.in_flight, self._suspects = len(self._sent), max(0, self._suspects - done)
         return done
 
     def _publish(self, connection: Connection, record: Record) -> int | str:

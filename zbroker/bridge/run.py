@@ -15,7 +15,7 @@ from zbroker.bridge.topic_sink import TopicSink
 from zbroker.bridge.topic_writer import TopicWriter, describe_for_writing
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.topic_patterns import is_pattern, matches
-from zbroker.errors import ClientClosed, UnknownGroup, ZBrokerError
+from zbroker.errors import ClientClosed, UnknownGroup, UnknownTopic, ZBrokerError
 
 LIBRARIES = {"mqtt": "paho", "sql": "sqlalchemy"}
 """The kinds of end that need the extra of the same name, and what that installs."""
@@ -76,12 +76,14 @@ def _run_out_of_topics(job: Job, admin: BatchClient) -> None:
     sink = _new_sink(job, admin)
     try:
         job.persist(lambda: sink.open(topics))
+        if not topics:
+            _warn_of_no_topic(job)
         start: Any = settings.start
         if isinstance(sink, PubSink) and settings.last_values:
             start = read_to_end(job, sink.remember) or "earliest"
         elif start is None:
             start = "earliest" if sink.keeps_positions else "latest"
-        reader = TopicReader(job, sink, start)
+        reader = TopicReader(job, sink, start, lambda: _warn_if_missing(job, admin))
     except (Stopped, ZBrokerError):
         sink.close()
         raise
@@ -100,6 +102,17 @@ def _check_source(settings: BridgeSettings, admin: BatchClient) -> list[str]:
         with contextlib.suppress(UnknownGroup):
             admin.committed(settings.group)
     return topics
+
+
+def _warn_if_missing(job: Job, admin: BatchClient) -> None:
+    with contextlib.suppress(UnknownTopic):
+        if _check_source(job.settings, admin):
+            return
+    _warn_of_no_topic(job)
+
+
+def _warn_of_no_topic(job: Job) -> None:
+    job.warn(f"there is no topic {job.settings.source.address!r}; the bridge waits until one is created")
 
 
 def _new_sink(job: Job, admin: BatchClient) -> Sink:

@@ -17,18 +17,21 @@ SOCKET_SINKS = ("pub", "push", "req")
 SOCKETS = SOCKET_SOURCES + SOCKET_SINKS
 HWM = 1000
 
-_PEERS = dict(zip(SOCKETS, SOCKET_SINKS + SOCKET_SOURCES, strict=True))
+PEERS = dict(zip(SOCKETS, SOCKET_SINKS + SOCKET_SOURCES, strict=True))
 _HOST = r"\[[0-9A-Fa-f:.]+(?:%\w+)?\]|[\w.-]+"
 _TCP = re.compile(rf"tcp://(?P<host>{_HOST}|\*):(?P<port>[0-9]{{1,5}})")
 _MQTT = re.compile(
     rf"mqtt(?P<tls>s?)://(?:(?P<user>[^:/]*)(?::(?P<password>[^/]*))?@)?(?P<host>{_HOST})"
-    r"(?::(?P<port>[0-9]{1,5}))?/(?P<topic>[^\0]+)"
+    r"(?::(?P<port>[0-9]{1,5}))?/(?P<topic>[^\0\ud800-\udfff]+)"
 )
 _PASSWORDS = (
-    re.compile(r"://[^:/\[]*:(.*)@"),
+    re.compile(r"://[^:/\[]*:(.*)@", re.DOTALL),
+    re.compile(r"(?:mqtts?|sql:[\w+]+)://[^:/\[@]*:(?![0-9]+(?:[/?]|$))([^@]*)$"),  # cut off at a space or a comma
     re.compile(r"^(?!.*://)\w+:[^:]*:(.*)@"),  # a URL whose slashes were mistyped
     re.compile(r"(?:password|passwd|pwd)\s*(?:=|%3D)([^&]*)", re.IGNORECASE),  # also as libpq and ODBC have it
 )
+_WORD = re.compile(r"""(?<!\w)(['"])((?:\\.|[^\\])*?)\1|[^\s()]+""")
+"""A text as `repr` quotes it, or a word."""
 
 
 class OptionError(ValueError):
@@ -165,12 +168,21 @@ def without_password(text: str) -> str:
     >>> without_password("sql:postgresql://ada:s3cr@t@db/plant"), without_password("mqtt://hub:1883/a@b")
     ('sql:postgresql://ada:***@db/plant', 'mqtt://hub:1883/a@b')
     """
-    if (mqtt := _MQTT.fullmatch(text)) is not None:  # its topic may have a @
+    # An MQTT topic may have a @. With a / behind it, it may as well be the rest of a password, a host and a topic.
+    if (mqtt := _MQTT.fullmatch(text)) is not None and not re.search("@.*/", mqtt["topic"]):
         begin, end = mqtt.span("password")
         return text if begin < 0 else f"{text[:begin]}***{text[end:]}"
     # Each form is looked for in the whole text, since one password may look like the start of another form.
     hidden = {at for form in _PASSWORDS for found in form.finditer(text) for at in range(*found.span(1))}
     return "".join("***" * (at - 1 not in hidden) if at in hidden else one for at, one in enumerate(text))
+
+
+def without_passwords(sentence: str) -> str:
+    """An error's sentence in which the passwords of all the URLs that it quotes are hidden."""
+    return _WORD.sub(
+        lambda word: f"{word[1]}{without_password(word[2])}{word[1]}" if word[1] else without_password(word[0]),
+        sentence,
+    )
 
 
 def parse_source(text: str) -> End:
@@ -201,10 +213,10 @@ def parse_sink(text: str) -> End:
 def parse_mqtt(url: str) -> MqttAddress:
     """The topic is taken as it is written, since `#` and `?` mean nothing to a URL of MQTT."""
     found = _MQTT.fullmatch(url)
-    if found is None or not 0 < int(found["port"] or 1) < 65536:
+    if found is None or not 0 < int(found["port"] or 1) < 65536 or "" in found["host"].removesuffix(".").split("."):
         raise ValueError(
             f"found {without_password(url)!r}, expected mqtt://[USER:PASSWORD@]HOST[:PORT]/TOPIC, "
-            "such as 'mqtt://127.0.0.1/plant/#'; write a / in a password as %2F"
+            "such as 'mqtt://127.0.0.1/plant/#'; in a password, write / as %2F, a space as %20 and a comma as %2C"
         )
     user, password = (None if found[name] is None else unquote(found[name]) for name in ("user", "password"))
     port = int(found["port"] or (8883 if found["tls"] else 1883))
@@ -218,7 +230,7 @@ def _parse_end(text: str, sockets: tuple[str, ...], expected: str) -> End:
         return End("mqtt", text)
     if kind in SOCKETS and kind not in sockets:
         raise ValueError(
-            f"{found}, but KIND is the bridge's own socket: for a program's {kind.upper()}, write {_PEERS[kind]}:"
+            f"{found}, but KIND is the bridge's own socket: for a program's {kind.upper()}, write {PEERS[kind]}:"
         )
     if kind not in ("topic", "sql", *sockets) or not address:
         raise ValueError(f"{found}, expected {expected}")

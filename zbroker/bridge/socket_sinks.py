@@ -32,7 +32,7 @@ class PushSink(Sink):
         self._open(zmq.PUSH, {zmq.IMMEDIATE: 1})
 
     def _open(self, kind: int, options: dict[int, int]) -> None:
-        self._own = BridgeSocket(self._job.settings, kind, {zmq.SNDTIMEO: TICK_MS, **options})
+        self._own = BridgeSocket(self._job, kind, {zmq.SNDTIMEO: TICK_MS, **options})
         self._socket = self._own.socket
 
     def write(self, records: Sequence[Record]) -> int:
@@ -57,8 +57,15 @@ class PushSink(Sink):
                 if monotonic() > until:  # a slow peer may make each message wait for almost a tick
                     break
         except zmq.Again:
-            pass
+            self._watch()
         return count
+
+    def idle(self) -> None:
+        self._watch()
+
+    def _watch(self) -> None:
+        assert self._own is not None
+        self._own.watch()
 
     def close(self) -> bool:
         own, self._own = self._own, None
@@ -97,6 +104,7 @@ class PubSink(PushSink):
         return count
 
     def idle(self) -> None:
+        self._watch()
         while poll([(self._socket, POLLIN)], 0):
             event = self._socket.recv(NOBLOCK)
             if event[:1] == b"\1":

@@ -45,12 +45,18 @@ class SocketSource(Source):
         self._writer.full_warning = "the publisher may be dropping messages"
 
     def _open(self, kind: int, options: dict[int, int] | None = None) -> None:
-        self._own = BridgeSocket(self._job.settings, kind, options)
+        self._own = BridgeSocket(self._job, kind, options)
         self._socket = self._own.socket
 
     def step(self) -> None:
-        if poll([(self._socket, POLLIN)], TICK_MS) and self._receive() < self._few:
+        if not poll([(self._socket, POLLIN)], TICK_MS):
+            self._watch()
+        elif self._receive() < self._few:
             sleep(GATHER_S)
+
+    def _watch(self) -> None:
+        assert self._own is not None
+        self._own.watch()
 
     def _receive(self) -> int:
         """Stores messages, and returns how many: fewer than `STEP_MESSAGES` if the socket has no more."""
@@ -107,7 +113,10 @@ class RepSource(SocketSource):
         self._open(zmq.ROUTER, {zmq.ROUTER_MANDATORY: 1})  # else it drops answers when its queue is full
 
     def step(self) -> None:
-        for ready, _ in poll([(self._socket, POLLIN), (self._woken.fileno(), POLLIN)], TICK_MS):
+        events = poll([(self._socket, POLLIN), (self._woken.fileno(), POLLIN)], TICK_MS)
+        if not events:
+            self._watch()
+        for ready, _ in events:
             if ready is self._socket:
                 self._receive()
             else:

@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING
 
 import zmq
 
-from zbroker.bridge.endpoint import BridgeError
-from zbroker.bridge.settings import HWM, BridgeSettings
+from zbroker._util.zmq_calls import POLLIN, poll
+from zbroker.bridge.endpoint import BridgeError, Job
+from zbroker.bridge.settings import HWM, PEERS
 
 if TYPE_CHECKING:
     from zbroker import Record
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
 FRAME_HEADER = "zmq.frame"
 KEEP_ALIVE = {zmq.TCP_KEEPALIVE: 1, zmq.TCP_KEEPALIVE_IDLE: 10, zmq.TCP_KEEPALIVE_INTVL: 5, zmq.TCP_KEEPALIVE_CNT: 3}
 """A silent peer that has lost its power is given up after 25 seconds."""
+EVENTS = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
+GIVEN_UP_S = 1.0
+"""After an ordinary end of a connection, libzmq announces its next attempt at once."""
 
 
 def split_frames(frames: list[bytes]) -> tuple[bytes | None, bytes, Headers]:
@@ -48,8 +52,11 @@ def frames_of(record: Record) -> list[bytes]:
 class BridgeSocket:
     """A socket in a context of its own, since only the end of a context tells when its messages have left."""
 
-    def __init__(self, settings: BridgeSettings, kind: int, options: dict[int, int] | None = None) -> None:
+    def __init__(self, job: Job, kind: int, options: dict[int, int] | None = None) -> None:
         """Binds or connects. Raises `BridgeError`."""
+        self._job, settings = job, job.settings
+        self._monitor: zmq.Socket[bytes] | None = None
+        self._event, self._event_at = int(zmq.EVENT_CONNECT_RETRIED), monotonic()
         self._address = address = settings.outside.address
         self._context = zmq.Context()
         self.socket: zmq.Socket[bytes] = self._context.socket(kind)
@@ -62,6 +69,10 @@ class BridgeSocket:
             if settings.bind:
                 self._bind(address)
             else:
+                self.socket.monitor("inproc://events", EVENTS)
+                self._monitor = self._context.socket(zmq.PAIR)
+                self._monitor.set(zmq.RCVHWM, 0)  # a full queue of events would block libzmq's thread
+                self._monitor.connect("inproc://events")
                 self.socket.connect(address)
         except (zmq.ZMQError, OSError) as error:
             self.close()
@@ -75,12 +86,38 @@ class BridgeSocket:
             _check_unused(address.removeprefix("ipc://"))
         self.socket.bind(address.replace("tcp://localhost:", "tcp://127.0.0.1:"))
 
+    def watch(self) -> None:
+        """Warns of a missing peer, and connects again after one of the wrong kind, where libzmq gives up in silence."""
+        if self._monitor is None:
+            return
+        while poll([(self._monitor, POLLIN)], 0):
+            event = int.from_bytes(self._monitor.recv_multipart()[0][:2], sys.byteorder)
+            if event != self._event:
+                self._event, self._event_at = event, monotonic()
+        age, settings = monotonic() - self._event_at, self._job.settings
+        peer = PEERS[settings.outside.kind].upper()
+        if self._event == zmq.EVENT_DISCONNECTED and age >= GIVEN_UP_S:
+            self._job.warn_seldom("kind", f"what listens at {self._address} is no {peer}; the bridge keeps trying")
+            with contextlib.suppress(zmq.ZMQError):  # libzmq may have forgotten the address
+                self.socket.disconnect(self._address)
+            self.socket.connect(self._address)
+            self._event, self._event_at = int(zmq.EVENT_CONNECT_RETRIED), monotonic()
+        elif self._event == zmq.EVENT_CONNECT_RETRIED and age >= settings.timeout:
+            self._job.warn_seldom(
+                "peer",
+                f"no {peer} listens at {self._address}; the bridge keeps trying. "
+                "If the program connects too, add --bind",
+            )
+
     def close(self, linger: float = 0.0) -> bool:
         """Gives queued messages so many seconds to leave. Returns whether they needed less."""
         deadline = monotonic() + linger - 0.002  # libzmq's clock counts whole milliseconds
         # Over ipc, a peer whose queue is full drops what it has not read once the connection ends.
         with contextlib.ExitStack() as stack:
             held = [stack.enter_context(one) for one in _local_connections(self._address)] if linger else []
+            if self._monitor is not None:
+                self.socket.monitor(None, 0)
+                self._monitor.close(0)
             self.socket.close(int(linger * 1000))
             self._context.term()
             while monotonic() < deadline and any(map(_has_unread, held)):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
+from math import inf
 from time import monotonic
 from typing import Any
 
@@ -30,6 +31,8 @@ COMMIT_INTERVAL_S = 1.0
 PAUSE_AFTER_S = 1.0
 """Age of a backlog from which a member polls with paused partitions. Pausing drops what was fetched ahead."""
 STALL_REPORT_S = 3.0
+CHECK_AFTER_S = 1.0
+"""Time after a loss of partitions in which a rebalance ends, or all nodes hear that their topic is deleted."""
 SESSION_RANGE_S = (1.0, 3600.0)
 MAX_POLL_INTERVAL_S = 86_400.0
 """The most that a group allows. A call of a database may hang, and another member would hang in it as well."""
@@ -51,9 +54,10 @@ class TopicReader:
 
     Args:
         start: as for `Consumer`.
+        check_source: warns if the source is gone. A group takes a deleted topic's partitions away without a word.
     """
 
-    def __init__(self, job: Job, sink: Sink, start: Any) -> None:
+    def __init__(self, job: Job, sink: Sink, start: Any, check_source: Callable[[], None]) -> None:
         settings = job.settings
         self._job = job
         self._sink = sink
@@ -68,6 +72,7 @@ class TopicReader:
         self._uncommitted: set[TopicPartition] = set()
         """New partitions. Without a commit, `latest` would mean a later record to the next bridge."""
         self._commit_at = 0.0
+        self._check_source, self._check_at = check_source, inf
         member: dict[str, Any] = {}
         if settings.group is not None:
             member = {
@@ -129,6 +134,10 @@ class TopicReader:
             self._write(due)
             return
         self._sink.idle()
+        if monotonic() >= self._check_at:
+            self._check_at = inf
+            if not self._consumer.assignment():
+                self._check_source()
         if self._backlog and self._pace is not None:
             self._job.stopping.wait(min(TICK_S, self._pace.time_of(self._backlog[0]) - monotonic()))
 
@@ -240,6 +249,7 @@ class TopicReader:
 
     def _on_lost(self, partitions: list[TopicPartition]) -> None:
         self._forget(partitions)
+        self._check_at = monotonic() + CHECK_AFTER_S
         for tp in partitions:
             self._unplaced.discard(tp)
             self._uncommitted.discard(tp)

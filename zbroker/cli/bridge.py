@@ -68,7 +68,22 @@ def _read_speed(text: str) -> float:
     raise ValueError(f"found {text!r}, expected a factor above 0, such as 1, 0.5 or 10")
 
 
+class _Command(click.Command):
+    """A URL in the wrong place is quoted by errors that know nothing of passwords."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, args)
+        except click.UsageError as problem:
+            from zbroker.bridge.settings import without_passwords
+
+            if (hidden := without_passwords(problem.format_message())) != problem.format_message():
+                raise click.UsageError(hidden, ctx) from None
+            raise
+
+
 @click.command(
+    cls=_Command,
     epilog=epilog(
         "zbroker bridge sub:tcp://127.0.0.1:5556 topic:daq --subscribe temp",
         "zbroker bridge rep:tcp://0.0.0.0:5555 topic:camera --bind --open --hwm 8",
@@ -77,7 +92,7 @@ def _read_speed(text: str) -> float:
         "zbroker bridge 'mqtt://127.0.0.1/plant/#' topic:readings",
         "zbroker bridge topic:averages sql:sqlite:///plant.db --table averages --group archive",
         "zbroker bridge --config bridges.yaml",
-    )
+    ),
 )
 @click.argument("source", type=ParsedText(_read_source), required=False)
 @click.argument("sink", type=ParsedText(_read_sink), required=False)

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from zbroker.bridge.settings import BridgeSettings, OptionError
+from zbroker.bridge.settings import BridgeSettings, OptionError, without_passwords
 from zbroker.config import yaml
 from zbroker.config.yaml import YamlValue
 from zbroker.errors import ConfigError
@@ -25,12 +25,23 @@ def read_bridges(file: Path, ctx: click.Context, defaults: Mapping[str, Any]) ->
     Args:
         defaults: the `SHARED` options of the command line.
     """
+    try:
+        return _read_bridges(file, ctx, defaults)
+    except ConfigError as error:
+        raise ConfigError(without_passwords(str(error)), file=str(file)) from None
+
+
+def _read_bridges(file: Path, ctx: click.Context, defaults: Mapping[str, Any]) -> dict[str, BridgeSettings]:
     params = {one.opts[0].lstrip("-").replace("-", "_"): one for one in ctx.command.params if one.name != "config"}
     top = yaml.read(file).fields([*SHARED, "bridges"], required=["bridges"], expected="a mapping with `bridges:`")
     listed = top.pop("bridges")
     shared = {**defaults, **_read_options(top, params, ctx)}
     bridges = {}
     for name, (_, entry) in listed.entries("bridges by name").items():
+        # The ends come first: in braces, a comma cuts a URL, and the rest of its password would be an unknown key.
+        for key, (_, value) in entry.entries(f"the bridge {name!r}").items():
+            if key in ("source", "sink"):
+                _read(value, params[key], ctx)
         fields = entry.fields(list(params), required=["source", "sink"], expected=f"the bridge {name!r}")
         try:
             bridges[name] = BridgeSettings(**shared | _read_options(fields, params, ctx))
