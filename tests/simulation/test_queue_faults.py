@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from simulation.queue_scenario import QUEUE, QueueScenario
 
+from zbroker.broker.partitions.partition import partition_folder
 from zbroker.errors import InvalidRequest
 from zbroker.protocol.messages import Work
 from zbroker.testing.simulator.timeline import MS, SECOND
@@ -69,3 +70,18 @@ def test_a_worker_that_starts_as_the_cluster_fails_goes_on_when_that_is_back() -
     cluster.form()
     cluster.run_until(lambda: job.is_confirmed or worker.errors, 20, "the job is done")
     assert not worker.errors
+
+
+def test_a_job_that_is_damaged_only_at_its_leader_comes_from_another_replica() -> None:
+    scenario = QueueScenario()
+    (job,) = scenario.put()
+    others = scenario.put(3)
+    scenario.cluster.run(1)
+    machine, folder = scenario.leader, partition_folder(scenario.topic_id, 0)
+    copy = machine.disk_logs.of(folder)
+    copy.is_suspect = copy.is_damaged_on_purpose = True
+    machine.disk.flip_bits(f"{folder}/{0:020}.log", 105, 1)
+    scenario.worker()
+    scenario.done([job, *others], 60)
+    assert scenario.describe().lost == 0
+    assert scenario.state.epoch > 0, "nobody has met the damage"
