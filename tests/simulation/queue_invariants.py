@@ -100,6 +100,8 @@ class QueueObserver(Observer):
         self.silence = WorkerSilence(cluster, invariants, name, settings.lease)
         self._cluster, self._invariants = cluster, invariants
         self._requests: dict[tuple[Process, bytes, int], tuple[Work, int, Any]] = {}
+        self._numbers: Counter[str] = Counter()
+        """Of each worker's newest request that has reached a node."""
         self._leases: dict[tuple[str, bytes], tuple[SentJob, int]] = {}
         """By worker and receipt: the job, and when the request came that got it."""
         self._newest_of_key: dict[tuple[str, int, bytes | None], SentJob] = {}
@@ -269,6 +271,7 @@ class QueueObserver(Observer):
     def on_request(self, process: Process, route: bytes, head: bytes) -> None:
         """See `Observer`."""
         if b"worker_id" in head and isinstance(request := wire.decode_request(head), Work):
+            self._numbers[request.worker_id] = max(self._numbers[request.worker_id], request.number)
             self._requests[process, route, request.id] = (
                 request,
                 self._cluster.timeline.now,
@@ -286,7 +289,8 @@ class QueueObserver(Observer):
         for receipt in (*request.ack, *request.holding):
             job, since = self._leases[worker, receipt]
             if receipt in message.lost:
-                self._check_loss(process, worker, job, since)
+                if request.number == self._numbers[worker]:  # the worker may have given the job up since an older one
+                    self._check_loss(process, worker, job, since)
             elif receipt in request.ack and not self._is_uncertain(job):
                 job.is_confirmed = True
         for leased in message.jobs:
