@@ -7,6 +7,7 @@ from simulation.queue_scenario import QUEUE, QueueScenario
 from zbroker.broker.partitions.partition import partition_folder
 from zbroker.errors import InvalidRequest
 from zbroker.protocol.messages import Work
+from zbroker.testing.simulator.cluster import Machine
 from zbroker.testing.simulator.timeline import MS, SECOND
 
 
@@ -85,3 +86,19 @@ def test_a_job_that_is_damaged_only_at_its_leader_comes_from_another_replica() -
     scenario.done([job, *others], 60)
     assert scenario.describe().lost == 0
     assert scenario.state.epoch > 0, "nobody has met the damage"
+
+
+def test_a_long_job_runs_once_through_fail_overs() -> None:
+    scenario = QueueScenario({"lease": "2s"})
+    cluster = scenario.cluster
+    slow = scenario.worker(handler=lambda _attempt: (12 * SECOND, "ack", None))
+    (job,) = scenario.put()
+    cluster.run_until(lambda: job.last, 5, "it begins")
+    other = scenario.worker()
+    for fail in (Machine.kill, Machine.freeze):
+        fail(scenario.coordinator)
+        cluster.run(4)
+        cluster.heal()
+        cluster.run(1)
+    scenario.done([job])
+    assert (len(slow.attempts), len(other.attempts)) == (1, 0)

@@ -183,9 +183,7 @@ def overlook_delayed_jobs(patch: Patch) -> None:
 
 
 MISTAKES: list[tuple[Callable[[Patch], None], str, str, int, int]] = [
-    (forget_leases_at_a_fail_over, "queue-once", "process", 3, 0),
-    (store_no_acks, "queue-once", "process", 3, 0),
-    (store_no_leases, "queue-", "process", 1, 0),
+    (store_no_acks, "queue-once", "process", 1, 0),
     (renew_only_with_new_jobs, "queue-(once|exclusive)", "calm", 1, 1),
     (count_a_release, "queue-attempts", "calm", 1, 0),
     (retry_at_once, "queue-timely", "calm", 1, 6),
@@ -197,6 +195,8 @@ MISTAKES: list[tuple[Callable[[Patch], None], str, str, int, int]] = [
 ]
 """Each with the rule that it breaks, a profile and the nodes that meet it, and the seed to begin with."""
 RARE: list[tuple[Callable[[Patch], None], str, Callable[[], None]]] = [
+    (forget_leases_at_a_fail_over, "queue-(once|exclusive)", faults.test_a_long_job_runs_once_through_fail_overs),
+    (store_no_leases, "queue-once", faults.test_a_long_job_runs_once_through_fail_overs),
     (answer_before_the_commit, "queue-once", faults.test_a_coordinator_that_is_cut_off_confirms_no_ack),
     (take_late_requests, "queue-exclusive", faults.test_a_request_that_comes_late_releases_nothing),
     (

@@ -37,6 +37,7 @@ class Worker:
         journal.touch()
         self.journal = journal
         self.was_killed = False
+        self.freezes = 0
         self.thaw_at: float | None = None
         command = [sys.executable, journaling_worker.__file__, servers, QUEUE, str(journal), style]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE)
@@ -102,8 +103,12 @@ class Plant:
         self.wait(lambda: sum(worker.journal.stat().st_size for worker in self.workers) > written, "work goes on")
 
     def is_empty(self) -> bool:
+        """The journals are asked too: `waiting` leaves out a partition whose leader is just changing."""
         queue = self.describe()
-        return queue is not None and not (queue.waiting or queue.delayed or queue.leased)
+        if queue is None or queue.waiting or queue.delayed or queue.leased:
+            return False
+        acknowledged = {line[2] for worker in self.workers for line in worker.lines() if line[0] == "ack"}
+        return len(acknowledged) + queue.dead >= self.sent
 
     # Faults ---
 
@@ -120,6 +125,7 @@ class Plant:
 
     def freeze_worker(self, _count: int) -> None:
         worker = self._busy_worker()
+        worker.freezes += 1
         worker.process.send_signal(signal.SIGSTOP)
         worker.thaw_at = time.monotonic() + LEASE + 1
 
@@ -189,14 +195,14 @@ def check(plant: Plant) -> None:
     """Compares the journals with what the queue says at the end."""
     runs: defaultdict[int, list[Run]] = defaultdict(list)
     said: defaultdict[str, set[tuple[int, int]]] = defaultdict(set)
-    failures = Counter(worker for worker in plant.workers if worker.was_killed)
+    failures: Counter[Worker] = Counter()
     for worker in plant.workers:
-        for kind, at, *words in worker.lines():
-            if kind == "stalled":
-                failures[worker] += 1
-            elif kind == "began":
+        lines = worker.lines()
+        failures[worker] = worker.was_killed + max(worker.freezes, sum(line[0] == "stalled" for line in lines))
+        for kind, at, *words in lines:
+            if kind == "began":
                 runs[int(words[0])].append(Run(int(words[1]), float(at), worker))
-            elif kind != "unconfirmed":
+            elif kind not in ("stalled", "unconfirmed"):
                 said[kind].add((int(words[0]), int(words[1])))
 
     repeats: Counter[Worker] = Counter()
