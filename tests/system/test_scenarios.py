@@ -107,6 +107,18 @@ def test_a_node_that_stops_does_not_spin() -> None:
     assert not machine.is_up
 
 
+def test_a_node_that_is_given_a_partition_while_it_closes_its_logs_still_stops() -> None:
+    scenario = Scenario()
+    cluster, machine = scenario.cluster, next(each for each in scenario.followers if each is not scenario.controller)
+    machine.disk_slowness = 1000.0
+    machine.stop()
+    cluster.run_until(lambda: machine.broker.state == "closing", 20, "it closes its logs")
+    topic_id = scenario.admin.create_topic("late", partitions=1, replicas=3)
+    cluster.run_until(lambda: topic_id in machine.broker.metadata.topics, 20, "it hears of the topic")
+    assert not machine.broker.replica_manager.closed
+    cluster.run_until(lambda: not machine.is_up, 60, "it has stopped")
+
+
 def test_a_controller_that_stops_lets_go_of_what_it_has_handed_over() -> None:
     """Its own request is answered before its partitions follow the answer: it must not finish what others lead."""
     scenario = Scenario()

@@ -103,6 +103,7 @@ class ReplicaManager:
         self._catch_up_throttles: dict[str, CatchUpThrottle] = {}
         self._awaited: dict[str, list[_AwaitedTopic]] = {}
         """By topic id."""
+        self._is_closing = False
         self.pacer = Pacer()
         self.floors = RetentionFloors(settings.node, quorum, peers)
         self._settings = settings
@@ -167,6 +168,8 @@ class ReplicaManager:
                 self._delete_partition(partition, now)
             return
         if partition is None:
+            if self._is_closing:  # nothing would close it again
+                return
             if partition_folder(topic.topic_id, number) in self._deleting_folders:
                 self._postponed.add(topic.topic_id, number)
                 return
@@ -238,6 +241,11 @@ class ReplicaManager:
         for partition in partitions:
             partition.stop(now)
             self._on_life_changed(partition)
+
+    def close(self, now: int) -> None:
+        """Stops all partitions, and opens no more."""
+        self._is_closing = True
+        self.stop(self, now)
 
     @property
     def closed(self) -> bool:
