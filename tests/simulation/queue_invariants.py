@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 from simulation.worker_silence import WorkerSilence
@@ -102,6 +103,8 @@ class QueueObserver(Observer):
         self._requests: dict[tuple[Process, bytes, int], tuple[Work, int, Any]] = {}
         self._numbers: Counter[str] = Counter()
         """Of each worker's newest request that has reached a node."""
+        self._left_with: dict[tuple[str, bytes], float] = {}
+        """By worker and receipt: the number of the first request that left with that job in hand."""
         self._leases: dict[tuple[str, bytes], tuple[SentJob, int]] = {}
         """By worker and receipt: the job, and when the request came that got it."""
         self._newest_of_key: dict[tuple[str, int, bytes | None], SentJob] = {}
@@ -112,6 +115,8 @@ class QueueObserver(Observer):
         self._topic_ids: dict[str, str] = {}
         self._starts: dict[tuple[str, int], int] = {}
         """The highest log start on any node, by topic id and partition."""
+        self._compacted: Counter[tuple[str, int]] = Counter()
+        """Likewise, the highest offset below which a node has compacted."""
         self._deleted_unconfirmed = 0
         self._latest_wall = 0
         """The latest time that a coordinator's wall clock has shown."""
@@ -151,6 +156,15 @@ class QueueObserver(Observer):
         topic = self._invariants.metadata.topics.get(job.era[0])
         is_newest = self._sent_of_key[job.topic, job.partition, job.key] is job
         return topic is not None and topic.settings.compacts and not is_newest
+
+    def _is_compacted_somewhere(self, job: SentJob, present: dict[bytes, Place]) -> bool:
+        """Each replica compacts in its own time, so a former leader may lack a record that the present one has."""
+        below = self._compacted[job.era[0], job.partition]
+        return any(
+            (other.era[0], other.partition, other.key) == (job.era[0], job.partition, job.key)
+            and job.offset < present.get(other.value, other.place)[2] < below
+            for other in self.jobs.values()
+        )
 
     def _failures(self, job: SentJob) -> int:
         """The most attempts that can have failed. A lease may run out whose job its worker never saw."""
@@ -271,11 +285,14 @@ class QueueObserver(Observer):
     def on_request(self, process: Process, route: bytes, head: bytes) -> None:
         """See `Observer`."""
         if b"worker_id" in head and isinstance(request := wire.decode_request(head), Work):
-            self._numbers[request.worker_id] = max(self._numbers[request.worker_id], request.number)
+            worker = request.worker_id
+            self._numbers[worker] = max(self._numbers[worker], request.number)
+            for receipt in request.holding if request.leave else ():
+                self._left_with[worker, receipt] = min(self._left_with.get((worker, receipt), inf), request.number)
             self._requests[process, route, request.id] = (
                 request,
                 self._cluster.timeline.now,
-                self.silence.mark(process, request.worker_id),
+                self.silence.mark(process, worker),
             )
 
     def on_reply(self, process: Process, to: Any, message: Any, body: Any) -> None:
@@ -289,7 +306,8 @@ class QueueObserver(Observer):
         for receipt in (*request.ack, *request.holding):
             job, since = self._leases[worker, receipt]
             if receipt in message.lost:
-                if request.number == self._numbers[worker]:  # the worker may have given the job up since an older one
+                # The worker may have given the job up itself: by a newer request, or by leaving without an answer.
+                if self._numbers[worker] == request.number <= self._left_with.get((worker, receipt), inf):
                     self._check_loss(process, worker, job, since)
             elif receipt in request.ack and not self._is_uncertain(job):
                 job.is_confirmed = True
@@ -323,7 +341,9 @@ class QueueObserver(Observer):
         kept = process.broker.partitions
         for topic_id in self._topic_ids.values():
             for number, partition in kept[topic_id].items() if topic_id in kept else ():
-                start = partition.log.start_offset
+                start, compacted = partition.log.start_offset, partition.log.cleaner.state.compacted_below
+                if compacted > self._compacted[topic_id, number]:
+                    self._compacted[topic_id, number] = compacted
                 if start and start > self._starts.get((topic_id, number), 0):
                     self._check_deletion(process, partition.topic, (topic_id, number), start)
 
@@ -367,7 +387,7 @@ class QueueObserver(Observer):
                 continue
             elif self._is_deleted(job):
                 lost += 1
-            elif job.value not in present and self._may_be_compacted(job):
+            elif self._is_compacted_somewhere(job, present) if job.value in present else self._may_be_compacted(job):
                 self.checks["queue-complete compacted"] += 1
             else:
                 found.append(f"queue-complete: {job} is neither acknowledged nor dead, after {job.last}")
