@@ -110,6 +110,19 @@ def test_no_way_to_a_node_that_is_up_is_an_error_that_says_whose_address_it_is(
     assert cluster.node_addresses.unreachable_error(TOLD) is None
 
 
+@pytest.mark.parametrize(("controller", "alive"), [(None, True), ("node2", False)])
+def test_the_grace_begins_when_a_node_is_first_said_to_be_back(controller, alive) -> None:
+    cluster = client(typed="node2", alive=alive)
+    addresses = cluster.node_addresses
+    lose(cluster, TOLD, 1.0)
+    addresses.on_metadata(controller, 1.0)
+    addresses.update("c", [Node(name="node1", host=TOLD.host, port=TOLD.port, alive=True)])
+    addresses.on_metadata("node2", 60.0)
+    assert addresses.never_reached_error(TOLD) is None
+    addresses.on_metadata("node2", 60.0 + UNREACHABLE_GRACE)
+    assert addresses.never_reached_error(TOLD) is not None
+
+
 def test_a_node_that_starts_again_under_a_wrong_address_is_asked_where_it_has_answered() -> None:
     cluster = client()
     wrong = Address("192.168.1.12", 5550)

@@ -353,6 +353,8 @@ class MetadataCache:
                     log.warning("%s; trying on", self.unreachable_reason)
                 self.request_refresh(now, self._backoff.next())
             return
+        if self.unreachable_reason:  # all nodes may have been down, and none could say so
+            self.node_addresses.on_metadata(None, now)
         self.unreachable_reason = ""
         self._backoff.reset()
         self.node_addresses.on_metadata(outcome.controller, now)

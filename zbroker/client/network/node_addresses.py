@@ -43,6 +43,7 @@ class _NodeAddress(msgspec.Struct):
         override: the address in use, if it is not the advertised one.
         failed: addresses that did not answer in this round, and why.
         unreachable_since: when the first attempt failed since the node last answered; None if none has.
+        may_be_down: the latest metadata said that it is down, or could not know.
         reason: why the advertised address failed.
         warn_at: when the next warning may be logged.
     """
@@ -51,6 +52,7 @@ class _NodeAddress(msgspec.Struct):
     override: Address | None = None
     failed: dict[Address, str] = {}
     unreachable_since: float | None = None
+    may_be_down: bool = False
     reason: str = ""
     warn_at: float = 0.0
 
@@ -79,7 +81,8 @@ class NodeAddresses:
         if controller is not None:
             self._described_at = now
         for entry in self._nodes.values():
-            if entry.unreachable_since is not None and (controller is None or not entry.node.alive):
+            was_down, entry.may_be_down = entry.may_be_down, controller is None or not entry.node.alive
+            if entry.unreachable_since is not None and (was_down or entry.may_be_down):
                 entry.unreachable_since = now  # it may have been down so far: its grace begins when it is back
 
     def address_of(self, advertised: Address) -> Address:

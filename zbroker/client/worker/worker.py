@@ -59,7 +59,8 @@ class QueueWorker(BaseWorker):
         declared, for up to `request_timeout`. If Ctrl-C interrupts the call, its jobs are released.
 
         Raises:
-            ServersUnreachable: no node has answered the first call.
+            ServersUnreachable: no node has answered the first call, or the coordinator never has. A later call tries
+                again.
             UnknownTopic, UnknownQueue: there is no such topic or queue, or the queue was deleted.
             Forbidden, KeyRefused: the user lacks a right, or the key is not accepted.
             UnsupportedVersion: a node is too old for queues.

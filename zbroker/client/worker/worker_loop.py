@@ -327,8 +327,12 @@ class WorkerLoop(LoopHandler):
                 self._next_attempt, self._locator, self.network, self._retries, self._on_reply, now=now
             )
         request = self._request
-        if request.last_error is not None and self._renewed_at == -inf and self._locator.never_reached_error():
-            self._locator.fatal_error = self._locator.never_reached_error()
+        is_new = self._renewed_at == -inf and not self._is_leaving
+        if is_new and request.last_error is not None and (never := self._locator.never_reached_error()):
+            request.cancel()
+            self._request = None
+            self.end_all(never)  # the next demand tries again: a cut in the network looks like a wrong address
+            return inf
         if now >= self._warn_at:
             self._warn_at = now + WARN_INTERVAL
             reason = self.trouble() or "no reason is known"

@@ -63,7 +63,7 @@ class SimulatedWorker(FallibleClient):
 
     Attributes:
         attempts: all that it has begun.
-        errors: errors that no fault explains.
+        told: all errors that its calls have raised. `errors`: those that ended it, which no fault explains.
         on_attempt, on_outcome: are told when an attempt begins and ends.
     """
 
@@ -88,6 +88,7 @@ class SimulatedWorker(FallibleClient):
         """
         super().__init__(name, cluster)
         self.attempts: list[Attempt] = []
+        self.told: list[ZBrokerError] = []
         self.errors: list[ZBrokerError] = []
         self.is_leaving = False
         self.on_attempt: Callable[[Attempt], None] = lambda _attempt: None
@@ -178,6 +179,7 @@ class SimulatedWorker(FallibleClient):
         self._demand = None
         if error is not None and not self.is_leaving:
             self.cluster.trace.note(self.name, f"is told: {error}")
+            self.told.append(error)
             if self.loop.failure is not None:
                 self.errors.append(error)
                 self.stop()
