@@ -119,7 +119,9 @@ class ZBroker(dramatiq.Broker):
             empty_looks = 0
             while True:  # one look could miss a message that is being retried, between its old job and its new one
                 queue = admin.describe_queue(name)
-                empty_looks = 0 if queue.waiting or queue.delayed or queue.leased else empty_looks + 1
+                empty_looks = (
+                    0 if queue.waiting or queue.delayed or queue.leased or queue.incomplete else empty_looks + 1
+                )
                 if empty_looks == 2:
                     return
                 if not empty_looks and timeout is not None and time.monotonic() - start >= timeout / 1000:

@@ -7,6 +7,7 @@ import json
 import logging
 import secrets
 
+import msgspec
 import pytest
 from click.testing import CliRunner
 from support.bare_worker import PATIENCE, BareWorker, send
@@ -77,6 +78,13 @@ def test_describe_counts_and_fails_beyond_a_limit(run, name):
     done = run("describe", name, "--max-waiting", "0", "--max-dead", "1", status=1)
     assert "1 waiting job, more than 0, with 1 worker; and 2 dead jobs, more than 1" in done.stderr
     assert ["dead", "2"] in [line.split() for line in done.stdout.splitlines()]
+
+
+def test_a_count_that_is_incomplete_passes_no_limit(run, admin, name, monkeypatch):
+    found = msgspec.structs.replace(admin.describe_queue(name), incomplete=True)
+    monkeypatch.setattr(Admin, "describe_queue", lambda *_: found)
+    assert "at least 1" in run("describe", name, "--max-dead", "2").stdout
+    assert "cannot be counted" in run("describe", name, "--max-waiting", "9", status=1).stderr
 
 
 def test_jobs_are_listed_with_their_records_as_text(run, name):

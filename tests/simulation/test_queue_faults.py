@@ -5,8 +5,8 @@ from __future__ import annotations
 from simulation.queue_scenario import QUEUE, QueueScenario
 
 from zbroker.broker.partitions.partition import partition_folder
-from zbroker.errors import InvalidRequest
-from zbroker.protocol.messages import Work
+from zbroker.errors import InvalidRequest, ServersUnreachable
+from zbroker.protocol.messages import DeclareQueue, ListJobs, Work
 from zbroker.testing.simulator.cluster import Machine
 from zbroker.testing.simulator.timeline import MS, SECOND
 
@@ -69,8 +69,39 @@ def test_a_worker_that_starts_as_the_cluster_fails_goes_on_when_that_is_back() -
     cluster.network.mend()
     cluster.run(5)
     cluster.form()
-    cluster.run_until(lambda: job.is_confirmed or worker.errors, 20, "the job is done")
-    assert not worker.errors
+    cluster.run_until(lambda: job.is_confirmed or worker.told, 20, "the job is done")
+    assert not worker.told
+
+
+def test_a_worker_that_starts_cut_off_from_its_coordinator_is_told_and_can_try_again() -> None:
+    scenario = QueueScenario()
+    cluster, jobs = scenario.cluster, scenario.put()
+    coordinator = scenario.coordinator
+    worker = scenario.worker()
+    cluster.network.cut(worker.name, coordinator.name)
+    cluster.run(1)
+    worker.connection_lost(coordinator.name)  # as a socket says that cannot connect
+    cluster.run_until(lambda: worker.told, 30, "it is told")
+    assert isinstance(worker.told[0], ServersUnreachable)
+    assert worker.told[0].details["node"] == coordinator.name
+    cluster.network.mend()
+    scenario.done(jobs)
+
+
+def test_a_worker_that_leaves_twice_fails_its_job_once() -> None:
+    scenario = QueueScenario(nodes=1)
+    worker = scenario.worker(handler=lambda _attempt: (60 * SECOND, "ack", None))
+    (job,) = scenario.put()
+    scenario.cluster.run_until(lambda: job.last, 5, "it begins")
+    worker.crash()
+    receipt = job.last.job._receipt
+    for number, lost in (1000, []), (1001, [receipt]):  # as if the first answer had not arrived
+        answers = scenario.ask(
+            "n1", Work(queue=QUEUE, worker_id=worker.name, number=number, holding=[receipt], leave=True)
+        )
+        scenario.cluster.run(0.5)
+        assert answers[0].lost == lost
+    assert [each.attempts for each in scenario.admin.call(ListJobs(queue=QUEUE, state="delayed")).jobs] == [1]
 
 
 def test_a_job_that_is_damaged_only_at_its_leader_comes_from_another_replica() -> None:
@@ -102,3 +133,23 @@ def test_a_long_job_runs_once_through_fail_overs() -> None:
         cluster.run(1)
     scenario.done([job])
     assert (len(slow.attempts), len(other.attempts)) == (1, 0)
+
+
+def test_a_description_says_that_it_lacks_a_partition_without_a_leader() -> None:
+    scenario = QueueScenario()
+    cluster = scenario.cluster
+    for topic in "u", "v":  # two, so that one is not on the coordinator's node
+        scenario.admin.create_topic(topic, partitions=1, replicas=1)
+    scenario.admin.call(DeclareQueue(queue=QUEUE, topics=["u", "v"]))
+    leaders = {scenario.invariants.metadata.topic_by_name(topic).partitions[0].leader: topic for topic in "uv"}
+    node = min(leaders.keys() - {scenario.coordinator.name})
+    scenario.put(2, leaders[node])
+    cluster.machines[node].kill()
+    for seconds in 0, 5:  # before and after the controller has noticed
+        cluster.run(seconds)
+        assert scenario.describe().incomplete
+    cluster.heal()
+    cluster.run_until(lambda: len(cluster.up) == 3, 20, "the node is back")
+    cluster.run(5)
+    found = scenario.describe()
+    assert (found.waiting, found.incomplete) == (2, False)

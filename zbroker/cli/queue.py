@@ -122,7 +122,7 @@ def list_queues(admin: Admin, as_json: bool) -> None:
         admin.queues(),
         as_json,
         ["queue", "topics", *_COUNTS],
-        lambda one: [one.name, ",".join(one.topics), *(f"{getattr(one, count):,}" for count in _COUNTS)],
+        lambda one: [one.name, ",".join(one.topics), *(_shown(one, count) for count in _COUNTS)],
         numbers=_COUNTS,
         empty="there are no queues yet; `zbroker queue declare QUEUE TOPIC` creates one",
     )
@@ -149,17 +149,24 @@ def describe(admin: Admin, name: str, max_waiting: int | None, max_dead: int | N
             ("topics", ", ".join(found.topics) or "none"),
             ("settings", " ".join(f"{setting}={value}" for setting, value in found.settings.items())),
             ("coordinator", found.coordinator),
-            *((count, f"{getattr(found, count):,}") for count in _COUNTS),
+            *((count, _shown(found, count)) for count in _COUNTS),
         ]
         click.echo("\n".join(align_facts(facts)))
     if excess := list(_excess(found, max_waiting, max_dead)):
         raise click.ClickException(f"queue {name} has {'; and '.join(excess)}")
 
 
+def _shown(found: QueueDescription, count: str) -> str:
+    return f"{'at least ' * (found.incomplete and count == 'waiting')}{getattr(found, count):,}"
+
+
 def _excess(found: QueueDescription, max_waiting: int | None, max_dead: int | None) -> Iterator[str]:
     if max_waiting is not None and found.waiting > max_waiting:
         workers = format_count(found.workers, "worker")
         yield f"{format_count(found.waiting, 'waiting job')}, more than {max_waiting:,}, with {workers}"
+    elif max_waiting is not None and found.incomplete:
+        command = command_line("cluster status")
+        yield f"a partition without a leader that answers, so its waiting jobs cannot be counted: see `{command}`"
     if max_dead is not None and found.dead > max_dead:
         command = command_line("queue jobs", found.name)
         yield f"{format_count(found.dead, 'dead job')}, more than {max_dead:,}: see `{command}`"

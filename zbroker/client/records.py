@@ -291,6 +291,8 @@ class QueueDescription(msgspec.Struct, frozen=True):
     dead: int
     lost: int
     """Jobs whose records were deleted or damaged before they were finished."""
+    incomplete: bool = False
+    """A partition has no leader that answers, so more jobs may be waiting than are counted."""
 
 
 class JobDescription(msgspec.Struct, frozen=True):

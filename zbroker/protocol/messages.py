@@ -755,6 +755,7 @@ class DescribeQueueReply(Message, tag_field="op", tag="describe_queue", kw_only=
     leased: Annotated[int, Meta(description="jobs that workers have")] = 0
     dead: Annotated[int, Meta(description="jobs that were rejected or have used up their attempts")] = 0
     lost: Annotated[int, Meta(description="jobs whose records were deleted or unreadable, since it was declared")] = 0
+    incomplete: Annotated[bool, Meta(description="a partition's leader has not answered: more may be waiting")] = False
     cursors: Annotated[list[QueueCursor], Meta(description="of all partitions, where they were asked for")] = []
 
 

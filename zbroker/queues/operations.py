@@ -78,11 +78,11 @@ def describe(queue: QueueCoordinator, requester: Requester, request: DescribeQue
             if check.has_failed and not is_last and ledger.moment.now - asked_at < ANSWER_MS:
                 ask_leaders(is_last=True)
             else:
-                answer()
+                answer(incomplete=check.has_failed)
 
         queue.held[requester] = check, on_checked
 
-    def answer() -> None:
+    def answer(*, incomplete: bool) -> None:
         declared = Queue(
             name=ledger.name, queue_id=ledger.queue_id, topics=list(queue.named), settings=ledger.settings.to_strings()
         )
@@ -90,6 +90,7 @@ def describe(queue: QueueCoordinator, requester: Requester, request: DescribeQue
         reply = DescribeQueueReply(
             queue=declared, coordinator=node, workers=len(queue.workers.by_id), waiting=counts["waiting"],
             delayed=counts["delayed"], leased=counts["leased"], dead=counts["dead"], lost=count_lost(queue),
+            incomplete=incomplete,
         )  # fmt: skip
         if request.include_cursors:
             reply.cursors = [

@@ -63,7 +63,7 @@ def _describe(reply: messages.DescribeQueueReply) -> QueueDescription:
     queue = reply.queue
     return QueueDescription(
         queue.name, tuple(queue.topics), dict(queue.settings), reply.coordinator, reply.workers,
-        reply.waiting, reply.delayed, reply.leased, reply.dead, reply.lost,
+        reply.waiting, reply.delayed, reply.leased, reply.dead, reply.lost, reply.incomplete,
     )  # fmt: skip
 
 

@@ -5,6 +5,8 @@ import { Badge, Card, Change, Empty, Figure, Form, Heading, List, Problem, Table
 import { Bytes, RecordDialog } from "./record.js";
 import { address, post, state, toast, useFeed } from "./store.js";
 
+const waiting = (queue) => `${queue.incomplete ? "at least " : ""}${number(queue.waiting)}`;
+
 const placeOf = (job) => `${job.topic}/${job.partition}/${job.offset}`;
 const Alarm = ({ value }) => (value > 0 ? html`<${Badge} tone="bad">${number(value)}<//>` : number(value));
 const Topics = ({ names }) => html`<${List}>${names.map((name) => html`<${TopicLink} key=${name} name=${name} />`)}<//>`;
@@ -35,7 +37,7 @@ function Queue({ queue, dead, refresh }) {
   const more = dead?.length >= 100 && queue.dead > dead.length;
   return html`
     <dl class="figures">
-      <${Figure} label="Waiting" note="and ${number(queue.delayed)} delayed">${number(queue.waiting)}<//>
+      <${Figure} label="Waiting" note="and ${number(queue.delayed)} delayed">${waiting(queue)}<//>
       <${Figure} label="Leased" note="to ${count(queue.workers, "worker")}">${number(queue.leased)}<//>
       <${Figure} label="Dead" note="kept for ${queue.settings.keep_dead}"><span class="verdict ${queue.dead > 0 ? "bad" : ""}">${number(queue.dead)}</span><//>
       <${Figure} label="Lost" note="records deleted or damaged"><span class="verdict ${queue.lost > 0 ? "bad" : ""}">${number(queue.lost)}</span><//>
@@ -72,7 +74,7 @@ export function QueuesPage({ query: { name } }) {
         Queue: (one) => html`<a class="name" href=${address("/queues", { name: one.name })}><bdi>${one.name}</bdi></a>`,
         Topics: (one) => html`<${Topics} names=${one.topics} />`,
         ">Workers": (one) => number(one.workers),
-        ">Waiting": (one) => number(one.waiting),
+        ">Waiting": waiting,
         ">Delayed": (one) => number(one.delayed),
         ">Leased": (one) => number(one.leased),
         ">Dead": (one) => html`<${Alarm} value=${one.dead} />`,
