@@ -13,6 +13,7 @@ import time
 import uuid
 
 import dramatiq
+import msgspec
 import pytest
 from dramatiq.middleware import Pipelines, Retries
 
@@ -250,3 +251,10 @@ def test_the_command_with_two_processes_does_what_a_forked_program_sent(servers,
                 os.killpg(process.pid, signal.SIGKILL)
     assert sorted(number for number, _ in done()) == list(range(40))
     wait_for(lambda: (counts(admin, name), admin.describe_queue(name).workers) == ({}, 0), PATIENCE_S)
+
+
+def test_join_does_not_take_an_incomplete_count_for_an_empty_queue(broker, monkeypatch):
+    real = Admin.describe_queue
+    monkeypatch.setattr(Admin, "describe_queue", lambda *args: msgspec.structs.replace(real(*args), incomplete=True))
+    with pytest.raises(dramatiq.QueueJoinTimeout):
+        broker.join("default", timeout=0)

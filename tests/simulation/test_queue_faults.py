@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from simulation.queue_scenario import QUEUE, QueueScenario
 
 from zbroker.broker.partitions.partition import partition_folder
@@ -57,17 +58,19 @@ def test_a_coordinator_that_is_cut_off_confirms_no_ack() -> None:
     assert [attempt.job.offset for attempt in worker.attempts] == [0, 1]
 
 
-def test_a_worker_that_starts_as_the_cluster_fails_goes_on_when_that_is_back() -> None:
+@pytest.mark.parametrize("seconds", [5, 40])
+def test_a_worker_that_starts_as_the_cluster_fails_goes_on_when_that_is_back(seconds) -> None:
     scenario = QueueScenario()
     cluster, (job,) = scenario.cluster, scenario.put()
     coordinator = scenario.coordinator
     worker = scenario.worker()
     cluster.network.cut(worker.name, coordinator.name)
     cluster.run(0.5)
+    worker.connection_lost(coordinator.name)
     for machine in cluster.up:
         machine.lose_power()
     cluster.network.mend()
-    cluster.run(5)
+    cluster.run(seconds)
     cluster.form()
     cluster.run_until(lambda: job.is_confirmed or worker.told, 20, "the job is done")
     assert not worker.told

@@ -5,8 +5,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 from support.fakebroker import FakeBroker, FakeCluster
 
@@ -27,6 +29,12 @@ TYPED = Address("localhost", 15550)
 """A forwarded port, as the application has named it."""
 TOLD = Address("172.17.0.2", 5550)
 OWN = Address("10.0.0.2", 5550)
+
+
+@pytest.fixture(autouse=True)
+def no_earlier_warnings() -> None:
+    """A thread writes the log, and may still have warnings of other tests."""
+    assert log.flush(20)
 
 
 def client(
@@ -121,6 +129,17 @@ def test_the_grace_begins_when_a_node_is_first_said_to_be_back(controller, alive
     assert addresses.never_reached_error(TOLD) is None
     addresses.on_metadata("node2", 60.0 + UNREACHABLE_GRACE)
     assert addresses.never_reached_error(TOLD) is not None
+
+
+def test_the_grace_begins_anew_after_no_node_has_answered() -> None:
+    cluster = client(typed="node2")
+    up = msgspec.structs.replace(cluster.last_reply, controller="node2")
+    lose(cluster, TOLD, 1.0)
+    for now, outcome in (1.0, up), (30.0, ServersUnreachable("none")), (60.0, up), (60.0 + UNREACHABLE_GRACE, up):
+        assert cluster.node_addresses.never_reached_error(TOLD) is None
+        cluster._refresh_request = SimpleNamespace(answered_by=TYPED)
+        cluster._on_reply(outcome, now)
+    assert cluster.node_addresses.never_reached_error(TOLD) is not None
 
 
 def test_a_node_that_starts_again_under_a_wrong_address_is_asked_where_it_has_answered() -> None:

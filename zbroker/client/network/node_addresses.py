@@ -43,7 +43,7 @@ class _NodeAddress(msgspec.Struct):
         override: the address in use, if it is not the advertised one.
         failed: addresses that did not answer in this round, and why.
         unreachable_since: when the first attempt failed since the node last answered; None if none has.
-        may_be_down: the latest metadata said that it is down, or could not know.
+        may_be_down: the latest metadata said that it is down, could not know, or came before it failed.
         reason: why the advertised address failed.
         warn_at: when the next warning may be logged.
     """
@@ -215,7 +215,8 @@ class NodeAddresses:
         entry.failed = {**entry.failed, address: reason}
         if address == advertised:
             entry.reason = reason
-        entry.unreachable_since = now if entry.unreachable_since is None else entry.unreachable_since
+        if entry.unreachable_since is None:
+            entry.unreachable_since, entry.may_be_down = now, True
         others = self._alternatives(advertised, entry.node)
         entry.override = next((other for other in others if other not in entry.failed), None)
         if entry.override is None:
