@@ -129,7 +129,10 @@ def test_results_that_are_committed_and_not_known_as_delivered_are_there_once(sh
         if not name.startswith(shop.output):
             return await send(self, name)
         if is_delivered:
+            # As if the answer were lost: a commit from now on must not know where the results went.
+            output, offset = self._outputs[name], self._outputs[name].offset
             await send(self, name)
+            output.offset = offset
         stuck.append(name)
         return await self._scheduler.until(lambda: False)
 
