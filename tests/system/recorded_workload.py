@@ -198,10 +198,8 @@ class Workload:
         return self.history
 
     def _ends(self) -> dict[str, int]:
-        with Admin(self.servers) as admin:
-            partitions = admin.describe_topic(self.topic).partitions
-        assert all(partition.high_watermark is not None for partition in partitions), partitions
-        return {str(part.partition): part.high_watermark or 0 for part in partitions}
+        with Admin(self.servers, DRAIN_TIMEOUT) as admin:
+            return {str(partition): end for partition, end in admin.offsets(self.topic).items()}
 
     def _read(self) -> dict[tuple[str, str], int]:
         return {(poll.client, poll.partition): poll.next for poll in self.history.polls}

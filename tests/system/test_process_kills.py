@@ -65,7 +65,7 @@ def judge(cluster: ClusterProcesses, work: Workload) -> None:
     """The cluster heals, the history is clean, and after an orderly stop all copies are whole and equal."""
     cluster.wait_until_healed()
     work.check()
-    partitions = cluster.admin.describe_topic(work.topic).partitions
+    ends = cluster.admin.offsets(work.topic)
     for name in cluster.nodes:
         assert cluster.stop(name) == 0
     folders = [str(node.data) for node in cluster.nodes.values()]
@@ -75,10 +75,10 @@ def judge(cluster: ClusterProcesses, work: Workload) -> None:
     )  # fmt: skip
     assert done.returncode == 0, done.stdout.decode() + done.stderr.decode()
     compared = json.loads(done.stdout)["comparisons"]
-    for part in partitions:
-        log = f"{work.topic}/{part.partition}"
+    for partition, end in ends.items():
+        log = f"{work.topic}/{partition}"
         ranges = [(pair["first"], pair["next"]) for pair in compared if pair["log"] == log]
-        assert ranges == [(0, part.high_watermark)] * 3, log
+        assert ranges == [(0, end)] * 3, log
 
 
 @pytest.mark.parametrize("role", ROLES)
