@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from bench.harness.results import Results, Row
+from bench.harness.results import Results
 from bench.queues.command import AT_MOST, CPU, RACES, SCENARIO
-from bench.report.figures import RUNS_MIN, TITLES, number
+from bench.report.figures import RUNS_MIN, TITLES, with_spread
 
 
 def rows(path: Path) -> tuple[str, list[list[str]], list[list[str]]]:
@@ -28,15 +28,11 @@ def rows(path: Path) -> tuple[str, list[list[str]], list[list[str]]]:
         peer = next(row for row in costs if row.system == contenders[1].system)
         for cost, rate in zip(costs, results.of(SCENARIO, case, "jobs/s"), strict=True):
             worker = f"{TITLES[cost.system].removesuffix(' Streams')}, `{cost.client}`"
-            races.append([case, worker, _cell(rate), _cell(cost), f"{peer.median / cost.median:.1f}"])
-    alone = [[f"{row.case}, {row.metric}", _cell(row)] for row in results.rows if row.case in AT_MOST]
+            races.append([case, worker, with_spread(rate), with_spread(cost), f"{peer.median / cost.median:.1f}"])
+    alone = [[f"{row.case}, {row.metric}", with_spread(row)] for row in results.rows if row.case in AT_MOST]
     versions = "; ".join(f"{name} {text}" for name, text in head["versions"].items() if name != "zbroker")
     conditions = (
         f"`python -m bench queues` measured commit `{head['commit']}` on {head['date'].split()[0]}: "
         f"{machine['cores']} cores ({machine['cpu']}), Python {machine['python']}. The peers: {versions}.\n"
     )
     return conditions, races, alone
-
-
-def _cell(row: Row) -> str:
-    return f"**{number(row.median)}** ({' to '.join(map(number, row.spread))})"

@@ -1,4 +1,4 @@
-"""Writes the figures of README and docs, and the chart, from `bench/results/published.json`. Measures nothing.
+"""Writes the figures of README and docs, and the chart, from the files in `bench/results`. Measures nothing.
 
     python -m bench.report            writes them
     python -m bench.report --check    says what would change, and exits with 1 when anything would

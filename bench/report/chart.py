@@ -21,10 +21,10 @@ LABEL, VALUE, ROW, HEADING = 192, 70, 22, 46
 FLEET_PANELS = [figures.FLEET_RATES[name] for name in ("200 devices", "three nodes, fsync always")]
 
 
-def panels_of(results: Results) -> list[Figure]:
+def shown_figures() -> list[Figure]:
     """The figures that are drawn."""
     left_out = {figures.TAIL, *figures.FLEET} - {*FLEET_PANELS}
-    return [figure for figure in figures.of(results) if figure not in left_out]
+    return [figure for figure in figures.FIGURES if figure not in left_out]
 
 
 def bars_of(results: Results, panel: Figure) -> list[Row]:
@@ -50,7 +50,7 @@ def value_of(row: Row) -> str:
 def svg(results: Results, theme: str) -> str:
     """The whole picture."""
     colours = THEMES[theme]
-    panels = [(panel, bars) for panel in panels_of(results) if (bars := bars_of(results, panel))]
+    panels = [(panel, bars) for panel in shown_figures() if (bars := bars_of(results, panel))]
     width = (WIDTH - MARGIN * (COLUMNS + 1)) // COLUMNS
     parts: list[str] = []
     top = MARGIN

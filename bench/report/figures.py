@@ -66,21 +66,6 @@ FLEET = (
 FIGURES = (THROUGHPUT, FAILOVER, MEDIAN, TAIL, START, MEMORY, TOPICS, *FLEET)
 
 
-def of(results: Results) -> tuple[Figure, ...]:
-    """The figures that results must have. Those from before the fleet was measured have 200 topics."""
-    if "fleet" in results.head.get("scenarios", ()):
-        return FIGURES
-    return (
-        THROUGHPUT,
-        FAILOVER,
-        MEDIAN,
-        TAIL,
-        START,
-        MEMORY,
-        TOPICS._replace(title="Creating 200 topics", variant="200 topics"),
-    )
-
-
 def is_lower_bound(results: Results, row: Row) -> bool:
     """Whether the load generator may have set this rate."""
     busy = results.of(row.scenario, row.case, fleet.GENERATOR, row.system)
@@ -108,6 +93,11 @@ def number(value: float) -> str:
     return f"{float(f'{value:.3g}'):,.10g}"
 
 
+def with_spread(row: Row) -> str:
+    """A table's cell: the median, and the spread."""
+    return f"**{number(row.median)}** ({' to '.join(map(number, row.spread))})"
+
+
 def said(row: Row) -> str:
     """A row's median, with its unit unless it is a rate."""
     return number(row.median) if better(row.metric) > 0 else f"{number(row.median)} {row.metric.split()[-1]}"
@@ -123,7 +113,7 @@ def objections(results: Results) -> list[str]:
         "the files differed from their commit": not head["commit"],
         "a measurement failed": results.failed,
         "a peer is missing": TITLES.keys() - head["versions"].keys(),
-        "a figure is missing": not all(mine(results, each) and peers(results, each) for each in of(results)),
+        "a figure is missing": not all(mine(results, each) and peers(results, each) for each in FIGURES),
         f"a figure has fewer than {RUNS_MIN} runs": any(len(row.values) < RUNS_MIN for row in results.rows),
     }
     return [reason for reason, applies in faults.items() if applies]

@@ -7,19 +7,18 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from pathlib import Path
 
 from bench.harness.results import Results, Row, better
 from bench.harness.worker import ROOT
 from bench.queues import page as queue_page
-from bench.report import chart, figures
-from bench.report.figures import TITLES, Figure, mine, number, peers, said
+from bench.report import chart, figures, further
+from bench.report.figures import TITLES, Figure, mine, peers, said
 from bench.scenarios import fleet
 
 RESULTS = ROOT / "bench" / "results"
-PUBLISHED, REPEAT = RESULTS / "published.json", RESULTS / "repeat.json"
-"""The figures; and the same command once more, which only says how well they can be repeated."""
-MEASURED_ONCE = "The command was run once, so the spread of its runs is all that is known of this.\n"
+PUBLISHED = RESULTS / "published.json"
 PAGES = (ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "docs" / "benchmarks.md")
 PICTURES = {theme: ROOT / "docs" / f"comparison-{theme}.svg" for theme in chart.THEMES}
 PART = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -48,7 +47,7 @@ def times_better(own: Row, other: Row) -> float:
 
 def comparisons(results: Results) -> Iterator[tuple[str, Figure, Row]]:
     """A title and zbroker's row, for each figure and each of zbroker's clients."""
-    for figure in figures.of(results):
+    for figure in figures.FIGURES:
         rows = mine(results, figure)
         for row in rows:
             yield figure.title + f", `{row.client}`" * (len(rows) > 1), figure, row
@@ -93,12 +92,11 @@ def slower(results: Results) -> str:
 def conditions(results: Results) -> str:
     """What was run, where, and what ran."""
     head, machine = results.head, results.head["machine"]
-    of_fleet = f"; each of the fleet's for {head['seconds'] * fleet.SHARE:g} s" * ("fleet" in head.get("scenarios", ()))
     return (
         f"`python -m bench` measured commit `{head['commit']}` on {head['date'].split()[0]}: {machine['cores']} cores "
         f"({machine['cpu']}), {machine['memory_gib']} GiB, {machine['system'].partition('-')[0]}, "
         f"Python {machine['python']}. Each rate and latency was measured for {head['seconds']:g} s after its warm-up, "
-        f"in {head['runs']} runs{of_fleet}.\n\n"
+        f"in {head['runs']} runs; each of the fleet's for {head['seconds'] * fleet.SHARE:g} s.\n\n"
     ) + table(("system", "server; libraries"), ([TITLES[name], text] for name, text in head["versions"].items()))
 
 
@@ -106,8 +104,7 @@ def medians(results: Results) -> str:
     """A row for each case, a column for each system."""
 
     def cell(row: Row) -> str:
-        at_least = "at least " * figures.is_lower_bound(results, row)
-        return f"{at_least}**{number(row.median)}** ({' to '.join(map(number, row.spread))})"
+        return "at least " * figures.is_lower_bound(results, row) + figures.with_spread(row)
 
     rows = [
         [f"{title}, {figure.metric.split()[-1]}", cell(own), *by_peer(results, figure, cell)]
@@ -139,40 +136,15 @@ def clients(results: Results) -> str:
     return table(("system", "throughput", "lone record"), rows)
 
 
-def agreement(results: Results, repeat: Results) -> str:
-    """Whether the medians of a second measurement lie within the spread of the first."""
-    if (results.head["commit"], results.head["machine"]["cpu"]) != (
-        repeat.head["commit"],
-        repeat.head["machine"]["cpu"],
-    ):
-        raise SystemExit(f"{REPEAT} is of another commit or machine than {PUBLISHED}. Measure it anew, or delete it.")
-    pairs, turned = [], []
-    for title, figure, own in comparisons(results):
-        (own_again,) = (row for row in mine(repeat, figure) if row.client == own.client)
-        again = {row.system: row for row in peers(repeat, figure)}
-        pairs.append((title, own, own_again))
-        for row in peers(results, figure):
-            if own is mine(results, figure)[0]:
-                pairs.append((figure.title, row, again[row.system]))
-            if (times_better(own, row) > 1) != (times_better(own_again, again[row.system]) > 1):
-                turned.append(f"{title}, beside {TITLES[row.system]}")
-    outside = [
-        f"- {title}, {TITLES[row.system]}: {(second.median / row.median - 1) * 100:+.0f} %\n"
-        for title, row, second in pairs
-        if not row.spread[0] <= second.median <= row.spread[1]
-    ]
-    text = f"The same command on the same commit gave {len(pairs) - len(outside)} of {len(pairs)} medians within the "
-    text += "spread above. "
-    text += f"Who is ahead changed in: {'; '.join(turned)}." if turned else "No win became a loss, and no loss a win."
-    return text + (
-        f" These lay outside it, and differed from the median above by:\n\n{''.join(outside)}" if outside else "\n"
-    )
+def further_figures(name: str, published: Results) -> str:
+    """The figures of one of the further commands."""
+    results = further.read(RESULTS / f"{name}.json", published)
+    header, *rows = further.lines(results, further.METRICS[name])
+    return further.conditions(results) + "\n" + table(header, rows)
 
 
 def queues(path: Path) -> str:
     """The figures of `python -m bench queues`, which has a file of its own."""
-    if not path.exists():
-        return "No measurement is published.\n"
     said, races, alone = queue_page.rows(path)
     header = ("case", "worker", "jobs/s", "CPU time of a job, µs", "jobs for each CPU second, the peer's as 1")
     return "\n".join((said, table(header, races), table(("zbroker alone", "measured"), alone)))
@@ -181,7 +153,7 @@ def queues(path: Path) -> str:
 WRITERS: dict[str, Callable[[Results], str]] = {
     **{writer.__name__: writer for writer in (headline, slower, conditions, medians, ratios, clients)},
     "queues": lambda _: queues(RESULTS / "queues.json"),
-    "agreement": lambda results: agreement(results, publishable(REPEAT)) if REPEAT.exists() else MEASURED_ONCE,
+    **{name: partial(further_figures, name) for name in further.METRICS},
 }
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import json
 import re
 from pathlib import Path
@@ -12,7 +11,7 @@ import pytest
 
 from bench.harness.results import Results
 from bench.peers.fleet import devices
-from bench.report import chart, figures, pages
+from bench.report import chart, figures, further, pages
 from bench.scenarios import fleet
 
 FIGURE = re.compile(
@@ -62,7 +61,7 @@ def test_what_was_not_measured_by_the_method_is_not_published(results, tmp_path,
 
 
 def test_taking_longer_to_create_topics_is_a_loss(results: Results) -> None:
-    (topics,) = (figure for figure in figures.of(results) if figure.scenario == "create_topics")
+    topics = figures.TOPICS
     for row in results.of(*topics.case, topics.metric):
         row.values = [{"zbroker": 5.0, "kafka": 2.0}.get(row.system, 10.0)] * 3
     assert f"| {topics.title} | Kafka (2.5) |" in pages.slower(results)
@@ -70,7 +69,6 @@ def test_taking_longer_to_create_topics_is_a_loss(results: Results) -> None:
 
 
 def test_the_fleet_is_in_table_and_picture_and_a_busy_generator_is_owned_up_to(results: Results) -> None:
-    results.head["scenarios"] = ["fleet"]
     results.rows = [row for row in results.rows if row.scenario not in ("fleet", "create_topics")]
     assert "a figure is missing" in figures.objections(results)
     for system, value, busy in [("zbroker", 10, 0.3), ("redis", 20, 0.95)] * 3:
@@ -86,24 +84,27 @@ def test_the_fleet_is_in_table_and_picture_and_a_busy_generator_is_owned_up_to(r
     assert "Fleet, three nodes, fsync always: Redis Streams 20, zbroker 10" in chart.svg(results, "light")
 
 
-def test_a_repeat_that_lies_outside_the_spread_is_named(results: Results) -> None:
-    repeat = copy.deepcopy(results)
-    assert re.search(r"gave (\d+) of \1 medians .* No win became a loss", pages.agreement(results, repeat))
-    (row,) = figures.mine(repeat, figures.START)
-    row.values = [row.median * 100] * 3
-    text = pages.agreement(results, repeat)
-    assert "- Start, zbroker: +9900 %" in text
-    assert "Start, beside Kafka" in text
-    repeat.head["commit"] = "another"
-    with pytest.raises(SystemExit, match="another commit"):
-        pages.agreement(results, repeat)
+@pytest.mark.parametrize(
+    ("spoil", "reason"),
+    [
+        (lambda results: results.head.update(commit="another"), "another commit"),
+        (lambda results: results.head.update(runs=2), "fewer than 3 runs"),
+        (lambda results: results.fail("kafka", "gateway", "", "a record was lost"), "failed"),
+    ],
+)
+def test_further_figures_are_whole_and_of_the_same_commit(results, tmp_path, spoil, reason) -> None:
+    other = further.read(pages.RESULTS / "gateway.json", results)
+    spoil(other)
+    other.write(tmp_path / "spoilt.json")
+    with pytest.raises(SystemExit, match=reason):
+        further.read(tmp_path / "spoilt.json", results)
 
 
 @pytest.mark.parametrize("theme", chart.THEMES)
 def test_the_picture_has_a_bar_for_each_figure(results: Results, theme: str) -> None:
     picture = ElementTree.fromstring(chart.svg(results, theme))
     space = "{http://www.w3.org/2000/svg}"
-    bars = [bar for panel in chart.panels_of(results) for bar in chart.bars_of(results, panel)]
+    bars = [bar for panel in chart.shown_figures() for bar in chart.bars_of(results, panel)]
     assert len(picture.findall(f"{space}rect")) == len(bars) > 0
     texts = [element.text for element in picture.findall(f"{space}text")]
     assert all(chart.value_of(bar) in texts for bar in bars)

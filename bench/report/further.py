@@ -1,0 +1,46 @@
+"""The figures of the commands beside `python -m bench`. Each has a file of its own, measured on the same commit."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from bench.harness.results import Results
+from bench.report.figures import RUNS_MIN, TITLES, with_spread
+
+METRICS = {
+    "gateway": ("produce: records/s", "fetch: records/s"),
+    "keys": ("records/s", "p50 ms", "p99 ms"),
+}
+"""What is published of each file."""
+OWN = ("zbroker", "gateway")
+SYSTEMS = {**TITLES, "gateway": "zbroker's gateway"}
+
+
+def read(path: Path, published: Results) -> Results:
+    """A file's results; ends the program unless they are whole, and of the published commit."""
+    results = Results.read(path)
+    if results.head["commit"] != published.head["commit"]:
+        raise SystemExit(f"{path} is of another commit than the other figures. Measure it anew.")
+    if results.failed or results.head["runs"] < RUNS_MIN:
+        raise SystemExit(f"{path} cannot be published: a measurement failed, or has fewer than {RUNS_MIN} runs.")
+    return results
+
+
+def conditions(results: Results) -> str:
+    """The command, and what ran beside zbroker."""
+    command, versions = results.head["command"].partition(" --json")[0], results.head["versions"]
+    peers = "; ".join(f"{SYSTEMS[name]} {text}" for name, text in versions.items() if name not in OWN)
+    return f"From `{command}`, on the same commit and machine{f', beside {peers}' * bool(peers)}.\n"
+
+
+def lines(results: Results, metrics: tuple[str, ...]) -> list[list[str]]:
+    """A table with its header: a column for each system, and a row for each case, metric and client."""
+    rows = [row for row in results.rows if row.metric in metrics]
+    systems = list(dict.fromkeys(row.system for row in rows))
+    found: dict[str, dict[str, str]] = {}
+    for row in rows:
+        has_several = len(results.of(row.scenario, row.case, row.metric, row.system)) > 1
+        title = row.case + f", `{row.client}`" * has_several + f", {row.metric}"
+        found.setdefault(title, {})[row.system] = with_spread(row)
+    body = [[title, *(cells.get(system, "") for system in systems)] for title, cells in found.items()]
+    return [["case", *(SYSTEMS[system] for system in systems)], *body]
