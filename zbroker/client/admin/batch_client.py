@@ -26,6 +26,7 @@ from zbroker.client.admin.requests import AdminRequest, AdminRequests, GroupCoor
 from zbroker.client.admin.right_probes import PROBE_PASSED, manage_probe, read_probes, refused_topics, write_probe
 from zbroker.client.admin.suspension import retry_if_suspended
 from zbroker.client.network.network_client import Body, ReplyOrError
+from zbroker.client.network.request_size import split_list
 from zbroker.client.records import TopicPartition
 from zbroker.errors import Forbidden, UnknownQueue, UnknownTopic, ZBrokerError, error_from_code
 from zbroker.protocol import messages
@@ -207,7 +208,7 @@ class BatchClient(Admin):
     ) -> None:
         """Sets a queue's cursors in topics that are being restored, and puts back the jobs below them."""
         deadline = time.monotonic() + self._timeout
-        for part in queue_operations.split_list(cursors):
+        for part in split_list(cursors):
             message = messages.AlterJobs(queue=queue, action="restore", cursors=part)
             while True:
                 try:
@@ -216,7 +217,7 @@ class BatchClient(Admin):
                 except (UnknownQueue, UnknownTopic):  # the coordinator may not know them yet
                     if time.monotonic() > deadline:
                         raise
-        for some in queue_operations.split_list(jobs):
+        for some in split_list(jobs):
             self._ask_queue(messages.AlterJobs(queue=queue, action="restore", restored=some), messages.AlterJobsReply)
 
     def _ask_queue(

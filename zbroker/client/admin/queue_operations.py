@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from typing import Any, Literal, TypeVar, get_args
+from collections.abc import Iterable
+from typing import Any, Literal, get_args
 
 import msgspec
 
@@ -11,14 +11,12 @@ from zbroker.client.admin.operations import Operation, ask, expect_reply, new_re
 from zbroker.client.admin.requests import AdminRequest, QueueCoordinator
 from zbroker.client.base_client import require
 from zbroker.client.logger import log
-from zbroker.client.network.request_size import LIST_BYTES_MAX
+from zbroker.client.network.request_size import split_list
 from zbroker.client.network.routed_request import with_unknown_outcome
 from zbroker.client.records import JobDescription, QueueDescription
 from zbroker.errors import Forbidden, InvalidRequest, UnknownQueue, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.queue_settings import check_queue_name, settings_to_send
-
-T = TypeVar("T")
 
 DESCRIBED_TOGETHER = 100
 """Requests of `queues` that are on their way at a time."""
@@ -106,21 +104,6 @@ def _job_id(place: Any) -> messages.JobId:
         return msgspec.convert({"topic": topic, "partition": partition, "offset": offset}, messages.JobId)
     except (TypeError, ValueError, msgspec.ValidationError):
         raise InvalidRequest(f"jobs are a list of (topic, partition, offset), and one is {place!r}") from None
-
-
-def split_list(items: Iterable[T]) -> Iterator[list[T]]:
-    """Parts that each fit into one request, in order."""
-    part: list[T] = []
-    size = 0
-    for item in items:
-        added = len(msgspec.msgpack.encode(item))
-        if part and size + added > LIST_BYTES_MAX:
-            yield part
-            part, size = [], 0
-        part.append(item)
-        size += added
-    if part:
-        yield part
 
 
 def delete_queue(name: str) -> Operation[None]:

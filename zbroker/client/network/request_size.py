@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TypeVar
+
+import msgspec
 
 from zbroker.client.records import TopicPartition
 
@@ -22,18 +24,29 @@ def names_fit(names: Iterable[str]) -> bool:
     return sum(NAME_OVERHEAD + _size(name) for name in names) <= LIST_BYTES_MAX
 
 
+def _encoded_size(item: object) -> int:
+    return len(msgspec.msgpack.encode(item))
+
+
+def split_list(items: Iterable[Value], size_of: Callable[[Value], int] = _encoded_size) -> Iterator[list[Value]]:
+    """Parts that each fit into one request, in order."""
+    part: list[Value] = []
+    size = 0
+    for item in items:
+        added = size_of(item)
+        if part and size + added > LIST_BYTES_MAX:
+            yield part
+            part, size = [], 0
+        part.append(item)
+        size += added
+    if part:
+        yield part
+
+
 def split_partitions(partitions: Mapping[TopicPartition, Value]) -> list[dict[TopicPartition, Value]]:
     """Divides partitions into parts that each fit into one request, in order. There is at least one part."""
-    parts: list[dict[TopicPartition, Value]] = [{}]
-    size = 0
-    for tp, value in partitions.items():
-        added = PARTITION_OVERHEAD + _size(tp.topic)
-        if parts[-1] and size + added > LIST_BYTES_MAX:
-            parts.append({})
-            size = 0
-        parts[-1][tp] = value
-        size += added
-    return parts
+    parts = split_list(partitions, lambda tp: PARTITION_OVERHEAD + _size(tp.topic))
+    return [{tp: partitions[tp] for tp in part} for part in parts] or [{}]
 
 
 def _size(name: str) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator
 from time import monotonic
 
-from zbroker.client.network.request_size import LIST_BYTES_MAX
+from zbroker.client.network.request_size import split_list
 from zbroker.errors import GroupNotEmpty
 from zbroker.kafka.apis.membership import describe, group_name, held_group
 from zbroker.kafka.classic_coordinator import HeldGroup
@@ -81,17 +81,7 @@ def _partitions_of(request: Message) -> AsyncIterator[tuple[Message, Message]]:
 
 def _split(offsets: list[GroupOffset]) -> Iterator[list[GroupOffset]]:
     """Parts that each fit into a request."""
-    part: list[GroupOffset] = []
-    room = LIST_BYTES_MAX
-    for offset in offsets:
-        size = len(encode([offset]))
-        if part and size > room:
-            yield part
-            part, room = [], LIST_BYTES_MAX
-        part.append(offset)
-        room -= size
-    if part:
-        yield part
+    return split_list(offsets, lambda offset: len(encode([offset])))
 
 
 async def _respond(request: Message, codes: Codes, otherwise: Code = Code.NONE) -> Fields:
