@@ -285,11 +285,39 @@ class Conflict(ZBrokerError):
     code = "conflict"
 
 
+# What a node answers: transactions ---
+
+
+class TransactionAborted(ZBrokerError):
+    """The transaction was aborted, and nothing of it counts; details give the `reason`. The producer may go on."""
+
+    code = "transaction_aborted"
+
+
+class InvalidTransactionState(ZBrokerError):
+    """The request does not fit the transaction: none is open, it lacks the partition, or it has the other outcome."""
+
+    code = "invalid_transaction_state"
+
+
+class TransactionBusy(ZBrokerError):
+    """The producer's previous transaction is still being ended."""
+
+    code = "transaction_busy"
+    hint = "retry"
+
+
+class UnknownTransaction(ZBrokerError):
+    """The coordinator does not know the transactional id with that producer id: it was never used, or has expired."""
+
+    code = "unknown_transaction"
+
+
 # What a node answers: groups and queues ---
 
 
 class NotCoordinator(ZBrokerError):
-    """This node does not coordinate the group or the queue; details may name the node that does."""
+    """This node does not coordinate the group, queue or transaction; details may name the node that does."""
 
     code = "not_coordinator"
     hint = "refresh"

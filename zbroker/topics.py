@@ -51,6 +51,9 @@ GROUPS_TOPIC = "__groups"
 QUEUES_TOPIC = "__queues"
 """The internal topic that stores the unfinished jobs of queues."""
 
+TRANSACTIONS_TOPIC = "__transactions"
+"""The internal topic that stores transactional ids and their transactions."""
+
 NAME_MAX = 249
 _NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{NAME_MAX}}}", re.ASCII)
 _WHOLE = re.compile(r"[0-9]{1,18}", re.ASCII)

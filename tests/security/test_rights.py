@@ -19,8 +19,8 @@ from zbroker.testing.nodes import wait_for
 pytestmark = pytest.mark.slow
 
 NEEDS: dict[str, list[type[Any]]] = {
-    "known": [m.Hello, m.Status, m.Metadata, m.FindCoordinator, m.InitProducerId, m.ListGroups],
-    "read": [m.Fetch, m.ListOffsets, m.Stats],
+    "known": [m.Hello, m.Status, m.Metadata, m.FindCoordinator, m.InitProducerId, m.ListGroups, m.ListTransactions],
+    "read": [m.Fetch, m.ListOffsets, m.Stats, m.DescribeProducers],
     "write": [m.Produce, m.ProduceIf],
     "manage": [
         m.CreateTopic,
@@ -43,6 +43,10 @@ NEEDS: dict[str, list[type[Any]]] = {
         m.DescribeQueue,
         m.ListJobs,
         m.AlterJobs,
+        m.AddToTransaction,
+        m.EndTransaction,
+        m.DescribeTransaction,
+        m.AbortTransaction,
     ],
     "admin": [m.DrainNode, m.ForgetNode, m.ChangeVoters, m.RecoverQuorum, m.AcceptLoss, m.DescribeUsers, m.AlterUsers],
 }
@@ -54,6 +58,7 @@ def ask(client: Any, kind: type[Any], name: str, topic_id: str | None = None) ->
         "name": name,
         "group": name,
         "queue": name,
+        "transactional_id": name,
         "action": "redrive" if kind is m.AlterJobs else "replace",
         "topic_id": topic_id,
         "before_offset": 1,

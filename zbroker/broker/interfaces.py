@@ -133,6 +133,8 @@ class BrokerSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The other nodes of the configuration."""
     session_timeout: int = 1000
     """Silence after which a node is taken for dead."""
+    max_transaction_timeout: int = 3_600_000
+    """The longest timeout that a producer may give its transactions."""
 
     stall_timeout: int = 10_000
     """How long writes may wait without any that ends before the disk is taken for stalled.

@@ -42,8 +42,14 @@ NODES_MAX = 255
 
 SESSION_TIMEOUT = 1000
 """The default session timeout, in milliseconds."""
-SESSION_TIMEOUTS = (300, 60_000)
-"""The shortest and the longest session timeout, in milliseconds."""
+MAX_TRANSACTION_TIMEOUT = 3_600_000
+"""The default limit of a transaction's timeout, in milliseconds: Flink asks for an hour."""
+_DURATIONS = {
+    "session_timeout": (300, 60_000),  # a short pause of a process must not fence its node
+    "max_transaction_timeout": (1000, 86_400_000),  # a partition forgets an idle producer soon after
+}
+"""The cluster's durations, with their bounds in milliseconds."""
+_CLUSTER_KEYS = ("name", "nodes", "voters", *_DURATIONS, "topics", "key", "open")
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", re.ASCII)
 _NAME_EXPECTED = "a name of up to 63 letters, digits, dots, underscores and hyphens"
@@ -89,6 +95,8 @@ class ClusterConfig(msgspec.Struct, frozen=True):
     """The absolute path of the cluster's key file. None: there are no keys and no rights."""
     open: bool = False
     """Whether a node without keys may listen where other machines reach it."""
+    max_transaction_timeout: int = MAX_TRANSACTION_TIMEOUT
+    """The longest timeout that a producer may give its transactions, in milliseconds."""
 
     def to_strings(self) -> dict[str, str]:
         """The settings that must be the same in all nodes' files, by key, without those that have their default."""
@@ -98,6 +106,8 @@ class ClusterConfig(msgspec.Struct, frozen=True):
             found["voters"] = ", ".join(self.voters)
         if self.session_timeout != SESSION_TIMEOUT:
             found["session_timeout"] = format_duration(self.session_timeout)
+        if self.max_transaction_timeout != MAX_TRANSACTION_TIMEOUT:
+            found["max_transaction_timeout"] = format_duration(self.max_transaction_timeout)
         for name, value in self.topics.items():
             # The defaults of these two depend on the number of nodes, so that no fixed value is the default.
             if name in ("replicas", "min_insync") or value != getattr(default, name):
@@ -294,18 +304,13 @@ def _load_included(item: YamlValue) -> YamlValue:
         for name, (key, _) in included.entries("a cluster").items():
             if name in ("cluster", "node", "data"):
                 key.fail(
-                    f"found the key {name!r}, expected what stands under 'cluster' "
-                    "itself: name, nodes, voters, session_timeout, topics, key, open"
+                    f"found the key {name!r}, expected what stands under 'cluster' itself: {', '.join(_CLUSTER_KEYS)}"
                 )
     return included
 
 
 def _cluster(item: YamlValue, limits: Limits) -> ClusterConfig:
-    fields = item.fields(
-        ("name", "nodes", "voters", "session_timeout", "topics", "key", "open"),
-        required=("name", "nodes"),
-        expected="a cluster",
-    )
+    fields = item.fields(_CLUSTER_KEYS, required=("name", "nodes"), expected="a cluster")
     name = _name(fields["name"])
     nodes = _nodes(fields["nodes"])
     names = tuple(node.name for node in nodes)
@@ -318,18 +323,15 @@ def _cluster(item: YamlValue, limits: Limits) -> ClusterConfig:
     cluster = ClusterConfig(
         name=name, nodes=nodes, voters=voters, topics=MappingProxyType(defaults), key=key, open=is_open
     )
-    if "session_timeout" not in fields:
-        return cluster
-    return msgspec.structs.replace(cluster, session_timeout=_session_timeout(fields["session_timeout"]))
+    durations = {name: _duration(fields[name], *bounds) for name, bounds in _DURATIONS.items() if name in fields}
+    return msgspec.structs.replace(cluster, **durations)
 
 
-def _session_timeout(item: YamlValue) -> int:
-    """The session timeout. The lower bound exists because a short pause of a process must not fence its node."""
-    session = item.parsed(parse_duration, "a duration such as 1s or 500ms")
-    low, high = SESSION_TIMEOUTS
-    if not low <= session <= high:
+def _duration(item: YamlValue, low: int, high: int) -> int:
+    duration = item.parsed(parse_duration, "a duration such as 1s or 500ms")
+    if not low <= duration <= high:
         item.fail(f"found {item.text('')!r}, expected {format_duration(low)} to {format_duration(high)}")
-    return session
+    return duration
 
 
 def _nodes(item: YamlValue) -> tuple[NodeConfig, ...]:

@@ -243,6 +243,7 @@ def _broker_settings(config: Config, folder: DataFolder, key: KeyFile | None) ->
         port=own.address.port,
         rack=own.rack,
         session_timeout=config.cluster.session_timeout,
+        max_transaction_timeout=config.cluster.max_transaction_timeout,
         peers=tuple(each.name for each in config.cluster.nodes if each.name != config.node),
         voters=config.cluster.voters,
         advertised=own.advertised,

@@ -39,6 +39,8 @@ ADDED: dict[str, int] = {
     "QueueReadReply": 4,
     "QueueState": 4,
     "SnapshotState.queues": 4,
+    "FindCoordinator.transactional_id": 5,
+    "InitProducerId.transactional_id": 5,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 

@@ -17,7 +17,7 @@ from msgspec import Meta
 from zbroker.protocol.features import BASE_LEVEL
 
 PROTOCOL_VERSION = 1
-FEATURES = ("queues", "produce_if")
+FEATURES = ("queues", "produce_if", "transactions")
 """What a node names in `hello`, and nodes of older releases do not."""
 NO_TOPICS = "(none)"
 """Stands for an empty subscription, since an empty list means "as before". No topic can have this name."""
@@ -51,6 +51,17 @@ RestoredFrom = Annotated[
     str, Meta(description="the id that the topic had when the backup was made from which it is restored", max_length=64)
 ]
 HighWatermark = Annotated[int, Meta(description="first offset that is not committed yet")]
+ReadableEnd = Annotated[
+    int, Meta(description="first offset that is not committed yet; for committed readers, the last stable offset")
+]
+ReplicatedEnd = Annotated[
+    int, Meta(description="the high watermark, where an open transaction holds readers back; else -1")
+]
+Isolation = Literal["committed", "uncommitted"]
+TransactionalId = Annotated[str, Meta(description="names a transactional producer across restarts", max_length=255)]
+ProducerId = Annotated[int, Meta(description="the producer's id", ge=-1, le=2**63 - 1)]
+ProducerEpoch = Annotated[Epoch, Meta(description="the producer's epoch")]
+TransactionState = Literal["idle", "open", "committing", "aborting"]
 LogStartOffset = Annotated[int, Meta(description="first offset that is kept")]
 LeaderEpoch = Annotated[int, Meta(description="the partition's leader epoch")]
 ClusterKeys = Annotated[
@@ -89,7 +100,9 @@ class HelloReply(Message, tag_field="op", tag="hello"):
     version: Annotated[int, Meta(description="the version to speak")] = PROTOCOL_VERSION
     cluster_id: Annotated[str, Meta(description="cluster id")] = ""
     node: Annotated[str, Meta(description="the node's name")] = ""
-    features: Annotated[list[str], Meta(description="`queues`, `produce_if`: those that the client named, if any")] = []
+    features: Annotated[
+        list[str], Meta(description="`queues`, `produce_if`, `transactions`: those that the client named, if any")
+    ] = []
     max_frame_bytes: Annotated[int, Meta(description="largest frame the node takes, bytes")] = 0
     max_in_flight: Annotated[int, Meta(description="requests a client may have unanswered")] = 0
     software: Annotated[str, Meta(description="the node's software and version")] = ""
@@ -230,7 +243,19 @@ class MetadataReply(Message, tag_field="op", tag="metadata"):
 
 
 class InitProducerId(Message, tag_field="op", tag="init_producer_id"):
-    """Asks for a producer id, which idempotent batches need."""
+    """Asks for a producer id, which idempotent batches need.
+
+    With a `transactional_id`, only its coordinator takes it. It aborts what that id has open, and fences the producers
+    that had the id before.
+    """
+
+    transactional_id: TransactionalId = ""
+    transaction_timeout: Annotated[Uint, Meta(description="ms after which an open transaction is aborted")] = 60_000
+    producer_id: Annotated[
+        ProducerId, Meta(description="of a producer that goes on; fenced if it has a successor")
+    ] = -1
+    producer_epoch: ProducerEpoch = -1
+    request_id: RequestId = ""
 
 
 class InitProducerIdReply(Message, tag_field="op", tag="init_producer_id"):
@@ -255,6 +280,10 @@ class Produce(Message, tag_field="op", tag="produce"):
     kafka_size: Annotated[
         Uint, Meta(description="of a Kafka gateway: bytes as its client sent them, which count for `max_batch` instead")
     ] = 0
+    transaction: Annotated[TransactionalId, Meta(description="the transactional id, if it is in a transaction")] = ""
+    adds: Annotated[bool, Meta(description="adds the partition to the transaction, as `add_to_transaction` does")] = (
+        False
+    )
 
 
 class ProduceReply(Message, tag_field="op", tag="produce"):
@@ -332,6 +361,9 @@ class Fetch(Message, tag_field="op", tag="fetch"):
     last_fetched_epoch: Annotated[Epoch, Meta(description="leader epoch of the record before it, -1 if not known")] = -1
     max_bytes: Annotated[Uint, Meta(description="about how large the chunk may be; one batch always fits")] = 1 << 20
     max_wait: Annotated[Uint, Meta(description="ms to wait for a record where there is none yet")] = 0
+    isolation: Annotated[
+        Isolation, Meta(description="uncommitted: with the records of open and aborted transactions")
+    ] = "committed"
 
 
 class FetchReply(Message, tag_field="op", tag="fetch"):
@@ -345,13 +377,14 @@ class FetchReply(Message, tag_field="op", tag="fetch"):
     last_fetched_epoch: Annotated[
         int, Meta(description="leader epoch of the offset before `next`, or -1; to send with it")
     ] = -1
-    high_watermark: HighWatermark = 0
+    high_watermark: ReadableEnd = 0
     log_start_offset: LogStartOffset = 0
     tombstones_removed_below: Annotated[
         int,
         Meta(description="tombstones below this offset may be gone: compaction removes them after `tombstone_grace`"),
     ] = 0
     body_crc: BodyCrc = -1
+    replicated_end: ReplicatedEnd = -1
 
 
 class ListOffsets(Message, tag_field="op", tag="list_offsets"):
@@ -368,6 +401,10 @@ class ListOffsets(Message, tag_field="op", tag="list_offsets"):
     ago: Annotated[
         Uint, Meta(description="µs; for `at: latest`: the first offset that was not committed so long ago")
     ] = 0
+    isolation: Annotated[
+        Isolation | None,
+        Meta(description="nil: committed, but `latest` without `ago` is the end behind open transactions"),
+    ] = None
 
 
 class ListOffsetsReply(Message, tag_field="op", tag="list_offsets"):
@@ -386,8 +423,9 @@ class ListOffsetsReply(Message, tag_field="op", tag="list_offsets"):
     ] = -1
     last_fetched_epoch: Annotated[int, Meta(description="leader epoch of the record before `offset`, or -1")] = -1
     leader_epoch: LeaderEpoch = -1
-    high_watermark: HighWatermark = 0
+    high_watermark: ReadableEnd = 0
     log_start_offset: LogStartOffset = 0
+    replicated_end: ReplicatedEnd = -1
 
 
 # Groups ---
@@ -402,14 +440,15 @@ class TopicPartitions(msgspec.Struct, omit_defaults=True, kw_only=True):
 
 
 class FindCoordinator(Message, tag_field="op", tag="find_coordinator"):
-    """Asks for the coordinator of a group, or of a queue; any node answers."""
+    """Asks for the coordinator of a group, a queue or a transactional id; any node answers."""
 
     group: GroupName = ""
     queue: Annotated[str, Meta(description="a queue's name, instead of `group`", max_length=255)] = ""
+    transactional_id: Annotated[TransactionalId, Meta(description="instead of `group`")] = ""
 
 
 class FindCoordinatorReply(Message, tag_field="op", tag="find_coordinator"):
-    """The coordinator: the leader of the group's partition of `__groups`, or of the queue's of `__queues`."""
+    """The coordinator: the leader of the name's partition of `__groups`, `__queues` or `__transactions`."""
 
     node: Annotated[str, Meta(description="the coordinator's node name")] = ""
     host: Annotated[str, Meta(description="where it listens: a host name or a numeric address")] = ""
@@ -558,6 +597,12 @@ class CommitOffsets(Message, tag_field="op", tag="commit_offsets"):
             "one of the same member stands, an earlier one changes nothing; -1: it counts as the latest",
         ),
     ] = -1
+    transaction: Annotated[
+        TransactionalId, Meta(description="a transactional id: the offsets count once its transaction is committed")
+    ] = ""
+    producer_id: ProducerId = -1
+    producer_epoch: ProducerEpoch = -1
+    adds: Annotated[bool, Meta(description="adds the group to the transaction, as `add_to_transaction` does")] = False
 
 
 class CommitOffsetsReply(Message, tag_field="op", tag="commit_offsets"):
@@ -579,6 +624,9 @@ class FetchOffsetsReply(Message, tag_field="op", tag="fetch_offsets"):
     """The committed offsets; `offset: -1` where a partition has none."""
 
     offsets: Annotated[list[GroupOffset], Meta(description="by topic and partition")] = []
+    pending: Annotated[
+        list[TopicPartitions], Meta(description="where all were asked for: those that an open transaction may change")
+    ] = []
 
 
 class DescribeGroup(Message, tag_field="op", tag="describe_group"):
@@ -632,6 +680,122 @@ class DeleteGroup(Message, tag_field="op", tag="delete_group"):
 
 class DeleteGroupReply(Message, tag_field="op", tag="delete_group"):
     """The group is deleted."""
+
+
+# Transactions ---
+
+
+class AddToTransaction(Message, tag_field="op", tag="add_to_transaction"):
+    """Adds partitions and groups to a transaction, and opens one if none is open; only the coordinator takes it."""
+
+    transactional_id: TransactionalId = ""
+    producer_id: ProducerId = -1
+    producer_epoch: ProducerEpoch = -1
+    partitions: Annotated[list[TopicPartitions], Meta(description="those that it writes", max_length=10_000)] = []
+    groups: Annotated[list[GroupName], Meta(description="those whose offsets it commits", max_length=1000)] = []
+
+
+class AddToTransactionReply(Message, tag_field="op", tag="add_to_transaction"):
+    """They are in the transaction."""
+
+
+class EndTransaction(Message, tag_field="op", tag="end_transaction"):
+    """Commits or aborts the open transaction; only the coordinator takes it. It can be repeated, by any client."""
+
+    transactional_id: TransactionalId = ""
+    producer_id: ProducerId = -1
+    producer_epoch: ProducerEpoch = -1
+    commit: Annotated[bool, Meta(description="false aborts")] = False
+    keep_epoch: Annotated[
+        bool, Meta(description="as in Kafka's older protocol; a late request may then fall into the next transaction")
+    ] = False
+
+
+class EndTransactionReply(Message, tag_field="op", tag="end_transaction"):
+    """The outcome is the one that was asked for, and final. The next transaction has this id and epoch."""
+
+    producer_id: ProducerId = -1
+    producer_epoch: ProducerEpoch = -1
+
+
+class TransactionInfo(msgspec.Struct, omit_defaults=True, kw_only=True):
+    """A transactional id, and its present transaction."""
+
+    transactional_id: TransactionalId = ""
+    producer_id: ProducerId = -1
+    producer_epoch: ProducerEpoch = -1
+    state: Annotated[TransactionState, Meta(description="idle: between two transactions")] = "idle"
+    last_outcome: Annotated[
+        Literal["none", "committed", "aborted"], Meta(description="of the last transaction that was decided")
+    ] = "none"
+    timeout: Annotated[int, Meta(description="ms after which an open transaction is aborted")] = 0
+    age: Annotated[int, Meta(description="ms of the cluster's run time since the transaction began; idle: -1")] = -1
+    partitions: Annotated[list[TopicPartitions], Meta(description="in the transaction; not in a list")] = []
+    groups: Annotated[list[str], Meta(description="in the transaction; not in a list")] = []
+
+
+class ListTransactions(Message, tag_field="op", tag="list_transactions"):
+    """Asks for the transactional ids of one partition of `__transactions`; only its leader answers."""
+
+    partition: PartitionField = 0
+    include_idle: Annotated[bool, Meta(description="also the ids that are between two transactions")] = False
+    after: Annotated[int, Meta(description="`next` of the reply before")] = -1
+
+
+class ListTransactionsReply(Message, tag_field="op", tag="list_transactions"):
+    """Transactional ids of that partition."""
+
+    transactions: Annotated[list[TransactionInfo], Meta(description="by producer id")] = []
+    next: Annotated[int, Meta(description="a producer id: `after` for the rest of a long list; -1 at its end")] = -1
+
+
+class DescribeTransaction(Message, tag_field="op", tag="describe_transaction"):
+    """Asks the coordinator about a transactional id."""
+
+    transactional_id: TransactionalId = ""
+
+
+class DescribeTransactionReply(Message, tag_field="op", tag="describe_transaction", kw_only=True):
+    """The present state of the id."""
+
+    transaction: Annotated[TransactionInfo, Meta(description="with its partitions and groups")]
+
+
+class AbortTransaction(Message, tag_field="op", tag="abort_transaction"):
+    """Aborts a producer's open transaction, as its timeout would; only the coordinator takes it."""
+
+    transactional_id: TransactionalId = ""
+    producer_id: Annotated[ProducerId, Meta(description="as described, so that a retry spares the next; -1: any")] = -1
+    producer_epoch: ProducerEpoch = -1
+
+
+class AbortTransactionReply(Message, tag_field="op", tag="abort_transaction"):
+    """The transaction is aborted."""
+
+
+class ProducerInfo(msgspec.Struct, omit_defaults=True, kw_only=True):
+    """An idempotent or transactional producer, as a partition knows it."""
+
+    producer_id: ProducerId = -1
+    producer_epoch: ProducerEpoch = -1
+    last_sequence: Annotated[int, Meta(description="of its last record, or -1")] = -1
+    last_append_time: Annotated[int, Meta(description="of its last batch, ms since the epoch, or -1")] = -1
+    open_from: Annotated[int, Meta(description="the first offset of its open transaction, or -1")] = -1
+
+
+class DescribeProducers(Message, tag_field="op", tag="describe_producers"):
+    """Asks a partition's leader for the producers that it remembers."""
+
+    topic: TopicByName = None
+    topic_id: TopicById = None
+    partition: PartitionField = 0
+    only_open: Annotated[bool, Meta(description="only those with an open transaction")] = False
+
+
+class DescribeProducersReply(Message, tag_field="op", tag="describe_producers"):
+    """The partition's producers."""
+
+    producers: Annotated[list[ProducerInfo], Meta(description="by id")] = []
 
 
 # Queues ---
@@ -1021,6 +1185,7 @@ class PartitionStats(msgspec.Struct, omit_defaults=True, kw_only=True):
     records_rate: Annotated[float, Meta(description="records a second, over the last seconds")] = 0.0
     bytes_rate: Annotated[float, Meta(description="bytes a second, over the last seconds")] = 0.0
     damaged: Annotated[list[tuple[int, int]], Meta(description="offset ranges that cannot be read")] = []
+    last_stable_offset: Annotated[int, Meta(description="where an open transaction holds readers back; else -1")] = -1
 
 
 class Stats(Message, tag_field="op", tag="stats"):
@@ -1154,9 +1319,10 @@ class Push(msgspec.Struct, omit_defaults=True, kw_only=True):
     topic_id: TopicId = ""
     partition: PartitionField = 0
     leader_epoch: LeaderEpoch = -1
-    high_watermark: HighWatermark = 0
+    high_watermark: ReadableEnd = 0
     log_start_offset: LogStartOffset = 0
     body_crc: BodyCrc = -1
+    replicated_end: ReplicatedEnd = -1
 
 
 class ClusterChange(msgspec.Struct, omit_defaults=True, kw_only=True):
@@ -1177,6 +1343,7 @@ Request = (
     | FindCoordinator | GroupHeartbeat | CommitOffsets | FetchOffsets
     | DescribeGroup | ListGroups | DeleteGroup | DescribeUsers | AlterUsers
     | ProduceIf | DeclareQueue | DeleteQueue | Work | DescribeQueue | ListJobs | AlterJobs
+    | AddToTransaction | EndTransaction | ListTransactions | DescribeTransaction | AbortTransaction | DescribeProducers
 )  # fmt: skip
 Reply = (
     HelloReply | MetadataReply | InitProducerIdReply | ProduceReply | RestoreRecordsReply
@@ -1187,5 +1354,6 @@ Reply = (
     | FindCoordinatorReply | GroupHeartbeatReply | CommitOffsetsReply | FetchOffsetsReply
     | DescribeGroupReply | ListGroupsReply | DeleteGroupReply | DescribeUsersReply | AlterUsersReply
     | ProduceIfReply | DeclareQueueReply | DeleteQueueReply | WorkReply | DescribeQueueReply | ListJobsReply
-    | AlterJobsReply | ErrorReply
+    | AlterJobsReply | AddToTransactionReply | EndTransactionReply | ListTransactionsReply | DescribeTransactionReply
+    | AbortTransactionReply | DescribeProducersReply | ErrorReply
 )  # fmt: skip

@@ -13,6 +13,8 @@ a request's    before its handler                                   when it is a
 `group`        the right on the group; topics are narrowed to those the same again; other topics are left out
                that the user may read
                for a queue: the same right, and `check_queue`       the same again
+               for a transactional id: the same right, in every     the same again; other ids, topics and groups are
+               request that names one; and those on what it adds    left out
 `admin`        the user is an administrator                         a change is logged
 ============== ==================================================== ==================================================
 """
@@ -52,9 +54,10 @@ REPORT_MS = 1000
 PATTERNS_MAX = 20
 """The most patterns in the subscription of a user who is no administrator. Each is compared with each right."""
 REFUSED_OFFSETS_MAX = 10_000
+_AUDITED_FIELDS = ("name", "topic", "group", "queue", "transactional_id", "node")
 _ALWAYS_SENT = (
     ZBrokerError, messages.DeleteGroupReply, messages.DeclareQueueReply, messages.DeleteQueueReply,
-    messages.AlterJobsReply,
+    messages.AlterJobsReply, messages.EndTransactionReply, messages.AbortTransactionReply,
 )  # fmt: skip
 
 
@@ -127,7 +130,7 @@ class Authorizer:
             if isinstance(request, messages.AlterUsers):
                 names = [*map(_describe_user, request.users), *(f"{name} (removed)" for name in request.removed)]
             else:
-                names = [getattr(request, field, None) or "" for field in ("name", "topic", "group", "queue", "node")]
+                names = [getattr(request, field, None) or "" for field in _AUDITED_FIELDS]
             self.counts["changed"] += 1
             self._report(
                 "changed", user=user.name, request=request.__struct_config__.tag,
@@ -167,7 +170,14 @@ class Authorizer:
     def _check(self, user: User, request: Any, need: Need) -> None:
         if isinstance(request, messages.FindCoordinator) and request.queue and not may(user, "group", request.queue):
             raise forbidden(user.name, "group", request.queue)  # its answer tells whether the queue exists
-        if user.admin or need == "known":
+        if user.admin:
+            return
+        transactional_id = getattr(request, "transaction", "") or getattr(request, "transactional_id", "")
+        if transactional_id and not may(user, "group", transactional_id):
+            raise forbidden(user.name, "group", transactional_id)
+        if isinstance(request, messages.AddToTransaction):
+            self._check_additions(user, request)
+        if need == "known" or hasattr(request, "transactional_id"):
             return
         if need == "admin":
             raise forbidden(user.name, need, request.__struct_config__.tag)
@@ -183,6 +193,15 @@ class Authorizer:
                 name = ""  # the id is that of another topic
         if not allowed:
             raise forbidden(user.name, need, name or "")
+
+    def _check_additions(self, user: User, request: messages.AddToTransaction) -> None:
+        """A transaction leaves a marker in all that is added to it."""
+        for one in request.partitions:
+            if not self._may_use(user, "write", one.topic, one.topic_id):
+                raise forbidden(user.name, "write", "" if may(user, "write", one.topic) else one.topic)
+        for group in request.groups:
+            if not may(user, "group", group):
+                raise forbidden(user.name, "group", group)
 
     def check_queue(self, user: User, request: Any) -> None:
         """Checks the rights on a queue's name, and on those of its topics that a request bears on.
@@ -266,7 +285,14 @@ class Authorizer:
             case messages.ListGroupsReply():
                 return replace(reply, groups=[one for one in reply.groups if may(user, "group", one.group)])
             case messages.FetchOffsetsReply():
-                return replace(reply, offsets=readable(reply.offsets) + refused)
+                return replace(reply, offsets=readable(reply.offsets) + refused, pending=readable(reply.pending))
+            case messages.ListTransactionsReply():
+                own = [one for one in reply.transactions if may(user, "group", one.transactional_id)]
+                return replace(reply, transactions=own)
+            case messages.DescribeTransactionReply(transaction=found):
+                partitions = [one for one in found.partitions if describable(user)(one.topic)]
+                groups = [name for name in found.groups if may(user, "group", name)]
+                return replace(reply, transaction=replace(found, partitions=partitions, groups=groups))
             case messages.DescribeGroupReply():
                 members = [
                     replace(
@@ -306,6 +332,8 @@ def _readable_subscription(user: User, topics: list[str]) -> list[str]:
 def _is_management(request: Any, need: Need) -> bool:
     if need == "group":
         changes = messages.DeleteGroup | messages.DeclareQueue | messages.DeleteQueue | messages.AlterJobs
-        return isinstance(request, changes) or (isinstance(request, messages.CommitOffsets) and not request.member_id)
+        if isinstance(request, messages.CommitOffsets):
+            return not (request.member_id or request.transaction)
+        return isinstance(request, changes | messages.AbortTransaction)
     is_change = need in ("manage", "admin") and not isinstance(request, messages.DescribeUsers | messages.ValidateTopic)
     return is_change and getattr(request, "accept", True)
