@@ -6,7 +6,8 @@ a `Storage` runs elsewhere.
 Where to start reading: `log`, and its parts `tail` (batches that are not written yet), `checkpointer` (flushes and
 checkpoints), `retention`, `reader` and `cleaner`. The work on files is in `write_requests`, `read_requests` and
 `recovery`, with `segment`, `index`, `leader_epochs`, `producer_state`, `checkpoint`, `damage`, `durable_file` and
-`file_names` below them. `verifier` and `comparison` check logs offline.
+`file_names` below them. `outcomes` tells committed batches from aborted ones. `verifier` and `comparison` check logs
+offline.
 """
 
 from zbroker.log.events import (

@@ -71,7 +71,7 @@ class Checkpointer:
         """A segment's file has been created. The segment is not in `log.segments` yet."""
         log = self._log
         snapshot = log.producers.snapshot(segment.base_offset, log.written_run_time)
-        if snapshot.producers or self.snapshots or self._unsaved_snapshots:
+        if snapshot.has_state or self.snapshots or self._unsaved_snapshots:
             self._unsaved_snapshots.append(snapshot)  # an empty one, too, if there were producers before
         # Only a checkpoint that names the first segment shows after a crash that its file was lost.
         self.is_due = self.is_due or flushed or bool(log.segments)
@@ -174,8 +174,8 @@ class Checkpointer:
         changes, newest = log.producers.changes, self._snapshot
         if changes != self._snapshot_changes:
             snapshot = log.producers.snapshot(log.written_offset, log.written_run_time)
-            newest = log.written_offset if snapshot.producers else -1
-            request.snapshots += [snapshot] if snapshot.producers else []
+            newest = log.written_offset if snapshot.has_state else -1
+            request.snapshots += [snapshot] if snapshot.has_state else []
         request.changes = changes if log.written_offset == log.end_offset else -1
         # A truncation rebuilds the producers' state from the snapshot at a segment's base. The two newest stay, too.
         kept = {newest, *self.snapshots[-2:], *(segment.base_offset for segment in segments)}

@@ -8,8 +8,11 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
+import msgspec
+
 from zbroker.log import durable_file, file_names, producer_state
 from zbroker.log import index as indexes
+from zbroker.log.cleaner import state as cleaner_state
 from zbroker.log.index import Index
 from zbroker.log.producer_state import ProducerSnapshot, ProducerStates
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, scan
@@ -40,6 +43,7 @@ def build_index(files: Files, folder: str, base: int, end: int, interval: int) -
             continue
         position, header = found
         index.add(header.base_offset, position, header.size, header.visible_max_timestamp)
+        index.add_marker(header, position)
     index.covered = end
     return index
 
@@ -57,7 +61,14 @@ def load_producer_snapshot(files: Files, folder: str, offset: int) -> ProducerSn
         return None
     path = file_names.path(folder, offset, file_names.PRODUCER_SNAPSHOT)
     snapshot = durable_file.load_as(files, path, producer_state.MAGIC, producer_state.decode)
-    return snapshot if snapshot is not None and snapshot.offset == offset else None
+    if snapshot is None or snapshot.offset != offset:
+        return None
+    cleaned = cleaner_state.load(files, folder) if snapshot.transactions else None
+    if cleaned is not None and offset < cleaned.first_dirty_offset:
+        # Compaction has settled the batches before it, and may have removed their markers.
+        for producer, state in snapshot.transactions.items():
+            snapshot.transactions[producer] = msgspec.structs.replace(state, first_offset=-1)
+    return snapshot
 
 
 def newest_producer_snapshot(files: Files, folder: str, offsets: list[int], limit: int) -> ProducerSnapshot | None:
@@ -84,9 +95,8 @@ def rebuild_producers(
     begin = -1 if snapshot is None else snapshot.offset
     changes = table.changes
     for header in iter_headers(files, folder, segments, begin, end):
-        table.written_offset = header.base_offset
-        table.append(header)
-    table.written_offset = end
+        table.replay(header)
+    table.skip_to(end)
     return table, begin if changes == table.changes else UNSAVED
 
 

@@ -4,6 +4,7 @@
 maintenance request (a flush, a checkpoint, a truncation) are outstanding. Batches that are appended during a write go
 out together with the next one, and share its flush where the topic has `fsync: always`. The log never reads a clock and
 never waits. A small batch that finds the log at rest may be written just before its append (`write_ahead`).
+A transactional batch is flushed by the request that writes it, whatever `fsync` says.
 
 Callers use the log's parts directly: `log.reader` reads, `log.retention` moves the log start offset, `log.cleaner`
 compacts, `log.producers` tells duplicates, and `log.epochs` says where leader epochs begin. `tail` and `checkpointer`
@@ -51,7 +52,7 @@ from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.log_view import LogState
 from zbroker.log.os_errors import LIMIT_ERRORS, is_limit, limit_error
 from zbroker.log.producer_state import ProducerStates
-from zbroker.log.read_requests import FindOffset, Read
+from zbroker.log.read_requests import FindFirstBatches, FindOffset, Read
 from zbroker.log.reader import LogReader
 from zbroker.log.recovery import RecoveredLog
 from zbroker.log.retention import Retention
@@ -72,7 +73,7 @@ from zbroker.log.write_requests import (
     TruncationResult,
     Write,
 )
-from zbroker.protocol.batch import HEADER_SIZE, BatchHeader, Buffer
+from zbroker.protocol.batch import HEADER_SIZE, TRANSACTIONAL, BatchHeader, Buffer
 
 TRANSITIONS: dict[LogState, tuple[LogState, ...]] = {
     "closed": ("opening",),
@@ -189,6 +190,7 @@ class Log:
         self._epochs_unsaved = not (self.epochs.entries and found.epochs_saved)
         self.checkpointer.on_recovered(found)
         self.cleaner.reset(found.cleaner_state)
+        self.reader.find_first_batches()
         if self._close_requested:
             self._set_state("closing")
         self.proceed()
@@ -213,7 +215,7 @@ class Log:
         returns to the reactor. It may pass the batch on in between, which saves the time of the log's bookkeeping.
         """
         tail, settings, size = self.tail, self.settings, len(batch)
-        is_quick = settings.fsync != "always" and size <= INLINE_MAX
+        is_quick = settings.fsync != "always" and size <= INLINE_MAX and not header.stamp_attributes & TRANSACTIONAL
         if not (is_quick and self._is_at_rest() and self._needs_only_its_bytes(header)):
             return False
         if tail.segment is None or tail.must_roll(size, header.run_time, settings):
@@ -345,6 +347,8 @@ class Log:
             if self._maintenance is not None and checkpointer.is_behind:
                 return
             flushes = False
+        if self.producers.transactional_end > self.flushed_offset:
+            flushes = segment is not None  # else a power failure could keep a commit elsewhere, and lose these records
         tail.current = tail.writes.popleft()
         if write is tail.open_write:
             tail.open_write = None
@@ -413,6 +417,7 @@ class Log:
         self.last_epoch = self.epochs.last_epoch
         self._epochs_unsaved = True
         self.producers.rollback(self.written_offset, self.written_run_time)
+        self.reader.find_first_batches()
         self.tail.reset(self.segments, self._written_epochs)
         self._requeue_epochs(writes)
         self.proceed()
@@ -554,6 +559,8 @@ class Log:
             error = refused or DiskFull("the disk is full; free space or lower the retention")
             return self._roll_back(list(self.tail.writes), error)
         event = self.retention.on_moved(request, saved=saved) if request.purpose == "move" else None
+        if request.purpose == "move":
+            self.reader.find_first_batches()
         self.proceed()
         return AppendFailed(self.end_offset, refused) if refused is not None and event is None else event
 
@@ -645,6 +652,7 @@ class Log:
             self.damaged = merge_ranges(self.damaged, end=result.end_offset)
             self.checkpointer.on_truncated(result)
             self._requeue_epochs(waiting)
+            self.reader.find_first_batches()
         self.proceed()
         return LogTruncated(request.token, self.end_offset, error)
 
@@ -659,6 +667,12 @@ class Log:
     def first_offset(self) -> int:
         """Where the first segment begins: at the log start offset or, since segments have whole batches, before it."""
         return self.segments[0].base_offset if self.segments else self.written_offset
+
+    def last_stable_offset(self, high_watermark: int) -> int:
+        """The offset below which the outcome of every batch is known: where committed reads end."""
+        if not self.producers.transactions:
+            return high_watermark
+        return min(high_watermark, max(self.producers.first_unstable(high_watermark), self.start_offset))
 
     def epoch_at(self, offset: int) -> int:
         """The leader epoch of the record at an offset, -1 where there is none."""
@@ -707,6 +721,8 @@ class Log:
             event = self._on_written(completion, request)
         elif isinstance(request, Maintenance):
             event = self._on_maintained(completion, request)
+        elif isinstance(request, FindFirstBatches):
+            self.reader.on_first_batches_found(request, completion.result)
         elif isinstance(request, Recover):
             event = self._on_recovered(completion)
         elif isinstance(request, ProbeDisk):

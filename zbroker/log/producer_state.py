@@ -4,18 +4,22 @@ The state follows from the log's headers alone, so every replica has the same. I
 the clock: a leader whose clock is wrong forgets nobody.
 
 For each producer the last five written batches are remembered, and all that are not written yet. The state is rolled
-back with the log, down to `rollback_floor`: batches that newer ones pushed out are kept aside for a while. Pure.
+back with the log, down to `rollback_floor`: batches that newer ones pushed out are kept aside for a while.
+
+A transactional producer also has an open transaction or a last marker. From those follows the last stable offset. Pure.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from operator import itemgetter
 
 import msgspec
 
 from zbroker.errors import OutOfOrderSequence, ProducerFenced, UnknownProducer
 from zbroker.log import durable_file
-from zbroker.protocol.batch import BatchHeader
+from zbroker.protocol.batch import TRANSACTIONAL, BatchHeader
+from zbroker.protocol.markers import encode_marker
 
 MAGIC = b"ZBPR"
 
@@ -41,16 +45,48 @@ class DuplicateBatch(msgspec.Struct, frozen=True, gc=False):
     leader_epoch: int
 
 
+class TransactionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A transactional producer in one partition.
+
+    Attributes:
+        epoch: the highest of its transactions and markers.
+        first_offset: where its open transaction begins, -1 where none is open.
+        run_time: of that transaction's first batch, or else of the last marker.
+        decision, marker_offset: of its last marker, -1 where it has none.
+    """
+
+    epoch: int = -1
+    first_offset: int = -1
+    run_time: int = -1
+    decision: int = -1
+    marker_offset: int = -1
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the producer has batches that no marker has ended."""
+        return self.first_offset >= 0
+
+
+_NO_TRANSACTION = TransactionState()
+
+
 class ProducerSnapshot(msgspec.Struct, array_like=True):
     """The state below an offset; `last_run_time` is the run time of the last batch before it."""
 
     offset: int
     last_run_time: int
     producers: dict[int, list[BatchMetadata]]
+    transactions: dict[int, TransactionState] = {}
+
+    @property
+    def has_state(self) -> bool:
+        """Whether it knows any producer."""
+        return bool(self.producers or self.transactions)
 
     def encode(self) -> bytes:
         """The snapshot file's bytes."""
-        return durable_file.encode(MAGIC, msgspec.msgpack.encode(self))
+        fields = msgspec.structs.astuple(self)
+        return durable_file.encode(MAGIC, msgspec.msgpack.encode(fields if self.transactions else fields[:-1]))
 
 
 decode = msgspec.msgpack.Decoder(ProducerSnapshot).decode
@@ -66,13 +102,20 @@ class ProducerStates:
         last_run_time: run time of the newest batch in the log.
         changes: grows with each change: the newest snapshot is up to date as long as this stays.
         rollback_floor: the smallest offset to which `rollback` is exact.
+        transactions: the transactional producers.
+        transactional_end: the offset after the newest transactional batch or marker that was appended, or 0.
     """
 
     BATCHES_RETAINED = 5
     ROLLBACK_MAX = 64
     """How many batches are kept aside for `rollback`: more than a few producers have in flight."""
+    TRANSACTION_CHANGES_MAX = 256
+    """How many written beginnings and ends of transactions are remembered."""
 
-    __slots__ = ("_forgotten", "_producers", "changes", "expiry", "last_run_time", "rollback_floor", "written_offset")
+    __slots__ = (
+        "_earlier", "_forgotten", "_holds", "_producers", "changes", "expiry", "last_run_time", "rollback_floor",
+        "transactional_end", "transactions", "written_offset",
+    )  # fmt: skip
 
     def __init__(self, expiry: int) -> None:
         self.expiry = expiry
@@ -83,6 +126,12 @@ class ProducerStates:
         self._producers: dict[int, list[BatchMetadata]] = {}
         self._forgotten: deque[tuple[int, int, BatchMetadata]] = deque()
         """Batches kept aside, oldest first: offset of the batch that pushed it out, producer id, batch."""
+        self.transactions: dict[int, TransactionState] = {}
+        self.transactional_end = 0
+        self._holds: dict[int, int] = {}
+        """For each open transaction, its first offset that is still in the log, as far as known; in rising order."""
+        self._earlier: deque[tuple[int, int, TransactionState, int | None]] = deque()
+        """The last changes of `transactions`, oldest first: offset, producer id, and its state and hold before."""
 
     def __len__(self) -> int:
         return len(self._producers)
@@ -94,12 +143,17 @@ class ProducerStates:
             UnknownProducer: the producer is not known, and the batch does not begin at sequence 0, which
                 `any_sequence` allows.
             OutOfOrderSequence: the batch does not continue the producer's sequence, and is no remembered duplicate.
-            ProducerFenced: the producer has written with a newer epoch.
+            ProducerFenced: the producer has written with a newer epoch, or a marker has one.
         """
         if header.producer_id < 0:
             return None
+        state = self.transactions.get(header.producer_id) if self.transactions else None
+        if state is not None and header.producer_epoch < state.epoch:
+            raise _fenced(header, state.epoch)
         entries = self._producers.get(header.producer_id)
-        if entries is None or self.last_run_time - entries[-1].run_time > self.expiry:
+        if entries is None or (
+            self.last_run_time - entries[-1].run_time > self.expiry and not self._is_open(header.producer_id)
+        ):
             if not any_sequence:
                 self._check_unknown(header)
             return None
@@ -110,10 +164,7 @@ class ProducerStates:
                 return None
             return self._find_duplicate(header, entries)
         if epoch < last.epoch:
-            raise ProducerFenced(
-                f"producer {header.producer_id} has written with epoch {last.epoch}, newer than {epoch}",
-                epoch=last.epoch,
-            )  # fmt: skip
+            raise _fenced(header, last.epoch)
         if sequence:
             raise OutOfOrderSequence(
                 f"epoch {epoch} of producer {header.producer_id} is new here and begins at sequence 0, "
@@ -163,9 +214,36 @@ class ProducerStates:
                 self._remember(header)
             self.last_run_time = header.run_time
 
+    def replay(self, header: BatchHeader) -> None:
+        """Takes note of the next batch that a scan finds in the log."""
+        self.skip_to(header.base_offset)
+        self.append(header)
+        self.written_offset = header.next_offset
+
+    def skip_to(self, offset: int) -> None:
+        """A scan has found no further batch below an offset.
+
+        What it could not read may have been a marker, so a new one must not decide the batches before the gap.
+        """
+        if offset > self.written_offset:
+            for producer, state in self.open_transactions().items():
+                self._change(offset - 1, producer, msgspec.structs.replace(state, first_offset=offset))
+        self.written_offset = offset
+
+    def last_batches(self) -> dict[int, BatchMetadata]:
+        """Each producer's newest batch."""
+        return {producer: entries[-1] for producer, entries in self._producers.items()}
+
     def _remember(self, header: BatchHeader) -> None:
+        if header.stamp_attributes & TRANSACTIONAL and header.is_control:
+            self._end_transaction(header)
+            return
         entries = self._producers.setdefault(header.producer_id, [])
-        fresh = not entries or self.last_run_time - entries[-1].run_time > self.expiry
+        fresh = not entries or (
+            self.last_run_time - entries[-1].run_time > self.expiry and not self._is_open(header.producer_id)
+        )
+        if header.stamp_attributes & TRANSACTIONAL:
+            self._join_transaction(header)
         entry = BatchMetadata(
             header.producer_epoch,
             header.base_sequence,
@@ -197,18 +275,31 @@ class ProducerStates:
                 entries.pop()
             if not entries:
                 del self._producers[producer]
+        self.transactional_end = min(self.transactional_end, offset)
+        transactions = self._transactions_below(offset)
+        while self._earlier and self._earlier[-1][0] >= offset:
+            self._earlier.pop()
+        self._set_transactions(transactions)
 
     def snapshot(self, offset: int, time: int) -> ProducerSnapshot:
         """The state below an offset, the same on every replica. Forgets expired producers."""
+        transactions = self._transactions_below(offset)
+        for producer, last in list(transactions.items()):
+            if not last.is_open and time - last.run_time > self.expiry:
+                del transactions[producer]
+                if self.transactions[producer] is last:
+                    del self.transactions[producer]
+                    self.rollback_floor = max(self.rollback_floor, offset)
         state = {}
         for producer, entries in list(self._producers.items()):
             known = [entry for entry in entries if entry.base_offset < offset]
-            if known and time - known[-1].run_time <= self.expiry:
+            is_open = transactions.get(producer, _NO_TRANSACTION).is_open
+            if known and (is_open or time - known[-1].run_time <= self.expiry):
                 state[producer] = _since_first(known)[-self.BATCHES_RETAINED :]
             elif len(known) == len(entries):
                 del self._producers[producer]  # expired, and nothing in flight
                 self.rollback_floor = max(self.rollback_floor, offset)
-        return ProducerSnapshot(offset, time, state)
+        return ProducerSnapshot(offset, time, state, transactions)
 
     def restore(self, snapshot: ProducerSnapshot) -> None:
         """Replaces the state by that of a snapshot."""
@@ -216,7 +307,99 @@ class ProducerStates:
         self.last_run_time = snapshot.last_run_time
         self.written_offset = self.rollback_floor = snapshot.offset
         self._forgotten.clear()
+        self._earlier.clear()
+        self._set_transactions(dict(snapshot.transactions))
         self.changes += 1
+
+    # Transactions ---
+
+    def open_transactions(self) -> dict[int, TransactionState]:
+        """The producers that have an open transaction."""
+        return {producer: state for producer, state in self.transactions.items() if state.is_open}
+
+    def make_marker(self, producer_id: int, producer_epoch: int, decision: int, *, commit: bool) -> bytearray:
+        """The marker that ends whatever a producer has open. It has to be the next batch of the log."""
+        first = self.transactions.get(producer_id, _NO_TRANSACTION).first_offset
+        return encode_marker(producer_id, producer_epoch, decision, first, commit=commit)
+
+    def first_unstable(self, high_watermark: int) -> int:
+        """Where the first transaction begins that has no marker below the high watermark, at most the high watermark.
+
+        A marker from before a restart, or from very many transactions ago, counts wherever it is. That is safe, since
+        every marker tells a decision that is committed in the coordinator's log.
+        """
+        first = min(high_watermark, next(iter(self._holds.values()), high_watermark))
+        for offset, _, _, hold in reversed(self._earlier):
+            if offset < high_watermark:
+                break
+            if hold is not None and hold < first:
+                first = hold
+        return first
+
+    def holds_below(self, offset: int) -> dict[int, int]:
+        """The open transactions that hold the last stable offset below an offset, and where."""
+        return {producer: hold for producer, hold in self._holds.items() if hold < offset}
+
+    def has_batch_from(self, producer: int, offset: int) -> bool:
+        """Whether a producer's newest batch reaches beyond an offset."""
+        return any(
+            last.base_offset + last.last_sequence - last.base_sequence >= offset
+            for last in self._producers.get(producer, [])[-1:]
+        )
+
+    def move_hold(self, producer: int, old: int, new: int | None) -> None:
+        """A transaction's batches are deleted from `old` on, up to `new` or altogether. It may have ended meanwhile."""
+        if self._holds.get(producer) == old:
+            del self._holds[producer]
+            if new is not None:
+                self._holds = dict(sorted([*self._holds.items(), (producer, new)], key=itemgetter(1)))
+
+    def _is_open(self, producer: int) -> bool:
+        return self.transactions.get(producer, _NO_TRANSACTION).is_open
+
+    def _join_transaction(self, header: BatchHeader) -> None:
+        producer, offset, epoch = header.producer_id, header.base_offset, header.producer_epoch
+        last = self.transactions.get(producer, _NO_TRANSACTION)
+        if not last.is_open or last.epoch < epoch:
+            begun = TransactionState(max(epoch, last.epoch), offset, header.run_time, last.decision, last.marker_offset)
+            self._change(offset, producer, begun)
+            self._holds.pop(producer, None)
+        self._holds.setdefault(producer, offset)
+        self.transactional_end = header.next_offset
+
+    def _end_transaction(self, header: BatchHeader) -> None:
+        producer, offset = header.producer_id, header.base_offset
+        epoch = max(header.producer_epoch, self.transactions.get(producer, _NO_TRANSACTION).epoch)
+        self._change(offset, producer, TransactionState(epoch, -1, header.run_time, header.base_sequence, offset))
+        self._holds.pop(producer, None)
+        self.transactional_end = header.next_offset
+
+    def _change(self, offset: int, producer: int, state: TransactionState) -> None:
+        earlier = self._earlier
+        earlier.append((offset, producer, self.transactions.get(producer, _NO_TRANSACTION), self._holds.get(producer)))
+        self.transactions[producer] = state
+        self.changes += 1
+        while len(earlier) > self.TRANSACTION_CHANGES_MAX and earlier[0][0] < self.written_offset:
+            self.rollback_floor = max(self.rollback_floor, earlier.popleft()[0] + 1)
+
+    def _transactions_below(self, offset: int) -> dict[int, TransactionState]:
+        transactions = dict(self.transactions)
+        for changed_at, producer, before, _ in reversed(self._earlier):
+            if changed_at < offset:
+                break
+            transactions[producer] = before
+        return {producer: state for producer, state in transactions.items() if state is not _NO_TRANSACTION}
+
+    def _set_transactions(self, transactions: dict[int, TransactionState]) -> None:
+        self.transactions = transactions
+        firsts = ((producer, state.first_offset) for producer, state in self.open_transactions().items())
+        self._holds = dict(sorted(firsts, key=itemgetter(1)))
+
+
+def _fenced(header: BatchHeader, epoch: int) -> ProducerFenced:
+    return ProducerFenced(
+        f"producer {header.producer_id} has written with epoch {epoch}, newer than {header.producer_epoch}", epoch=epoch
+    )
 
 
 def _since_first(entries: list[BatchMetadata]) -> list[BatchMetadata]:

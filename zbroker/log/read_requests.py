@@ -14,12 +14,22 @@ import msgspec
 from zbroker.errors import DataDamaged, InvalidRecord, UnsupportedAttribute, ZBrokerError
 from zbroker.log import file_names
 from zbroker.log.damage import damaged_error
-from zbroker.log.derived_state import build_index, load_or_build_index
+from zbroker.log.derived_state import build_index, iter_headers, load_or_build_index
 from zbroker.log.index import Index
+from zbroker.log.outcomes import Outcomes
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, read_leniently, scan, valid_header_at
 from zbroker.log.storage import Files, StorageRequest
-from zbroker.protocol.batch import APPEND_TIME, HEADER_SIZE, BatchHeader, Buffer, payload_intact
+from zbroker.protocol.batch import (
+    APPEND_TIME,
+    HEADER_SIZE,
+    TRANSACTIONAL,
+    BatchHeader,
+    Buffer,
+    payload_intact,
+    read_header,
+)
 from zbroker.protocol.compacted_batch import iter_records
+from zbroker.protocol.markers import Isolation, Marker, blank, plain_batch, plain_header
 
 _LOOKAHEAD = 4096
 VIEW_MIN = 64 << 10
@@ -50,6 +60,9 @@ class ReadResult(msgspec.Struct):
         next_offset: the offset after the last batch.
         position: where in the file the last batch ends; -1 where nothing was read.
         index: the segment's index, where it was loaded for this.
+        has_transactions: some of the batches are stored as transactional.
+        markers: those that were looked up in indexes for this.
+        undecided: nothing was read, because the first batch's marker is lost.
     """
 
     chunk: Buffer
@@ -57,6 +70,9 @@ class ReadResult(msgspec.Struct):
     next_offset: int
     position: int
     index: Index | None = None
+    has_transactions: bool = False
+    markers: list[Marker] | None = None
+    undecided: DataDamaged | None = None
 
 
 class Read(StorageRequest):
@@ -69,6 +85,9 @@ class Read(StorageRequest):
     max_bytes: int
     interval: int
     generation: int
+    isolation: Isolation | None
+    segments: list[Segment]
+    markers: tuple[Marker, ...]
     refusal: ZBrokerError | None = None
 
     def run(self, files: Files) -> ReadResult:
@@ -92,7 +111,30 @@ class Read(StorageRequest):
             if span is None:
                 raise self._damage(files, path)
         span.index = index
+        if span.has_transactions and self.isolation is not None:
+            self._isolate(files, span)
         return span
+
+    def _isolate(self, files: Files, span: ReadResult) -> None:
+        """Turns stored batches into those that a client gets."""
+        known = (marker for marker in self.markers if marker.offset > self.offset)
+        outcomes = Outcomes(files, self.owner, self.segments, self.interval, known)
+        stored, start, at = memoryview(span.chunk), span.position - len(span.chunk), 0
+        parts: list[Buffer] = []
+        while at < len(stored):
+            header = read_header(stored, at)
+            batch, is_shown = stored[at : at + header.size], not header.is_marker
+            if header.is_transactional and is_shown and self.isolation == "committed":
+                if (marker := outcomes.find_marker(header, start + at)) is None:
+                    span.undecided = None if parts else _undecided_error(header)
+                    break
+                is_shown = marker.commit
+            if header.is_transactional:
+                parts.append(plain_batch(batch, header) if is_shown else blank(header))
+            else:
+                parts.append(batch)
+            at, span.next_offset = at + header.size, header.next_offset
+        span.chunk, span.position, span.markers = b"".join(parts), start + at, outcomes.looked_up
 
     def _read(self, files: Files, path: str, start: int) -> ReadResult | None:
         """Reads from the batch that has the offset on; None where it is not found from position `start` on."""
@@ -128,7 +170,7 @@ class Read(StorageRequest):
     ) -> ReadResult | None:
         """The whole, intact batches in a buffer that the request asks for, beginning with the one at `first`."""
         assert header is not None
-        base, at = min(header.base_offset, self.offset), first
+        base, at, stamps = min(header.base_offset, self.offset), first, 0
         room = min(len(data), first + max(self.max_bytes, header.size))
         while (
             header is not None
@@ -138,6 +180,7 @@ class Read(StorageRequest):
         ):
             bounds.advance(header)
             at += header.size
+            stamps |= header.stamp_attributes
             header = valid_header_at(data, at, bounds, exact=True)
         if at == first:
             return None
@@ -145,7 +188,7 @@ class Read(StorageRequest):
         if first or at < len(data):
             # A large chunk is not copied, even if that keeps a few more bytes in memory.
             chunk = data[first:at] if at - first < VIEW_MIN else memoryview(data)[first:at]
-        return ReadResult(chunk, base, bounds.offset, start + at)
+        return ReadResult(chunk, base, bounds.offset, start + at, has_transactions=stamps & TRANSACTIONAL != 0)
 
     def _damage(self, files: Files, path: str) -> DataDamaged:
         """The error for the damaged range that has the offset."""
@@ -162,6 +205,15 @@ class Read(StorageRequest):
         return damaged_error(bounds.offset, place.end_offset)
 
 
+def _undecided_error(header: BatchHeader) -> DataDamaged:
+    first, behind = header.base_offset, header.next_offset
+    return DataDamaged(
+        f"the records at offsets {first} to {behind - 1} belong to a transaction whose outcome is lost to damage on "
+        f"disk; reading can go on at {behind}",
+        first=first, next=behind,
+    )  # fmt: skip
+
+
 def _read_up_to(files: Files, path: str, place: SegmentView, position: int, length: int) -> bytes:
     return read_leniently(files, path, position, max(0, min(place.size - position, length)))
 
@@ -176,18 +228,21 @@ class FindOffset(StorageRequest):
     timestamp: int
     interval: int
     generation: int
+    isolation: Isolation | None
+    segments: list[Segment]
 
     def run(self, files: Files) -> tuple[int, int]:
         """(offset, timestamp), or (limit, -1)."""
+        outcomes = Outcomes(files, self.owner, self.segments, self.interval)
         for place in self.places:
             position = place.position
             if position < 0:
                 position = _load_index(files, self.owner, place, self.interval).find_time(self.timestamp)
-            if (found := self._search(files, place, position)) is not None:
+            if (found := self._search(files, place, position, outcomes)) is not None:
                 return found if found[0] < self.limit else (self.limit, -1)
         return self.limit, -1
 
-    def _search(self, files: Files, place: SegmentView, position: int) -> tuple[int, int] | None:
+    def _search(self, files: Files, place: SegmentView, position: int, outcomes: Outcomes) -> tuple[int, int] | None:
         path = file_names.path(self.owner, place.base_offset, file_names.LOG)
         if files.size(path) < 0:
             return None
@@ -204,8 +259,12 @@ class FindOffset(StorageRequest):
             if header.base_offset >= self.limit:
                 return self.limit, -1
             if header.visible_max_timestamp >= self.timestamp and header.next_offset > self.start:
+                if self.isolation == "committed" and header.is_transactional and not header.is_marker:
+                    marker = outcomes.find_marker(header, at)
+                    if marker is not None and not marker.commit:  # without one, a read from there says what is wrong
+                        continue
                 data = read_leniently(files, path, at, header.size)
-                if (record := self._in_batch(data, header)) is not None:
+                if (record := self._in_batch(data, plain_header(header))) is not None:
                     return record
         return None
 
@@ -229,6 +288,26 @@ class FindOffset(StorageRequest):
             # The header claims a later record than there is. One such batch is decoded, and the search ends here.
             return begin, header.visible_max_timestamp
         return None
+
+
+class FindFirstBatches(StorageRequest):
+    """Looks for open transactions' first batches behind the log start offset (`LogReader.find_first_batches`)."""
+
+    holds: dict[int, int]
+    segments: list[Segment]
+    start: int
+    end: int
+    generation: int
+
+    def run(self, files: Files) -> dict[int, int]:
+        """The first offset of each of these producers between `start` and `end`, where it has one."""
+        found: dict[int, int] = {}
+        for header in iter_headers(files, self.owner, self.segments, -1, self.end):
+            if header.producer_id in self.holds and header.next_offset > self.start:
+                found.setdefault(header.producer_id, max(header.base_offset, self.start))
+                if len(found) == len(self.holds):
+                    break
+        return found
 
 
 def _load_index(files: Files, folder: str, place: SegmentView, interval: int) -> Index:

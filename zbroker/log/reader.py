@@ -1,7 +1,7 @@
 """Reads of a log: checks each one, submits its request, and turns the result into an event.
 
 It owns the indexes of sealed segments that are in memory, and the file positions at which the next reads will probably
-begin. `read_requests` does the work on files.
+begin, and the markers that they will probably need. `read_requests` does the work on files.
 """
 
 from __future__ import annotations
@@ -14,13 +14,15 @@ from zbroker.errors import DataDamaged, NotReady, OffsetOutOfRange, StorageFaile
 from zbroker.log.damage import damaged_error, damaged_error_at, merge_ranges
 from zbroker.log.events import LogEvent, OffsetFound, ReadDone
 from zbroker.log.log_view import LogView, not_open_error
-from zbroker.log.read_requests import FindOffset, Read, ReadResult, SegmentView
+from zbroker.log.read_requests import FindFirstBatches, FindOffset, Read, ReadResult, SegmentView
 from zbroker.log.segment import Segment
 from zbroker.log.storage import Completion
 from zbroker.log.write_requests import ImmediateResult
+from zbroker.protocol.markers import Isolation, Marker
 
 INDEXES_LOADED = 8
 POSITIONS_REMEMBERED = 64
+MARKERS_REMEMBERED = 1024
 
 
 class LogReader:
@@ -39,6 +41,7 @@ class LogReader:
         self.deleting_below = 0
         self._positions: dict[int, tuple[int, int]] = {}
         self._indexed_segments: dict[int, Segment] = {}
+        self._markers: tuple[Marker, ...] = ()
         self._ranges_in_use: dict[int, tuple[int, int]] = {}
         self._blocked_range = (0, 0)
         self._blocked_reads: list[Callable[[], None]] = []
@@ -48,6 +51,7 @@ class LogReader:
         self._generation += 1
         self._positions.clear()
         self._indexed_segments.clear()
+        self._markers = ()
 
     def forget_segments(self, gone: set[int]) -> None:
         """Forgets segments that were deleted, by their base offsets."""
@@ -76,24 +80,29 @@ class LogReader:
 
     # Reading ---
 
-    def read(self, token: Any, offset: int, max_bytes: int, limit: int) -> None:
+    def read(self, token: Any, offset: int, max_bytes: int, limit: int, isolation: Isolation | None = None) -> None:
         """Reads whole, verified batches, beginning with the one that has `offset`; ends in `ReadDone`.
 
         Args:
             offset: the first offset that is wanted. Its batch may begin before it.
             max_bytes: most bytes to return. The first batch is returned however large it is.
-            limit: the high watermark: batches that reach beyond it are not returned.
+            limit: batches that reach beyond it are not returned: the high watermark, or for a committed read the last
+                stable offset.
+            isolation: None: the batches as they are stored. Else none is transactional, and blanks take the place of
+                markers and, for a committed read, of aborted batches.
         """
-        self._read(token, offset, max_bytes, limit, self._log.start_offset)
+        self._read(token, offset, max_bytes, limit, self._log.start_offset, isolation)
 
     def read_for_replica(self, token: Any, offset: int, max_bytes: int) -> None:
         """Reads for a follower, uncommitted batches included; ends in `ReadDone`.
 
         The offset may be below the log start offset, down to `Log.first_offset`: followers copy whole batches.
         """
-        self._read(token, offset, max_bytes, self._log.written_offset, self._log.first_offset)
+        self._read(token, offset, max_bytes, self._log.written_offset, self._log.first_offset, None)
 
-    def _read(self, token: Any, offset: int, max_bytes: int, limit: int, first: int) -> None:
+    def _read(
+        self, token: Any, offset: int, max_bytes: int, limit: int, first: int, isolation: Isolation | None
+    ) -> None:
         log = self._log
         refusal = self._error_before_reading(offset, first)
         limit = min(limit, log.written_offset)
@@ -101,11 +110,12 @@ class LogReader:
         if refusal is None and offset < limit:
             place = self._locate(offset)
             if _overlap((place.base_offset, place.end_offset), self._blocked_range):
-                self._blocked_reads.append(lambda: self._read(token, offset, max_bytes, limit, first))
+                self._blocked_reads.append(lambda: self._read(token, offset, max_bytes, limit, first, isolation))
                 return
         request = Read(
             owner=log.folder, lane="read", token=token, place=place, offset=offset, limit=limit, max_bytes=max_bytes,
-            interval=log.settings.index_interval, generation=self._generation, refusal=refusal,
+            interval=log.settings.index_interval, generation=self._generation, refusal=refusal, isolation=isolation,
+            segments=log.segments, markers=self._markers,
         )  # fmt: skip
         log.submit(request)
         if place is not None:
@@ -137,6 +147,11 @@ class LogReader:
         if isinstance(error, DataDamaged):
             found_range = (error.details["first"], error.details["next"])
             self._log.damaged = merge_ranges([*self._log.damaged, found_range])
+        if error is None and found is not None and found.undecided is not None:
+            # Not noted as damage of the log: the batch itself is whole, and followers have to copy it.
+            error = self._interpret_error(found.undecided, request.offset, request.generation)
+            if request.segments is not self._log.segments or self._blocked_range[1]:
+                error = NotReady("segments were replaced while they were read; read them again")
         if error is not None or found is None:
             return ReadDone(request.token, request.offset, request.offset, b"", error)
         assert request.place is not None or not found.chunk
@@ -171,6 +186,8 @@ class LogReader:
             self._positions[found.next_offset] = (base, found.position)
             if len(self._positions) > POSITIONS_REMEMBERED:
                 del self._positions[next(iter(self._positions))]
+        if found.markers:
+            self._markers = (*self._markers, *found.markers)[-MARKERS_REMEMBERED:]
         if found.index is None:
             return
         at = self._find_segment(base)
@@ -192,12 +209,12 @@ class LogReader:
 
     # Searching by time ---
 
-    def find_offset_by_time(self, token: Any, timestamp: int, limit: int) -> None:
+    def find_offset_by_time(self, token: Any, timestamp: int, limit: int, isolation: Isolation | None = None) -> None:
         """Looks for the first record with this timestamp or a later one; ends in `OffsetFound`.
 
         Args:
             timestamp: ms since the epoch.
-            limit: the high watermark, where the search stops.
+            limit, isolation: as for `read`. A committed search passes over aborted batches.
         """
         log = self._log
         if log.state not in ("open", "closing"):
@@ -205,7 +222,7 @@ class LogReader:
             log.submit(ImmediateResult(owner=log.folder, lane="read", event=event))
             return
         if log.segments and _overlap((log.segments[0].base_offset, log.written_offset), self._blocked_range):
-            self._blocked_reads.append(lambda: self.find_offset_by_time(token, timestamp, limit))
+            self._blocked_reads.append(lambda: self.find_offset_by_time(token, timestamp, limit, isolation))
             return
         limit = min(limit, log.written_offset)
         places = [
@@ -216,6 +233,7 @@ class LogReader:
         request = FindOffset(
             owner=log.folder, lane="read", token=token, places=places, start=log.start_offset, limit=limit,
             timestamp=timestamp, interval=log.settings.index_interval, generation=self._generation,
+            isolation=isolation, segments=log.segments,
         )  # fmt: skip
         log.submit(request)
         if places:
@@ -229,6 +247,29 @@ class LogReader:
         if error is not None:
             return OffsetFound(request.token, request.limit, -1, error)
         return OffsetFound(request.token, max(offset, self._log.start_offset), timestamp)
+
+    # Open transactions whose beginning is deleted ---
+
+    def find_first_batches(self) -> None:
+        """Lets them hold the last stable offset from their first batch that is left, as in a log that began there."""
+        log, holds = self._log, {}
+        for producer, hold in log.producers.holds_below(log.start_offset).items():
+            if log.producers.has_batch_from(producer, log.start_offset):
+                holds[producer] = hold
+            else:
+                log.producers.move_hold(producer, hold, None)
+        if holds:
+            request = FindFirstBatches(
+                owner=log.folder, lane="read", holds=holds, segments=log.segments, start=log.start_offset,
+                end=log.written_offset, generation=self._generation,
+            )  # fmt: skip
+            log.submit(request)
+
+    def on_first_batches_found(self, request: FindFirstBatches, found: dict[int, int] | None) -> None:
+        """Takes the result. Until then, and after an error, the transactions hold the log start offset."""
+        if found is not None and request.generation == self._generation and request.start == self._log.start_offset:
+            for producer, hold in request.holds.items():
+                self._log.producers.move_hold(producer, hold, found.get(producer, request.end))
 
 
 def _overlap(one: tuple[int, int], other: tuple[int, int]) -> bool:

@@ -258,6 +258,7 @@ class _Recovery:
             self._scan_all()
         else:
             self._scan_from_checkpoint(known)
+        state.producers.skip_to(state.end_offset)
         state.epochs.limit_to(state.end_offset)
         state.damaged = merge_ranges(state.damaged, state.start_offset)
         self._make_durable()
@@ -369,6 +370,7 @@ class _Recovery:
             segment.index = self._index_until(segment, position)
             bounds.offset = max(bounds.offset, base)
             if not position and bounds.offset >= producers_from:
+                self.state.producers.skip_to(base)
                 snapshot = self.state.producers.snapshot(base, self.state.last_run_time)
                 self.state.snapshots_to_save.append(snapshot)
             bounds.limit = todo[number + 1][0] if number + 1 < len(todo) else 1 << 62
@@ -399,12 +401,12 @@ class _Recovery:
                 found = (found.position, last)
             position, header = found
             index.add(header.base_offset, position, header.size, header.visible_max_timestamp)
+            index.add_marker(header, position)
             if header.leader_epoch != epoch:
                 epoch = header.leader_epoch
                 self.leader_epochs.learn_from_batch(epoch, header.base_offset)
             if header.base_offset >= producers_from:
-                state.producers.written_offset = header.base_offset
-                state.producers.append(header)
+                state.producers.replay(header)
             scanned.batch_count += 1
             scanned.valid_size = position + header.size
             state.last_run_time = segment.last_run_time = header.run_time
@@ -507,7 +509,7 @@ class _Recovery:
             state.snapshots.remove(offset)
         bases = {segment.base_offset for segment in state.segments}
         for snapshot in state.snapshots_to_save:
-            if (snapshot.producers or state.snapshots) and snapshot.offset in bases:
+            if (snapshot.has_state or state.snapshots) and snapshot.offset in bases:
                 name = file_names.name(snapshot.offset, file_names.PRODUCER_SNAPSHOT)
                 if self._save_if_room(name, snapshot.encode()) and name not in self.listing:
                     state.snapshots.append(snapshot.offset)
@@ -545,7 +547,7 @@ class _Recovery:
         snapshot = load_producer_snapshot(self.files, self.folder, known.producer_snapshot) if is_exact else None
         if snapshot is not None:
             state.producers.restore(snapshot)
-            state.producers.last_run_time = known.last_run_time
+            state.producers.last_run_time, state.producers.written_offset = known.last_run_time, offset
             state.snapshot = snapshot.offset
             return
         self._rebuild_producers(offset, known.restore_segments())
@@ -561,7 +563,7 @@ class _Recovery:
     def _save_snapshot(self) -> None:
         state = self.state
         snapshot = state.producers.snapshot(state.end_offset, state.last_run_time)
-        if not snapshot.producers:
+        if not snapshot.has_state:
             state.snapshot = -1
             return
         state.snapshot = UNSAVED

@@ -13,7 +13,7 @@ from zbroker.log.index import Index
 from zbroker.log.segment import Segment
 from zbroker.log.settings import LogSettings
 from zbroker.log.torn_writes import without_flush_mark
-from zbroker.protocol.batch import BatchHeader, Buffer
+from zbroker.protocol.batch import CONTROL, BatchHeader, Buffer
 
 WRITE_MAX = 8 << 20
 """Most bytes of one write request, unless a single batch is larger."""
@@ -92,6 +92,8 @@ class LogTail:
         index = segment.index
         assert index is not None
         index.add(header.base_offset, position, size, header.visible_max_timestamp)
+        if header.attributes & CONTROL:
+            index.add_marker(header, position)
         write.buffers.append(without_flush_mark(batch) if header.flush_mark else batch)
         write.may_defer_flush = write.may_defer_flush and may_defer_flush
         write.size += size

@@ -12,7 +12,7 @@ offset type   field                meaning
 4      u8     version              1
 5      u8     reserved             0
 6      u16    attributes           bits 0-2 compression (0 none, 1 lz4, 2 zstd), bit 4 control,
-                                   bit 5 transactional; bits 0-7 are critical, 8-15 may be ignored
+                                   bit 8 a marker's outcome; bits 0-7 are critical, 8-15 may be ignored
 8      u32    span                 offsets that the batch spans, at least 1
 12     u32    payload_length       bytes that follow the header
 16     u32    uncompressed_length  bytes of the payload once decompressed
@@ -27,8 +27,8 @@ offset type   field                meaning
 68     i64    append_time          the leader's clock, ms since the epoch
 76     i64    run_time             how long the cluster had been running, in ms, never falling along a partition
 84     i32    leader_epoch         the epoch under which the leader appended it
-88     u16    stamp_attributes     bit 0: the records' timestamps are the append time; bit 8: compacted;
-                                   bits 0-7 are critical, 8-15 may be ignored
+88     u16    stamp_attributes     bit 0: the records' timestamps are the append time; bit 1: transactional;
+                                   bit 8: compacted; bits 0-7 are critical, 8-15 may be ignored
 90     u16    reserved             0
 92     u32    header_crc           CRC-32C of bytes 0-91, the first CRC included
 ------ ------ -------------------- ---
@@ -43,8 +43,8 @@ offsets have a gap.
 Replicas differ only in the flush mark, which is why no CRC covers it.
 
 Reserved bytes are written as zeros and ignored by readers. A reader refuses a batch with a critical attribute that it
-does not know (`unsupported_attribute`). Transactional is one of those until transactions exist: a reader that does not
-know them would return records of aborted transactions.
+does not know (`unsupported_attribute`). Transactional is one of those: such a batch may be aborted, so the leader
+serves none, and takes none in a restore (see `markers`).
 """
 
 from __future__ import annotations
@@ -77,6 +77,8 @@ _KNOWN_CRITICAL = COMPRESSION_MASK | CONTROL
 _CRITICAL = 0x00FF
 APPEND_TIME = 0x0001
 """Stamp attribute: every record's timestamp is the batch's append time."""
+TRANSACTIONAL = 0x0002
+"""Stamp attribute: the batch belongs to a transaction, or is the marker that ends one."""
 COMPACTED = 0x0100
 """Stamp attribute: compaction removed records of the batch, or whole batches before it."""
 
@@ -171,6 +173,16 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
     def is_control(self) -> bool:
         """Whether this is a control batch of the brokers, which readers skip."""
         return bool(self.attributes & CONTROL)
+
+    @property
+    def is_transactional(self) -> bool:
+        """Whether the batch belongs to a transaction, or is a marker."""
+        return bool(self.stamp_attributes & TRANSACTIONAL)
+
+    @property
+    def is_marker(self) -> bool:
+        """Whether this is the control batch that ends a transaction."""
+        return bool(self.attributes & CONTROL and self.stamp_attributes & TRANSACTIONAL)
 
     @property
     def is_compacted(self) -> bool:
