@@ -56,19 +56,27 @@ class CoordinatorHarness:
             self.tick(2000)
         return self.answers[number]
 
-    def commit(self, member: str, epoch: int, *positions: tuple[str, int, int], nth: int = -1) -> Any:
-        """A commit's answer."""
+    def commit(
+        self, member: str, epoch: int, *positions: tuple[str, int, int], nth: int = -1, within: Any = None
+    ) -> Any:
+        """A commit's answer. `within`: the producer id and the number of a transaction."""
         number = next(self.numbers)
         request = CommitOffsets(
             group="g", member_id=member, member_epoch=epoch, commit_number=nth,
+            transaction="tx" if within else "", producer_id=within[0] if within else -1,
             offsets=[GroupOffset(topic_id=f"id-{topic}", partition=part, offset=at) for topic, part, at in positions],
         )  # fmt: skip
         try:
-            self.coordinator.commit(number, request, self.wall, self.wall)
+            self.coordinator.commit(number, request, self.wall, self.wall, within[1] if within else -1)
         except ZBrokerError as error:
             self.answers[number] = error
         self._take()
         return self.answers[number]
+
+    def marker(self, producer_id: int, number: int, *, commit: bool = True) -> None:
+        """A transaction ends."""
+        self.coordinator.apply_marker("g", producer_id, number, self.wall, commit=commit)
+        self._take()
 
     def tick(self, ms: int = 100) -> None:
         """Time passes, in steps of a tick."""

@@ -326,6 +326,7 @@ def _plain(group: Any) -> dict[str, Any]:
             for name, member in sorted(group.members.items())
         },
         "offsets": {key: dict(sorted(value.items())) for key, value in sorted(group.offsets.items())},
+        "pending": [(key, sorted(value.items())) for key, value in sorted(group.pending.items())],
     }  # fmt: skip
 
 

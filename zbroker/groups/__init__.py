@@ -6,7 +6,7 @@ Replicated state, as the metadata are: a coordinator's decision turns a request 
 ==================== ===================================================================================================
 module               what it has
 ==================== ===================================================================================================
-`records`            the records of the internal topic: one a group, one a member, one a committed offset
+`records`            the records of the internal topic: one a group, one a member, one an offset
 `state`              what those records make: groups, members, offsets
 `topic_catalog`      the topics as a coordinator sees them, and what a subscription matches
 `assignment`         which member is to have which partition: `sticky`, `range`
@@ -17,6 +17,7 @@ module               what it has
 `coordinator_result` what is decided: records, and the answers that rest on them
 `validation`         bounds of what is asked
 `offsets`            the decisions about committed offsets, and when they expire
+`pending_offsets`    the decisions about offsets in transactions
 `description`        a group for people
 ==================== ===================================================================================================
 """

@@ -31,7 +31,7 @@ from __future__ import annotations
 import msgspec
 
 from zbroker.errors import GroupNotEmpty, InvalidRequest, MemberFenced, Overloaded, UnknownGroup
-from zbroker.groups import classic, offsets, rebalance
+from zbroker.groups import classic, offsets, pending_offsets, rebalance
 from zbroker.groups.coordinator_result import CoordinatorResult, Requester
 from zbroker.groups.description import describe, list_entry
 from zbroker.groups.records import GroupKey, GroupRecord, GroupValue
@@ -96,14 +96,15 @@ class GroupCoordinator:
         return [*self.targets.take_joining(), *self.sessions.take_waiting()]
 
     def handle(
-        self, requester: Requester, request: GroupRequest | ListGroups, now: int, run_time: int, wall: int
-    ) -> None:
-        """Takes a request, which is answered now or later; raises why it is refused."""
+        self, requester: Requester, request: GroupRequest | ListGroups, now: int, run_time: int, wall: int,
+        *, number: int = -1,
+    ) -> None:  # fmt: skip
+        """Takes a request, which is answered now or later; raises why it is refused. `number`: see `commit`."""
         match request:
             case GroupHeartbeat():
                 self.heartbeat(requester, request, now, run_time)
             case CommitOffsets():
-                self.commit(requester, request, run_time, wall)
+                self.commit(requester, request, run_time, wall, number)
             case FetchOffsets():
                 self.fetch_offsets(requester, request)
             case DescribeGroup():
@@ -357,24 +358,43 @@ class GroupCoordinator:
 
     # Positions and people ---
 
-    def commit(self, requester: Requester, request: CommitOffsets, run_time: int, wall: int) -> None:
-        """Commits positions. Raises as `offsets.commit` does."""
+    def commit(self, requester: Requester, request: CommitOffsets, run_time: int, wall: int, number: int = -1) -> None:
+        """Commits positions, or holds them for the transaction of that `number`. Raises as `offsets.commit` does."""
         self.result.check_writable()
         group = self.state.groups.get(request.group)
         if group is None and len(self.state.groups) >= SHARD_GROUPS_MAX:
             raise Overloaded(f"{len(self.state.groups)} groups are coordinated here: no more are")
         records, refused = offsets.commit(group, request, self.targets.catalog, run_time, wall)
+        if request.transaction:
+            assert number >= 0, "the transaction's coordinator is asked first"
+            records = list(pending_offsets.hold(group, records, request, number))
+        elif group is not None and group.pending:
+            records += list(pending_offsets.replaced(group, records, request))
         if self.state.size > SHARD_BYTES_MAX // 2:  # one request cannot add the other half
             self._check_memory(sum(map(self.state.growth, records)))
         for record in records:
             self.result.write(record)
         self.result.answer(requester, CommitOffsetsReply(refused=refused))
 
+    def apply_marker(self, name: str, producer_id: int, number: int, run_time: int, *, commit: bool) -> None:
+        """Ends the offsets that a transaction has pending in a group. Raises the result's `refusal`."""
+        if name in self.state.groups:
+            self.result.check_writable()
+            group = self.state.groups[name]
+            for record in list(pending_offsets.end(group, producer_id, number, run_time, commit=commit)):
+                self.result.write(record)
+
     def fetch_offsets(self, requester: Requester, request: FetchOffsets) -> None:
-        """Answers with positions."""
+        """Answers with positions. Raises `NotReady` while one that is named is pending."""
         group = self.state.groups.get(request.group)
         found = offsets.fetch(group, request.partitions, self.targets.catalog)
-        self.result.answer(requester, FetchOffsetsReply(offsets=found))
+        reply = FetchOffsetsReply(offsets=found)
+        if group is not None and group.pending:
+            if request.partitions is None:
+                reply.pending = pending_offsets.partitions_of(group, self.targets.catalog)
+            else:
+                pending_offsets.check_stable(group, ((each.topic_id, each.partition) for each in found))
+        self.result.answer(requester, reply)
 
     def describe(self, requester: Requester, request: DescribeGroup, now: int) -> None:
         """Answers with a group for people."""
@@ -405,6 +425,10 @@ class GroupCoordinator:
         if group.members or (runtime is not None and runtime.joining):
             raise GroupNotEmpty(
                 f"group {request.group!r} has {len(group.members)} members; stop them first", members=len(group.members)
+            )
+        if group.pending:
+            raise GroupNotEmpty(
+                f"group {request.group!r} has offsets in an open transaction; see `zbroker transaction list`", members=0
             )
         self.result.check_writable()
         for record in offsets.delete_group(group):

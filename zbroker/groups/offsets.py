@@ -2,14 +2,15 @@
 
 A member commits what it holds, released or not yet: a commit is refused where the partition was given at a later epoch
 than the one that the member knows, or is not the member's. Others commit only while the group has no members, or in
-topics that are being restored, which no member has: the positions are restored with them.
+topics that are being restored, which no member has: the positions are restored with them. A transaction
+that names no member may always commit, as in Kafka.
 
 A repeated commit is recognised by its member and number. It is never refused, even if the member has lost the partition
 or was removed since. A member that is refused leaves its records to others, and those start at the committed offset.
 
 Positions go with their topic (its id), and with the group: that is forgotten once it has not been in use for the
-retention. It is in use while it has members, and whenever offsets are committed, also by a reset, which is no
-member. Both times are recorded, so a change of the coordinator does not matter.
+retention. It is in use while it has members or pending offsets, and whenever offsets are committed, also by a reset,
+which is no member. Both times are recorded, so a change of the coordinator does not matter.
 """
 
 from __future__ import annotations
@@ -53,6 +54,8 @@ def commit(
     try:
         member = _committing_member(group, request, catalog)
     except MemberFenced as fenced:
+        if request.transaction:  # it is aborted, whatever an earlier attempt has done
+            raise
         return [], _refuse_unless_repeated(group, request, catalog, fenced)
     records: list[Record] = []
     refused: list[GroupOffset] = []
@@ -147,7 +150,7 @@ def _committing_member(group: Group | None, request: CommitOffsets, catalog: Top
     if not request.member_id:
         topics = [_look_up(position, catalog)[0] for position in request.offsets]
         elsewhere = not topics or any(topic is None or not topic.restoring for topic in topics)
-        if group is not None and group.members and elsewhere:
+        if group is not None and group.members and elsewhere and not request.transaction:
             raise GroupNotEmpty(
                 f"group {request.group!r} has {len(group.members)} members, which alone commit; stop them first",
                 members=len(group.members),
@@ -269,7 +272,7 @@ def last_used(group: Group) -> int | None:
 
     A position that nobody commits any more, as its partition gets no records, stays for as long as its group does.
     """
-    if group.members or group.empty_since is None:
+    if group.members or group.pending or group.empty_since is None:
         return None
     commits = (value.run_time for positions in group.offsets.values() for value in positions.values())
     return max(group.empty_since, max(commits, default=group.empty_since))

@@ -1,4 +1,4 @@
-"""The records of `__groups`: one a group, one a member, one a committed offset, each under a key of its own.
+"""The records of `__groups`: one a group, one a member, one a committed or pending offset, each under its own key.
 
 The topic is compacted, so each value is the whole of what is known under its key, and none means that it is gone. Key
 and value are MessagePack: the key an array that begins with the record's kind, the value a map. A partition of the
@@ -44,6 +44,15 @@ class OffsetKey(NamedTuple):
     group: str
     topic_id: str
     partition: int
+
+
+class PendingKey(NamedTuple):
+    """One position of it in a producer's transaction."""
+
+    group: str
+    topic_id: str
+    partition: int
+    producer_id: int
 
 
 class GroupValue(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -109,6 +118,24 @@ class OffsetValue(msgspec.Struct, frozen=True, omit_defaults=True):
     run_time: int = 0
 
 
+class PendingValue(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A position that waits for the outcome of a transaction.
+
+    Attributes:
+        position: what is committed with the transaction; None removes the committed one.
+        number: which of the producer's transactions it is.
+        order: above that of all that were pending in the partition when it came.
+        member, commit_number: as in the request.
+    """
+
+    position: OffsetValue | None
+    producer_epoch: int
+    number: int
+    order: int
+    member: str = ""
+    commit_number: int = -1
+
+
 class GroupRecord(msgspec.Struct, frozen=True):
     """What is known of a group; no value: it is gone."""
 
@@ -130,17 +157,30 @@ class OffsetRecord(msgspec.Struct, frozen=True):
     value: OffsetValue | None
 
 
-Record = GroupRecord | MemberRecord | OffsetRecord
+class PendingRecord(msgspec.Struct, frozen=True):
+    """A position in a transaction; no value: it is pending no more."""
 
-GROUP, MEMBER, OFFSET = "group", "member", "offset"
+    key: PendingKey
+    value: PendingValue | None
+
+
+Record = GroupRecord | MemberRecord | OffsetRecord | PendingRecord
+
+GROUP, MEMBER, OFFSET, PENDING = "group", "member", "offset", "pending"
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_key = msgspec.msgpack.Decoder(list[str | int]).decode
 _decode_group = msgspec.msgpack.Decoder(GroupValue).decode
 _decode_member = msgspec.msgpack.Decoder(MemberValue).decode
 _decode_offset = msgspec.msgpack.Decoder(OffsetValue).decode
+_decode_pending = msgspec.msgpack.Decoder(PendingValue).decode
 
-_KINDS: dict[type[Record], str] = {GroupRecord: GROUP, MemberRecord: MEMBER, OffsetRecord: OFFSET}
+_KINDS: dict[type[Record], str] = {
+    GroupRecord: GROUP,
+    MemberRecord: MEMBER,
+    OffsetRecord: OFFSET,
+    PendingRecord: PENDING,
+}
 
 
 def partition_of(group: str, partitions: int) -> int:
@@ -174,6 +214,9 @@ def decode(key: bytes | None, value: bytes | None) -> Record:
             case ["offset", str(group), str(topic_id), int(partition)]:
                 position = None if value is None else _decode_offset(value)
                 return OffsetRecord(OffsetKey(group, topic_id, partition), position)
+            case ["pending", str(group), str(topic_id), int(partition), int(producer_id)]:
+                pending = None if value is None else _decode_pending(value)
+                return PendingRecord(PendingKey(group, topic_id, partition, producer_id), pending)
     except DECODE_ERRORS as error:
         raise UnsupportedVersion(
             f"{TOPIC} has a record that this version does not understand ({error}); start the version that wrote it, "

@@ -13,6 +13,7 @@ member, with a value           what the member subscribed to, may read, and has 
 member, without                the member is out, and holds nothing
 offset, with a value           the position
 offset, without                no position
+pending, with or without       a producer's transaction has a position in the partition, or has none
 ============================== =====================================================================================
 """
 
@@ -22,8 +23,18 @@ from typing import TypeVar
 
 import msgspec
 
-from zbroker.groups.records import GroupRecord, MemberRecord, MemberValue, OffsetRecord, OffsetValue, Record
+from zbroker.groups.records import (
+    GroupRecord,
+    MemberRecord,
+    MemberValue,
+    OffsetRecord,
+    OffsetValue,
+    PendingRecord,
+    PendingValue,
+    Record,
+)
 
+K = TypeVar("K")
 V = TypeVar("V")
 
 TopicIdPartition = tuple[str, int]
@@ -64,6 +75,7 @@ class Group(msgspec.Struct):
         instances: ids of static members, by the name of the instance.
         owners: the member that holds each partition, without released ones.
         offsets: positions, by topic id and partition.
+        pending: positions in transactions, by partition and producer id.
     """
 
     name: str
@@ -75,11 +87,12 @@ class Group(msgspec.Struct):
     instances: dict[str, str] = {}
     owners: dict[TopicIdPartition, str] = {}
     offsets: dict[str, dict[int, OffsetValue]] = {}
+    pending: dict[TopicIdPartition, dict[int, PendingValue]] = {}
 
     @property
     def is_gone(self) -> bool:
         """Whether nothing is known of it."""
-        return not (self.has_record or self.members or self.offsets)
+        return not (self.has_record or self.members or self.offsets or self.pending)
 
 
 class GroupsState:
@@ -102,6 +115,9 @@ class GroupsState:
         if isinstance(record, MemberRecord):
             member = None if group is None else group.members.get(record.key.member)
             return member_size(record.value) - member_size(None if member is None else member.value)
+        if isinstance(record, PendingRecord):
+            held = None if group is None else group.pending.get(record.key[1:3], {}).get(record.key.producer_id)
+            return _pending_size(record.value) - _pending_size(held)
         return 0
 
     def apply(self, record: Record) -> None:
@@ -114,7 +130,9 @@ class GroupsState:
             group = self.groups[record.key.group] = Group(record.key.group)
         match record:
             case OffsetRecord():
-                _apply_offset(group, record)
+                _put(group.offsets, record.key.topic_id, record.key.partition, record.value)
+            case PendingRecord():
+                _put(group.pending, record.key[1:3], record.key.producer_id, record.value)
             case MemberRecord():
                 _apply_member(group, record)
             case GroupRecord():
@@ -135,6 +153,10 @@ def _offset_size(value: OffsetValue | None) -> int:
     return 0 if value is None else ENTRY_BYTES + len(value.metadata)
 
 
+def _pending_size(value: PendingValue | None) -> int:
+    return 0 if value is None else ENTRY_BYTES + _offset_size(value.position)
+
+
 def _apply_group(group: Group, record: GroupRecord) -> None:
     value = record.value
     group.has_record = value is not None
@@ -143,15 +165,15 @@ def _apply_group(group: Group, record: GroupRecord) -> None:
         group.empty_since = value.empty_since
 
 
-def _apply_offset(group: Group, record: OffsetRecord) -> None:
-    _, topic_id, partition = record.key
-    if record.value is not None:
-        group.offsets.setdefault(topic_id, {})[partition] = record.value
+def _put(nested: dict[K, dict[int, V]], outer: K, inner: int, value: V | None) -> None:
+    """Sets a value, or removes it for None. No inner dict is left empty."""
+    if value is not None:
+        nested.setdefault(outer, {})[inner] = value
         return
-    positions = group.offsets.get(topic_id, {})
-    positions.pop(partition, None)
-    if not positions:
-        group.offsets.pop(topic_id, None)
+    values = nested.get(outer, {})
+    values.pop(inner, None)
+    if not values:
+        nested.pop(outer, None)
 
 
 def _apply_member(group: Group, record: MemberRecord) -> None:

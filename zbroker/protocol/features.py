@@ -41,6 +41,7 @@ ADDED: dict[str, int] = {
     "SnapshotState.queues": 4,
     "FindCoordinator.transactional_id": 5,
     "InitProducerId.transactional_id": 5,
+    "PendingRecord": 5,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 

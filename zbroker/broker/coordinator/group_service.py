@@ -12,14 +12,14 @@ from typing import Any, NamedTuple
 
 from zbroker.broker.backlog import ITEM_US
 from zbroker.broker.cluster.controller_channel import ControllerChannel
-from zbroker.broker.coordinator.group_shard import GroupShard
+from zbroker.broker.coordinator.group_shard import CheckTransaction, GroupShard, OnMarkerApplied
 from zbroker.broker.coordinator.service import FIND_COORDINATOR_MS, CoordinatorService, Requester
 from zbroker.broker.interfaces import BrokerSettings, ReportEvent, RequestContext
 from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.partitions.replica_manager import ReplicaManager
 from zbroker.broker.request_channel import RequestChannel
 from zbroker.errors import NotReady, UnknownPartition, UnknownTopic, ZBrokerError
-from zbroker.groups import offsets
+from zbroker.groups import offsets, pending_offsets
 from zbroker.groups.coordinator import GroupRequest
 from zbroker.groups.records import TOPIC
 from zbroker.groups.topic_catalog import CatalogTopic, TopicCatalog
@@ -53,7 +53,10 @@ class GroupService(CoordinatorService[GroupShard]):
 
     Attributes:
         commits: positions committed by requests here.
+        check_transaction: set by the broker.
     """
+
+    check_transaction: CheckTransaction
 
     def __init__(
         self,
@@ -96,6 +99,20 @@ class GroupService(CoordinatorService[GroupShard]):
             self._find_shard(request.group, now).handle(requester, request, now, wall)
         if isinstance(request, CommitOffsets):
             self.commits += len(request.offsets)
+
+    def apply_marker(
+        self, group: str, producer_id: int, number: int, commit: bool, done: OnMarkerApplied, now: int, wall: int
+    ) -> None:
+        """Ends the offsets that a transaction has pending in a group. `done` is told once that is on disk."""
+        try:
+            self._find_shard(group, now).apply_marker(group, producer_id, number, commit, done, now=now, wall=wall)
+        except ZBrokerError as error:
+            done(error)
+
+    def pending(self) -> list[pending_offsets.PendingTransaction]:
+        """The transactions that have offsets pending in the groups that are coordinated here."""
+        led = (shard.state for shard in self.shards() if shard.coordinator is not None)
+        return [each for state in led for each in pending_offsets.transactions_in(state)]
 
     def list_groups(self, to: RequestContext, request: ListGroups, now: int, wall: int) -> None:
         """The groups of one partition are asked for."""
@@ -148,6 +165,7 @@ class GroupService(CoordinatorService[GroupShard]):
         GroupShard(
             partition, catalog=lambda: self._catalog, respond=self._respond, park=self._park,
             on_loaded=self.complete_lookups, report=self._report,
+            check_transaction=lambda *question: self.check_transaction(*question),
             offsets_retention=self._settings.offsets_retention,
             feature_level=lambda: self._quorum.cluster_state.feature_level,
         )  # fmt: skip

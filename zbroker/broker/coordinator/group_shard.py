@@ -12,16 +12,22 @@ from zbroker.broker.coordinator.replicated_state import Decisions, ReplicatedSta
 from zbroker.broker.coordinator.service import Requester
 from zbroker.broker.interfaces import ReportEvent, Response
 from zbroker.broker.partitions.partition import Partition
-from zbroker.errors import ZBrokerError
+from zbroker.errors import NotReady, ZBrokerError
 from zbroker.groups.coordinator import GroupCoordinator, GroupRequest
 from zbroker.groups.records import decode, encode
 from zbroker.groups.state import GroupsState
 from zbroker.groups.topic_catalog import TopicCatalog
 from zbroker.protocol.batch import EncodedRecord
-from zbroker.protocol.features import level_of
-from zbroker.protocol.messages import ListGroups
+from zbroker.protocol.features import ADDED, level_of
+from zbroker.protocol.messages import CommitOffsets, CommitOffsetsReply, ListGroups
 
 EXPIRE_OFFSETS_MS = 60_000
+
+CheckTransaction = Callable[
+    [str, int, int, tuple[str, int], bool, Callable[[int | ZBrokerError, int, int], None], int], None
+]
+"""See `TransactionService.check`."""
+OnMarkerApplied = Callable[[ZBrokerError | None], None]
 
 
 class GroupShard:
@@ -38,6 +44,7 @@ class GroupShard:
         *,
         catalog: Callable[[], TopicCatalog],
         feature_level: Callable[[], int],
+        check_transaction: CheckTransaction,
         respond: Callable[[Requester, Response], None],
         park: Callable[[Requester], None],
         on_loaded: Callable[[int], None],
@@ -54,10 +61,14 @@ class GroupShard:
         self.partition = partition
         self.state = GroupsState()
         self.coordinator: GroupCoordinator | None = None
-        self._replicated = partition.listener = ReplicatedState(partition, self, respond, kind="group")
+        self._replicated = partition.listener = ReplicatedState(partition, self, self._answer, kind="group")
         self._former_rebalances = 0
         self._catalog = catalog
         self._feature_level = feature_level
+        self._check_transaction = check_transaction
+        self._questions: dict[Requester, set[tuple[str, int, int]]] = {}
+        """Commits that wait for their transaction's coordinator, each with the markers that have come since."""
+        self._respond = respond
         self._park = park
         self._on_loaded = on_loaded
         self._report = report
@@ -77,14 +88,67 @@ class GroupShard:
         Raises:
             NotLeader, NotReady, ShuttingDown: nothing is decided here, or not yet.
         """
+        if isinstance(request, CommitOffsets) and request.transaction:
+            self._commit_in_transaction(requester, request, now)
+        else:
+            self._decide(requester, request, now, wall)
+
+    def _commit_in_transaction(self, requester: Requester, request: CommitOffsets, now: int) -> None:
+        """Asks for the transaction's number first. An offset that came behind its marker would be pending for good."""
+
+        def on_answer(decision: int | ZBrokerError, now: int, wall: int) -> None:
+            markers = self._questions.pop(requester, None)
+            if markers is None:
+                return  # it was refused when this node stopped coordinating
+            try:
+                if isinstance(decision, ZBrokerError):
+                    raise decision
+                number = decision & 0xFFFFFFFF
+                if (request.group, request.producer_id, number) in markers:
+                    raise NotReady(f"the transaction of {request.transaction!r} has just ended")
+                if self._feature_level() < ADDED["PendingRecord"]:
+                    raise NotReady("this node has yet to learn that the cluster has transactions")
+                self._decide(requester, request, now, wall, number)
+            except ZBrokerError as refused:
+                self._respond(requester, refused)
+
+        self._replicated.check_loaded()
+        self._questions[requester] = set()
+        producer = request.transaction, request.producer_id, request.producer_epoch
+        self._check_transaction(*producer, (request.group, -1), request.adds, on_answer, now)
+
+    def apply_marker(
+        self, group: str, producer_id: int, number: int, commit: bool, done: OnMarkerApplied, *, now: int, wall: int
+    ) -> None:
+        """Ends a transaction's pending offsets, and calls `done` once that is committed. Raises as `handle` does."""
+        coordinator = self._begin_decision(now)
+        for markers in self._questions.values():
+            markers.add((group, producer_id, number))
+        coordinator.apply_marker(group, producer_id, number, self.partition.cluster_clock.stamp_at(now), commit=commit)
+        coordinator.result.answer(done, CommitOffsetsReply())
+        self._replicated.propose(self._take_decisions(coordinator), wall)
+
+    def _answer(self, requester: Requester | OnMarkerApplied, response: Response) -> None:
+        if isinstance(requester, Requester):
+            self._respond(requester, response)
+        else:
+            requester(response if isinstance(response, ZBrokerError) else None)
+
+    def _begin_decision(self, now: int) -> GroupCoordinator:
         self._replicated.check_loaded()
         coordinator = self.coordinator
         assert coordinator is not None
         self.partition.wake(now)
         coordinator.result.refusal = self._replicated.append_error()
+        return coordinator
+
+    def _decide(
+        self, requester: Requester, request: GroupRequest | ListGroups, now: int, wall: int, number: int = -1
+    ) -> None:
+        coordinator, run_time = self._begin_decision(now), self.partition.cluster_clock.stamp_at(now)
         error: ZBrokerError | None = None
         try:
-            coordinator.handle(requester, request, now, self.partition.cluster_clock.stamp_at(now), wall)
+            coordinator.handle(requester, request, now, run_time, wall, number=number)
         except ZBrokerError as refused:
             if refused.retriable:
                 error = refused
@@ -140,9 +204,10 @@ class GroupShard:
         self._on_loaded(now)
 
     def on_unloaded(self) -> Iterable[Requester]:
-        """This node coordinates no more. Returns the members that wait."""
+        """This node coordinates no more. Returns the requests that wait."""
         coordinator, self._former_rebalances, self.coordinator = self.coordinator, self.rebalances, None
-        return () if coordinator is None else coordinator.take_waiting()
+        asking, self._questions = self._questions, {}
+        return () if coordinator is None else [*coordinator.take_waiting(), *asking]
 
     def on_tick(self, now: int) -> Decisions:
         """Ends what has waited, or was silent, for too long."""
