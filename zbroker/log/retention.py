@@ -61,7 +61,9 @@ class Retention:
         event = LogStartMoved(token, log.start_offset, error)
         log.submit(ImmediateResult(owner=log.folder, lane="read", event=event))
 
-    def delete_old_segments(self, high_watermark: int, run_time: int, floor: int | None = None) -> None:
+    def delete_old_segments(
+        self, high_watermark: int, run_time: int, floor: int | None = None, stable: int | None = None
+    ) -> None:
         """Deletes segments that are too old, or more than `retention_size` asks for.
 
         Only sealed segments can be deleted, so the active one is rolled where its records are too old.
@@ -70,6 +72,7 @@ class Retention:
             high_watermark: nothing at or above it is deleted.
             run_time: how long the cluster has been running, ms. Batches' ages are counted in run time.
             floor: nothing at or above it is deleted for its age.
+            stable: the same for transactions: where the last stable offset was `retention` ago.
         """
         log, self.held_until = self._log, None
         if log.state != "open" or log.is_truncating:
@@ -82,6 +85,8 @@ class Retention:
             # A segment that is damaged from end to end has no time of its own: it is older than the next one.
             last = segment.last_run_time if segment.last_run_time >= 0 else following.last_run_time
             if segment.end_offset > high_watermark or not (by_size or self._is_expired(last, run_time)):
+                break
+            if not by_size and stable is not None and segment.end_offset > max(stable, start):
                 break
             if not by_size and floor is not None and segment.end_offset > max(floor, start):
                 self.held_until = segment.end_offset

@@ -23,7 +23,7 @@ class CleanerScheduler:
         if partition is not None and ratio > 0:
             partition.resume_ticks()
             partition.log.cleaner.start(
-                partition.high_watermark, partition.cluster_clock.run_time, partition.replica.everyone_has_below
+                partition.last_stable_offset, partition.cluster_clock.run_time, partition.replica.everyone_has_below
             )
             self._compacting = partition
 
@@ -34,5 +34,5 @@ def _cleanable_ratio(partition: Partition) -> float:
     if partition.state != "open" or partition.restoring or not at_work:
         return 0.0
     return partition.log.cleaner.cleanable_ratio(
-        partition.high_watermark, partition.cluster_clock.run_time, partition.replica.everyone_has_below
+        partition.last_stable_offset, partition.cluster_clock.run_time, partition.replica.everyone_has_below
     )

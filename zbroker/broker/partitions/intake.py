@@ -38,7 +38,7 @@ class Intake:
         "producers",
     )
 
-    def __init__(self, partition: Partition, wall: int) -> None:
+    def __init__(self, partition: Partition, wall: int, stamp_attributes: int = 0) -> None:
         """Raises as `Partition.check_writable` and `check_not_restoring` do."""
         self.leader = partition.check_writable()
         partition.check_not_restoring()
@@ -50,7 +50,7 @@ class Intake:
         self._size = self._span = 0
         self._wall = wall
         self._run_time = partition.run_time()
-        self._attributes = APPEND_TIME if partition.settings.timestamp == "append" else 0
+        self._attributes = stamp_attributes | (APPEND_TIME if partition.settings.timestamp == "append" else 0)
 
     def stamp(self, batch: Frame) -> tuple[Buffer, BatchHeader]:
         """A batch as it would be the next one, and its header. That changes nothing here."""

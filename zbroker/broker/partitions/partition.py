@@ -33,7 +33,7 @@ from zbroker.broker.linearizable_reads import CONFIRM_TIMEOUT_MS, LinearizableRe
 from zbroker.broker.partitions import fast_path
 from zbroker.broker.partitions.ingest_meter import IngestMeter
 from zbroker.broker.partitions.log_reporter import LogReporter
-from zbroker.broker.partitions.purgatory import FetchPurgatory, ProducePurgatory
+from zbroker.broker.partitions.purgatory import FetchPurgatory, ProducePurgatory, TransactionPurgatory
 from zbroker.broker.partitions.push_publisher import PushPublisher
 from zbroker.broker.partitions.watermark_history import WatermarkHistory
 from zbroker.broker.quotas import MemoryQuota
@@ -219,6 +219,7 @@ class Partition:
         self._reporter = LogReporter(self.log, topic, number, self.name, report)
         self.publisher = PushPublisher(transport, topic_id, topic, number)
         self.produce_purgatory = ProducePurgatory()
+        self.transaction_purgatory = TransactionPurgatory(memory_quota)
         self.fetch_purgatory = FetchPurgatory()
         self._linearizable_reads = LinearizableReads(self.name)
 
@@ -228,6 +229,11 @@ class Partition:
     def high_watermark(self) -> int:
         """All below it is committed, as far as is known here."""
         return self.replica.high_watermark
+
+    @property
+    def last_stable_offset(self) -> int:
+        """The high watermark, or the first offset of a transaction that has no marker below it."""
+        return self.log.last_stable_offset(self.replica.high_watermark)
 
     @property
     def leads(self) -> bool:
@@ -468,15 +474,15 @@ class Partition:
             commits_are_flushed=self.settings.fsync == "always",
         )  # fmt: skip
 
-    def _on_committed(self, leader: Leader) -> None:
-        """The high watermark moved: pushes the batches that it has passed, and resumes fetches."""
+    def _on_committed(self, leader: Leader, stable: int) -> None:
+        """The high watermark or the last stable offset moved: pushes what is new, and resumes fetches."""
         self._committed = leader.high_watermark
         batches = [batch for _, batch in leader.take_committed_batches()]
-        if batches:
+        if batches or self.log.producers.transactions:
             self._count_uncommitted(-sum(map(len, batches)))
             if not self.restoring:
                 self.publisher.publish(self.replica, batches)
-        self.fetch_purgatory.complete(leader.high_watermark)
+        self.fetch_purgatory.complete(stable, leader.high_watermark)
 
     def beacon(self) -> bool:
         """Tells subscribers where the partition ends, so that a dropped tail is noticed; whether there are any."""
@@ -535,7 +541,7 @@ class Partition:
                     error = StorageFailed(f"the disk under {self.name} failed: {error}", outcome_unknown=True)
                 self._refuse_all(error)
             case LogOpened():
-                self.watermarks.open(self.log.end_offset, self.clock())
+                self.watermarks.open(self.log.last_stable_offset(self.log.end_offset), self.clock())
                 self._reporter.on_opened(event)
             case CompactionDone():
                 self._reporter.on_compacted(event)
@@ -555,19 +561,20 @@ class Partition:
     def _on_replica_changed(self) -> None:
         """Acts on a new role or a higher high watermark of the replica."""
         if self.replica.leader is not self.leader:
-            if self.leader is not None:  # the next leader may or may not have what was not committed
+            has_led, self.leader, self._committed = self.leader is not None, self.replica.leader, -1
+            if has_led:  # the next leader may or may not have what was not committed
                 self._refuse_all(self.not_leader_error(outcome_unknown=True))
-            self.leader = self.replica.leader
-            self._committed = -1
-        watermarks, high_watermark = self.watermarks, self.replica.high_watermark
+        watermarks, stable = self.watermarks, self.replica.high_watermark
+        if self.log.producers.transactions:
+            stable = self.last_stable_offset
         if self.log.end_offset < watermarks.opened_end:
             watermarks.truncate(self.log.end_offset)
-        if high_watermark != watermarks.last:
-            watermarks.record(high_watermark, self.clock())
+        if has_moved := stable != watermarks.last:
+            watermarks.record(stable, self.clock())
         leader = self.leader
         if leader is not None:
-            if leader.high_watermark > self._committed:
-                self._on_committed(leader)
+            if leader.high_watermark > self._committed or (has_moved and self.serves):
+                self._on_committed(leader, stable)
             if self.produce_purgatory:
                 self.acknowledge()
             if self._linearizable_reads:
@@ -579,6 +586,7 @@ class Partition:
 
     def _refuse_all(self, error: ZBrokerError) -> None:
         self.produce_purgatory.refuse_all(error)
+        self.transaction_purgatory.refuse(error)
         self._linearizable_reads.refuse_all(error)
         self.fetch_purgatory.resume_all(error)
         self._count_uncommitted(-self._uncommitted_bytes)
@@ -601,6 +609,7 @@ class Partition:
             self.replica.is_idle
             and not self.isr_unconfirmed
             and not self._linearizable_reads
+            and not self.transaction_purgatory.waiting
             and (self.listener is None or self.listener.is_idle)
         )
         if self.is_idle:
@@ -617,6 +626,9 @@ class Partition:
                 self.produce_purgatory.refuse_commits(self.not_enough_replicas_error(outcome_unknown=True))
             late = RequestTimedOut(f"{self.name} did not commit the batch in the time asked")
             self.produce_purgatory.refuse_expired(now, late)
+        if self.transaction_purgatory.waiting:
+            silent = NotReady("the transaction's coordinator did not answer in the time asked; try again")
+            self.transaction_purgatory.refuse(silent, now)
         self._linearizable_reads.on_tick(leader, now)
 
     def wake(self, now: int) -> None:
@@ -644,7 +656,10 @@ class Partition:
         """
         self._reporter.on_second(now, leads=self.leads)
         if self.state == "open" and self.serves and not self.restoring:
-            self.log.retention.delete_old_segments(self.high_watermark, self.cluster_clock.run_time, floor)
+            log, kept, stable = self.log, self.log.settings.retention, None
+            if log.producers.transactions and kept is not None and not log.full:
+                stable = self.watermarks.as_of(self.clock() - kept * 1000).offset  # age counts from when it was stable
+            log.retention.delete_old_segments(self.high_watermark, self.cluster_clock.run_time, floor, stable)
         elif self.state == "open" and self.replica.follower is not None:
             self.log.retention.roll_as_follower(self.cluster_clock.run_time)
         if not self.log.is_idle:

@@ -1,4 +1,5 @@
-"""Requests that wait at one partition: producers until their batches are as safe as they asked, fetches for a record.
+"""Requests that wait at one partition: producers until their batches are as safe as they asked, fetches for a record,
+and a transaction's first batches for its coordinator.
 
 Owns their order and their deadlines. Never decides what is safe: it is told offsets.
 """
@@ -11,6 +12,7 @@ from collections.abc import Callable
 import msgspec
 
 from zbroker.broker.interfaces import Respond
+from zbroker.broker.quotas import MemoryQuota
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.messages import ProduceReply, RestoreRecordsReply
 
@@ -85,6 +87,53 @@ class ProducePurgatory:
                 producer.respond(error)
 
 
+class HeldBatch(msgspec.Struct):
+    """A batch of so many bytes that is not appended yet. `append` raises the error that it is to be refused with."""
+
+    size: int
+    deadline: int
+    append: Callable[[], None]
+    refuse: Callable[[ZBrokerError], None]
+
+
+Transaction = tuple[str, int, int]
+"""Transactional id, producer id, producer epoch."""
+
+
+class TransactionPurgatory:
+    """First batches of transactions, and those behind them. They count against the node's memory.
+
+    One transaction's batches are refused together: without the first, the others would be out of sequence.
+    """
+
+    def __init__(self, quota: MemoryQuota) -> None:
+        self.waiting: dict[Transaction, list[HeldBatch]] = {}
+        self._quota = quota
+
+    def add(self, transaction: Transaction, batch: HeldBatch) -> list[HeldBatch]:
+        """Holds a batch; returns all of its transaction that are held."""
+        self._quota.used += batch.size
+        queue = self.waiting.setdefault(transaction, [])
+        queue.append(batch)
+        return queue
+
+    def complete(self, transaction: Transaction, error: ZBrokerError | None) -> None:
+        """Appends a transaction's batches in order, or refuses them with an error."""
+        queue = self.waiting.pop(transaction, [])
+        self._quota.used -= sum(batch.size for batch in queue)
+        for batch in queue:
+            try:
+                batch.append() if error is None else batch.refuse(error)
+            except ZBrokerError as refusal:
+                batch.refuse(refusal)
+
+    def refuse(self, error: ZBrokerError, expired_at: int | None = None) -> None:
+        """Refuses all transactions' batches, or those of which one's time is up."""
+        for transaction, queue in list(self.waiting.items()):
+            if expired_at is None or any(batch.deadline <= expired_at for batch in queue):
+                self.complete(transaction, error)
+
+
 class FetchPurgatory:
     """Fetches at the partition's end.
 
@@ -92,36 +141,36 @@ class FetchPurgatory:
     """
 
     def __init__(self) -> None:
-        self._delayed: list[tuple[int, int, Callable[[ZBrokerError | None], None]]] = []
-        """Deadline, offset, and what resumes the fetch."""
+        self._delayed: list[tuple[int, int, bool, Callable[[ZBrokerError | None], None]]] = []
+        """Deadline, offset, whether it reads what is not stable, and what resumes the fetch."""
 
     @property
     def due(self) -> int | None:
         """The first deadline; None where no fetch waits."""
-        return min((deadline for deadline, _, _ in self._delayed), default=None)
+        return min((deadline for deadline, _, _, _ in self._delayed), default=None)
 
-    def add(self, offset: int, deadline: int, resume: Callable[[ZBrokerError | None], None]) -> None:
+    def add(self, offset: int, deadline: int, uncommitted: bool, resume: Callable[[ZBrokerError | None], None]) -> None:
         """A fetch waits for the record at an offset."""
-        self._delayed.append((deadline, offset, resume))
+        self._delayed.append((deadline, offset, uncommitted, resume))
 
-    def complete(self, high_watermark: int) -> None:
-        """The high watermark moved: resumes the fetches that there is a record for."""
+    def complete(self, stable: int, high_watermark: int) -> None:
+        """The last stable offset or the high watermark moved: resumes the fetches that there is a record for."""
         if self._delayed:
-            self._resume_where(lambda _, offset: offset < high_watermark)
+            self._resume_where(lambda _, offset, uncommitted: offset < (high_watermark if uncommitted else stable))
 
     def expire(self, now: int) -> None:
         """Resumes the fetches whose time is up."""
-        if any(deadline <= now for deadline, _, _ in self._delayed):
-            self._resume_where(lambda deadline, _: deadline <= now)
+        if any(deadline <= now for deadline, _, _, _ in self._delayed):
+            self._resume_where(lambda deadline, *_: deadline <= now)
 
     def resume_all(self, error: ZBrokerError | None = None) -> None:
         """Resumes every fetch: the node is stopping, or the partition is not read here any more."""
         self._resume_where(lambda *_: True, error)
 
-    def _resume_where(self, applies: Callable[[int, int], bool], error: ZBrokerError | None = None) -> None:
+    def _resume_where(self, applies: Callable[[int, int, bool], bool], error: ZBrokerError | None = None) -> None:
         delayed, self._delayed = self._delayed, []
         for each in delayed:
-            if applies(each[0], each[1]):
-                each[2](error)
+            if applies(each[0], each[1], each[2]):
+                each[3](error)
             else:
                 self._delayed.append(each)

@@ -1,4 +1,8 @@
-"""Pushes what is committed of one partition to its subscribers."""
+"""Pushes what is committed of one partition to its subscribers.
+
+A transaction's batches are never pushed, nor any beyond the last stable offset. A beacon goes out instead, and
+subscribers fetch.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,7 @@ from collections.abc import Iterable
 
 from zbroker.broker.first_release import BATCH_EPOCH, BEACON_EPOCH, EARLY_BATCH_EPOCH, PushForAll
 from zbroker.broker.interfaces import ClientTransport
-from zbroker.protocol.batch import Buffer
+from zbroker.protocol.batch import Buffer, read_header
 from zbroker.protocol.frames import subject
 from zbroker.replication.replica import Replica
 
@@ -32,7 +36,9 @@ class PushPublisher:
             return
         head = self._head
         head.leader_epoch, head.high_watermark = replica.epoch, replica.high_watermark
-        head.log_start_offset = replica.log.start_offset
+        head.log_start_offset, head.replicated_end = replica.log.start_offset, -1
+        if replica.log.producers.transactions:
+            batches = self._hold_back(replica, batches)
         batch_epoch = EARLY_BATCH_EPOCH if self.extra_beacons else BATCH_EPOCH
         for batch in batches:
             head.epoch = BEACON_EPOCH if batch is None else batch_epoch
@@ -41,3 +47,14 @@ class PushPublisher:
             self.extra_beacons -= 1
             head.epoch = BEACON_EPOCH
             self._transport.publish(self._subject, head)
+
+    def _hold_back(self, replica: Replica, batches: Iterable[Buffer | None]) -> list[Buffer | None]:
+        """Ends the head at the last stable offset, and leaves the batches that anybody may read, or else a beacon."""
+        head, end = self._head, replica.high_watermark
+        head.high_watermark = stable = replica.log.last_stable_offset(end)
+        if stable < end:
+            head.replicated_end = end
+        headers = ((batch, read_header(batch)) for batch in batches if batch is not None)
+        return [batch for batch, header in headers if header.next_offset <= stable and not header.is_transactional] or [
+            None
+        ]

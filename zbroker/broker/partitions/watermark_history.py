@@ -1,8 +1,8 @@
 """Where a partition's committed records ended some time ago.
 
 A consumer that begins at the latest record means the end of the log when its first `poll` began, and can ask for it
-only later. So each replica notes when its high watermark moved. Owns these marks: all of the last moments, and ever
-fewer of what is long ago. Never reads a clock.
+only later. So each replica notes when its high watermark moved; with transactions, its last stable offset. Owns these
+marks: all of the last moments, and ever fewer of what is long ago. Never reads a clock.
 
 =========================================== ==============================================================
 the moment that is asked for                the answer
@@ -38,7 +38,7 @@ class WatermarkHistory:
 
     Attributes:
         last: the newest high watermark, -1 before any is known.
-        opened_end: the end of what is left of the log as it was opened.
+        opened_end: the end of what is left of the log as it was opened, up to its first open transaction.
     """
 
     __slots__ = ("_offsets", "_opened_at", "_times", "last", "opened_end")

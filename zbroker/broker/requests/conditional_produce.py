@@ -1,7 +1,8 @@
 """`produce_if`: appends a batch only if the log ends where its producer has read up to.
 
 `conflict` is final for every attempt of a write, also for one that is still on its way. So it is answered only once the
-records that contradict the request are committed, and only by a leader that is confirmed.
+records that contradict the request are committed, and only by a leader that is confirmed. While a transaction is open,
+nobody can read to the log's end, and the producer is told to repeat.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from zbroker.broker.interfaces import Respond, Response
 from zbroker.broker.partitions.intake import Intake
 from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.requests.produce_handler import check_keys, produce, unpacking_cost
-from zbroker.errors import Conflict, ZBrokerError
+from zbroker.errors import Conflict, NotReady, ZBrokerError
 from zbroker.protocol.batch import Buffer, read_header, validate_batch
 from zbroker.protocol.frames import Frame, to_error_reply
 from zbroker.protocol.messages import ProduceIf, ProduceIfReply, ProduceReply
@@ -33,6 +34,9 @@ def produce_if(
         yield from check_keys(partition, batch, partition.settings.max_batch)
     yield unpacking_cost(batch)
     intake = Intake(partition, backlog.wall)
+    producers = partition.log.producers
+    if producers.transactions and producers.open_transactions() and _is_new(partition, batch):
+        raise NotReady(f"a transaction is open in {partition.name}; try again when it has ended")
     if _ends_as_expected(partition, request) or not _is_new(partition, batch):
         produce(intake, batch, "all", deadline, on_produced, compacts)
         intake.append()

@@ -1,7 +1,8 @@
 """What reads a partition: fetches, offsets by their meaning or by time, and figures for people.
 
 These are operations of a partition's leader, whichever protocol the request came by. Nothing at or above the high
-watermark is served, nor anything for a position whose record was replaced.
+watermark is served, nor anything for a position whose record was replaced. A committed reader ends at the last stable
+offset, and that is what every reply calls `high_watermark`.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from zbroker.broker.quotas import FetchQuota
 from zbroker.errors import DataDamaged, Diverged, NotReady, OffsetOutOfRange, StaleEpoch, ZBrokerError
 from zbroker.log.events import OffsetFound, ReadDone
 from zbroker.protocol.batch import Buffer
-from zbroker.protocol.messages import Fetch, FetchReply, ListOffsets, ListOffsetsReply, PartitionStats
+from zbroker.protocol.messages import Fetch, FetchReply, Isolation, ListOffsets, ListOffsetsReply, PartitionStats
 
 SENT_BEFORE_MS = 1000
 """How long before it was committed a record may have got its timestamp."""
@@ -45,10 +46,11 @@ class PendingFetch:
         partition.check_not_restoring()
         if not self._is_position_valid():
             return
-        if request.offset < partition.high_watermark:
+        if request.offset < _readable_end(partition, request.isolation):
             self._acquire()
         elif request.max_wait and partition.state == "open":
-            partition.fetch_purgatory.add(request.offset, now + request.max_wait, self._resume)
+            uncommitted = request.isolation == "uncommitted"
+            partition.fetch_purgatory.add(request.offset, now + request.max_wait, uncommitted, self._resume)
         else:
             self._reply(request.offset, request.offset, b"")
 
@@ -57,7 +59,7 @@ class PendingFetch:
         request = self._request
         if error is not None:
             self._respond(error)
-        elif request.offset >= self._partition.high_watermark:
+        elif request.offset >= _readable_end(self._partition, request.isolation):
             self._reply(request.offset, request.offset, b"")
         else:
             try:
@@ -91,7 +93,8 @@ class PendingFetch:
             self._quota.release(self._client, request.max_bytes)
             return
         partition.pending_reads += 1
-        partition.log.reader.read(self._on_read, request.offset, request.max_bytes, partition.high_watermark)
+        end = _readable_end(partition, request.isolation)
+        partition.log.reader.read(self._on_read, request.offset, request.max_bytes, end, request.isolation)
 
     def _on_read(self, event: ReadDone) -> None:
         partition = self._partition
@@ -116,7 +119,19 @@ class PendingFetch:
             high_watermark=partition.high_watermark, log_start_offset=log.start_offset,
             tombstones_removed_below=log.cleaner.state.tombstones_removed_below,
         )  # fmt: skip
+        if log.producers.transactions:
+            _set_stable_end(partition, reply)
         self._respond(reply, chunk)
+
+
+def _readable_end(partition: Partition, isolation: Isolation) -> int:
+    is_held = isolation == "committed" and partition.log.producers.transactions
+    return partition.last_stable_offset if is_held else partition.replica.high_watermark
+
+
+def _set_stable_end(partition: Partition, reply: FetchReply | ListOffsetsReply) -> None:
+    if (stable := partition.last_stable_offset) < reply.high_watermark:
+        reply.high_watermark, reply.replicated_end = stable, reply.high_watermark
 
 
 def _unreadable_error(partition: Partition) -> ZBrokerError | None:
@@ -155,8 +170,9 @@ def _check_position(partition: Partition, offset: int, epoch: int) -> None:
     else:
         there = f"is empty and begins at offset {log.start_offset}"
     raise OffsetOutOfRange(
-        f"{partition.name} {there}; offset {offset} is not there", start=log.start_offset, end=high_watermark
-    )
+        f"{partition.name} {there}; offset {offset} is not there",
+        start=log.start_offset, end=partition.last_stable_offset,
+    )  # fmt: skip
 
 
 # Offsets ---
@@ -169,17 +185,18 @@ def list_offsets(
     partition.check_readable()
     partition.check_not_restoring()
     check_end_known(partition)
-    find = partial(_find_by_time, partition, respond, client, quota)
+    find = partial(_find_by_time, partition, respond, client, quota, request.isolation or "committed")
     if request.ago and request.at == "latest":
         _list_past_end(partition, request.ago, respond, wall, find)
     elif request.at == "time":
         partition.respond_as_leader(respond, lambda: find(request.timestamp, 1 << 62))
     else:
-        earliest = request.at == "earliest"
+        # Stream apps name no isolation. To them, a partition that ends at an open transaction would seem idle.
+        earliest, isolation = request.at == "earliest", request.isolation or "uncommitted"
         partition.respond_as_leader(
             respond,
             lambda: _reply_offset(
-                partition, respond, partition.log.start_offset if earliest else partition.high_watermark
+                partition, respond, partition.log.start_offset if earliest else _readable_end(partition, isolation)
             ),
         )
 
@@ -205,8 +222,9 @@ def _list_past_end(
 
 
 def _find_by_time(
-    partition: Partition, respond: Respond, client: bytes, quota: FetchQuota, timestamp: int, limit: int
-) -> None:
+    partition: Partition, respond: Respond, client: bytes, quota: FetchQuota, isolation: Isolation, timestamp: int,
+    limit: int,
+) -> None:  # fmt: skip
     """Answers with the first record that is as late, or with `limit` where no committed record before it is.
 
     A search may decode a million records on one of the few threads that read. It takes the client's whole quota, so
@@ -227,7 +245,8 @@ def _find_by_time(
             quota.release(client, quota.per_client)
             return
         partition.pending_reads += 1
-        partition.log.reader.find_offset_by_time(on_found, timestamp, min(limit, partition.high_watermark))
+        end = min(limit, _readable_end(partition, isolation))
+        partition.log.reader.find_offset_by_time(on_found, timestamp, end, isolation)
 
     quota.acquire(client, quota.per_client, start)
 
@@ -242,6 +261,7 @@ def _reply_offset(
         leader_epoch=partition.replica.epoch, high_watermark=partition.high_watermark,
         log_start_offset=log.start_offset,
     )  # fmt: skip
+    _set_stable_end(partition, reply)
     respond(reply)
 
 
@@ -250,7 +270,7 @@ def _reply_offset(
 
 def log_stats(partition: Partition, now: int) -> PartitionStats:
     """The figures of a partition's log on this node."""
-    log, meter = partition.log, partition.ingest_meter
+    log, meter, stable = partition.log, partition.ingest_meter, partition.last_stable_offset
     meter.update_rates(now)
     return PartitionStats(
         partition=partition.number, leader_epoch=partition.replica.epoch, log_start_offset=log.start_offset,
@@ -258,6 +278,7 @@ def log_stats(partition: Partition, now: int) -> PartitionStats:
         flushed_offset=log.flushed_offset, size=log.size, segments=len(log.segments),
         records_in=meter.records, bytes_in=meter.size, records_rate=meter.records_rate,
         bytes_rate=meter.size_rate, damaged=list(log.damaged),
+        last_stable_offset=stable if stable < partition.high_watermark else -1,
     )  # fmt: skip
 
 

@@ -15,6 +15,7 @@ from zbroker.broker.requests.restored_batches import restamp, saved_batches
 from zbroker.errors import (
     InvalidRecord,
     InvalidRequest,
+    InvalidTransactionState,
     MessageTooLarge,
     NotReady,
     OffsetOutOfRange,
@@ -80,6 +81,8 @@ def _is_next_in_sequence(
         intake.append()  # only the log tells duplicates and gaps
     try:
         duplicate = partition.log.producers.check(header, any_sequence)
+        if duplicate is None and partition.log.producers.transactions and not header.is_transactional:
+            _check_not_open(partition, header.producer_id)
     except ZBrokerError as error:
         # To a producer it means that an earlier batch is not there, and it may send that once more.
         partition.refuse_as_leader(respond, error)
@@ -96,6 +99,14 @@ def _is_next_in_sequence(
     partition.produce_purgatory.add(respond, reply, duplicate.base_offset + header.span, deadline, commit=True)
     partition.acknowledge()
     return False
+
+
+def _check_not_open(partition: Partition, producer_id: int) -> None:
+    state = partition.log.producers.transactions.get(producer_id)
+    if state is not None and state.is_open:
+        raise InvalidTransactionState(
+            f"producer {producer_id} has a transaction open in {partition.name}, and the request names none"
+        )
 
 
 def check_room(partition: Partition, size: int) -> None:

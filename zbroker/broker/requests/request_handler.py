@@ -27,6 +27,7 @@ from zbroker.broker.first_release import EXTRA_BEACONS
 from zbroker.broker.interfaces import BrokerSettings, RequestContext
 from zbroker.broker.partitions.intake import Intake
 from zbroker.broker.partitions.partition import Partition
+from zbroker.broker.partitions.purgatory import HeldBatch
 from zbroker.broker.partitions.replica_manager import ReplicaManager
 from zbroker.broker.request_channel import RequestChannel
 from zbroker.broker.requests.admin_handler import AdminHandler
@@ -44,6 +45,7 @@ from zbroker.broker.requests.produce_handler import (
 )
 from zbroker.broker.requests.queue_changes import QueueChanges
 from zbroker.broker.requests.throttled import ThrottledFetch, add_work, add_write, as_slowed
+from zbroker.broker.requests.transactional_produce import describe_producers, produce_in_transaction
 from zbroker.errors import (
     CorruptBatch,
     Forbidden,
@@ -68,6 +70,7 @@ from zbroker.metadata.controller.users import alter_users
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.protocol import frames as wire
 from zbroker.protocol import messages, peer_messages
+from zbroker.protocol.batch import TRANSACTIONAL
 from zbroker.protocol.features import level_of
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import DeleteRecords, Fetch, ListOffsets, Produce, RecoverQuorum, RestoreRecords
@@ -80,6 +83,9 @@ VALIDATION_US = 5000
 """About what it costs to place the partitions of a large topic."""
 METADATA_ERRORS = (UnknownTopic, UnknownQueue, UnknownPartition, TopicChanged, MessageTooLarge, InvalidRecord)
 """Errors that metadata may be the reason of: what topics and queues there are, and how they are set."""
+PartitionRequest = (
+    Produce | messages.ProduceIf | RestoreRecords | Fetch | ListOffsets | DeleteRecords | messages.DescribeProducers
+)
 
 
 class Api(NamedTuple):
@@ -156,6 +162,7 @@ class RequestHandler:
             Fetch: Api("read", self._fetch),
             ListOffsets: Api("read", self._list_offsets),
             DeleteRecords: Api("manage", self._delete_records),
+            messages.DescribeProducers: Api("read", self._describe_producers),
             messages.InitProducerId: Api("known", admin.init_producer_id),
             # Groups ---
             messages.FindCoordinator: Api(
@@ -433,6 +440,10 @@ class RequestHandler:
             steps = self._produce_in_steps(to, request, partition, batch, now + request.timeout)
             self._add_job(to, partition, len(batch), steps, now, wall, wants_reply=request.acks != "none")
             return
+        if request.transaction:
+            self._end_intakes()
+            self._produce_alone(to, request, partition, batch, now + request.timeout, wall, has_keys=False)
+            return
         try:
             respond, limit = partial(self._reply, to), request.kafka_size and self._batch_limit(request, partition)
             produce(intake, batch, request.acks, now + request.timeout, respond, False, limit, request.any_sequence)
@@ -463,21 +474,27 @@ class RequestHandler:
         compacts = partition.settings.compacts
         if compacts:
             yield from check_keys(partition, batch, self._batch_limit(request, partition))
-        respond, wall = partial(self._request_channel.reply, to), self._backlog.wall
         yield unpacking_cost(batch)
-        intake = Intake(partition, wall)
-        produce(
-            intake,
-            batch,
-            request.acks,
-            deadline,
-            respond,
-            compacts,
-            self._batch_limit(request, partition),
-            request.any_sequence,
-        )
-        intake.append()
-        self._clients.on_write(to.client, partition.topic, self._backlog.now)
+        self._produce_alone(to, request, partition, batch, deadline, self._backlog.wall, has_keys=compacts)
+
+    def _produce_alone(
+        self, to: RequestContext, request: Produce, partition: Partition, batch: Frame, deadline: int, wall: int, *,
+        has_keys: bool,
+    ) -> None:  # fmt: skip
+        """Gives a batch an intake of its own: now, or when its transaction's coordinator has answered."""
+        respond, limit, came = partial(self._reply, to), self._batch_limit(request, partition), partition.now
+
+        def append() -> None:
+            intake = Intake(partition, wall + partition.now - came, TRANSACTIONAL if request.transaction else 0)
+            produce(intake, batch, request.acks, deadline, respond, has_keys, limit, request.any_sequence)
+            intake.append()
+            self._clients.on_write(to.client, partition.topic, partition.now)
+
+        if request.transaction:
+            held = HeldBatch(len(batch), deadline, append, lambda error: self._refuse(to, error, partition.now))
+            produce_in_transaction(partition, request, batch, limit, held, self._transactions.check)
+        else:
+            append()
 
     def _batch_limit(self, request: Produce, partition: Partition) -> int:
         """A batch that Kafka's client has kept within `max_batch` may be larger here, as far as a frame takes it."""
@@ -547,15 +564,16 @@ class RequestHandler:
         check_not_internal(partition.topic)
         delete_records(partition, request.before_offset, partial(self._request_channel.reply, to))
 
+    def _describe_producers(self, to: RequestContext, request: messages.DescribeProducers, now: int, _: int) -> None:
+        describe_producers(self._find_partition(request, now), request.only_open, partial(self._reply, to))
+
     def _find_to_read(self, to: RequestContext, request: Fetch | ListOffsets, now: int) -> Partition:
         partition = self._find_partition(request, now)
         if self._releases.waits_for_beacons(to.client):
             partition.publisher.extra_beacons = EXTRA_BEACONS
         return partition
 
-    def _find_partition(
-        self, request: Produce | messages.ProduceIf | RestoreRecords | Fetch | ListOffsets | DeleteRecords, now: int
-    ) -> Partition:
+    def _find_partition(self, request: PartitionRequest, now: int) -> Partition:
         """The partition that a request means, kept here, and told the time.
 
         Raises:

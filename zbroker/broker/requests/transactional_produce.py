@@ -1,0 +1,125 @@
+"""A leader's part in transactions: their batches, the markers that end them, and who has one open.
+
+A batch that came late, behind its transaction's marker, would open a transaction that nobody ends. So a first batch is
+appended only if the coordinator says that its transaction is open, and no marker of that one has come since.
+
+The log flushes these batches and markers as it writes them. So what is committed is on the disk of every in-sync
+replica, whatever `fsync` says.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from zbroker.broker.interfaces import Respond, Response
+from zbroker.broker.partitions.partition import Partition
+from zbroker.broker.partitions.purgatory import HeldBatch
+from zbroker.broker.requests.produce_handler import check_room
+from zbroker.errors import InvalidRequest, TransactionBusy, ZBrokerError
+from zbroker.log.os_errors import full_error
+from zbroker.protocol.batch import TRANSACTIONAL, BatchHeader, Buffer, read_header, stamped, validate_batch
+from zbroker.protocol.frames import Frame
+from zbroker.protocol.messages import DescribeProducersReply, Produce, ProduceReply, ProducerInfo
+
+MARKER_MS = 5000
+"""How long a marker's sender waits for the commit before it is told to send it again."""
+
+OnAnswer = Callable[[int | ZBrokerError, int, int], None]
+"""Is given the least decision that the open transaction can get, or why the batch is refused; and the time."""
+CheckTransaction = Callable[[str, int, int, tuple[str, int], bool, OnAnswer, int], None]
+"""Asks the coordinator: transactional id, producer id and epoch, the partition, whether to add it, and the time."""
+
+
+def produce_in_transaction(
+    partition: Partition, request: Produce, batch: Frame, max_length: int, held: HeldBatch, check: CheckTransaction
+) -> None:
+    """Has a batch appended at once if its transaction is open here, and otherwise once the coordinator agrees."""
+    partition.check_writable()
+    partition.check_not_restoring()
+    header, purgatory = read_header(batch), partition.transaction_purgatory
+    key = request.transaction, header.producer_id, header.producer_epoch
+    state = partition.log.producers.transactions.get(header.producer_id)
+    if state is not None and state.is_open and state.epoch == header.producer_epoch and key not in purgatory.waiting:
+        held.append()
+        return
+    validate_batch(batch, max_length=max_length)  # or the question might be about a damaged producer id
+    if header.producer_id < 0 or request.acks != "all":
+        raise InvalidRequest("a batch of a transaction needs the producer id of its transactional id, and acks all")
+    check_room(partition, held.size)
+    queue = purgatory.add(key, held)
+
+    def on_answer(answer: int | ZBrokerError, now: int, _wall: int) -> None:
+        if purgatory.waiting.get(key) is queue:  # else their time was up, or the leadership has ended
+            partition.wake(now)
+            purgatory.complete(key, answer if isinstance(answer, ZBrokerError) else _refusal(partition, header, answer))
+
+    if len(queue) == 1:
+        check(*key, (partition.topic_id, partition.number), request.adds, on_answer, partition.now)
+
+
+def _refusal(partition: Partition, header: BatchHeader, decision: int) -> ZBrokerError | None:
+    """Why a first batch is to be sent again, although the coordinator has agreed."""
+    state, producer = partition.log.producers.transactions.get(header.producer_id), header.producer_id
+    if state is not None and state.decision >= decision:
+        return TransactionBusy(f"the transaction of producer {producer} was ended meanwhile; try again")
+    if state is not None and state.is_open and state.epoch < header.producer_epoch:
+        return TransactionBusy(f"{partition.name} lacks the end of producer {producer}'s last transaction; try again")
+    return None
+
+
+def append_marker(
+    partition: Partition,
+    producer_id: int,
+    producer_epoch: int,
+    decision: int,
+    *,
+    commit: bool,
+    now: int,
+    wall: int,
+    on_done: Callable[[ZBrokerError | None], None],
+) -> None:
+    """Appends a marker, unless the log has it or a later one. Calls back once that is committed, or with an error."""
+
+    def on_committed(response: Response, body: Buffer | None = None) -> None:  # noqa: ARG001
+        on_done(response if isinstance(response, ZBrokerError) else None)
+
+    try:
+        partition.wake(now)
+        log, epoch = partition.log, partition.check_writable().epoch
+        state = log.producers.transactions.get(producer_id)
+        # No transaction writes to an internal topic, or during a restore, whose offsets a marker would take.
+        takes_markers = partition.listener is None and not partition.restoring
+        is_needed = (state is None or state.decision < decision) and takes_markers
+        if is_needed and log.full:
+            raise full_error(log.limit_error)
+    except ZBrokerError as error:
+        on_done(error)
+        return
+    if is_needed:
+        marker = log.producers.make_marker(producer_id, producer_epoch, decision, commit=commit)
+        batch, header = stamped(marker, log.end_offset, wall, partition.run_time(), epoch, TRANSACTIONAL)
+        partition.append_stamped([batch], [header])
+    partition.produce_purgatory.add(on_committed, ProduceReply(), log.end_offset, now + MARKER_MS, commit=True)
+    partition.acknowledge()
+
+
+def describe_producers(partition: Partition, only_open: bool, respond: Respond) -> None:
+    """Answers with the producers that the partition remembers."""
+    partition.check_readable()
+
+    def reply() -> None:
+        producers, found = partition.log.producers, {}
+        for producer, last in producers.last_batches().items():
+            found[producer] = ProducerInfo(
+                producer_id=producer, producer_epoch=last.epoch, last_sequence=last.last_sequence,
+                last_append_time=last.append_time,
+            )  # fmt: skip
+        for producer, state in producers.transactions.items():
+            info = found.setdefault(producer, ProducerInfo(producer_id=producer))
+            if state.epoch > info.producer_epoch:  # a marker has raised it
+                info.producer_epoch, info.last_sequence = state.epoch, -1
+            info.open_from = state.first_offset
+        listed = [info for _, info in sorted(found.items()) if info.open_from >= 0 or not only_open]
+        respond(DescribeProducersReply(producers=listed))
+
+    partition.respond_as_leader(respond, reply)
