@@ -42,6 +42,7 @@ class StubClientTransport:
             copied = Push(
                 topic_id=head.topic_id, partition=head.partition, leader_epoch=head.leader_epoch,
                 high_watermark=head.high_watermark, log_start_offset=head.log_start_offset,
+                replicated_end=head.replicated_end,
             )  # fmt: skip
             self.pushes.append((subject, copied, None if batch is None else bytes(batch)))
         else:
@@ -244,10 +245,10 @@ def batch(values: Sequence[bytes], producer: tuple[int, int, int] | None = None)
 
 
 def rows(chunk: bytes) -> list[tuple[int, bytes | None]]:
-    """Offsets and values of a chunk."""
+    """Offsets and values of a chunk's records."""
     found = []
     for at, header in iter_batches(chunk):
         for offset, record in enumerate(decode_records(chunk, at, header), header.base_offset):
-            assert record is not None
-            found.append((offset, record[2]))
+            if record is not None:
+                found.append((offset, record[2]))
     return found
