@@ -47,9 +47,13 @@ if TYPE_CHECKING:
     from zbroker import Admin, Consumer, Record
     from zbroker.cli.record_format import FormatRecords
     from zbroker.client.records import PartitionDescription
+    from zbroker.protocol.messages import Isolation
 
 POLL_TIMEOUT_S = 1.0
 """Longest wait for records. After it, the loop checks whether its output is still read and a server still answers."""
+
+LAST_POLL_TIMEOUT_S = 0.2
+"""After it, `--last` looks whether only an open transaction is left."""
 
 POLL_MAX_RECORDS = 5000
 
@@ -112,6 +116,12 @@ def _read_start(text: str) -> Start:
 )
 @click.option("--max", "max_records", metavar="N", type=WholeNumber(1), help="Stop after N records.")
 @click.option("--until-end", is_flag=True, help="Stop at the end that the topic has now.")
+@click.option(
+    "--isolation",
+    type=click.Choice(["committed", "uncommitted"]),
+    default="committed",
+    help="uncommitted: also write the records of open and aborted transactions.  [default: committed]",
+)
 @separator_option("Write the key and SEP before each value.")
 @click.option("--null", is_flag=True, help="End each record with a NUL byte, not with a newline.")
 @click.option("--json", "as_json", is_flag=True, help="Write records as JSON objects, one per line.")
@@ -140,6 +150,7 @@ def consume(
     group: str | None,
     max_records: int | None,
     until_end: bool,
+    isolation: Isolation,
     separator: bytes | None,
     null: bool,
     as_json: bool,
@@ -199,7 +210,7 @@ def consume(
         begin: Any = "latest" if start is None else start
         if last is not None:
             starts = {one: part.start_offset or 0 for one, part in partitions.items()}
-            records, begin = read_last(servers, starts, last, timeout)
+            records, begin = read_last(servers, starts, last, timeout, isolation, waits=has_end)
             loop.write(records)
             if has_end or loop.remaining == 0:
                 return
@@ -213,6 +224,7 @@ def consume(
             partitions=None if partition is None else list(partitions),
             until_end=until_end,
             until=None if until is None else ("time", until),
+            isolation=isolation,
         ) as consumer:
             loop.run(consumer, commit=group is not None)
 
@@ -415,46 +427,53 @@ def _commit_at_exit(consumer: Consumer, offsets: dict[TopicPartition, int]) -> N
 
 
 def read_last(
-    servers: str, starts: Mapping[TopicPartition, int], count: int, timeout: float
+    servers: str, starts: Mapping[TopicPartition, int], count: int, timeout: float, isolation: Isolation, *, waits: bool
 ) -> tuple[list[Record], dict[TopicPartition, int]]:
     """The last `count` records of all partitions together, and the offset behind the last one in each partition.
 
-    Compaction may have removed some of the last `count` offsets. Then it reads further back.
+    Compaction and transactions leave offsets without a record. Then it reads further back.
 
     Args:
         starts: the partitions with their log start offsets.
+        waits: whether to wait for the transactions that are open, rather than end before them.
 
     Raises:
         RequestTimedOut: no record came for `timeout` seconds.
     """
+    from zbroker import Consumer
+
     last: dict[TopicPartition, deque[Record]] = {}
     ends: dict[TopicPartition, int] = {}
     distance, partitions = count, list(starts)
     while partitions:
         last.update((one, deque(maxlen=count)) for one in partitions)
-        for record in _read_from_end(servers, partitions, distance, ends, timeout):
-            last[record.topic, record.partition].append(record)
+        topics = dict.fromkeys(topic for topic, _ in partitions)
+        with Consumer(
+            servers, *topics, start=("last", distance), partitions=partitions, until_end=True, isolation=isolation
+        ) as consumer:
+            for record in _read_to_end(consumer, len(partitions), servers, timeout, waits=waits):
+                last[record.topic, record.partition].append(record)
+            ends.update(consumer.position())
         partitions = [one for one in partitions if len(last[one]) < count and ends[one] - distance > starts[one]]
         distance *= DISTANCE_FACTOR
     return merge_last(last.values(), count), ends
 
 
-def _read_from_end(
-    servers: str, partitions: list[TopicPartition], distance: int, ends: dict[TopicPartition, int], timeout: float
-) -> Iterator[Record]:
-    """Yields the records in the last `distance` offsets of each partition, and notes where the partitions end."""
-    from zbroker import Consumer
-
-    topics = dict.fromkeys(topic for topic, _ in partitions)
-    with Consumer(servers, *topics, start=("last", distance), partitions=partitions, until_end=True) as consumer:
-        silent = 0
-        while not consumer.ended:
-            records = consumer.poll(timeout)
-            yield from records
-            silent = 0 if records else silent + 1
-            if silent > 1 and not consumer.ended:  # the first time, the process may only have been stopped
-                raise RequestTimedOut(f"no record came within {silent * timeout:g} s")
-        ends.update(consumer.position())
+def _read_to_end(consumer: Consumer, partitions: int, servers: str, timeout: float, *, waits: bool) -> Iterator[Record]:
+    silent, poll_timeout = 0, min(timeout, LAST_POLL_TIMEOUT_S)
+    while not consumer.ended:
+        records = consumer.poll(poll_timeout)
+        yield from records
+        lags = consumer.lag()
+        is_held_back = len(lags) == partitions and not any(lags.values())
+        if is_held_back and not waits:
+            return
+        silent = 0 if records else silent + 1  # not by the clock: the process may only have been stopped
+        if silent * poll_timeout >= 2 * timeout and not consumer.ended:
+            if not is_held_back:
+                raise RequestTimedOut(f"no record came within {2 * timeout:g} s")
+            _check_servers(servers, timeout)
+            silent = 0
 
 
 def merge_last(partitions: Iterable[Iterable[Record]], count: int) -> list[Record]:

@@ -12,6 +12,7 @@ import secrets
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
+from math import inf
 from time import monotonic
 from types import TracebackType
 from typing import Any, TypeVar
@@ -39,6 +40,7 @@ from zbroker.client.consumer.consumer_settings import (
 from zbroker.client.consumer.fetch_collector import FetchCollector
 from zbroker.client.consumer.fetcher import Fetcher
 from zbroker.client.consumer.group_calls import GroupCalls, RebalanceCallback
+from zbroker.client.consumer.offset_committer import Transaction
 from zbroker.client.consumer.subscription import BatchInHand, SubscriptionState
 from zbroker.client.latch import check_not_client_thread, check_timeout
 from zbroker.client.network.connection import Connection
@@ -49,6 +51,7 @@ from zbroker.client.serializers import Deserializer
 from zbroker.client.topic_patterns import matches
 from zbroker.client.waiter import Waiter, run, thread_waiter
 from zbroker.errors import ClientClosed, InvalidRequest, ZBrokerError, clone_error
+from zbroker.protocol.messages import Isolation
 from zbroker.security.keys import KeyOption, find_key
 
 BUFFER_BYTES = 32 << 20
@@ -93,11 +96,13 @@ class BaseConsumer(BaseClient):
         sub_rcvhwm: int = 1000,
         key: KeyOption = None,
         client_id: str = "zbroker-consumer",
+        isolation: Isolation = "committed",
     ) -> None:
         key_file = find_key(key)
         addresses, names = parse_server_argument(servers, key_file), parse_topics(topics)
         if on_out_of_range is not None:
             check_choice("on_out_of_range", on_out_of_range, OffsetResetPolicy)
+        check_choice("isolation", isolation, Isolation)
         check_bytes(buffer_bytes=buffer_bytes, fetch_bytes=fetch_bytes)
         check_seconds(
             request_timeout=request_timeout, commit_interval=commit_interval, session_timeout=session_timeout,
@@ -119,7 +124,7 @@ class BaseConsumer(BaseClient):
             topics=names, partitions=parse_partitions(partitions, topics), start=default_start, starts=starts,
             on_out_of_range=on_out_of_range, fetch_bytes=fetch_bytes, buffer_bytes=buffer_bytes,
             request_timeout=request_timeout, until_end=until_end or until is not None, until=parse_until(until),
-            grouped=group is not None,
+            grouped=group is not None, isolation=isolation,
         )  # fmt: skip
         random_float = random.Random().random
         network = NetworkClient()
@@ -159,6 +164,10 @@ class BaseConsumer(BaseClient):
         """The thread, or task, that made the last call."""
         self._woken = False
         self._closing = False
+        self._reading_since = inf
+        """When the first call began, or when the consumer last went back for an aborted transaction."""
+        self._sought_since_abort: set[TopicPartition] | None = None
+        """The partitions that do not go back. None unless the next call is to go back."""
         self._end_wait: Callable[[], None] | None = None
         """Ends the wait of the call that waits for records."""
         me = weakref.ref(self)
@@ -201,7 +210,9 @@ class BaseConsumer(BaseClient):
             try:
                 self._caller = self._owner = me
                 found = await self._wait_for(take, timeout)
-                if self._woken:  # just now: an iteration ends before its next record
+                if (
+                    self._woken or self._sought_since_abort is not None
+                ):  # just now: an iteration ends before its next record
                     self._subscription.interrupted = True
             finally:
                 if not is_nested:
@@ -252,12 +263,15 @@ class BaseConsumer(BaseClient):
         self._connection.start()
         if not fetcher.begun:
             first_poll_at = monotonic()  # what is committed from now on is new
+            self._reading_since = min(self._reading_since, first_poll_at)
             self._connection.post(lambda now: fetcher.begin(now, first_poll_at))
         # What is posted is noted behind it: where Ctrl-C comes between, the next call posts it again.
         if self._collector.raised:
             raised = self._collector.raised.copy()
             self._connection.post(lambda now: fetcher.resume_after_errors(now, raised))
             self._collector.raised = set()
+        if group is not None and self._sought_since_abort is not None:
+            await self._rewind(self._sought_since_abort)
         subscription.next_call()
         if group is not None:
             group.join()
@@ -305,6 +319,8 @@ class BaseConsumer(BaseClient):
         self._check_open()
         tp, start = self._check_readable(topic, partition), parse_start(offset)
         self._collector.skippable = None
+        if (sought := self._sought_since_abort) is not None:
+            sought.add(tp)
         self._change_position(tp, lambda: self._subscription.seek(tp, start, monotonic()))
 
     def skip_damaged(self) -> None:
@@ -337,7 +353,7 @@ class BaseConsumer(BaseClient):
         return sorted(self._fetcher.partitions.copy())
 
     def high_watermarks(self) -> dict[TopicPartition, int]:
-        """The first offset that is not committed yet, as last heard, of each partition."""
+        """The first offset that is not committed yet, or that an open transaction holds back, as last heard."""
         return {tp: fetcher.merger.high_watermark for tp, fetcher in self._fetcher.partitions.copy().items()}
 
     def lag(self) -> dict[TopicPartition, int]:
@@ -406,8 +422,8 @@ class BaseConsumer(BaseClient):
 
     # The group, and the end ---
 
-    async def _commit(self, offsets: Any, timeout: float | None) -> None:
-        """See `Consumer.commit`."""
+    async def _commit(self, offsets: Any, timeout: float | None, transaction: Transaction | None = None) -> bool:
+        """See `Consumer.commit`. With a transaction, the offsets count once that is committed."""
         check_timeout(timeout)
         self._check_open()
         if self._group is None:
@@ -416,7 +432,19 @@ class BaseConsumer(BaseClient):
                 "position() and seek()"
             )
         self._collector.take_positions()
-        await self._group.commit(offsets, timeout)
+        return await self._group.commit(offsets, timeout, transaction)
+
+    def _rewind_later(self) -> None:
+        """A transaction was aborted: the next call goes back to the committed offsets. For any thread."""
+        self._sought_since_abort, self._reading_since = set(), monotonic()
+        self._subscription.interrupted = True
+
+    async def _rewind(self, sought: set[TopicPartition]) -> None:
+        for tp, offset in self._subscription.rewind_targets(await self._committed()).items():
+            if tp not in sought:
+                self._change_position(tp, partial(self._subscription.seek, tp, offset, monotonic()))
+        if self._sought_since_abort is sought:
+            self._sought_since_abort, self._reading_since = None, monotonic()
 
     async def _committed(self) -> dict[tuple[str, int], int]:
         """See `Consumer.committed`."""
@@ -472,9 +500,12 @@ class Consumer(BaseConsumer):
             record. Then a group, and a consumer whose `start` is `"earliest"`, a time or `("last", N)`, go on at the
             earliest record. A position that `seek` has set always raises.
         until_end: end the iteration at the offsets that were committed at the first `poll`. In a group only this
-            member's partitions count; a member without any ends at once when the others have them all.
+            member's partitions count; a member without any ends at once when the others have them all. A
+            transaction that is open then is waited for.
         until: a `datetime`, a `timedelta` (so long ago) or `("time", milliseconds)`: like `until_end`, but each
             partition ends before its first record that is not older.
+        isolation: `"committed"`: records of aborted transactions are left out, and nothing is handed out behind the
+            beginning of an open one. `"uncommitted"`: all records, at once.
 
         group: the group's name. Its members share the partitions. Each partition begins at its committed offset, or at
             `start` if there is none.

@@ -111,8 +111,20 @@ class ConsumerCoordinator:
             ))  # fmt: skip
 
     def fetch_committed(self, on_complete: Callable[[ReplyOrError], None], deadline: float, now: float) -> None:
-        """Asks for the offsets that the group has committed."""
-        self._fetch_offsets(None, lambda outcome, _now: on_complete(outcome), deadline, now)
+        """Asks for the offsets that the group has committed. Those of a transaction are waited for."""
+
+        def on_settled(others: list[messages.GroupOffset], outcome: ReplyOrError, _now: float) -> None:
+            if isinstance(outcome, messages.FetchOffsetsReply):
+                outcome.offsets[:0] = others
+            on_complete(outcome)
+
+        def on_listed(outcome: ReplyOrError, now: float) -> None:
+            if isinstance(outcome, messages.FetchOffsetsReply) and outcome.pending:
+                self._fetch_offsets(outcome.pending, partial(on_settled, outcome.offsets), deadline, now)
+            else:
+                on_complete(outcome)
+
+        self._fetch_offsets(None, on_listed, deadline, now)
 
     def close(self, on_left: Callable[[], None], *, keep: bool, deadline: float) -> None:
         """Commits what is done and leaves; `on_left` is called once that is over, at the deadline at last."""

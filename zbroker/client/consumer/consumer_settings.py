@@ -16,6 +16,7 @@ from zbroker.client.base_client import require
 from zbroker.client.records import TopicPartition
 from zbroker.errors import InvalidRequest
 from zbroker.protocol import timestamps
+from zbroker.protocol.messages import Isolation
 
 TimeOption = datetime.datetime | datetime.timedelta | tuple[str, int]
 StartOption = Literal["earliest", "latest"] | int | TimeOption
@@ -42,6 +43,7 @@ class ConsumerSettings(msgspec.Struct, frozen=True):
     """With `until_end`: the end is the first record that is not before this time, ms since the epoch."""
     grouped: bool = False
     """Whether a group decides which partitions are read."""
+    isolation: Isolation = "committed"
 
 
 class GroupSettings(msgspec.Struct, frozen=True):

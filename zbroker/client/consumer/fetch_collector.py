@@ -190,7 +190,8 @@ class FetchCollector:
         if fetch.unconfirmed:
             self._subscription.set_position(fetch.tp, fetch.position, exists=False)
         else:
-            self._subscription.advance(fetch.tp, fetch.position)
+            epoch = fetch.epoch if fetch.batch is None else fetch.batch.header.leader_epoch
+            self._subscription.advance(fetch.tp, OffsetAndEpoch(fetch.position, epoch))
 
     def positions(self) -> dict[TopicPartition, int]:
         """The next offset of each partition, where it is known or a batch waits."""

@@ -13,7 +13,7 @@ from typing import Any
 
 from zbroker.client.base_client import require
 from zbroker.client.consumer.consumer_coordinator import ConsumerCoordinator
-from zbroker.client.consumer.offset_committer import OffsetAndEpoch, OffsetCommit
+from zbroker.client.consumer.offset_committer import OffsetAndEpoch, OffsetCommit, Transaction
 from zbroker.client.consumer.subscription import RebalanceEvent
 from zbroker.client.network.connection import Connection
 from zbroker.client.records import Record, TopicPartition
@@ -95,22 +95,26 @@ class GroupCalls:
 
     # Commits ---
 
-    async def commit(self, offsets: Any, timeout: float | None) -> None:
-        """See `Consumer.commit`."""
+    async def commit(self, offsets: Any, timeout: float | None, transaction: Transaction | None = None) -> bool:
+        """See `Consumer.commit`. Returns whether there was a position. Any error must abort the transaction."""
         subscription = self._subscription
+        require(
+            transaction is None or not self._coordinator.settings.auto_commit,
+            "this consumer also commits by itself, outside the transaction: pass auto_commit=False",
+        )
         if subscription.error is not None and not self.in_callback:
             await self.run_callbacks()
-        uncommitted: list[TopicPartition] = []
         if offsets is None:
             positions = subscription.to_commit(in_hand=not self.in_callback)
-            uncommitted = [] if self.in_callback else subscription.uncommitted()
         else:
             positions = self._parse_offsets(offsets)
+        covers_all = transaction is not None or (offsets is None and not self.in_callback)
+        uncommitted = subscription.uncommitted() if covers_all else []
         subscription.mark_processed(positions)
         if positions:
             deadline = monotonic() + (self._request_timeout if timeout is None else timeout)
             error = await self._ask_thread(
-                lambda done, _now: self._coordinator.commit(OffsetCommit(positions, done, deadline))
+                lambda done, _now: self._coordinator.commit(OffsetCommit(positions, done, deadline, transaction))
             )
             if error is not None:
                 raise clone_error(error)
@@ -120,6 +124,7 @@ class GroupCalls:
                 "they do that work again: " + ", ".join(f"{one.topic}/{one.partition}" for one in uncommitted),
                 partitions=[list(one) for one in uncommitted],
             )
+        return bool(positions)
 
     def _parse_offsets(self, offsets: Any) -> dict[TopicPartition, OffsetAndEpoch]:
         if isinstance(offsets, Record):

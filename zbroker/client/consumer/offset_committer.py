@@ -53,6 +53,10 @@ class OffsetAndEpoch(NamedTuple):
     epoch: int = -1
 
 
+Transaction = tuple[str, int, int]
+"""The transactional id, the producer's id and its epoch."""
+
+
 class OffsetCommit(msgspec.Struct, eq=False):
     """Positions to be committed together. `on_complete(error)` is called once; the error is None when all are.
 
@@ -62,6 +66,7 @@ class OffsetCommit(msgspec.Struct, eq=False):
     positions: dict[TopicPartition, OffsetAndEpoch]
     on_complete: Callable[[ZBrokerError | None], None]
     deadline: float | None = None
+    transaction: Transaction | None = None
     request: RoutedRequest | None = None
     """Set once it is sent."""
     removal_error: ZBrokerError | None = None
@@ -180,7 +185,9 @@ class OffsetCommitter:
         assert commit.request is not None
         if isinstance(commit.request.last_error, StaleMemberEpoch):
             commit.member_epoch = -1
+        transaction, producer_id, producer_epoch = commit.transaction or ("", -1, -1)
         return messages.CommitOffsets(
+            transaction=transaction, producer_id=producer_id, producer_epoch=producer_epoch, adds=bool(transaction),
             group=self._membership.settings.group, member_id=commit.member_id,
             member_epoch=self._membership.member_epoch if commit.member_epoch < 0 else commit.member_epoch,
             commit_number=commit.number, offsets=[
@@ -258,7 +265,7 @@ def _split(commit: OffsetCommit) -> list[OffsetCommit]:
                 first = with_unknown_outcome(first, "a part of the positions is committed")
             commit.on_complete(first)
 
-    return [OffsetCommit(positions, done, commit.deadline) for positions in parts]
+    return [OffsetCommit(positions, done, commit.deadline, commit.transaction) for positions in parts]
 
 
 def _timeout_error(commit: OffsetCommit) -> ZBrokerError:

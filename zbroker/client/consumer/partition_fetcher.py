@@ -29,6 +29,7 @@ subscription ended; it is fetched later.
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 from typing import Any, Literal, TypeVar
 
 import msgspec
@@ -41,6 +42,7 @@ from zbroker.client.consumer.consumer_settings import (
 from zbroker.client.consumer.fetch_merger import BatchSlice, FetchMerger
 from zbroker.client.consumer.prefetch_buffer import CompletedFetch, PrefetchBuffer
 from zbroker.client.consumer.subscription import FetchPosition
+from zbroker.client.held_back import open_transaction
 from zbroker.client.logger import log
 from zbroker.client.network.backoff import RetryBackoff, is_leadership_change
 from zbroker.client.network.metadata import LeaderAndEpoch, MetadataCache
@@ -65,6 +67,7 @@ from zbroker.errors import (
 )
 from zbroker.protocol import messages
 from zbroker.protocol.frames import subject
+from zbroker.protocol.markers import is_blank
 from zbroker.units import Address
 
 FETCH_MAX_WAIT = 0.5
@@ -76,6 +79,8 @@ MAX_EXACT_TRIES = 4
 """Questions for where the log ended, after which records that were committed a moment before are read, too."""
 MAX_CORRUPT_FETCHES = 3
 """Times that a corrupt chunk is fetched before the application gets an error."""
+HELD_BACK_WARNING = 2.0
+"""Seconds after which the log says that the end lies behind an open transaction."""
 
 Reply = TypeVar("Reply", messages.FetchReply, messages.ListOffsetsReply)
 
@@ -132,6 +137,9 @@ class PartitionFetcher:
         self.merger = FetchMerger(0)
         self.end_offset: int | None = None
         """Where to stop, with `until_end`."""
+        self.awaited_end = -1
+        """The replicated end when the end was first asked for, if an open transaction lay before it; else -1."""
+        self.warn_at = inf
         self.request: InFlightRequest | None = None
         self.leader: LeaderAndEpoch | None = None
         """The leader that the current request went to."""
@@ -205,7 +213,7 @@ class PartitionFetcher:
         self.merger = FetchMerger(0)
         self.truncated_from = None
         self.start = "earliest"
-        self.end_offset = None
+        self.end_offset, self.awaited_end = None, -1
         self.state = "starting"
         self.emitted_position = -1
         topic = self.tp.topic
@@ -234,6 +242,8 @@ class PartitionFetcher:
             return None
         if leader is not self.leader:
             self._on_leader_change(leader)
+        if now >= self.warn_at:
+            self._warn_if_held_back()
         if self.request is not None:
             return None
         if now < self.retry_at and not self._has_newer_metadata(leader):
@@ -311,7 +321,8 @@ class PartitionFetcher:
         """Asks where the partition begins, and with `until` before that where it ends."""
         settings, start = self._context.settings, self.start
         request = messages.ListOffsets(
-            topic=self.tp.topic, topic_id=self.topic_id, partition=self.tp.partition, at="latest"
+            topic=self.tp.topic, topic_id=self.topic_id, partition=self.tp.partition, at="latest",
+            isolation=None if settings.isolation == "committed" else settings.isolation,
         )  # fmt: skip
         on_reply = self._on_start_offset
         if self.end_offset is None and settings.until is not None:
@@ -334,9 +345,28 @@ class PartitionFetcher:
     def _on_end_offset(self, request: InFlightRequest, outcome: ReplyOrError, _body: Body, now: float) -> None:
         """The first record that is not before `until`: there the partition ends for this consumer."""
         reply = self._check_reply(request, outcome, messages.ListOffsetsReply, now)
-        if reply is not None:
-            self._on_success()
+        if reply is None:
+            return
+        self._on_success()
+        self._note_end(reply, now)
+        if reply.offset == reply.high_watermark < min(self.awaited_end, reply.replicated_end):
+            self.merger.on_high_watermark(reply.leader_epoch, reply.high_watermark)
+            self.retry_at = now + FETCH_MAX_WAIT  # the search has ended at an open transaction
+        else:
             self.end_offset = reply.offset
+            self.awaited_end = min(self.awaited_end, reply.offset)
+
+    def _note_end(self, reply: messages.ListOffsetsReply, now: float) -> None:
+        if self.awaited_end < 0 and reply.replicated_end > reply.high_watermark:
+            self.awaited_end, self.warn_at = reply.replicated_end, now + HELD_BACK_WARNING
+
+    def _warn_if_held_back(self) -> None:
+        stable = self.merger.high_watermark
+        if stable >= self.awaited_end:
+            self.warn_at = inf
+        elif self.end_offset is None or self.merger.position >= stable:
+            self.warn_at = inf
+            log.warning("waiting for %s", open_transaction(*self.tp, stable))
 
     def _on_start_offset(self, request: InFlightRequest, outcome: ReplyOrError, _body: Body, now: float) -> None:
         reply = self._check_reply(request, outcome, messages.ListOffsetsReply, now)
@@ -348,7 +378,8 @@ class PartitionFetcher:
         if from_log_end and not self._is_exact(reply.unchanged_for, now - self.start_asked_at):
             return  # asked again at once
         if self._context.settings.until_end and self.end_offset is None:
-            self.end_offset = reply.high_watermark
+            self.end_offset = max(reply.high_watermark, reply.replicated_end)
+            self._note_end(reply, now)
         if isinstance(start, int):
             self._set_position(start, self.start_epoch)
         else:
@@ -391,7 +422,7 @@ class PartitionFetcher:
         request = messages.Fetch(
             topic=self.tp.topic, topic_id=self.topic_id, partition=self.tp.partition,
             offset=max(merger.position, 0), last_fetched_epoch=merger.position_epoch,
-            max_bytes=settings.fetch_bytes, max_wait=int(wait * 1000),
+            max_bytes=settings.fetch_bytes, max_wait=int(wait * 1000), isolation=settings.isolation,
         )  # fmt: skip
         self.request = self._context.network.send(
             address, request, self._on_fetch, now=now, timeout=settings.request_timeout + wait
@@ -438,6 +469,8 @@ class PartitionFetcher:
         elif self.merger.is_stale(outcome.leader_epoch):
             self._on_failure(StaleEpoch(f"{request.address} has been succeeded as the leader"), now)
         else:
+            if self._context.settings.isolation == "uncommitted":
+                outcome.high_watermark = max(outcome.high_watermark, outcome.replicated_end)
             return outcome
         return None
 
@@ -459,6 +492,8 @@ class PartitionFetcher:
     # Pushes ---
 
     def _subscribe(self, address: Address) -> None:
+        if self._context.settings.isolation == "uncommitted":
+            return  # pushes wait for open transactions
         self.subscribed_to = address
         self.last_push_at = None
         self._context.network.effects.append(
@@ -495,10 +530,13 @@ class PartitionFetcher:
     def _emit_position(self, position: int, *, unconfirmed: bool = False) -> None:
         """Tells the application of a position that moved without a record."""
         self.emitted_position = position
-        self._context.buffer.append(CompletedFetch(self.tp, self.fetch_position, position, unconfirmed=unconfirmed))
+        epoch = self.merger.position_epoch if position == self.merger.position else -1
+        fetch = CompletedFetch(self.tp, self.fetch_position, position, unconfirmed=unconfirmed, epoch=epoch)
+        self._context.buffer.append(fetch)
 
     def _buffer_batches(self, batches: list[BatchSlice]) -> None:
         buffer, end_offset = self._context.buffer, self.end_offset
+        last, epoch = None, -1
         for batch in batches:
             if end_offset is not None and batch.first_offset >= end_offset:
                 break
@@ -507,7 +545,15 @@ class PartitionFetcher:
                 continue
             position = header.next_offset if end_offset is None else min(header.next_offset, end_offset)
             self.emitted_position = position
-            buffer.append(CompletedFetch(self.tp, self.fetch_position, position, batch))
+            if last is not None:
+                # Blanks go with the records before them, so that a commit of those leaves no lag.
+                if not header.max_timestamp and header.leader_epoch == epoch and is_blank(header):
+                    last.position = position
+                    continue
+                buffer.append(last)
+            last, epoch = CompletedFetch(self.tp, self.fetch_position, position, batch), header.leader_epoch
+        if last is not None:
+            buffer.append(last)
         position = self.merger.position if end_offset is None else min(self.merger.position, end_offset)
         if position > self.emitted_position:
             self._emit_position(position)
@@ -622,7 +668,7 @@ class PartitionFetcher:
             return
         self.emitted_position = position
         if self._context.settings.until_end:
-            self.end_offset = None  # it may be beyond what there is now
+            self.end_offset, self.awaited_end = None, -1  # it may be beyond what there is now
             self.start, self.start_epoch, self.state = position, epoch, "starting"
         self._stop_with_error(Diverged(
             f"the log of {topic}/{partition} was rewritten: what is at offsets {position} to {before - 1} "

@@ -27,6 +27,8 @@ class CompletedFetch(msgspec.Struct, gc=False):
     error: ZBrokerError | None = None
     unconfirmed: bool = False
     """The position is the one that was asked for, and no node has said yet that the log has it."""
+    epoch: int = -1
+    """Of a position without a batch: the leader epoch of the offset before it, or -1."""
     bytes_before: int = 0
     """The buffer's `bytes_in` when this was put in."""
 

@@ -448,12 +448,11 @@ class SubscriptionState:
                 self.batch = None  # not before its position is kept: Ctrl-C may come between
                 batch.records.clear()  # a list iterator ends with its list
 
-    def advance(self, tp: TopicPartition, offset: int) -> None:
-        """A partition's position moves on without a record."""
+    def advance(self, tp: TopicPartition, position: OffsetAndEpoch) -> None:
+        """A partition's position moves on without a record, perhaps into another leader epoch."""
         with self._lock:
             partition = self.get(tp)
             if partition is not None:
-                position = OffsetAndEpoch(offset, partition.epoch)
                 partition.advance(position)
                 if tp not in self.in_hand:  # then all before it is processed
                     partition.processed = position
@@ -581,6 +580,16 @@ class SubscriptionState:
                 partition = self.get_owned(tp)
                 if partition is not None:
                     partition.processed = position
+
+    def rewind_targets(self, committed: Mapping[tuple[str, int], int]) -> dict[TopicPartition, int]:
+        """Where the partitions that have handed out records begin again. Those that went to others are settled."""
+        with self._lock:
+            self._uncommitted.clear()
+            return {
+                tp: committed.get(tp, one.lowest_position)
+                for tp, one in self._partitions.items()
+                if one.handed_out and one.lowest_position is not None
+            }
 
     def uncommitted(self) -> list[TopicPartition]:
         """Partitions that went to other members before all their handed-out records were committed."""
