@@ -44,5 +44,6 @@ while chunk:
     (offset,) = struct.unpack_from("<q", chunk, 60)
     if not attributes & 0xFF:  # neither compressed nor a control batch
         for number, record in enumerate(msgpack.unpackb(chunk[100 : 100 + length])):
-            print(offset + number, *record[1:])
+            if record is not None:  # compaction and transactions leave offsets without a record
+                print(offset + number, *record[1:])
     chunk = chunk[100 + length :]

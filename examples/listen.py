@@ -2,8 +2,9 @@
 
     python listen.py HOST:PORT TOPIC
 
-Some records may be missing: the node never waits for a slow subscriber, but drops its messages. PORT is the
-node's base port, and the node publishes on the next port. Needs pyzmq and msgpack.
+Some records may be missing: the node never waits for a slow subscriber, but drops its messages. The records of
+transactions, and those that have waited behind one, are never published, and have to be fetched. PORT is the node's
+base port, and the node publishes on the next port. Needs pyzmq and msgpack.
 """
 
 import os

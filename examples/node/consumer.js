@@ -44,12 +44,15 @@ class Reader {
     let high
     do {
       const { position: offset, epoch } = this
-      const [reply, chunk] = await this.cluster.ask('fetch', this.partition, { offset, last_fetched_epoch: epoch })
+      const wait = high === undefined ? 0 : 500 // ms. An open transaction may lie before the end
+      const [reply, chunk] = await this.cluster.ask('fetch', this.partition, {
+        offset, last_fetched_epoch: epoch, max_wait: wait
+      })
       this.take(chunk)
       this.position = Math.max(this.position, reply.next_offset ?? 0) // also skips gaps that compaction left
       if (reply.last_fetched_epoch >= 0) this.epoch = reply.last_fetched_epoch
       high = reply.high_watermark ?? 0
-    } while (this.position < Math.min(this.end, Math.max(high, this.known)))
+    } while (this.position < (this.end < Infinity ? this.end : Math.max(high, this.known)))
     if (this.position >= this.end) this.finish()
   }
 
@@ -116,8 +119,8 @@ async function main () {
   const cluster = new Cluster(options.servers, topic)
   await cluster.refresh()
   const readers = await Promise.all(cluster.leaders.map(async (_, partition) => {
-    const [reply] = await cluster.ask('list_offsets', partition, { at: options.from })
-    const end = options['until-end'] ? reply.high_watermark ?? 0 : Infinity
+    const [reply] = await cluster.ask('list_offsets', partition, { at: options.from, isolation: 'committed' })
+    const end = options['until-end'] ? Math.max(reply.high_watermark ?? 0, reply.replicated_end ?? 0) : Infinity
     return new Reader(cluster, partition, reply.offset ?? 0, end)
   }))
   if (!options['until-end']) subscribe(cluster, readers).catch(stop)

@@ -90,7 +90,7 @@ function recordsOf (head, payload, base) {
   const plain = decompressors[codec](payload, length)
   if (plain.length !== length) throw new Error('a batch holds more or less than it declares')
   const first = Number(head.readBigInt64LE(stamp & 1 ? 68 : 20)) // append time, or base timestamp
-  return decode(plain).map((record, index) => record && { // nil: compaction removed it
+  return decode(plain).map((record, index) => record && { // nil: no record is at this offset
     offset: base + index,
     timestamp: stamp & 1 ? first : first + record[0],
     key: record[1],

@@ -55,7 +55,7 @@ def backup(
     Args:
         topics: names, or patterns such as `sensors.*`. All topics, if left out.
         prune: removes from the folder what the cluster has removed: expired records and deleted topics.
-        timeout: seconds to wait for a server each time.
+        timeout: seconds to wait for a server each time, and for an open transaction.
 
     Returns:
         What was saved. `problems` says what was not, and `damaged` names files that are missing or cut short. Damage
@@ -148,7 +148,9 @@ class BackupJob:
                 self._clamp_offsets()
                 folder.save(manifest)
             raise
-        if groups is not None:
+        if groups and self._copier.has_given_up:  # their results may lie behind the open transaction
+            report.problems.append("the offsets of groups stay in the backup as they were, since records are missing")
+        elif groups is not None:
             manifest.groups = groups
         self._clamp_offsets()
         if not report.problems:

@@ -19,8 +19,19 @@ def run_parallel(jobs: Iterable[Callable[[], None]], abort: Callable[[], None]) 
     Args:
         abort: makes running jobs fail soon.
     """
+    has_failed = False
+
+    def run(job: Callable[[], None]) -> None:
+        nonlocal has_failed
+        try:
+            if not has_failed:  # the main thread may be slow to cancel the rest
+                job()
+        except BaseException:
+            has_failed = True
+            raise
+
     with ThreadPoolExecutor(WORKERS, "zbroker-backup") as pool:
-        futures = [pool.submit(job) for job in jobs]
+        futures = [pool.submit(run, job) for job in jobs]
         try:
             waiting = set(futures)
             while waiting:

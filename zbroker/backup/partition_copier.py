@@ -1,7 +1,8 @@
 """Brings the copy of a partition up to date, or makes another copy if that is not possible.
 
-A partition is read up to its high watermark at the first read. If the topic is compacted, it is read up to the last
-high watermark that was seen, since a newer record may be the reason why an older one is gone.
+A partition is read up to its high watermark at the first read, so transactions that are open then are waited for. If
+the topic is compacted, it is read as far as the last read could have, since a newer record may be the reason why an
+older one is gone.
 
 ================================================ =====================================================================
 the cluster                                      the copy
@@ -25,6 +26,7 @@ import msgspec
 from zbroker.backup.backup_folder import BackupFolder
 from zbroker.backup.manifest import Manifest, SavedPartition, SavedTopic
 from zbroker.client.admin.batch_client import BatchClient, FetchedBatches
+from zbroker.client.held_back import open_transaction
 from zbroker.errors import DataDamaged, Diverged, NotReady, OffsetOutOfRange
 from zbroker.protocol import messages
 from zbroker.protocol.batch import read_header
@@ -37,6 +39,8 @@ SAVE_EVERY = 10.0
 """Seconds between two saves of the manifest, which is how much work a crash can cost."""
 COPIES_MAX = 3
 """Copies of a partition that one run begins."""
+HELD_BACK_PAUSE = 0.1
+"""Seconds between two reads at an open transaction."""
 
 Progress = Callable[[int, int, int], None]
 """Gets the number of bytes that were copied, and how many partitions of how many are done."""
@@ -86,6 +90,7 @@ class PartitionCopier:
     Attributes:
         lock: held while a piece is added to its file and to the manifest, and while the manifest is saved.
         done, count: how many partitions are done, and how many there are.
+        has_given_up: whether a transaction has stayed open for longer than the client's timeout.
     """
 
     def __init__(
@@ -93,6 +98,7 @@ class PartitionCopier:
     ) -> None:
         self.lock = threading.Lock()
         self.done = self.count = 0
+        self.has_given_up = False
         self._client = client
         self._folder = folder
         self._manifest = manifest
@@ -140,6 +146,7 @@ class PartitionCopier:
         grace = parse_duration(topic.settings.get("tombstone_grace", 0))
         begun = now_ms()
         target: int | None = None
+        moved_at = time.monotonic()
         copy.behind = True
         while target is None or copy.end_offset < target:
             chunk = self._read(topic, copy)
@@ -150,12 +157,23 @@ class PartitionCopier:
                 copy.tombstones = chunk.tombstones
             if copy.files and _lacks_tombstones(copy, chunk, grace):
                 raise _LacksTombstones
-            if target is None or compacts:
-                target = chunk.high_watermark
+            end = max(chunk.high_watermark, chunk.replicated_end)
+            target = end if target is None else max(target, chunk.high_watermark if compacts else 0)
             copy.log_start = chunk.start_offset
+            if chunk.next_offset > copy.end_offset:
+                moved_at = time.monotonic()
+            elif chunk.high_watermark < min(target, end):
+                self._wait(open_transaction(topic.name, copy.partition, chunk.high_watermark), moved_at)
             self._append(copy, chunk)
         copy.behind = False
         copy.read_at, copy.read_in_epoch, copy.tombstones = begun, -1, 0
+
+    def _wait(self, transaction: str, since: float) -> None:
+        """Pauses, or gives up. One transaction may hold back all partitions, so only the first gets the whole time."""
+        if time.monotonic() - since >= (HELD_BACK_PAUSE if self.has_given_up else self._client.timeout):
+            self.has_given_up = True
+            raise NotReady(f"it waits for {transaction}; run the backup again, or give a longer --timeout")
+        time.sleep(HELD_BACK_PAUSE)
 
     def _read(self, topic: messages.Topic, copy: SavedPartition) -> FetchedBatches | None:
         """The next chunk. None if the copy has to go on at another offset, which is set."""

@@ -46,6 +46,7 @@ from zbroker.errors import (
 )
 from zbroker.protocol import messages
 from zbroker.protocol.batch import COMPACTED, encode_batch, iter_batches, stamp
+from zbroker.protocol.markers import is_blank
 from zbroker.units import parse_size
 
 PIECE = 1 << 20
@@ -329,7 +330,7 @@ class _RestoreJob:
             for piece, _ in self._folder.read(copy, file, PIECE):
                 for _, header in iter_batches(piece):
                     largest = max(largest, header.size, header.uncompressed_length)
-                    records += header.span if header.next_offset > copy.start_offset else 0
+                    records += header.span if header.next_offset > copy.start_offset and not is_blank(header) else 0
                 self._advance(len(piece))
         except BackupError as error:
             damage = str(error)

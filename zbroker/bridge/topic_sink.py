@@ -112,22 +112,25 @@ class TopicSink(Sink):
         return starts
 
     def _last_records(self, name: str, numbers: Sequence[int]) -> list[Record]:
-        described, last = self._admin.describe_topic(name).partitions, {}
+        described, lengths = self._admin.describe_topic(name).partitions, {}
+        found: dict[int, Record] = {}
         for part in (described[number] for number in numbers):
             # What the bridge before has sent may be in the log, and not committed yet.
             if part.high_watermark is None or part.high_watermark != part.end_offset:
                 raise Away(f"partition {part.partition} of the sink {name!r} has no leader, or uncommitted records")
             if part.high_watermark != part.start_offset:
-                last[name, part.partition] = part.high_watermark - 1
-        if not last:
-            return []
-        found: dict[int, Record] = {}
-        deadline = monotonic() + self._job.settings.timeout
-        with Consumer(self._servers, name, key=self._key, start=last, partitions=list(last), until_end=True) as reader:
-            while not reader.ended:
-                if monotonic() >= deadline:
-                    raise Away(f"the last records of the sink {name!r} could not be read")
-                found.update((record.partition, record) for record in reader.poll(TICK_S))
+                lengths[part.partition] = part.high_watermark - (part.start_offset or 0)
+        deadline, distance = monotonic() + self._job.settings.timeout, 1
+        while lengths:  # transactions leave offsets without a record
+            with Consumer(
+                self._servers, name, key=self._key, start=("last", distance), partitions=lengths, until_end=True
+            ) as reader:
+                while not reader.ended:
+                    if monotonic() >= deadline:
+                        raise Away(f"the last records of the sink {name!r} could not be read")
+                    found.update((record.partition, record) for record in reader.poll(TICK_S))
+            lengths = {one: length for one, length in lengths.items() if one not in found and length > distance}
+            distance *= 8
         return list(found.values())
 
     # Records ---

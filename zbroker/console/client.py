@@ -56,10 +56,10 @@ class ConsoleClient(AsyncAdmin):
         return (await self._call(ask(messages.DescribeUsers(), messages.DescribeUsersReply, attempts=1))).users
 
     async def ends(self, topic: messages.Topic, partition: int, time: int | None = None) -> messages.ListOffsetsReply:
-        """A partition's ends, and the offset of the first record that is not before a time (ms since the epoch)."""
+        """A partition's readable ends, and the offset of the first record not before a time (ms since the epoch)."""
         message = messages.ListOffsets(
             topic=topic.name, topic_id=topic.topic_id, partition=partition,
-            at="latest" if time is None else "time", timestamp=time or 0,
+            at="latest" if time is None else "time", timestamp=time or 0, isolation="committed",
         )  # fmt: skip
         return await self._call(ask(message, messages.ListOffsetsReply, TopicPartition(topic.name, partition)))
 

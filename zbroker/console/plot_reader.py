@@ -56,9 +56,7 @@ class PlotReader:
             ]
             sample: list[Record] = []
             for number, one in filled[:FETCHES_MAX]:
-                first = max(one.log_start_offset, one.offset - SAMPLE_RECORDS)
-                fetched = await self._client.fetch(self._topic, number, first, FETCH_BYTES_MIN)
-                sample += (await aside(fetched.decode)).records[:SAMPLE_RECORDS]
+                sample += await self._sample(number, one.log_start_offset, one.offset)
             choices = await aside(partial(choices_in, sample))
             now = _now()
             chosen = with_defaults(wanted, choices, max((one.timestamp for one in sample), default=int(now)), now)
@@ -66,6 +64,20 @@ class PlotReader:
             if chosen.field:
                 return chosen
             await asyncio.sleep(SAMPLE_AGAIN_S + len(self._partitions) / 100)
+
+    async def _sample(self, number: int, start: int, end: int) -> list[Record]:
+        """Some of a partition's newest records. An aborted transaction may lie behind them."""
+        span = SAMPLE_RECORDS
+        while end > start:
+            offset = first = max(start, end - span)
+            while offset < end:
+                fetched = await fetch_next(self._client, self._topic, number, offset, FETCH_BYTES_MIN)
+                chunk = await aside(fetched.decode)
+                if chunk.records:
+                    return chunk.records[:SAMPLE_RECORDS]
+                offset = chunk.next_offset
+            end, span = first, 4 * span
+        return []
 
     async def _read_all(self, plot: Plot) -> None:
         turns = asyncio.Semaphore(FETCHES_MAX)

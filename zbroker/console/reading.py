@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from zbroker.client.held_back import open_transaction
 from zbroker.client.record_json import record_to_json
 from zbroker.client.records import Record
 from zbroker.console.client import ConsoleClient, Fetched
@@ -62,7 +63,9 @@ async def open_scans(client: ConsoleClient, topic: Topic, query: Query, partitio
     async def open_scan(number: int) -> Scan:
         ends = await client.ends(topic, number, at if query.seek == "time" else None)
         origin = positions.get(number, ends.offset if query.seek in ("newest", "time") else at)
-        return Scan(number, ends.log_start_offset, ends.high_watermark, origin, backward=query.backward)
+        scan = Scan(number, ends.log_start_offset, ends.high_watermark, origin, backward=query.backward)
+        scan.is_held_back = ends.replicated_end > ends.high_watermark
+        return scan
 
     return await together(map(open_scan, partitions))
 
@@ -102,6 +105,8 @@ async def read_page(client: ConsoleClient, topic: Topic, query: Query, scans: li
         search.merge()
     if not any(scan.rows for scan in scans) and (hint := await aside(partial(query.misspelt, [*sample]))):
         await emit("note", hint)
+    if held := next((one for one in scans if one.is_held_back and one.end in (one.origin, one.position)), None):
+        await emit("note", f"newer records wait for {open_transaction(topic.name, held.partition, held.end)}")
     await emit("page", search.page(newest_first=query.seek == "newest"))
 
 
@@ -161,7 +166,7 @@ class TailReader:
     def _take(self, number: int, fetched: Fetched, *, is_first: bool) -> tuple[str, int, bool]:
         """Gives a fetch to the tail. Returns its problem, the high watermark, and whether the page has news."""
         tail, query, chunk = self._tail, self._query, fetched.decode()
-        may_skip = is_first and not query.filters and chunk.next_offset < chunk.high_watermark
+        may_skip = is_first and not query.filters and chunk.records and chunk.next_offset < chunk.high_watermark
         is_skipped = may_skip and tail.skip_to_end(number, chunk.high_watermark)
         if is_new := not is_skipped and chunk.next_offset > tail.positions[number]:
             tail.on_chunk(number, chunk, query.matching(chunk.records))

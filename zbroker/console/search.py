@@ -37,13 +37,14 @@ class Scan:
     Attributes:
         start, end: the log start offset and the high watermark.
         offset, fetch_bytes: what to fetch next.
+        is_held_back: whether an open transaction begins at `end`.
     """
 
     def __init__(self, partition: int, start: int, end: int, origin: int, *, backward: bool) -> None:
         self.partition, self.start, self.end = partition, start, end
         self.origin = self.position = min(max(origin, start), end)
         self.rows: list[Row] = []
-        self.fetch_bytes = FETCH_BYTES_MIN
+        self.fetch_bytes, self.is_held_back = FETCH_BYTES_MIN, False
         self._backward, self._is_full, self._span = backward, False, ROWS_MAX
         self._window: list[Row] = []
         self._window_start = self._window_bytes = 0

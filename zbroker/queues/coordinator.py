@@ -347,7 +347,7 @@ class QueueCoordinator:
         for source in self.sources.values():
             if source.leases or source.aside > source.dead or not source.cursor or source.cursor.offset < source.end:
                 return
-        if check is not None and check.has_failed:
+        if check is not None and (check.has_failed or check.is_held_back):
             self._next_check = now + RETRY_MS
         elif check is not None:
             for demand in list(self._demands.values()):

@@ -109,10 +109,14 @@ class Source(PartitionJobs):
 
 
 class EndCheck(msgspec.Struct, eq=False):
-    """Asks the confirmed leader of every partition where it ends. `has_failed`: one of them did not say."""
+    """Asks the confirmed leader of every partition where it ends. `has_failed`: one of them did not say.
+
+    `is_held_back`: an open transaction lies before one of the ends.
+    """
 
     pending: int = 0
     has_failed: bool = False
+    is_held_back: bool = False
 
 
 class Read(msgspec.Struct, eq=False):
@@ -241,6 +245,7 @@ class Reader:
         if kind == "begin":
             at: Literal["earliest", "latest"] = "latest" if source.number < source.topic.latest else "earliest"
             request = ListOffsets(topic_id=source.topic_id, partition=source.number, at=at)
+            request.isolation = "committed" if at == "latest" else None
         else:
             request = Fetch(
                 topic_id=source.topic_id, partition=source.number, offset=offset, last_fetched_epoch=epoch,
@@ -283,8 +288,14 @@ class Reader:
             source.awaited.clear()
         source.is_checked, source.heard_at = True, now
         source.end = max(source.end, reply.high_watermark)
+        if read.check is not None and reply.replicated_end > reply.high_watermark:
+            read.check.is_held_back = True
         if reply.log_start_offset > min(source.cursor.offset, source.first_aside()):
             self._cut_before(source, reply.log_start_offset)
+        elif reply.next_offset > request.offset and not request.max_bytes:  # the leader has passed over blanks
+            if source.cursor.offset == request.offset and self._ledger.moment.refusal is None:
+                source.advance(source.cursor, reply.next_offset, reply.last_fetched_epoch)
+                self._send(source, "peek", reply.next_offset, reply.last_fetched_epoch)
         elif reply.next_offset > request.offset:
             first = min(reply.base_offset, request.offset)
             try:

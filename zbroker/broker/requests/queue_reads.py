@@ -7,30 +7,46 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from msgspec.structs import replace
+
 from zbroker.broker.cluster.peer_connections import PeerConnections
 from zbroker.broker.interfaces import Respond, Response
 from zbroker.broker.partitions.replica_manager import ReplicaManager
 from zbroker.broker.requests.fetch_handler import PendingFetch, check_end_known, list_offsets
 from zbroker.errors import NotLeader, ZBrokerError
-from zbroker.protocol.batch import Buffer
+from zbroker.protocol.batch import Buffer, iter_batches
 from zbroker.protocol.frames import Frame, from_error_reply, to_error_reply
+from zbroker.protocol.markers import is_blank
 from zbroker.protocol.messages import ErrorReply, Fetch, FetchReply, ListOffsets, ListOffsetsReply
 from zbroker.protocol.peer_messages import QueueRead, QueueReadReply
 
 FORGET_MS = 30_000
 """How long an answer may come."""
+PEEK_BYTES = 64 << 10
 
 OnAnswer = Callable[[Response, Buffer, int], None]
 """Is given the reply or the error, the chunk, and the time; monotonic ms."""
 
 
 class _Peek(PendingFetch):
-    """A fetch that reads nothing."""
+    """A fetch without a chunk. It passes over the blanks at its offset, which else would count as jobs that wait."""
 
     __slots__ = ()
 
     def _acquire(self) -> None:
-        self._reply(self._request.offset, self._request.offset, b"")
+        if self._partition.log.producers.transactions:
+            self._request = replace(self._request, max_bytes=PEEK_BYTES)
+            super()._acquire()
+        else:
+            self._reply(0, 0, b"")
+
+    def _reply(self, _base: int, _following: int, chunk: Buffer) -> None:
+        offset = following = self._request.offset
+        for _, header in iter_batches(chunk):
+            if not is_blank(header):
+                break
+            following = header.next_offset
+        super()._reply(offset, following, b"")
 
 
 class QueueReads:

@@ -28,9 +28,10 @@ from zbroker.client.admin.suspension import retry_if_suspended
 from zbroker.client.network.network_client import Body, ReplyOrError
 from zbroker.client.network.request_size import split_list
 from zbroker.client.records import TopicPartition
-from zbroker.errors import Forbidden, UnknownQueue, UnknownTopic, ZBrokerError, error_from_code
+from zbroker.errors import Forbidden, NotReady, UnknownQueue, UnknownTopic, ZBrokerError, error_from_code
 from zbroker.protocol import messages
 from zbroker.protocol.chunks import ChunkReader, joined
+from zbroker.protocol.markers import is_blank
 from zbroker.security.rights import forbidden
 
 FRAME_MAX = 64 << 10
@@ -44,13 +45,14 @@ class FetchedBatches(NamedTuple):
 
     Attributes:
         batches: whole batches; empty if there is nothing to read, or if compaction removed all records there.
-        records: how many offsets the batches cover, including records that compaction removed.
+        records: how many offsets the batches cover, including records that compaction removed, but no blanks.
         next_offset: the offset for the next read.
         next_epoch: the leader epoch of the record before `next_offset`, for the next read; -1 if it is not known.
         epoch: the partition's leader epoch.
-        high_watermark: the partition's high watermark.
+        high_watermark: the partition's last stable offset.
         start_offset: the partition's log start offset.
         tombstones: below this offset tombstones may be missing.
+        replicated_end: the high watermark, if an open transaction lies before it; else -1.
     """
 
     batches: memoryview
@@ -61,10 +63,16 @@ class FetchedBatches(NamedTuple):
     high_watermark: int
     start_offset: int
     tombstones: int
+    replicated_end: int = -1
 
 
 class BatchClient(Admin):
     """An admin client that also reads and appends whole batches. Thread-safe."""
+
+    @property
+    def timeout(self) -> float:
+        """Seconds that a call waits for the cluster."""
+        return self._timeout
 
     def metadata(self) -> messages.MetadataReply:
         """The metadata of the cluster and of all topics but the internal ones."""
@@ -152,11 +160,18 @@ class BatchClient(Admin):
         self._run(user_operations.alter(lambda known: {user.name: user for user in users} | known))
 
     def committed(self, group: str) -> list[messages.GroupOffset]:
-        """All offsets that a group has committed."""
-        message, coordinator = messages.FetchOffsets(group=group), GroupCoordinator(group)
-        return retry_if_suspended(
-            lambda: self._run(ask(message, messages.FetchOffsetsReply, coordinator)), self._timeout
-        ).offsets
+        """All offsets that a group has committed. Those of a transaction are waited for, unless it stays open."""
+
+        def fetch(partitions: list[messages.TopicPartitions] | None) -> messages.FetchOffsetsReply:
+            message, coordinator = messages.FetchOffsets(group=group, partitions=partitions), GroupCoordinator(group)
+            return retry_if_suspended(
+                lambda: self._run(ask(message, messages.FetchOffsetsReply, coordinator)), self._timeout
+            )
+
+        reply = fetch(None)
+        with contextlib.suppress(NotReady):
+            reply.offsets += fetch(reply.pending).offsets if reply.pending else []
+        return [*{(one.topic_id, one.partition): one for one in reply.offsets}.values()]
 
     def check_commit_right(self, group: str, topics: Iterable[str]) -> None:
         """Raises `Forbidden` if the user may not commit a group's offsets in these topics. Changes nothing."""
@@ -268,7 +283,8 @@ def _read(topic: messages.Topic, partition: int, offset: int, epoch: int, size: 
         (outcome,) = yield [AdminRequest(message, tp, on_body=received.append)]
         reply = expect_reply(outcome, messages.FetchReply)
         batches = reader.take(received[0], reply.next_offset)
+    records = sum(batch.header.span for batch in batches if not is_blank(batch.header))
     return FetchedBatches(
-        joined(batches), sum(batch.header.span for batch in batches), reply.next_offset, reply.last_fetched_epoch,
-        reply.leader_epoch, reply.high_watermark, reply.log_start_offset, reply.tombstones_removed_below,
+        joined(batches), records, reply.next_offset, reply.last_fetched_epoch, reply.leader_epoch,
+        reply.high_watermark, reply.log_start_offset, reply.tombstones_removed_below, reply.replicated_end,
     )  # fmt: skip

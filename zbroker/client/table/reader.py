@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from zbroker.client.admin.operations import Kind, Operation, ask, find_topic
+from zbroker.client.held_back import open_transaction
 from zbroker.client.network.network_client import Body
 from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import Diverged, InvalidRequest, OffsetOutOfRange, RequestTimedOut, TopicChanged, UnknownTopic
@@ -59,6 +60,8 @@ class TableReader:
         """How many requests the leader has served."""
         self._prefix = prefix
         self._checked_at = -inf
+        self._replicated_end = -1
+        """Of the last fetch, if an open transaction lay before it."""
         self._reported: Copy | None = None
         """The copy whose records `changes` has returned."""
 
@@ -87,7 +90,7 @@ class TableReader:
         self._checked_at, self.copy = -inf, Copy()
 
     def catch_up(self, end: int = -1) -> Operation[None]:
-        """Reads up to the end that the leader confirms. That takes as long as there is progress.
+        """Reads up to the end that the leader confirms, behind open transactions, for as long as there is progress.
 
         Args:
             end: one that the leader has just confirmed, which saves asking.
@@ -109,9 +112,13 @@ class TableReader:
                     yield from self._fetch(waits=before < end)
                     if copy.position >= end:
                         return
-                    if copy.position == before:
+                    if copy.position > before:
+                        deadline = self.clock() + self.timeout
+                    elif self._replicated_end < end:
                         break  # the log may have lost that end
-                    deadline = self.clock() + self.timeout
+                    elif self.clock() >= deadline:
+                        cause = open_transaction(*self.partition, before)
+                        raise RequestTimedOut(f"table {self.topic.name!r} waits for {cause}", outcome_unknown=False)
             except HISTORY_CHANGED:
                 self.start_over()
             end = -1
@@ -156,6 +163,7 @@ class TableReader:
             )  # fmt: skip
             batches = chunks.take(bodies[0], reply.next_offset)
         self._check_start(reply.log_start_offset)
+        self._replicated_end = reply.replicated_end
         compaction = reply.leader_epoch, reply.tombstones_removed_below
         copy.compaction = copy.compaction or compaction
         if reply.tombstones_removed_below > copy.position and compaction != copy.compaction:

@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from zbroker.client.held_back import open_transaction
 from zbroker.errors import AppFailed, Diverged, InvalidRecord, OffsetOutOfRange, ZBrokerError
 from zbroker.protocol.batch import APPEND_TIME, PayloadRecord
 from zbroker.protocol.chunks import Batch
@@ -84,6 +85,8 @@ class Input:
         """Base offset, sender and serial number of the unpacked batches of a repartition topic."""
         self._taken = 0
         self._decoded, self._decoded_from = Events(), 0
+        self._warned_of = -1
+        """The first offset of the open transaction that was last reported."""
 
     # Fetching ---
 
@@ -113,6 +116,10 @@ class Input:
                 f"the table {self.partition.name} may still have deleted keys, as the app was away for longer than "
                 "the topic's tombstone_grace; `zbroker app reset` reads it again"
             )
+        is_held_back = wait_ms and reply.replicated_end > reply.high_watermark == self.fetched
+        if is_held_back and self._warned_of != self.fetched < self.required:
+            self._warned_of, partition = self.fetched, self.partition
+            scheduler.host.warn(f"waiting for {open_transaction(partition.topic.name, partition.number, self.fetched)}")
         if self.error is None:
             self._batches += batches
             self._buffered += sum(batch.header.uncompressed_size for batch in batches)
