@@ -15,11 +15,12 @@ if TYPE_CHECKING:
     from zbroker.client.admin.admin import Admin
     from zbroker.client.aio.admin import AsyncAdmin
     from zbroker.client.aio.consumer import AsyncConsumer
-    from zbroker.client.aio.producer import AsyncDelivery, AsyncProducer
+    from zbroker.client.aio.producer import AsyncDelivery, AsyncProducer, AsyncTransaction
     from zbroker.client.aio.worker import AsyncQueueWorker
     from zbroker.client.consumer.consumer import Consumer
     from zbroker.client.producer.delivery import Delivery, DeliveryGroup
     from zbroker.client.producer.producer import Producer
+    from zbroker.client.producer.transaction import Transaction
     from zbroker.client.records import (
         ClusterDescription,
         ClusterOverview,
@@ -122,6 +123,7 @@ _MODULES = {
     "AsyncDelivery": "client.aio.producer",
     "AsyncProducer": "client.aio.producer",
     "AsyncQueueWorker": "client.aio.worker",
+    "AsyncTransaction": "client.aio.producer",
     "ClusterDescription": "client.records",
     "ClusterEvent": "protocol.messages",
     "ClusterOverview": "client.records",
@@ -146,6 +148,7 @@ _MODULES = {
     "RecordMetadata": "client.records",
     "TopicDescription": "client.records",
     "TopicPartition": "client.records",
+    "Transaction": "client.producer.transaction",
     "UnhealthyPartition": "client.records",
     "User": "protocol.messages",
     "job_headers": "client.worker.job",
@@ -175,6 +178,7 @@ __all__ = [
     "TopicDescription", "TopicPartition", "UnhealthyPartition", "User", "__version__",
 ]  # fmt: skip
 __all__ += ["AsyncQueueWorker", "Job", "QueueWorker", "job_headers"]
+__all__ += ["AsyncTransaction", "Transaction"]
 
 # generated: error_exports
 __all__ += [

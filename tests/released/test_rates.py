@@ -39,7 +39,7 @@ def test_a_rate_waits_for_the_last_old_node_and_then_slows_old_clients(install, 
         wait_for(cluster._all_serve, 60)
         cluster.admin.create_topic("readings")
         cluster.admin.add_user("oven", tmp_path / "oven.key", write="readings")
-        with pytest.raises(UnsupportedVersion, match="node2 knows only level 2: upgrade it"):
+        with pytest.raises(UnsupportedVersion, match=r"node2 (knows only level 2|does not know rates)\W+upgrade"):
             cluster.admin.allow("oven", rate=200_000)
         assert cluster.admin.users()[0].rate == 0
         cluster.stop("node2")

@@ -218,6 +218,13 @@ def require(condition: bool, sentence: str) -> None:
         raise InvalidRequest(sentence)
 
 
+def check_transactional_id(name: str) -> str:
+    """Returns a transactional id, or refuses it (`InvalidRequest`)."""
+    is_valid = isinstance(name, str) and 0 < len(name) <= 255 and name.isprintable()
+    require(is_valid, f"a transactional_id is a name of 1 to 255 printable characters, not {name!r:.300}")
+    return name
+
+
 def parse_server_argument(servers: str | Iterable[str] | None, key: KeyFile | None = None) -> tuple[Address, ...]:
     """Parses the `servers` of a constructor (`InvalidRequest` if they are wrong).
 

@@ -19,7 +19,7 @@ from zbroker.errors import (
     UnknownTopic,
     ZBrokerError,
 )
-from zbroker.protocol import frames, messages
+from zbroker.protocol import messages
 from zbroker.protocol.batch import encode_batch
 from zbroker.testing.simulator.clients import SimulatedAdmin
 from zbroker.testing.simulator.cluster import SimulatedCluster
@@ -238,8 +238,8 @@ def test_a_record_that_is_too_large_is_refused_for_certain():
 
 
 def test_an_old_node_takes_all_but_conditional_writes(monkeypatch):
-    table, decode = SimulatedTable(one_node()[0]), frames.decode_request
-    monkeypatch.setattr(frames, "decode_request", lambda head: decode(head.replace(b"produce_if", b"produce_xx")))
+    monkeypatch.setattr(messages, "FEATURES", ())
+    table = SimulatedTable(one_node()[0])
     revision = table.put(b"k", b"1")
     with pytest.raises(UnknownOperation, match="upgrade all nodes"):
         table.put(b"k", b"2", revision)

@@ -16,7 +16,6 @@ from zbroker import (
     NotCoordinator,
     Record,
     ServersUnreachable,
-    UnknownOperation,
     UnknownQueue,
     UnsupportedVersion,
     job_headers,
@@ -63,8 +62,8 @@ class Script:
             self.works.append(request)
         elif self.is_down:
             self.network.on_disconnect(NODE, "the connection was refused", self.now)
-        elif isinstance(request, messages.DeclareQueue) and not self.network.connected[NODE].features:
-            self._reply(request, frames.to_error_reply(UnknownOperation("it is not known here"), 0))
+        elif isinstance(request, messages.Hello):
+            self._reply(request, self.network.hellos[NODE])
         elif isinstance(request, messages.DeclareQueue):
             self.declared.append(request)
             self._reply(request, messages.DeclareQueueReply(queue=QUEUE))

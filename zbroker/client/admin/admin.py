@@ -20,7 +20,7 @@ from zbroker.client.admin.operations import OffsetSpec, Operation, Result, Voter
 from zbroker.client.admin.requests import AdminRequest, AdminRequests
 from zbroker.client.admin.user_operations import Grants, new_user
 from zbroker.client.base_client import BaseClient, parse_server_argument, require
-from zbroker.client.consumer.consumer_settings import check_time, parse_start
+from zbroker.client.consumer.consumer_settings import check_choice, check_time, parse_start
 from zbroker.client.latch import check_timeout
 from zbroker.client.network.connection import Connection
 from zbroker.client.network.metadata import MetadataCache
@@ -39,7 +39,7 @@ from zbroker.client.records import (
 from zbroker.client.waiter import Waiter, run, thread_waiter
 from zbroker.errors import InvalidRequest, ZBrokerError, clone_error
 from zbroker.protocol.frames import HEAD_MAX, encode
-from zbroker.protocol.messages import ClusterEvent, Message, User
+from zbroker.protocol.messages import ClusterEvent, Isolation, Message, User
 from zbroker.security.keys import KeyOption, find_key, read_key
 
 REPLY_MARGIN = 2.0
@@ -345,15 +345,21 @@ class Admin(BaseAdmin):
         """
         return self._run(operations.delete_records(topic, partition, before))
 
-    def offsets(self, topic: str, at: Any = "latest", partitions: Iterable[int] | None = None) -> dict[int, int]:
+    def offsets(
+        self, topic: str, at: Any = "latest", partitions: Iterable[int] | None = None,
+        isolation: Isolation | None = None,
+    ) -> dict[int, int]:  # fmt: skip
         """An offset of each partition, by the partition's number.
 
         Args:
             at: `"earliest"`, `"latest"` (the high watermark), or a `datetime` or `("time", milliseconds)` for the first
                 record that is not older.
             partitions: their numbers; all if left out.
+            isolation: with `"committed"`, `"latest"` is where the oldest open transaction begins, if there is one.
         """
-        return self._run(operations.offsets(topic, parse_offset_spec(at), _check_partitions(partitions)))
+        if isolation is not None:
+            check_choice("isolation", isolation, Isolation)
+        return self._run(operations.offsets(topic, parse_offset_spec(at), _check_partitions(partitions), isolation))
 
     def groups(self) -> list[GroupSummary]:
         """All consumer groups, by name."""

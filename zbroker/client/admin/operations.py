@@ -345,14 +345,16 @@ def delete_records(topic: str, partition: int, before: int) -> Operation[int]:
     return reply.log_start_offset
 
 
-def offsets(topic: str, at: OffsetSpec, partitions: list[int] | None) -> Operation[dict[int, int]]:
+def offsets(
+    topic: str, at: OffsetSpec, partitions: list[int] | None, isolation: messages.Isolation | None = None
+) -> Operation[dict[int, int]]:
     """See `Admin.offsets`."""
     _, found = yield from find_topic(topic)
     numbers = [part.partition for part in found.partitions] if partitions is None else partitions
     outcomes = yield [
         AdminRequest(
             messages.ListOffsets(
-                topic=topic, topic_id=found.topic_id, partition=number,
+                topic=topic, topic_id=found.topic_id, partition=number, isolation=isolation,
                 at="time" if isinstance(at, tuple) else at, timestamp=at[1] if isinstance(at, tuple) else 0,
             ),
             TopicPartition(topic, number),

@@ -40,7 +40,14 @@ class QueueCoordinator(msgspec.Struct, frozen=True):
     queue: str
 
 
-Target = Address | TopicPartition | GroupCoordinator | QueueCoordinator | None
+class TransactionCoordinator(msgspec.Struct, frozen=True):
+    """The node that coordinates a transactional id."""
+
+    transactional_id: str
+
+
+Coordinator = GroupCoordinator | QueueCoordinator | TransactionCoordinator
+Target = Address | TopicPartition | Coordinator | None
 """One node, the leader of a partition, a coordinator, or (None) any node."""
 
 
@@ -82,7 +89,7 @@ class AdminRequests(LoopHandler):
         super().__init__(network, metadata)
         self._groups_kept = groups_kept
         self._requests: dict[RoutedRequest, None] = {}
-        self._coordinators: dict[GroupCoordinator | QueueCoordinator, CoordinatorLocator] = {}
+        self._coordinators: dict[Coordinator, CoordinatorLocator] = {}
         self._held: list[_HeldRequest] = []
         self._random = random
 
@@ -122,8 +129,10 @@ class AdminRequests(LoopHandler):
             return PartitionLeader(self.metadata, target.topic, target.partition, now)
         coordinator = self._coordinators.pop(target, None)
         if coordinator is None or coordinator.fatal_error is not None:
-            name, queue = (target.queue, True) if isinstance(target, QueueCoordinator) else (target.group, False)
-            coordinator = CoordinatorLocator(name, self.network, self.metadata, self._random, queue=queue)
+            coordinator = CoordinatorLocator(
+                msgspec.structs.astuple(target)[0], self.network, self.metadata, self._random,
+                queue=isinstance(target, QueueCoordinator), transaction=isinstance(target, TransactionCoordinator),
+            )  # fmt: skip
         self._coordinators[target] = coordinator  # the one that was used last comes last
         return coordinator
 

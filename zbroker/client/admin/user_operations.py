@@ -8,10 +8,9 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from zbroker.client.admin.operations import Operation, ask, metadata, new_request_id, optional_request
-from zbroker.errors import InvalidRequest, UnsupportedVersion, UsersChanged, ZBrokerError
+from zbroker.client.admin.operations import Operation, ask, metadata, new_request_id
+from zbroker.errors import InvalidRequest, UsersChanged, ZBrokerError
 from zbroker.protocol import messages
-from zbroker.protocol.features import ADDED, BASE_LEVEL
 from zbroker.protocol.frames import HEAD_MAX
 from zbroker.protocol.messages import User
 from zbroker.security.keys import KeyFile, KeyPair
@@ -62,28 +61,12 @@ def alter(change: Callable[[Users], Users]) -> Operation[Users]:
             else:
                 request.users.append(item)
         request.with_rates = any(one.name in before and before[one.name].rate for one in request.users)
-        if any(one.rate for one in request.users):
-            yield from _require_level(ADDED["User.rate"])
         try:
             yield from ask(request, messages.AlterUsersReply)
         except UsersChanged:
             continue
         if room >= 0:
             return after
-
-
-def _require_level(level: int) -> Operation[None]:
-    """Refuses in place of an older node, which would take the request and ignore what it does not know."""
-    nodes = (yield from metadata([])).nodes
-    replies = yield [optional_request(messages.Status(), node) for node in nodes]
-    old = [one for one in replies if isinstance(one, messages.StatusReply) and one.feature_level < level]
-    if old:
-        reasons = (f"{one.node} knows only level {max(one.feature_level, BASE_LEVEL)}: upgrade it" for one in old)
-        raise UnsupportedVersion(
-            f"this needs feature level {level} on every node; {'; '.join(reasons)}",
-            level=level,
-            nodes=[one.node for one in old],
-        )
 
 
 def _find(known: Users, name: str) -> User:

@@ -11,15 +11,19 @@ import asyncio
 from collections.abc import Generator, Iterable
 from time import monotonic
 from types import TracebackType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from zbroker.client.aio.bridge import LOOP_SLICE, Bridge
+from zbroker.client.aio.bridge import LOOP_SLICE, Bridge, task_waiter
 from zbroker.client.base_client import EXIT_TIMEOUT, wait_for_orphans
 from zbroker.client.latch import check_timeout
 from zbroker.client.producer.delivery import Delivery, DeliveryGroup, OnDelivery, ProducerBatch, unsettled
 from zbroker.client.producer.producer import CLOSE_LINGER, Producer
+from zbroker.client.producer.transaction import BaseTransaction, Transactions
 from zbroker.client.records import RecordMetadata
 from zbroker.errors import BufferFull, WaitTimedOut
+
+if TYPE_CHECKING:
+    from zbroker.client.aio.consumer import AsyncConsumer
 
 CLOCK_CHECK_INTERVAL = 64
 """Sends between two checks of the time."""
@@ -58,6 +62,33 @@ async def _wait_settled(bridge: Bridge, batches: Iterable[ProducerBatch]) -> Non
             await future
 
 
+class AsyncTransaction(BaseTransaction):
+    """`Transaction` for asyncio. Cancelling the block aborts it; cancelling its commit leaves the outcome unknown."""
+
+    async def send(self, topic: str, value: Any, key: Any = None, **options: Any) -> AsyncDelivery:
+        """As `AsyncProducer.send`. If the record fails, now or later, the transaction is aborted."""
+        return await self._await_call(self._send, topic, value, key, **options)  # type: ignore[no-any-return]
+
+    async def send_many(
+        self, topic: str, values: Iterable[Any], keys: Iterable[Any] | None = None, **options: Any
+    ) -> AsyncDelivery:
+        """As `AsyncProducer.send_many`."""
+        return await self._await_call(self._send_many, topic, values, keys, **options)  # type: ignore[no-any-return]
+
+    async def commit_offsets(self, consumer: AsyncConsumer, offsets: Any = None) -> None:
+        """As `Transaction.commit_offsets`."""
+        await self._await_call(self._commit_offsets, consumer, offsets)
+
+    async def __aenter__(self) -> AsyncTransaction:
+        await self._enter()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:  # fmt: skip
+        await self._exit(error)
+
+
 class AsyncProducer:
     """`Producer` for asyncio, with the same arguments.
 
@@ -75,6 +106,14 @@ class AsyncProducer:
         options.pop("max_block", None)
         check_timeout(self._max_block, "max_block")
         self._producer = Producer(servers, block_on_full=False, **options)
+        self._transactions: Transactions | None = None
+        if (blocking := self._producer._transactions) is not None:
+            self._transactions = Transactions(self, blocking.manager, task_waiter(), blocking.stall_reason)
+            del self._producer.send  # this one refuses in its place
+
+    def transaction(self, timeout: float | None = None) -> AsyncTransaction:
+        """As `Producer.transaction`, for `async with`. Blocks of several tasks take turns."""
+        return AsyncTransaction(self, self._transactions, self._producer._transaction_timeout(timeout))
 
     async def send(
         self,
@@ -162,11 +201,14 @@ class AsyncProducer:
         await self._flush(timeout)
 
     async def _flush(self, timeout: float | None) -> None:
+        deadline = None if timeout is None else monotonic() + timeout
         batches = self._producer._accumulator.expedite_all()
         try:
             await asyncio.wait_for(_wait_settled(self._bridge, batches), timeout)
         except TimeoutError:
             raise self._producer._timed_out(timeout) from None
+        if self._transactions is not None:
+            await self._transactions.flush(deadline, is_closing=self._producer._closed_reason is not None)
 
     async def close(self, timeout: float | None = None) -> None:
         """As `Producer.close`."""

@@ -1,4 +1,4 @@
-"""Finds the coordinator of a group or a queue, and is the `routed_request.Route` to it.
+"""Finds the coordinator of a group, a queue or a transactional id, and is the `routed_request.Route` to it.
 
 The locator keeps the coordinator's address and the pauses between look-ups. It does no I/O, and never gives up.
 
@@ -32,13 +32,14 @@ ATTEMPT_TIMEOUT = 12.0
 
 
 class CoordinatorLocator:
-    """The coordinator of one group, or with `queue` of the queue of that name."""
+    """The coordinator of one group, or of the `queue` or the `transaction` of that name."""
 
     def __init__(
         self, name: str, network: NetworkClient, metadata: MetadataCache, random: Callable[[], float],
-        *, queue: bool = False,
+        *, queue: bool = False, transaction: bool = False,
     ) -> None:  # fmt: skip
-        self._question = messages.FindCoordinator(queue=name) if queue else messages.FindCoordinator(group=name)
+        group = "" if queue or transaction else name
+        self._question = messages.FindCoordinator(group, name if queue else "", name if transaction else "")
         self.address: Address | None = None
         self.node = ""
         self.fatal_error: ZBrokerError | None = None

@@ -9,6 +9,7 @@ A request ends exactly once, with `on_complete(request, outcome, body, now)`. Th
 the node answered             the reply, or the error that it contains
 the connection was lost       `ServersUnreachable`, outcome unknown
 no answer before the deadline `RequestTimedOut`; the client reconnects, so all requests to the node fail
+the node lacks its `feature`  `NodeTooOld`; the request waits for the node's hello, and is never sent
 cancelled                     `on_complete` is not called
 ============================= ==========================================================
 """
@@ -22,9 +23,10 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from zbroker.client.network.node_features import has_feature, too_old
 from zbroker.errors import InternalError, RequestTimedOut, ServersUnreachable, ZBrokerError
 from zbroker.protocol.frames import body_crc, encode, from_error_reply
-from zbroker.protocol.messages import ErrorReply, HelloReply, Message, Produce, ProduceIf, Reply, RestoreRecords
+from zbroker.protocol.messages import ErrorReply, Hello, HelloReply, Message, Produce, ProduceIf, Reply, RestoreRecords
 from zbroker.units import Address
 
 Body = bytes | bytearray | memoryview | None
@@ -99,6 +101,8 @@ class NetworkClient:
         """Called with the hello of a new connection."""
         self._deadlines: list[tuple[float, int]] = []
         self._last_id = 0
+        self._held: dict[Address, list[tuple[InFlightRequest, Transmit, str]]] = {}
+        """Requests that wait for a node's hello, in order, each with the feature that it needs."""
 
     def send(
         self,
@@ -110,6 +114,7 @@ class NetworkClient:
         timeout: float,
         body: Body = None,
         oneway: bool = False,
+        feature: str = "",
     ) -> InFlightRequest:
         """Sends a request; `timeout` in seconds. A `oneway` request ends when the socket has taken it."""
         if address not in self.hellos and address not in self.first_asked_at:
@@ -120,8 +125,25 @@ class NetworkClient:
         self.requests[request_id] = request
         self.in_flight_counts[address] = self.in_flight_counts.get(address, 0) + 1
         heappush(self._deadlines, (request.deadline, request_id))
-        self.effects.append(Transmit(address, head, body, request_id if oneway else 0))
+        transmit = Transmit(address, head, body, request_id if oneway else 0)
+        if feature and (address in self._held or not has_feature(self.connected.get(address), feature)):
+            if address not in self._held:  # the connection's own hello is refused while a node starts
+                self.send(address, Hello(), self._on_hello, now=now, timeout=timeout)
+            self._held.setdefault(address, []).append((request, transmit, feature))
+        else:
+            self.effects.append(transmit)
         return request
+
+    def _on_hello(self, asked: InFlightRequest, outcome: ReplyOrError, _body: Body, now: float) -> None:
+        """Sends the requests that have waited for a node's features, or fails them."""
+        hello = outcome if isinstance(outcome, HelloReply) else None
+        if hello is not None:
+            self.connected[asked.address] = hello
+        for request, transmit, feature in self._held.pop(asked.address):
+            if request.id in self.requests and has_feature(hello, feature):
+                self.effects.append(transmit)
+            elif self._remove(request.id) is not None:
+                request.on_complete(request, outcome if hello is None else too_old(hello.node, feature), None, now)
 
     def next_head(self, message: Message, body: Body) -> bytes:
         """Encodes a message as the next request."""

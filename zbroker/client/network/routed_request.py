@@ -35,7 +35,8 @@ from typing import Literal, Protocol
 
 from zbroker.client.network.backoff import RetryBackoff
 from zbroker.client.network.network_client import Body, InFlightRequest, NetworkClient, ReplyOrError
-from zbroker.errors import RequestTimedOut, ServersUnreachable, UnsupportedVersion, ZBrokerError, clone_error
+from zbroker.client.network.node_features import feature_of
+from zbroker.errors import RequestTimedOut, ServersUnreachable, ZBrokerError, clone_error
 from zbroker.protocol import messages
 from zbroker.units import Address
 
@@ -51,7 +52,8 @@ UNKNOWN_GRACE = 1.0
 READ_ONLY = (
     messages.DescribeGroup, messages.Fetch, messages.FetchOffsets, messages.FindCoordinator,
     messages.InitProducerId, messages.ListGroups, messages.Metadata, messages.ListOffsets, messages.Stats,
-    messages.Status, messages.DescribeQueue, messages.ListJobs,
+    messages.Status, messages.DescribeQueue, messages.ListJobs, messages.ListTransactions,
+    messages.DescribeTransaction, messages.DescribeProducers,
 )  # fmt: skip
 """Requests that change nothing."""
 NO_ANSWER_CODES = (ServersUnreachable.code, RequestTimedOut.code)
@@ -200,7 +202,7 @@ class RoutedRequest:
         self._sent = self._message() if callable(self._message) else self._message
         self._in_flight[address] = self._network.send(
             address, self._sent, self._on_reply, now=now,
-            timeout=min(self.attempt_timeout, self.deadline - now), body=self._body,
+            timeout=min(self.attempt_timeout, self.deadline - now), body=self._body, feature=feature_of(self._sent),
         )  # fmt: skip
 
     def _on_reply(self, request: InFlightRequest, outcome: ReplyOrError, body: Body, now: float) -> None:
@@ -217,20 +219,9 @@ class RoutedRequest:
                 self.route.on_failure(silent, slow, now)
             self._finish(outcome, now)
         elif self._is_final(error, now):
-            self._finish(self._too_old(request.address, error) or error, now, answered=True)
+            self._finish(error, now, answered=True)
         else:
             self._on_attempt_failed(request.address, error, now)
-
-    def _too_old(self, address: Address, error: ZBrokerError) -> ZBrokerError | None:
-        """A clearer error from a node without queues, which misses the operation, or `find_coordinator`'s group."""
-        hello = self._network.connected.get(address)  # none if the node was still starting
-        is_old = error.code == "unknown_operation"
-        if isinstance(self._sent, messages.FindCoordinator) and hello is not None:
-            is_old = error.code == "invalid_request" and "queues" not in hello.features
-        if not is_old or not getattr(self._sent, "queue", ""):
-            return None
-        node = hello.node if hello else str(address)
-        return UnsupportedVersion(f"node {node} does not know queues; upgrade all nodes", nodes=[node])
 
     def _is_final(self, error: ZBrokerError, now: float) -> bool:
         if error.code in ("unknown_topic", "topic_changed", "unknown_queue"):

@@ -16,6 +16,7 @@ from zbroker.client.base_client import (
     EXIT_TIMEOUT,
     ORPHANS_MAX,
     BaseClient,
+    check_transactional_id,
     parse_server_argument,
     require,
     wait_for_orphans,
@@ -31,7 +32,9 @@ from zbroker.client.producer.delivery import Appender, Delivery, DeliveryGroup, 
 from zbroker.client.producer.partitioner import crc32
 from zbroker.client.producer.producer_loop import ProducerLoop
 from zbroker.client.producer.sender import SenderSettings
+from zbroker.client.producer.transaction import Transaction, Transactions
 from zbroker.client.serializers import Serializer, checked_headers, make_serializer, to_bytes
+from zbroker.client.waiter import run, thread_waiter
 from zbroker.errors import BufferFull, InvalidRequest, InvalidTopic, WaitTimedOut, ZBrokerError
 from zbroker.protocol import timestamps
 from zbroker.protocol.compression import CODECS, Compression
@@ -73,9 +76,12 @@ class Producer(BaseClient):
         serializer: for values: `"msgpack"`, `"json"` or a function. None stays None.
         key_serializer: the same for keys.
         client_id: a name for this client's thread and log lines.
+        transactional_id: makes this a producer of transactions (`transaction`). It connects at once, and fences the
+            producer that had the id before: keep the id across restarts, and give each running producer its own.
+        transaction_timeout: seconds after which the cluster aborts a transaction that is still open.
 
     Raises:
-        InvalidRequest: an argument is wrong. The constructor does not use the network.
+        InvalidRequest: an argument is wrong. The constructor does not wait for the network.
     """
 
     def __init__(
@@ -95,7 +101,12 @@ class Producer(BaseClient):
         key_serializer: Serializer = None,
         key: KeyOption = None,
         client_id: str = "zbroker-producer",
+        transactional_id: str | None = None,
+        transaction_timeout: float = 60.0,
     ) -> None:
+        if transactional_id is not None:
+            check_transactional_id(transactional_id)
+            require(acks == "all", f'transactions need acks="all", not {acks!r}')
         require(acks in ("all", "leader", "none"), f"acks is all, leader or none, not {acks!r}")
         require(compression in CODECS, f"compression is {', '.join(CODECS)}, not {compression!r}")
         require(_is_int(batch_bytes) and batch_bytes >= 1, f"batch_bytes is 1 or more, not {batch_bytes!r}")
@@ -103,7 +114,8 @@ class Producer(BaseClient):
             _is_int(buffer_bytes) and buffer_bytes >= batch_bytes,
             f"buffer_bytes is at least batch_bytes ({batch_bytes}), not {buffer_bytes!r}",
         )
-        for name, seconds in (("delivery_timeout", delivery_timeout), ("request_timeout", request_timeout)):
+        timeouts = {"delivery_timeout": delivery_timeout, "request_timeout": request_timeout}
+        for name, seconds in (timeouts | {"transaction_timeout": transaction_timeout}).items():
             require(
                 _is_number(seconds) and 0 < seconds <= TIMEOUT_MAX,
                 f"{name} is more than 0 seconds and at most {TIMEOUT_MAX}, not {seconds!r}",
@@ -123,7 +135,9 @@ class Producer(BaseClient):
         )  # fmt: skip
         network = NetworkClient()
         metadata = MetadataCache(addresses, network, random_float, right="write")
-        settings = SenderSettings(acks=acks, codec=CODECS.index(compression), request_timeout=request_timeout)
+        settings = SenderSettings(
+            acks, CODECS.index(compression), request_timeout, transactional_id or "", transaction_timeout
+        )
         sender = ProducerLoop(settings, accumulator, network, metadata, random_float)
         connection = Connection(sender, client_id, key=key_file)
         accumulator.wake = connection.wake
@@ -136,6 +150,10 @@ class Producer(BaseClient):
         plain = self._serialize is None and self._serialize_key is None
         self._topics = self._accumulator.unlocked_topics if plain else {}
         self._appenders: dict[str, Appender] = self._accumulator.keyless_appenders if plain else {}
+        self._transactions: Transactions | None = None
+        if sender.transactions is not None:
+            self._transactions = Transactions(self, sender.transactions, thread_waiter(), sender.stall_reason)
+            self._start()  # consumers wait for the offsets that a former producer has left pending
 
     # Sending ---
 
@@ -246,10 +264,35 @@ class Producer(BaseClient):
             partition, timestamp, checked_headers(headers), on_delivery, times,
         )  # fmt: skip
 
+    def transaction(self, timeout: float | None = None) -> Transaction:
+        """A block whose records, and offsets, count together or not at all. It needs a `transactional_id`.
+
+            with producer.transaction() as tx:
+                tx.send("orders", b"17")
+                tx.send("stock", b"-1")
+
+        Leaving the block commits; an exception or a failed record aborts. Blocks of several threads take turns.
+
+        Args:
+            timeout: seconds that entering the block, and leaving it, may take; `delivery_timeout` if left out.
+
+        Raises:
+            TransactionAborted: nothing of it counts, and the producer can go on.
+            ProducerFenced: a newer producer has the id, and this one cannot go on.
+            ZBrokerError: with `outcome_unknown`, it may be committed. After `WaitTimedOut` the producer keeps trying.
+        """
+        return Transaction(self, self._transactions, self._transaction_timeout(timeout))
+
+    def _transaction_timeout(self, timeout: float | None) -> float:
+        self._check_open()
+        return self._delivery_timeout if timeout is None else timeout
+
     # Waiting ---
 
     def flush(self, timeout: float | None = None) -> None:
         """Waits until every record sent so far is acknowledged or has failed. Batches do not linger meanwhile.
+
+        It also waits for the outcome of a transaction that is being committed.
 
         Raises:
             WaitTimedOut: records are still pending after `timeout` seconds; the producer keeps trying.
@@ -264,6 +307,8 @@ class Producer(BaseClient):
         for batch in unsettled(self._accumulator.expedite_all()):
             if not batch.wait(None if deadline is None else deadline - monotonic()):
                 raise self._timed_out(timeout)
+        if self._transactions is not None:
+            run(self._transactions.flush, deadline, is_closing=self._closed_reason is not None)
 
     def _timed_out(self, timeout: float | None) -> WaitTimedOut:
         return wait_timed_out("some records were", timeout, self._accumulator.stall_reason())
@@ -273,7 +318,7 @@ class Producer(BaseClient):
 
         Args:
             timeout: seconds to wait at most; `delivery_timeout` if left out. Records that are still pending then fail
-                with `ClientClosed`.
+                with `ClientClosed`. A transaction whose block is still open is aborted.
 
         Raises:
             InvalidRequest: called in an `on_delivery` or a signal's handler, where the wait would be a deadlock.

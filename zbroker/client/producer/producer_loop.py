@@ -19,9 +19,11 @@ from zbroker.client.producer.delivery import ProducerBatch
 from zbroker.client.producer.direct_sender import DirectSender
 from zbroker.client.producer.failure_reporter import FailureReporter
 from zbroker.client.producer.partitioner import crc32
+from zbroker.client.producer.producer_identity import ProducerIdentity
 from zbroker.client.producer.sender import Sender, SenderContext, SenderSettings
+from zbroker.client.producer.transaction_manager import TransactionManager
 from zbroker.client.records import TopicPartition
-from zbroker.errors import ClientClosed, KeyRefused, UnknownPartition, ZBrokerError, clone_error
+from zbroker.errors import ClientClosed, KeyRefused, TransactionAborted, UnknownPartition, ZBrokerError, clone_error
 
 SUSPENSION_MAX = 86_400.0
 """Longest stop of the process, in seconds, that does not count against `delivery_timeout`. Partitions forget a producer
@@ -42,6 +44,7 @@ class ProducerLoop(LoopHandler):
         super().__init__(network, metadata)
         self.queues: dict[tuple[str, int], Sender] = {}
         self._context = SenderContext(settings, accumulator, network, metadata, random)
+        self.transactions = self._context.transactions
         self._accumulator = accumulator
         self._active: dict[Sender, None] = {}
         self._awaiting_partitions: dict[str, deque[ProducerBatch]] = {}
@@ -50,8 +53,10 @@ class ProducerLoop(LoopHandler):
         self._failure_reporter = FailureReporter(lambda by: accumulator.wake(by))
         accumulator.on_unreported = self._failure_reporter.add
         self._winding_down = False
+        if self.transactions is not None:
+            self.transactions.on_end = self.queues.clear  # a new epoch has new sequences
         self.direct_sender: DirectSender | None = None
-        if settings.idempotent and not accumulator.linger:
+        if settings.idempotent and not accumulator.linger and self.transactions is None:
             self.direct_sender = DirectSender(self._context, self.queues, self._active)
             accumulator.send_directly = self.direct_sender.send
 
@@ -60,20 +65,35 @@ class ProducerLoop(LoopHandler):
     def step(self, now: float) -> float | None:
         """Sends what is due; returns when to call again if nothing arrives before."""
         accumulator, context = self._accumulator, self._context
-        if context.finished and len(context.finished) == len(accumulator.incomplete) and self._is_calm():
+        is_flushed = context.finished and len(context.finished) == len(accumulator.incomplete)
+        if is_flushed and self.transactions is None and self._is_calm():
             self._active.clear()  # every batch has its outcome
             return self._failure_reporter.step(now)
         self._update_partitions(now)
         dues = [accumulator.seal_due(now, self._can_go_soon), accumulator.oldest_deadline()]
         dues += self._failure_reporter.step(now), self._take_batches(now)
         if self._active:
-            if context.settings.idempotent:
+            if context.settings.idempotent and isinstance(context.identity, ProducerIdentity):
                 dues.append(context.identity.step(now))
             for queue in list(self._active):
                 dues.append(queue.step(now))
                 if queue.is_empty:
                     del self._active[queue]
+        if self.transactions is not None:
+            dues.append(self._step_transactions(self.transactions, now))
         return min([due for due in dues if due is not None], default=None)
+
+    def _step_transactions(self, manager: TransactionManager, now: float) -> float | None:
+        """Ends the current transaction once its batches have their outcome."""
+        accumulator, current = self._accumulator, manager.current
+        if current is not None and not current.is_ending and (accumulator.closed_reason or self._winding_down):
+            current.abort(ClientClosed("the producer was closed"))
+        is_complete = current is not None and current.is_ending and not current.calls  # before the look at batches
+        if current is not None and current.error is not None:
+            self._fail_unfinished(TransactionAborted(f"the record's transaction is aborted: {current.error}"))
+            manager.notify()
+        is_flushed = is_complete and len(self._context.finished) == len(accumulator.incomplete)
+        return manager.step(now, is_flushed=is_flushed, has_sent=bool(self.queues))
 
     def _is_calm(self) -> bool:
         """Whether nothing waits for metadata or for a partition, and the newest metadata are taken into account."""
@@ -131,26 +151,32 @@ class ProducerLoop(LoopHandler):
         if not self._winding_down:
             self._winding_down = True
             self._accumulator.expedite_all()
-        return not self._active and not self._awaiting_partitions and not self._accumulator.incomplete
+        in_transaction = self.transactions is not None and self.transactions.line
+        return not (self._active or self._awaiting_partitions or self._accumulator.incomplete or in_transaction)
 
     def on_failure(self, error: ZBrokerError) -> None:
         """Fails every unfinished batch."""
         refusal = self._accumulator.refusal = error if isinstance(error, KeyRefused) else None
         self._accumulator.close(str(error))
         reason = "; ".join(filter(None, (str(error), self.stall_reason())))
+        self._fail_unfinished(refusal or ClientClosed(reason))
+        self.queues.clear()  # only deliveries keep the batches alive now
+        self.after_step()
+        self._failure_reporter.end()
+        if self.transactions is not None:
+            self.transactions.on_failure(error)
+
+    def _fail_unfinished(self, error: ZBrokerError) -> None:
         for queue in self._active:
-            queue.cancel_requests()
+            queue.drop_all()
         ended = set(self._context.finished)
         for batch in self._accumulator.seal_all():
             if batch not in ended:
-                failure = ClientClosed(reason) if refusal is None else clone_error(refusal)
-                failure.outcome_unknown = batch.maybe_appended
+                failure = clone_error(error)
+                failure.outcome_unknown = batch.maybe_appended and not isinstance(error, TransactionAborted)
                 self._context.fail(batch, failure)
-        self.queues.clear()  # only deliveries keep the batches alive now
         self._active.clear()
         self._awaiting_partitions.clear()
-        self.after_step()
-        self._failure_reporter.end()
 
     # Batches in ---
 

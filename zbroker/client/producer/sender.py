@@ -30,6 +30,8 @@ known of each unacknowledged batch whether it is in the log. To find out, the ba
 log takes it, or refuses it as out of order, `OUT_OF_ORDER_CONFIRMATIONS` times in a row with pauses. By then a copy
 that was still queued at a stalled node would have been taken, too. After that comes an epoch bump. So a batch that may
 be in the log is never sent with another epoch, which would duplicate it.
+
+A transactional producer has neither: only its coordinator changes the epoch, and a failed batch aborts the transaction.
 """
 
 from __future__ import annotations
@@ -50,6 +52,7 @@ from zbroker.client.producer.batch_appender import PreparedRecords
 from zbroker.client.producer.delivery import ProducerBatch
 from zbroker.client.producer.producer_identity import ProducerIdentity
 from zbroker.client.producer.stalled_partitions import StalledPartitions
+from zbroker.client.producer.transaction_manager import TransactionManager
 from zbroker.client.records import TopicPartition
 from zbroker.errors import (
     DeliveryTimeout,
@@ -84,6 +87,8 @@ class SenderSettings(msgspec.Struct, frozen=True):
     codec: int
     request_timeout: float
     """Seconds that a node has to answer."""
+    transactional_id: str = ""
+    transaction_timeout: float = 60.0
 
     @property
     def idempotent(self) -> bool:
@@ -107,7 +112,13 @@ class SenderContext:
         self.network = network
         self.metadata = metadata
         self.random = random
-        self.identity = ProducerIdentity(network, metadata, random)
+        self.transactions: TransactionManager | None = None
+        if settings.transactional_id:
+            self.transactions = TransactionManager(
+                settings.transactional_id, settings.transaction_timeout, settings.request_timeout + REPLY_MARGIN,
+                accumulator.expedite_all, network, metadata, random,
+            )  # fmt: skip
+        self.identity = self.transactions or ProducerIdentity(network, metadata, random)
         self.stalled = StalledPartitions()
         self.finished: list[ProducerBatch] = []
         """Batches that have their outcome since the last `ProducerLoop.after_step`, in order."""
@@ -128,6 +139,9 @@ class SenderContext:
         """Ends a batch whose records are not delivered."""
         batch.fail(error)
         self.finished.append(batch)
+        if self.transactions is not None and (transaction := self.transactions.current) is not None:
+            batch.mark_reported()  # by the end of the transaction
+            transaction.abort(error)
 
     def timeout_error(self, batch: ProducerBatch, last: ZBrokerError | None = None) -> DeliveryTimeout:
         """The error of a batch whose time is up; `last`: the last error of its partition."""
@@ -226,12 +240,18 @@ class Sender:
 
     def fail_all(self, error: ZBrokerError) -> None:
         """Fails every batch, because the topic does not exist any more."""
-        self.cancel_requests()
-        for batch in (*self.unacked, *self.unsent):
+        for batch in self.drop_all():
             self._context.fail(batch, with_unknown_outcome(error) if batch.maybe_appended else error)
+
+    def drop_all(self) -> list[ProducerBatch]:
+        """Gives up every batch, and returns them."""
+        self.cancel_requests()
+        self._context.stalled.remove(self.tp)
+        dropped = [*self.unacked, *self.unsent]
         self.unacked.clear()
         self.unsent.clear()
         self._sequence_gap = self._context.settings.idempotent
+        return dropped
 
     def cancel_requests(self) -> None:
         """Ignores the requests in flight. Their batches may be in the log."""
@@ -298,14 +318,15 @@ class Sender:
         message = self._new_request()
         self._requests[batch] = self._context.network.send(
             address, message, answered, now=now, timeout=settings.request_timeout + REPLY_MARGIN,
-            body=batch.encoded, oneway=message.acks == "none",
+            body=batch.encoded, oneway=message.acks == "none", feature=message.transaction and "transactions",
         )  # fmt: skip
 
     def _new_request(self) -> messages.Produce:
         settings = self._context.settings
         return messages.Produce(
             topic=self.tp.topic, topic_id=self.topic_id, partition=self.tp.partition, acks=self._context.acks(),
-            timeout=int(settings.request_timeout * 1000),
+            timeout=int(settings.request_timeout * 1000), transaction=settings.transactional_id,
+            adds=settings.transactional_id != "",
         )  # fmt: skip
 
     # For `direct_sender`: these two change nothing here ---
@@ -383,7 +404,9 @@ class Sender:
 
     def _on_out_of_order(self, first: ProducerBatch, error: ZBrokerError, now: float) -> None:
         """The log lacks what came before the first unacknowledged batch, or has forgotten the producer."""
-        if self._sequence_gap:
+        if self._context.transactions is not None:
+            self._give_up(first, error)
+        elif self._sequence_gap:
             self._out_of_order_count += 1
             self._retry_at = now + CONFIRMATION_PAUSE
             if self._out_of_order_count >= OUT_OF_ORDER_CONFIRMATIONS:

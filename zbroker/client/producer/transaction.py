@@ -1,0 +1,284 @@
+"""`Transaction`: the block in which a transactional producer sends.
+
+Owns the waits at the block's ends, the errors that they raise, and sending consumers back after an abort. The
+`transaction_manager` decides.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterable
+from functools import partial
+from math import inf
+from threading import get_ident
+from time import monotonic
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Literal, NoReturn
+
+from zbroker.client.base_client import EXIT_TIMEOUT, require
+from zbroker.client.latch import check_not_client_thread, check_timeout
+from zbroker.client.producer.delivery import Delivery, DeliveryGroup
+from zbroker.client.producer.transaction_manager import TransactionManager, TransactionState
+from zbroker.client.waiter import Waiter, run
+from zbroker.errors import InvalidRequest, ProducerFenced, TransactionAborted, WaitTimedOut, ZBrokerError, clone_error
+
+if TYPE_CHECKING:
+    from zbroker.client.consumer.consumer import BaseConsumer, Consumer
+
+
+class Transactions:
+    """What the transactions of one producer share.
+
+    Args:
+        producer: a `Producer` or an `AsyncProducer`. Its own `send` and `send_many` are refused from now on.
+    """
+
+    def __init__(
+        self, producer: Any, manager: TransactionManager, waiter: Waiter, stall_reason: Callable[[], str]
+    ) -> None:
+        producer.send = producer.send_many = _refuse_send  # so that other producers need no test in theirs
+        self.manager = manager
+        self.waiter = waiter
+        self.stall_reason = stall_reason
+        self.callers: set[object] = set()
+        """The threads, or tasks, that are in a block."""
+        self.consumers: weakref.WeakSet[BaseConsumer] = weakref.WeakSet()
+        """Those whose offsets any transaction was given."""
+        self.failed_at = -inf
+        """When a block has last ended without a commit."""
+
+    async def wait(self, is_over: Callable[[], object], timeout: float | None) -> bool:
+        """Waits for the client's thread; True if it was in time."""
+        deadline = None if timeout is None else monotonic() + timeout
+        while not is_over():
+            event, wake = self.waiter.new_event()
+            try:
+                self.manager.listeners.add(wake)
+                if not is_over() and not await self.waiter.wait(event, deadline and max(0, deadline - monotonic())):
+                    return bool(is_over())
+            finally:
+                self.manager.listeners.discard(wake)
+        return True
+
+    async def flush(self, deadline: float | None, *, is_closing: bool) -> None:
+        """Waits for a transaction that is ending; closing ends one."""
+        state = self.manager.current
+        if state is not None and (is_closing or state.is_ending):
+            await self.settle(state, deadline and max(0, deadline - monotonic()))
+
+    async def settle(self, state: TransactionState, timeout: float | None) -> None:
+        """Waits for the outcome of a transaction that is ending, and a moment for readers to be rid of an abort."""
+        if not await self.wait(lambda: state.outcome, timeout):
+            raise self.timed_out("is still being committed, and may succeed or not", timeout, unknown=True)
+        await self.wait(lambda: state.done, EXIT_TIMEOUT if timeout is None else min(timeout, EXIT_TIMEOUT))
+
+    def timed_out(self, what: str, timeout: float | None, *, unknown: bool) -> WaitTimedOut:
+        """The error of a wait whose time is up."""
+        reason = str(self.manager.last_error or self.stall_reason())
+        if not reason and len(self.callers) > 1:
+            reason = "another thread or task is in a transaction of this producer, which has one at a time"
+        sentence = f"after {timeout or 0:g} s, the transaction of {self.manager.transactional_id!r} {what}"
+        return WaitTimedOut(f"{sentence}; {reason}" if reason else sentence, outcome_unknown=unknown, trouble=reason)
+
+
+def _refuse_send(*_args: Any, **_options: Any) -> NoReturn:
+    raise InvalidRequest(
+        "a producer with a transactional_id sends only in transactions: `with producer.transaction() as tx: "
+        "tx.send(...)`; use another producer for other records"
+    )
+
+
+class BaseTransaction:
+    """What `Transaction` and `AsyncTransaction` share: everything but how they wait."""
+
+    def __init__(self, producer: Any, shared: Transactions | None, timeout: float) -> None:
+        check_timeout(timeout)
+        if shared is None:
+            raise InvalidRequest('transactions need an id that stays across restarts: Producer(transactional_id="…")')
+        self._send = partial(type(producer).send, producer)
+        self._send_many = partial(type(producer).send_many, producer)
+        self._shared = shared
+        self._timeout = timeout
+        self._state: TransactionState | None = None
+        self._caller: object = None
+        self._is_open = False
+        self._consumers: list[BaseConsumer] = []
+        self._is_echo = False
+        """Whether it is aborted only because of an earlier abort."""
+
+    @property
+    def outcome(self) -> Literal["open", "committed", "aborted", "unknown"]:
+        """What has become of it. `"unknown"` changes as soon as the producer finds out."""
+        state = self._state
+        return "open" if state is None else state.outcome or ("unknown" if state.wants_commit else "open")
+
+    async def _enter(self) -> None:
+        shared, caller = self._shared, self._shared.waiter.current_caller()
+        check_not_client_thread()
+        require(self._state is None, "a transaction is used once: call producer.transaction() again")
+        require(caller not in shared.callers, "transactions cannot be nested: pass `tx` on, or end the outer one first")
+        try:
+            self._caller = caller
+            shared.callers.add(caller)
+            self._state = state = shared.manager.begin()
+            if not await shared.wait(lambda: state.done or shared.manager.is_open(state), self._timeout):
+                raise shared.timed_out("could not begin", self._timeout, unknown=False)
+            if state.error is not None:
+                raise self._error(state) if shared.manager.fenced else clone_error(state.error)
+            self._is_open = True
+        except BaseException as error:
+            self._leave(error)
+            raise
+
+    async def _exit(self, error: BaseException | None) -> None:
+        state, shared = self._state, self._shared
+        assert state is not None
+        try:
+            self._is_open = False
+            state.calls.discard(self._caller)  # Ctrl-C may have left it there
+            if error is None:
+                state.commit()
+            else:
+                state.abort(_aborted_by(error))
+            if error is None or isinstance(error, Exception):  # nobody waits after Ctrl-C or a cancellation
+                await shared.settle(state, self._timeout)
+        except BaseException as interruption:
+            error = interruption
+            if self.outcome in ("unknown", "committed"):
+                error.add_note("This has not aborted the transaction: its `outcome` says what becomes of it.")
+            raise
+        finally:
+            self._leave(error)
+        is_fenced = isinstance(error, TransactionAborted) and shared.manager.fenced  # which the abort has brought out
+        if state.error is not None and (error is None or is_fenced):
+            raise self._error(state) from state.error
+
+    def _leave(self, error: BaseException | None) -> None:
+        """Gives up the turn. Unless the transaction is committed, its consumers hand out their records again."""
+        state, shared = self._state, self._shared
+        shared.callers.discard(self._caller)
+        if state is not None and not state.is_ending:
+            state.abort(_aborted_by(error))
+        if self.outcome != "committed":
+            if not self._is_echo:
+                shared.failed_at = monotonic()
+            # The block may have ended before it named its consumer. Of several, `_commit_offsets` finds the right one.
+            for consumer in self._consumers or (list(shared.consumers) if len(shared.consumers) == 1 else ()):
+                consumer._rewind_later()
+
+    def _error(self, state: TransactionState) -> ZBrokerError:
+        """Why the transaction is not committed, or not for certain."""
+        manager, cause, is_unknown = self._shared.manager, state.error, state.outcome == "unknown"
+        assert cause is not None
+        name = manager.transactional_id
+        fate = "may be committed or not" if is_unknown else "is aborted"
+        if manager.fenced is not None:
+            return ProducerFenced(
+                f"a newer producer has taken the transactional_id {name!r}, and this transaction {fate}. Close this "
+                "producer; those that are meant to run side by side need ids of their own", outcome_unknown=is_unknown,
+            )  # fmt: skip
+        if is_unknown:
+            return type(cause)(f"the transaction of {name!r} {fate}: {cause}", outcome_unknown=True, **cause.details)
+        reason = cause.details.get("reason") if isinstance(cause, TransactionAborted) else cause.code
+        advice = ". Keep transactions shorter, or raise transaction_timeout" if reason == "timeout" else ""
+        return TransactionAborted(f"the transaction of {name!r} {fate}: {cause}{advice}", reason=reason)
+
+    def _begin_call(self, caller: object) -> TransactionState:
+        """Keeps the transaction from ending until `_end_call`, so that nothing slips into the next one."""
+        state = self._state
+        if state is not None:
+            state.calls.add(caller)
+            if self._is_open and state.error is None:
+                return state
+            self._end_call(state, caller)
+            if self._is_open:
+                raise self._error(state)
+        raise InvalidRequest("this transaction is not open: use it only within its `with` block")
+
+    def _end_call(self, state: TransactionState, caller: object) -> None:
+        state.calls.discard(caller)
+        if not self._is_open or state.error is not None:
+            state.hurry()
+
+    def _call(self, send: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        state = self._begin_call(caller := get_ident())
+        try:
+            return send(*args, **options)
+        except BaseException as error:
+            state.abort(_aborted_by(error))
+            raise
+        finally:
+            self._end_call(state, caller)
+
+    async def _await_call(self, call: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        state = self._begin_call(caller := self._shared.waiter.current_caller())
+        try:
+            return await call(*args, **options)
+        except BaseException as error:
+            state.abort(_aborted_by(error))
+            raise
+        finally:
+            self._end_call(state, caller)
+
+    async def _commit_offsets(self, consumer: BaseConsumer, offsets: Any) -> None:
+        state, shared, manager = self._state, self._shared, self._shared.manager
+        assert state is not None
+        require(
+            hasattr(consumer, "_commit") and consumer._waiter.wait is shared.waiter.wait,
+            f"a Producer takes the offsets of a Consumer, and an AsyncProducer of an AsyncConsumer, not {consumer!r}",
+        )
+        self._consumers.append(consumer)
+        shared.consumers.add(consumer)
+        had_offsets, state.has_offsets = state.has_offsets, True
+        state.hurry()  # the records travel meanwhile
+        try:
+            if consumer._reading_since < shared.failed_at:
+                self._is_echo = True
+                raise TransactionAborted("its consumer has to go back to the records of an earlier one", reason="input")
+            ids = manager.transactional_id, manager.producer_id, manager.producer_epoch
+            state.has_offsets = await consumer._commit(offsets, None, ids) or had_offsets
+        except InvalidRequest:
+            raise
+        except ZBrokerError as error:
+            state.abort(error)
+            raise self._error(state) from error
+
+
+def _aborted_by(error: BaseException | None) -> ZBrokerError:
+    if isinstance(error, ZBrokerError):
+        return error
+    return TransactionAborted(f"the application has raised {type(error).__name__}", reason="application")
+
+
+class Transaction(BaseTransaction):
+    """Records and offsets that count together, or not at all; see `Producer.transaction`."""
+
+    def send(self, topic: str, value: Any, key: Any = None, **options: Any) -> Delivery:
+        """As `Producer.send`. If the record fails, now or later, the transaction is aborted."""
+        return self._call(self._send, topic, value, key, **options)  # type: ignore[no-any-return]
+
+    def send_many(
+        self, topic: str, values: Iterable[Any], keys: Iterable[Any] | None = None, **options: Any
+    ) -> DeliveryGroup:
+        """As `Producer.send_many`."""
+        return self._call(self._send_many, topic, values, keys, **options)  # type: ignore[no-any-return]
+
+    def commit_offsets(self, consumer: Consumer, offsets: Any = None) -> None:
+        """As `consumer.commit(offsets)`, but the offsets count only if the transaction is committed.
+
+        The consumer needs a `group` and `auto_commit=False`. After a block that does not end as committed, its next
+        `poll` goes on at the group's committed offsets.
+
+        Raises:
+            TransactionAborted: the offsets were refused, for instance because others have the partitions by now.
+        """
+        run(self._await_call, self._commit_offsets, consumer, offsets)
+
+    def __enter__(self) -> Transaction:
+        run(self._enter)
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:  # fmt: skip
+        run(self._exit, error)
