@@ -33,11 +33,13 @@ if TYPE_CHECKING:
         NodeDescription,
         OffsetChange,
         PartitionDescription,
+        ProducerDescription,
         QueueDescription,
         Record,
         RecordMetadata,
         TopicDescription,
         TopicPartition,
+        TransactionDescription,
         UnhealthyPartition,
     )
     from zbroker.client.table.table import KeyValueTable
@@ -142,6 +144,7 @@ _MODULES = {
     "OffsetChange": "client.records",
     "PartitionDescription": "client.records",
     "Producer": "client.producer.producer",
+    "ProducerDescription": "client.records",
     "QueueDescription": "client.records",
     "QueueWorker": "client.worker.worker",
     "Record": "client.records",
@@ -149,6 +152,7 @@ _MODULES = {
     "TopicDescription": "client.records",
     "TopicPartition": "client.records",
     "Transaction": "client.producer.transaction",
+    "TransactionDescription": "client.records",
     "UnhealthyPartition": "client.records",
     "User": "protocol.messages",
     "job_headers": "client.worker.job",
@@ -178,7 +182,7 @@ __all__ = [
     "TopicDescription", "TopicPartition", "UnhealthyPartition", "User", "__version__",
 ]  # fmt: skip
 __all__ += ["AsyncQueueWorker", "Job", "QueueWorker", "job_headers"]
-__all__ += ["AsyncTransaction", "Transaction"]
+__all__ += ["AsyncTransaction", "ProducerDescription", "Transaction", "TransactionDescription"]
 
 # generated: error_exports
 __all__ += [

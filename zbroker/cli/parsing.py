@@ -268,6 +268,15 @@ class QueueName(GroupName):
         return _complete(ctx, incomplete, lambda admin: [queue.name for queue in admin.queues()])
 
 
+class TransactionalId(GroupName):
+    """A transactional id. A shell can complete those of unfinished transactions."""
+
+    name = "id"
+
+    def shell_complete(self, ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[CompletionItem]:
+        return _complete(ctx, incomplete, lambda admin: [one.name for one in admin.transactions()])
+
+
 class NodeName(ParamType):
     """A node's name, or with `many` a tuple of names separated by commas. A shell can complete the last name."""
 

@@ -38,6 +38,7 @@ COMMANDS = {
     "bridge": "zbroker.cli.bridge:bridge",
     "group": "zbroker.cli.group:group",
     "queue": "zbroker.cli.queue:queue",
+    "transaction": "zbroker.cli.transaction:transaction",
     "app": "zbroker.cli.app:app",
     "cluster": "zbroker.cli.cluster:cluster",
     "console": "zbroker.cli.console:console",

@@ -312,6 +312,35 @@ class JobDescription(msgspec.Struct, frozen=True):
     """Why a dead job is dead."""
 
 
+class TransactionDescription(msgspec.Struct, frozen=True):
+    """A transactional id, and its present transaction. Times are seconds."""
+
+    name: str
+    state: str
+    """`"open"`, `"committing"`, `"aborting"`, or `"idle"` between two transactions."""
+    age: float | None
+    timeout: float
+    last_outcome: str | None
+    """`"committed"` or `"aborted"`."""
+    producer_id: int
+    producer_epoch: int
+    partitions: tuple[TopicPartition, ...]
+    """Those whose readers it holds back. This and `groups` are empty in a list of transactions."""
+    groups: tuple[str, ...]
+
+
+class ProducerDescription(msgspec.Struct, frozen=True):
+    """A producer that a partition remembers, as returned by `Admin.producers`."""
+
+    producer_id: int
+    producer_epoch: int
+    last_sequence: int | None
+    last_time: int | None
+    """When its last batch was appended, in milliseconds since the epoch."""
+    open_from: int | None
+    """The first offset of its open transaction."""
+
+
 class ClusterOverview(msgspec.Struct, frozen=True):
     """The whole cluster, as returned by `Admin.overview` and `Admin.watch`."""
 

@@ -15,7 +15,14 @@ from time import monotonic
 from types import TracebackType
 from typing import Any, Self
 
-from zbroker.client.admin import group_operations, operations, overview_operations, queue_operations, user_operations
+from zbroker.client.admin import (
+    group_operations,
+    operations,
+    overview_operations,
+    queue_operations,
+    transaction_operations,
+    user_operations,
+)
 from zbroker.client.admin.operations import OffsetSpec, Operation, Result, VoterAction
 from zbroker.client.admin.requests import AdminRequest, AdminRequests
 from zbroker.client.admin.user_operations import Grants, new_user
@@ -32,9 +39,11 @@ from zbroker.client.records import (
     GroupSummary,
     JobDescription,
     OffsetChange,
+    ProducerDescription,
     QueueDescription,
     TopicDescription,
     TopicPartition,
+    TransactionDescription,
 )
 from zbroker.client.waiter import Waiter, run, thread_waiter
 from zbroker.errors import InvalidRequest, ZBrokerError, clone_error
@@ -453,6 +462,30 @@ class Admin(BaseAdmin):
     def delete_queue(self, name: str) -> None:
         """Deletes a queue with its jobs. Its workers raise `UnknownQueue`. Its topics stay."""
         return self._run(queue_operations.delete_queue(name))
+
+    def transactions(self, *, idle: bool = False) -> list[TransactionDescription]:
+        """Unfinished transactions, by id. With `idle`, also the ids that are between two transactions."""
+        return self._run(transaction_operations.transactions(idle))
+
+    def describe_transaction(self, name: str) -> TransactionDescription:
+        """A transactional id, with the partitions and groups of its transaction.
+
+        Raises:
+            UnknownTransaction
+        """
+        return self._run(transaction_operations.describe_transaction(name))
+
+    def abort_transaction(self, which: str | TransactionDescription) -> TransactionDescription:
+        """Aborts an id's open transaction, or the described one and no later one. Returns it as it was before.
+
+        Raises:
+            UnknownTransaction, InvalidTransactionState: it is not open.
+        """
+        return self._run(transaction_operations.abort_transaction(which))
+
+    def producers(self, topic: str, partition: int) -> list[ProducerDescription]:
+        """The idempotent and transactional producers that a partition remembers, by id."""
+        return self._run(transaction_operations.producers(topic, partition))
 
     def users(self) -> list[User]:
         """All users, by name. This and the other calls for users take the right `admin`, and a cluster with keys."""

@@ -1,0 +1,83 @@
+"""`zbroker transaction`: lists, describes and aborts transactions."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from zbroker.cli.errors import CommandGroup
+from zbroker.cli.formatting import align_facts, format_duration, format_known
+from zbroker.cli.parsing import TransactionalId, epilog, json_option, with_admin, yes_option
+from zbroker.cli.terminal import confirm, print_info, print_json, print_list
+
+if TYPE_CHECKING:
+    from zbroker import Admin
+
+_id_argument = click.argument("name", metavar="ID", type=TransactionalId())
+
+
+@click.group(cls=CommandGroup, epilog=epilog("zbroker transaction list"))
+def transaction() -> None:
+    """List, describe and abort transactions."""
+
+
+@transaction.command("list", epilog=epilog("zbroker transaction list", "zbroker transaction list --all --json"))
+@click.option("--all", "idle", is_flag=True, help="Also the ids that are between two transactions.")
+@json_option
+@with_admin
+def list_transactions(admin: Admin, idle: bool, as_json: bool) -> None:
+    """List unfinished transactions.
+
+    On a terminal this is a table, in a pipe only the transactional ids, one per line.
+    """
+    print_list(
+        admin.transactions(idle=idle),
+        as_json,
+        ["id", "state", "age", "timeout"],
+        lambda one: [one.name, one.state, format_known(one.age, format_duration, "-"), format_duration(one.timeout)],
+        numbers=("age", "timeout"),
+        empty="there are no transactional ids" if idle else "no transaction is open; --all lists idle ids too",
+    )
+
+
+@transaction.command(epilog=epilog("zbroker transaction describe billing-1"))
+@_id_argument
+@json_option
+@with_admin
+def describe(admin: Admin, name: str, as_json: bool) -> None:
+    """Show a transaction, and whose readers it holds back."""
+    found = admin.describe_transaction(name)
+    if as_json:
+        print_json(found)
+        return
+    facts = [
+        ("id", found.name),
+        ("state", found.state if found.age is None else f"{found.state}, begun {format_duration(found.age)} ago"),
+        ("timeout", format_duration(found.timeout)),
+        ("producer", f"{found.producer_id}, epoch {found.producer_epoch}"),
+        ("last outcome", found.last_outcome or "-"),
+        ("partitions", ", ".join(f"{topic}/{number}" for topic, number in found.partitions) or "-"),
+        ("groups", ", ".join(found.groups) or "-"),
+    ]
+    for line in align_facts(facts):
+        click.echo(line)
+
+
+@transaction.command(epilog=epilog("zbroker transaction abort billing-1"))
+@_id_argument
+@yes_option
+@json_option
+@with_admin
+def abort(admin: Admin, name: str, yes: bool, as_json: bool) -> None:
+    """Abort an open transaction, so that readers go on.
+
+    Its records and offsets never count. Its producer gets an error, and can begin the next one.
+    """
+    found = admin.describe_transaction(name)
+    if found.state == "open":
+        confirm(lambda: f"abort the transaction of {name}, and discard its records?", yes=yes)
+    admin.abort_transaction(found)
+    if as_json:
+        print_json(found)
+    print_info(f"aborted the transaction of {name}")
