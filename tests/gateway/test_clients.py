@@ -149,12 +149,6 @@ def test_a_static_member_of_the_consumer_protocol_is_replaced_only_after_it_has_
     assert beat("first", first.member_epoch).error_code == Code.FENCED_MEMBER_EPOCH
 
 
-def test_a_transactional_producer_is_told_why_it_cannot_start(node):
-    producer = confluent_kafka.Producer(rdkafka(node.kafka, node.key, transactional_id="a"))
-    with pytest.raises(confluent_kafka.KafkaException, match="zbroker has no transactions"):
-        producer.init_transactions(WAIT)
-
-
 def test_an_admin_client_manages_a_topic(node, admin, raw, name):
     client = AdminClient(rdkafka(node.kafka, node.key))
     for topic, said in (

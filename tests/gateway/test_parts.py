@@ -93,7 +93,7 @@ def test_mutated_records_are_refused_or_make_a_batch_that_every_reader_takes():
 
 
 def test_batches_behind_a_failed_one_are_repeated_once():
-    sequences, writer = Sequences(), ("t", 0, 1, 0)
+    sequences, writer = Sequences(), (0, "t", 0, 1, 0)
     first = [Code.REQUEST_TIMED_OUT, Code.NONE, Code.OUT_OF_ORDER_SEQUENCE_NUMBER]
     assert [sequences.settle(writer, at, 1, code) for at, code in enumerate(first)] == [7, 7, 6]
     again = [Code.NONE, Code.NONE, Code.NONE, Code.MESSAGE_TOO_LARGE, Code.OUT_OF_ORDER_SEQUENCE_NUMBER]

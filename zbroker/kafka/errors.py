@@ -50,8 +50,12 @@ class Code(IntEnum):
     POLICY_VIOLATION = 44
     OUT_OF_ORDER_SEQUENCE_NUMBER = 45
     INVALID_PRODUCER_EPOCH = 47
+    INVALID_TXN_STATE = 48
+    INVALID_PRODUCER_ID_MAPPING = 49
+    INVALID_TRANSACTION_TIMEOUT = 50
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53
     SECURITY_DISABLED = 54
+    OPERATION_NOT_ATTEMPTED = 55
     KAFKA_STORAGE_ERROR = 56
     SASL_AUTHENTICATION_FAILED = 58
     UNKNOWN_PRODUCER_ID = 59
@@ -64,7 +68,10 @@ class Code(IntEnum):
     FENCED_INSTANCE_ID = 82
     GROUP_SUBSCRIBED_TO_TOPIC = 86
     INVALID_RECORD = 87
+    UNSTABLE_OFFSET_COMMIT = 88
+    PRODUCER_FENCED = 90
     UNKNOWN_TOPIC_ID = 100
+    TRANSACTIONAL_ID_NOT_FOUND = 105
     FENCED_MEMBER_EPOCH = 110
     UNRELEASED_INSTANCE_ID = 111
     UNSUPPORTED_ASSIGNOR = 112
@@ -93,8 +100,6 @@ Refusal = KafkaError | ZBrokerError
 REFUSALS = (KafkaError, ZBrokerError)
 MESSAGE_MAX = 1000
 
-NO_TRANSACTIONS = "zbroker has no transactions; remove transactional.id, and keep enable.idempotence"
-
 CODES = {
     "corrupt_batch": Code.CORRUPT_MESSAGE,
     "damaged": Code.CORRUPT_MESSAGE,
@@ -107,6 +112,7 @@ CODES = {
     "invalid_setting": Code.INVALID_CONFIG,
     "invalid_timestamp": Code.INVALID_TIMESTAMP,
     "invalid_topic": Code.INVALID_TOPIC_EXCEPTION,
+    "invalid_transaction_state": Code.INVALID_TXN_STATE,
     "limit_reached": Code.KAFKA_STORAGE_ERROR,
     "malformed": Code.INVALID_REQUEST,
     "member_fenced": Code.UNKNOWN_MEMBER_ID,
@@ -118,14 +124,20 @@ CODES = {
     "too_large": Code.MESSAGE_TOO_LARGE,
     "topic_changed": Code.UNKNOWN_TOPIC_OR_PARTITION,
     "topic_exists": Code.TOPIC_ALREADY_EXISTS,
+    "transaction_aborted": Code.INVALID_PRODUCER_EPOCH,  # as Kafka says after a timeout; Streams recovers from it
     "unknown_group": Code.GROUP_ID_NOT_FOUND,
     "unknown_partition": Code.UNKNOWN_TOPIC_OR_PARTITION,
     "unknown_producer": Code.UNKNOWN_PRODUCER_ID,
     "unknown_queue": Code.GROUP_ID_NOT_FOUND,
     "unknown_topic": Code.UNKNOWN_TOPIC_OR_PARTITION,
+    "unknown_transaction": Code.INVALID_PRODUCER_ID_MAPPING,
     "unsupported_attribute": Code.UNSUPPORTED_COMPRESSION_TYPE,
 }
-_SETTING_CODES = {"partitions": Code.INVALID_PARTITIONS, "replicas": Code.INVALID_REPLICATION_FACTOR}
+_SETTING_CODES = {
+    "partitions": Code.INVALID_PARTITIONS,
+    "replicas": Code.INVALID_REPLICATION_FACTOR,
+    "transaction_timeout": Code.INVALID_TRANSACTION_TIMEOUT,
+}
 
 
 def code_of(error: Refusal, temporary: Code) -> Code:
@@ -150,6 +162,24 @@ def failure(error: Refusal, temporary: Code = Code.REQUEST_TIMED_OUT) -> dict[st
 def group_failure(error: Refusal) -> dict[str, Any]:
     """The same for a request to a group's coordinator."""
     return failure(error, Code.COORDINATOR_NOT_AVAILABLE)
+
+
+def transaction_failure(
+    error: Refusal, transactional_id: str, temporary: Code = Code.COORDINATOR_NOT_AVAILABLE
+) -> dict[str, Any]:
+    """The same for a request in a transaction. Java, librdkafka and franz-go all repeat it on `temporary`.
+
+    So that stands for every unknown outcome: on another code, a client may report a commit as failed.
+    """
+    fields = failure(error, temporary)
+    if isinstance(error, KafkaError):
+        return fields
+    is_forbidden = (error.details.get("right"), error.details.get("name")) == ("group", transactional_id)
+    if error.outcome_unknown or fields["error_code"] == Code.UNKNOWN_SERVER_ERROR:
+        fields["error_code"] = temporary
+    elif is_forbidden or isinstance(error, UnknownOperation | UnsupportedVersion):  # librdkafka repeats on other codes
+        fields["error_code"] = Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+    return fields
 
 
 def share_failure(error: Refusal, temporary: Code) -> dict[str, Any]:

@@ -14,10 +14,11 @@ from aiokafka.record.default_records import DefaultRecordBatch, DefaultRecordBat
 
 from zbroker.errors import InvalidTimestamp
 from zbroker.kafka import codecs
-from zbroker.kafka.errors import NO_TRANSACTIONS, Code, KafkaError
+from zbroker.kafka.errors import Code, KafkaError
 from zbroker.protocol import batch as native
 from zbroker.protocol.batch import BatchHeader, Buffer, crc32c
 from zbroker.protocol.chunks import HEADERS_MAX, SLICE_BYTES, Batch
+from zbroker.protocol.markers import is_blank
 from zbroker.protocol.messages import LeasedJob
 from zbroker.protocol.timestamps import TIMESTAMP_MAX, check_timestamp_max
 
@@ -32,6 +33,8 @@ SHORT_BYTES = 64 << 10
 
 _PADDING = bytes(32)
 """aiokafka checks the bounds of only a varint's first byte, so it may read a few bytes beyond hostile records."""
+_COMMIT_RECORD = struct.pack(">hh", 0, 1), bytes(6)
+"""The key has a version and the type; the value has a version and the coordinator's epoch."""
 _fields_of = attrgetter("timestamp", "key", "value", "headers")
 
 
@@ -75,8 +78,8 @@ def read_header(data: memoryview) -> KafkaHeader:
         raise KafkaError(Code.INVALID_RECORD, "expected exactly one record batch for the partition")
     if crc32c(data[CRC_END:]) != header.crc:
         raise KafkaError(Code.CORRUPT_MESSAGE, "the batch does not match its CRC")
-    if header.attributes & (TRANSACTIONAL | CONTROL):
-        raise KafkaError(Code.INVALID_RECORD, NO_TRANSACTIONS)
+    if header.attributes & CONTROL:
+        raise KafkaError(Code.INVALID_RECORD, "a producer may not write a control batch")
     if not 0 < header.record_count == header.last_offset_delta + 1:
         raise KafkaError(Code.INVALID_RECORD, "the batch is empty, or its offsets do not match its record count")
     return header
@@ -224,6 +227,8 @@ def to_kafka(chunk: Buffer, at: int, header: BatchHeader, codec: int = codecs.NO
 
     The batch keeps its last offset even if compaction has removed that record, or all: consumers go on from there.
     """
+    if not header.max_timestamp and is_blank(header):
+        return _control_batch(header.next_offset - 1)
     builder = _new_builder()
     append, base = builder.append, header.base_timestamp
     try:
@@ -233,8 +238,19 @@ def to_kafka(chunk: Buffer, at: int, header: BatchHeader, codec: int = codecs.NO
                     append(index, base + row.timestamp_delta, row.key, row.value, row.headers)
     except (OverflowError, *native.DECODE_ERRORS) as error:
         raise native.malformed_records(header, error) from None
-    is_append_time = bool(header.stamp_attributes & native.APPEND_TIME)
-    return _finish(builder, header.base_offset, header.span, header.visible_max_timestamp, is_append_time, codec)
+    attributes = APPEND_TIME if header.stamp_attributes & native.APPEND_TIME else 0
+    return _finish(builder, header.base_offset, header.span, header.visible_max_timestamp, attributes, codec)
+
+
+def _control_batch(offset: int) -> bytearray:
+    """Stands for a blank: a marker, or an aborted batch. It names no producer, so it ends no transaction.
+
+    A batch without records would do for Java. But librdkafka's position and commits pass only a control record: its
+    groups would lag for ever, and programs that read up to the high watermark would wait for ever.
+    """
+    builder = _new_builder()
+    builder.append(0, 0, *_COMMIT_RECORD, [])
+    return _finish(builder, offset, 1, 0, CONTROL, codecs.NONE)
 
 
 def jobs_to_kafka(jobs: list[LeasedJob], is_append_time: bool, codec: int) -> bytearray:
@@ -242,17 +258,17 @@ def jobs_to_kafka(jobs: list[LeasedJob], is_append_time: bool, codec: int) -> by
     builder = _new_builder()
     for index, job in enumerate(jobs):
         builder.append(index, job.timestamp, job.key, job.value, list(job.headers))
-    return _finish(builder, jobs[0].offset, len(jobs), max(job.timestamp for job in jobs), is_append_time, codec)
+    attributes = APPEND_TIME if is_append_time else 0
+    return _finish(builder, jobs[0].offset, len(jobs), max(job.timestamp for job in jobs), attributes, codec)
 
 
 def _new_builder() -> Any:
     return DefaultRecordBatchBuilder(MAGIC, codecs.NONE, 0, -1, -1, -1, 2**31 - 1)
 
 
-def _finish(builder: Any, offset: int, span: int, max_timestamp: int, is_append_time: bool, codec: int) -> bytearray:
+def _finish(builder: Any, offset: int, span: int, max_timestamp: int, attributes: int, codec: int) -> bytearray:
     batch: bytearray = builder.build()
     built = KafkaHeader._make(HEADER.unpack_from(batch))
-    attributes = APPEND_TIME if is_append_time else 0
     if codec and built.record_count:
         batch[HEADER.size :] = codecs.compress(codec, memoryview(batch)[HEADER.size :])
         attributes |= codec

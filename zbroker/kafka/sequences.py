@@ -32,6 +32,7 @@ _GAPS = (Code.OUT_OF_ORDER_SEQUENCE_NUMBER, Code.UNKNOWN_PRODUCER_ID)
 
 
 class _Position(msgspec.Struct, gc=False):
+    epoch: int
     near: int = 0
     """A recent sequence, unwrapped."""
     behind_failure: int = -1
@@ -45,7 +46,7 @@ class Sequences:
     """See the module."""
 
     def __init__(self) -> None:
-        self._writers: dict[Writer, _Position] = {}
+        self._writers: dict[tuple[int, str, int, int], _Position] = {}
 
     def unwrap(self, writer: Writer, sequence: int) -> int:
         """zbroker's sequence for Kafka's."""
@@ -68,7 +69,8 @@ class Sequences:
         Args:
             sequence: as it was sent to the node.
             expected: the sequence that the node has asked for instead.
-            first: what `begin` has returned. Only an older node refuses such a batch for its unknown producer.
+            first: what `begin` has returned. Only an older node or a transaction refuses such a batch for its
+                unknown producer.
         """
         position = self._position(writer)
         is_behind = position.behind_failure == sequence % WRAP
@@ -84,10 +86,13 @@ class Sequences:
         return code
 
     def _position(self, writer: Writer) -> _Position:
-        position = self._writers[writer] = self._writers.pop(writer, _Position())
+        """Only that of the last epoch is kept, since a transactional producer has a new one for each transaction."""
+        key, fresh = writer[:4], _Position(writer[-1])
+        position = self._writers.pop(key, fresh)
+        position = self._writers[key] = fresh if position.epoch < fresh.epoch else position
         if len(self._writers) > WRITERS_MAX:
             del self._writers[next(iter(self._writers))]
-        return position
+        return position if position.epoch == fresh.epoch else fresh
 
 
 def _nearest(sequence: int, near: int) -> int:

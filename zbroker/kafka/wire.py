@@ -2,7 +2,7 @@
 
 A decoded message has its fields as attributes, in snake case. A message is encoded from dicts. A field that is left
 out has its default, and one that the version lacks is ignored. A UUID is 32 hexadecimal digits, or empty. Tagged fields
-are skipped.
+are skipped, and written only in the response to ApiVersions.
 
 The schemas come with kafka-python, but for those in `schemas/`. That library's decoder is made for a client, which
 trusts its broker: it follows negative lengths, has no limit on arrays, and copies the records.
@@ -181,10 +181,11 @@ class _Compiler:
     def __init__(self, name: str, version: int) -> None:
         self._version = version
         self._flexible = is_flexible(name, version)
+        self._writes_tags = name == "ApiVersionsResponse"
         self._common = {common["name"]: common["fields"] for common in schema(name).get("commonStructs", ())}
 
     def struct(self, fields: list[Fields]) -> Codec:
-        present, absent, flexible = [], {}, self._flexible
+        present, absent, tagged, flexible = [], {}, [], self._flexible
         for field in fields:
             name = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", field["name"]).lower()
             nullable = _includes(field.get("nullableVersions", "none"), self._version)
@@ -192,6 +193,8 @@ class _Compiler:
                 present.append((name, *self._type(field["type"], field, nullable), _default(field, nullable)))
             else:
                 absent[name] = _default(field, nullable)
+                if self._writes_tags and _includes(field["versions"], self._version):
+                    tagged.append((field["tag"], name, self._type(field["type"], field, nullable).write, absent[name]))
 
         def read(reader: Reader) -> Message:
             message = Message(**absent)
@@ -205,7 +208,9 @@ class _Compiler:
         def write(parts: list[Buffer], values: Fields) -> None:
             for name, _, write_field, default in present:
                 write_field(parts, values.get(name, default))
-            if flexible:
+            if tagged:
+                _write_tags(parts, tagged, values)
+            elif flexible:
                 parts.append(b"\0")
 
         return Codec(read, write)
@@ -247,6 +252,18 @@ class _Compiler:
             parts[at] = _varint(size + 1) if flexible else length.pack(size)
 
         return Codec(read, write)
+
+
+def _write_tags(parts: list[Buffer], tagged: list[tuple[int, str, Any, Any]], values: Fields) -> None:
+    """Those that do not have their defaults, each with its tag and its size."""
+    at, count = len(parts), 0
+    for tag, name, write, default in tagged:
+        if values.get(name, default) not in (default, []):
+            content: list[Buffer] = []
+            write(content, values[name])
+            parts += _varint(tag), _varint(sum(map(len, content))), *content
+            count += 1
+    parts.insert(at, _varint(count))
 
 
 def _number(layout: struct.Struct) -> Codec:

@@ -12,19 +12,20 @@ from zbroker.kafka.wire import Fields, Message
 from zbroker.protocol import messages
 
 ANY = 1
-TOPIC, GROUP, CLUSTER = 2, 3, 4
+TOPIC, GROUP, CLUSTER, TRANSACTIONAL_ID = 2, 3, 4, 5
 MATCH, LITERAL, PREFIXED = 2, 3, 4
 ALL, READ, WRITE, CREATE, DELETE, ALTER, DESCRIBE, CLUSTER_ACTION = range(2, 10)
 DESCRIBE_CONFIGS, ALTER_CONFIGS, IDEMPOTENT_WRITE = range(10, 13)
 ALLOW = 3
 
-RIGHTS = {
-    "read": (TOPIC, (READ, DESCRIBE_CONFIGS)),
-    "write": (TOPIC, (WRITE, DESCRIBE_CONFIGS)),
-    "manage": (TOPIC, (CREATE, DELETE, ALTER, ALTER_CONFIGS)),
-    "group": (GROUP, (READ, DELETE)),
-}
-"""The type of resource and the operations for each of zbroker's rights."""
+RIGHTS = (
+    ("read", TOPIC, (READ, DESCRIBE_CONFIGS)),
+    ("write", TOPIC, (WRITE, DESCRIBE_CONFIGS)),
+    ("manage", TOPIC, (CREATE, DELETE, ALTER, ALTER_CONFIGS)),
+    ("group", GROUP, (READ, DELETE)),
+    ("group", TRANSACTIONAL_ID, (WRITE,)),
+)
+"""The types of resource and the operations for each of zbroker's rights."""
 OPERATIONS = {
     TOPIC: (READ, WRITE, CREATE, DELETE, ALTER, DESCRIBE, DESCRIBE_CONFIGS, ALTER_CONFIGS),
     GROUP: (READ, DELETE, DESCRIBE, DESCRIBE_CONFIGS, ALTER_CONFIGS),
@@ -75,9 +76,9 @@ async def describe_acls(session: Session, request: Message) -> Fields:
 
 def _acls_of(user: messages.User) -> Iterator[tuple[Resource, int]]:
     if user.admin:
-        for kind, name in ((CLUSTER, "kafka-cluster"), (TOPIC, "*"), (GROUP, "*")):
+        for kind, name in ((CLUSTER, "kafka-cluster"), (TOPIC, "*"), (GROUP, "*"), (TRANSACTIONAL_ID, "*")):
             yield (kind, name, LITERAL), ALL
-    for right, (kind, operations) in RIGHTS.items():
+    for right, kind, operations in RIGHTS:
         for grant in getattr(user, right):
             resource = (kind, grant[:-1], PREFIXED) if grant[1:].endswith("*") else (kind, grant, LITERAL)
             yield from ((resource, operation) for operation in operations)

@@ -17,7 +17,7 @@ from zbroker.errors import CorruptBatch, ZBrokerError
 from zbroker.kafka import codecs, records
 from zbroker.kafka.client.cluster_client import Outcome
 from zbroker.kafka.client.request_loop import Allowance
-from zbroker.kafka.client.tails import Tail
+from zbroker.kafka.client.tails import Tail, end_of
 from zbroker.kafka.errors import REFUSALS, Code, KafkaError, Refusal, code_of
 from zbroker.kafka.gateway import Session
 from zbroker.kafka.pacing import paced
@@ -48,8 +48,13 @@ async def fetch(session: Session, request: Message) -> Fields:
     return await _Fetch(session, request).run(unknown)
 
 
+def isolation_of(request: Message) -> messages.Isolation:
+    """zbroker's word for the isolation level of a Fetch or a ListOffsets."""
+    return "committed" if request.isolation_level else "uncommitted"
+
+
 class _Part:
-    """One partition of a fetch. `offset` and `max_bytes` say what may still be added."""
+    """One partition of a fetch. `offset` and `max_bytes` say what may still be added, and `end` up to where."""
 
     def __init__(self, name: str, wanted: Message) -> None:
         self.name, self.topic_id = name, ""
@@ -60,7 +65,11 @@ class _Part:
         self.batches: list[Buffer] = []
         self.code = Code.NONE
         self.gap: list[Buffer] = []
-        self.high_watermark = self.log_start_offset = -1
+        self.end = self.high_watermark = self.last_stable_offset = self.log_start_offset = -1
+
+    def set_ends(self, said: messages.Push | messages.FetchReply, isolation: messages.Isolation) -> None:
+        self.end, self.high_watermark = end_of(said, isolation), max(said.high_watermark, said.replicated_end)
+        self.last_stable_offset, self.log_start_offset = said.high_watermark, said.log_start_offset
 
     @property
     def ends_with_gap(self) -> bool:
@@ -71,9 +80,9 @@ class _Part:
             "partition_index": self.number,
             "error_code": self.code,
             "high_watermark": self.high_watermark,
-            "last_stable_offset": self.high_watermark,
+            "last_stable_offset": self.last_stable_offset,
             "log_start_offset": self.log_start_offset,
-            "aborted_transactions": [] if isolation_level else None,
+            "aborted_transactions": [] if isolation_level else None,  # the leader has hidden them
             "records": self.batches + self.gap,
         }
 
@@ -83,6 +92,7 @@ class _Fetch:
 
     def __init__(self, session: Session, request: Message) -> None:
         self._session, self._client, self._request = session, session.client, request
+        self._isolation = isolation_of(request)
         codec = codecs.BY_NAME[session.gateway.settings.fetch_compression]
         self._codec = codecs.NONE if codec == codecs.ZSTD and session.version < 10 else codec
         # A client that does not wait may want to see its own write, whose push could be on its way.
@@ -138,7 +148,7 @@ class _Fetch:
             left += GAP_DELAY if any(part.ends_with_gap for part in self._parts) else 0
             if left <= 0:
                 break
-            if not any(part.offset < part.high_watermark for part in self._parts):
+            if not any(part.offset < part.end for part in self._parts):
                 await self._wait(min(left, RECHECK))
 
     async def _find_watermarks(self) -> None:
@@ -162,6 +172,8 @@ class _Fetch:
                 if log := logs.get(part.number):
                     part.code = Code.NONE
                     part.high_watermark, part.log_start_offset = log.high_watermark, log.log_start_offset
+                    stable = log.last_stable_offset
+                    part.last_stable_offset = stable if stable >= 0 else log.high_watermark
 
     def _tail(self, part: _Part) -> Tail | None:
         return self._client.tails.by_id.get((part.topic_id, part.number))
@@ -182,9 +194,9 @@ class _Fetch:
                     await self._transcode(partial(pushed.transcode, self._codec), pushed.header)
         except ZBrokerError:
             return False
-        if (found := tail.read(part.offset, self._room(part), self._codec, monotonic())) is None:
+        if (found := tail.read(part.offset, self._room(part), self._codec, monotonic(), self._isolation)) is None:
             return False
-        part.high_watermark, part.log_start_offset = tail.last.high_watermark, tail.last.log_start_offset
+        part.set_ends(tail.last, self._isolation)
         for batch in found:
             if not self._has_room(part, len(batch)):
                 break
@@ -206,8 +218,9 @@ class _Fetch:
 
     def _send(self, part: _Part, max_bytes: int, allowance: Allowance) -> asyncio.Future[Outcome]:
         message = messages.Fetch(
-            topic=part.name, topic_id=part.topic_id, partition=part.number, offset=part.offset, max_bytes=max_bytes
-        )
+            topic=part.name, topic_id=part.topic_id, partition=part.number, offset=part.offset, max_bytes=max_bytes,
+            isolation=self._isolation,
+        )  # fmt: skip
         return self._client.send(message, (part.name, part.number), allowance=allowance)
 
     async def _on_reply(self, part: _Part, outcome: Outcome) -> None:
@@ -216,7 +229,7 @@ class _Fetch:
             self._fail(part, reply)
             return
         assert isinstance(reply, messages.FetchReply)
-        part.high_watermark, part.log_start_offset = reply.high_watermark, reply.log_start_offset
+        part.set_ends(reply, self._isolation)
         asked_for = part.offset
         try:
             async for at, header in paced(iter_batches(chunk or b"")):
@@ -232,7 +245,7 @@ class _Fetch:
             self._fail(part, CorruptBatch(str(error)))
             return
         part.offset = max(part.offset, reply.next_offset)
-        if part.offset < reply.high_watermark:
+        if part.offset < part.end:
             # Below `min_bytes` the leader is asked again: the rest may fit, or was committed while it read.
             has_enough = bool(part.batches) and self._size >= self._request.min_bytes
             self._is_urgent |= has_enough or part.offset == asked_for
@@ -269,7 +282,7 @@ class _Fetch:
 
     async def _wait(self, seconds: float) -> None:
         tails = [(part, tail) for part in self._parts if (tail := self._tail(part)) is not None]
-        if any(tail.last.high_watermark > part.high_watermark for part, tail in tails):
+        if any(end_of(tail.last, self._isolation) > part.end for part, tail in tails):
             seconds = min(seconds, 0.001)  # a push has come while the leaders were asked
         moved = asyncio.Event()
         timer = asyncio.get_running_loop().call_later(seconds, moved.set)

@@ -59,19 +59,24 @@ async def list_groups(session: Session, request: Message) -> Fields:
     return {"groups": groups}
 
 
-async def _own_groups(session: Session) -> list[Fields]:
-    """Clients ask every broker, so each lists the groups that it coordinates."""
-    client, brokers = session.client, session.gateway.monitor.brokers
-    (topic,) = (await client.ask(messages.Metadata(topics=[GROUPS_TOPIC]))).topics
+async def coordinators(session: Session, name: str) -> list[messages.Partition]:
+    """The partitions of an internal topic, each with a leader, if it exists. Raises `KafkaError` or `ZBrokerError`."""
+    (topic,) = (await session.client.ask(messages.Metadata(topics=[name]))).topics
     if topic.error not in (None, UnknownTopic.code, Forbidden.code) or not all(
         partition.leader for partition in topic.partitions
     ):
         raise KafkaError(Code.COORDINATOR_NOT_AVAILABLE)
+    return list(topic.partitions)
+
+
+async def _own_groups(session: Session) -> list[Fields]:
+    """Clients ask every broker, so each lists the groups that it coordinates."""
+    client, brokers = session.client, session.gateway.monitor.brokers
     groups = []
-    for partition in topic.partitions:
+    for partition in await coordinators(session, GROUPS_TOPIC):
         reply = await client.ask(messages.ListGroups(partition=partition.partition), partition.leader)
         for group in reply.groups:
-            if brokers.for_node(group.gateway or partition.leader) == brokers.own:
+            if brokers.for_node(group.gateway or partition.leader or "") == brokers.own:
                 groups.append(_listing(session, group))
     return groups
 

@@ -1,4 +1,4 @@
-"""What consoles list as a matter of course: the sizes of logs, partitions that move, and transactions."""
+"""What consoles list as a matter of course: the sizes of logs, and partitions that move."""
 
 from __future__ import annotations
 
@@ -12,9 +12,6 @@ from zbroker.kafka.wire import Fields, Message
 from zbroker.protocol import messages
 
 STATUS_TIMEOUT = 3.0
-TRANSACTION_STATES = {
-    "Empty", "Ongoing", "PrepareCommit", "PrepareAbort", "CompleteCommit", "CompleteAbort", "Dead", "PrepareEpochFence",
-}  # fmt: skip
 
 
 async def describe_log_dirs(session: Session, request: Message) -> Fields:
@@ -79,8 +76,3 @@ async def list_partition_reassignments(session: Session, request: Message) -> Fi
         if moving:
             topics.append({"name": topic.name, "partitions": moving})
     return {"topics": topics}
-
-
-async def list_transactions(_session: Session, request: Message) -> Fields:
-    """There never are any."""
-    return {"unknown_state_filters": [state for state in request.state_filters if state not in TRANSACTION_STATES]}

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
+from msgspec.structs import replace
+
 from zbroker.errors import ZBrokerError
-from zbroker.kafka.apis.fetch import WAVE_MAX
+from zbroker.kafka.apis.fetch import WAVE_MAX, isolation_of
 from zbroker.kafka.client.cluster_client import ClusterClient
 from zbroker.kafka.errors import Code, failure
 from zbroker.kafka.gateway import Session
@@ -31,7 +33,7 @@ async def list_offsets(session: Session, request: Message) -> Fields:
     for at in range(0, len(wanted), WAVE_MAX):
         wave = wanted[at : at + WAVE_MAX]
         found = await asyncio.gather(
-            *(_find_offset(client, unknown, *partition, time, least) for partition, time in wave)
+            *(_find_offset(client, unknown, *partition, time, least, isolation_of(request)) for partition, time in wave)
         )
         for ((name, number), _), result in zip(wave, found, strict=True):
             by_topic.setdefault(name, []).append({"partition_index": number, **result})
@@ -39,17 +41,18 @@ async def list_offsets(session: Session, request: Message) -> Fields:
 
 
 async def _find_offset(
-    client: ClusterClient, unknown: dict[str, ZBrokerError], name: str, number: int, time: int, least: int
-) -> Fields:
+    client: ClusterClient, unknown: dict[str, ZBrokerError], name: str, number: int, time: int, least: int,
+    isolation: messages.Isolation,
+) -> Fields:  # fmt: skip
     if time < least:
         return {"error_code": Code.UNSUPPORTED_VERSION}
-    message = messages.ListOffsets(topic=name, partition=number, timestamp=max(time, 0))
+    message = messages.ListOffsets(topic=name, partition=number, timestamp=max(time, 0), isolation=isolation)
     message.at = "latest" if time == LATEST else "earliest" if time == EARLIEST else "time"
     try:
         client.find(name, unknown, number)
         reply = await client.ask(message, (name, number))
         if time == MAX_TIMESTAMP:
-            reply = await _find_latest(client, name, reply)
+            reply = await _find_latest(client, name, message, reply)
     except ZBrokerError as error:
         return failure(error, Code.NOT_LEADER_OR_FOLLOWER)
     # If no record is as late, zbroker answers with the end and Kafka with -1.
@@ -57,7 +60,9 @@ async def _find_offset(
     return {} if is_missing else {"offset": reply.offset, "timestamp": reply.timestamp}
 
 
-async def _find_latest(client: ClusterClient, name: str, found: messages.ListOffsetsReply) -> messages.ListOffsetsReply:
+async def _find_latest(
+    client: ClusterClient, name: str, message: messages.ListOffsets, found: messages.ListOffsetsReply
+) -> messages.ListOffsetsReply:
     """The first record with the largest timestamp, by bisection from the first record on.
 
     A node answers from memory while no record is as late, and every other answer raises the lower bound.
@@ -65,8 +70,7 @@ async def _find_latest(client: ClusterClient, name: str, found: messages.ListOff
     low, high = found.timestamp, TIMESTAMP_MAX
     while 0 <= low < high:
         time = (low + high + 1) // 2
-        message = messages.ListOffsets(topic=name, partition=found.partition, at="time", timestamp=time)
-        reply = await client.ask(message, (name, found.partition))
+        reply = await client.ask(replace(message, timestamp=time), (name, found.partition))
         if reply.timestamp < time:
             high = time - 1
         else:

@@ -13,7 +13,7 @@ from zbroker.kafka.brokers import Broker
 from zbroker.kafka.classic_coordinator import HeldGroup
 from zbroker.kafka.classic_group import Join, Respond
 from zbroker.kafka.consumer_protocol import CONSUMER, SHORT_BYTES, read_subscription
-from zbroker.kafka.errors import NO_TRANSACTIONS, REFUSALS, Code, KafkaError, group_failure
+from zbroker.kafka.errors import REFUSALS, Code, KafkaError, group_failure, transaction_failure
 from zbroker.kafka.gateway import Session
 from zbroker.kafka.pacing import paced
 from zbroker.kafka.subscriptions import SESSION_TIMEOUT
@@ -39,6 +39,13 @@ def group_name(name: str) -> str:
     return name
 
 
+def transactional_id(name: str) -> str:
+    """Returns a name that a transactional producer may have. Raises `KafkaError`."""
+    if not 0 < len(name) <= NAME_MAX:
+        raise KafkaError(Code.INVALID_REQUEST, f"transactional.id has 1 to {NAME_MAX} characters")
+    return name
+
+
 async def describe(session: Session, name: str) -> messages.DescribeGroupReply | None:
     """zbroker's group, if it exists. Raises `KafkaError` or `ZBrokerError`."""
     try:
@@ -54,17 +61,20 @@ async def find_coordinator(session: Session, request: Message) -> Fields:
         try:
             found.append({"key": key, **(await _coordinator(session, request.key_type, key))._asdict()})
         except REFUSALS as error:
-            found.append({"key": key, "node_id": -1, "port": -1, **group_failure(error)})
+            refusal = transaction_failure(error, key) if request.key_type == TRANSACTION else group_failure(error)
+            found.append({"key": key, "node_id": -1, "port": -1, **refusal})
+            if request.key_type == TRANSACTION and refusal["error_code"] != Code.COORDINATOR_NOT_AVAILABLE:
+                session.warn("transaction", str(error))  # Java drops the sentence
     return {"coordinators": found} if session.version >= 4 else found[0]
 
 
 async def _coordinator(session: Session, kind: int, name: str) -> Broker:
-    """The gateway that holds the group, or else that of the node that coordinates it."""
+    """The gateway that holds the group, or else that of the node that coordinates it or the transactional id."""
     if kind == TRANSACTION:
-        session.warn("transactions", NO_TRANSACTIONS)
-        raise KafkaError(Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, NO_TRANSACTIONS)
+        reply = await session.client.ask(messages.FindCoordinator(transactional_id=transactional_id(name)))
+        return session.gateway.monitor.brokers.for_node(reply.node)
     if kind != GROUP:
-        raise KafkaError(Code.INVALID_REQUEST, "only groups have coordinators that clients can ask")
+        raise KafkaError(Code.INVALID_REQUEST, "only groups and transactions have coordinators that clients can ask")
     group, monitor = await describe(session, name), session.gateway.monitor
     if group is not None and group.gateway in monitor.brokers.configured.keys() - {""}:
         if group.gateway not in monitor.brokers.live:

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import AsyncIterator, Iterator
+from functools import partial
 from time import monotonic
+from typing import Any
 
 from zbroker.client.network.request_size import split_list
-from zbroker.errors import GroupNotEmpty
-from zbroker.kafka.apis.membership import describe, group_name, held_group
+from zbroker.errors import GroupNotEmpty, MemberFenced
+from zbroker.kafka.apis.membership import describe, group_name, held_group, transactional_id
+from zbroker.kafka.apis.transactions import producer_of
 from zbroker.kafka.classic_coordinator import HeldGroup
-from zbroker.kafka.errors import CODES, REFUSALS, Code, KafkaError, group_failure
+from zbroker.kafka.errors import CODES, REFUSALS, Code, KafkaError, group_failure, transaction_failure
 from zbroker.kafka.gateway import Session
 from zbroker.kafka.pacing import paced
 from zbroker.kafka.wire import Fields, Message
@@ -22,14 +26,18 @@ METADATA_MAX = 4096
 Codes = dict[tuple[str, int], Code]
 
 
-async def offset_commit(session: Session, request: Message) -> Fields:
-    offsets = [
+async def _offsets_of(request: Message) -> list[GroupOffset]:
+    return [
         GroupOffset(
             topic=topic.name, partition=partition.partition_index, offset=max(-1, partition.committed_offset),
             metadata=partition.committed_metadata or "",
         )
         async for topic, partition in _partitions_of(request)
     ]  # fmt: skip
+
+
+async def offset_commit(session: Session, request: Message) -> Fields:
+    offsets = await _offsets_of(request)
     codes: Codes = {}
     member_id, epoch = request.member_id, request.generation_id_or_member_epoch
     member: HeldGroup | tuple[str, int] = (member_id[:64], epoch) if epoch >= 0 else ("", -1)
@@ -47,9 +55,43 @@ async def offset_commit(session: Session, request: Message) -> Fields:
     return await _respond(request, codes)
 
 
+async def txn_offset_commit(session: Session, request: Message) -> Fields:
+    codes: Codes = {}
+    try:
+        await _commit_in_transaction(session, request, codes)
+    except REFUSALS as error:
+        return await _respond(request, {}, transaction_failure(error, request.transactional_id)["error_code"])
+    stale = {key: Code.ILLEGAL_GENERATION for key, code in codes.items() if code == Code.STALE_MEMBER_EPOCH}
+    return await _respond(request, codes | stale)  # Java's producer ends at the consumer protocol's own code
+
+
+async def _commit_in_transaction(session: Session, request: Message, codes: Codes) -> None:
+    """The request does not say which protocol the member has. A producer that names no member is not checked."""
+    group, member_id, generation = request.group_id, request.member_id, request.generation_id
+    commit = partial(
+        _commit, session, group, offsets=await _offsets_of(request), codes=codes, adds=session.version >= 5,
+        transaction=transactional_id(request.transactional_id),
+        **producer_of(request.producer_id, request.producer_epoch),
+    )  # fmt: skip
+    held = session.gateway.classic.groups.get(group)
+    if generation < 0 and not member_id:
+        await commit(member=("", -1))
+        return
+    if member_id and not (held and held.member_id):
+        with contextlib.suppress(MemberFenced):  # its group may be a classic one, at another gateway by now
+            await commit(member=(member_id[:64], max(-1, generation)))
+            return
+    held = await held_group(session, group)
+    held.group.heartbeat(member_id, request.group_instance_id, generation, monotonic())
+    await commit(member=held)
+    # After a rebalance meanwhile, the next owner may have fetched the offsets before these were pending (KIP-447).
+    held.group.heartbeat(member_id, request.group_instance_id, generation, monotonic())
+
+
 async def _commit(
-    session: Session, group: str, member: HeldGroup | tuple[str, int], offsets: list[GroupOffset], codes: Codes
-) -> None:
+    session: Session, group: str, member: HeldGroup | tuple[str, int], offsets: list[GroupOffset], codes: Codes,
+    **transaction: Any,
+) -> None:  # fmt: skip
     """Commits as the gateway that holds a group, or as a member with its epoch. Adds the results to `codes`."""
     async for offset in paced(offsets):
         if offset.partition < 0 or len(offset.topic) > NAME_MAX:
@@ -64,8 +106,9 @@ async def _commit(
     )
     for part in _split([offset for offset in offsets if (offset.topic, offset.partition) not in codes]):
         commit = CommitOffsets(
-            group=group_name(group), member_id=member_id, member_epoch=epoch, offsets=part, commit_number=number
-        )
+            group=group_name(group), member_id=member_id, member_epoch=epoch, offsets=part, commit_number=number,
+            **transaction,
+        )  # fmt: skip
         reply = await session.client.ask(commit)
         codes |= {(offset.topic, offset.partition): Code.NONE for offset in part}
         for offset in reply.refused:
@@ -131,20 +174,23 @@ async def offset_delete(session: Session, request: Message) -> Fields:
 
 async def offset_fetch(session: Session, request: Message) -> Fields:
     if session.version < 8:
-        return await _committed(session, request)
+        return await _committed(session, request, request.require_stable)
     return {
         "groups": [
-            await _committed(session, group)
+            await _committed(session, group, request.require_stable)
             async for group in paced({asked.group_id: asked for asked in request.groups}.values())
         ]
     }
 
 
-async def _committed(session: Session, wanted: Message) -> Fields:
-    offsets, code = {}, Code.NONE
+async def _committed(session: Session, wanted: Message, require_stable: bool) -> Fields:
+    offsets, unstable, code = {}, {}, Code.NONE
     try:
         reply = await session.client.ask(FetchOffsets(group=group_name(wanted.group_id)))
         offsets = {(offset.topic, offset.partition): offset for offset in reply.offsets}
+        if require_stable:
+            unstable = {(topic.topic, number): GroupOffset() for topic in reply.pending for number in topic.partitions}
+            offsets |= unstable
     except REFUSALS as error:
         code = group_failure(error)["error_code"]
     named = ((topic.name, number) for topic in wanted.topics or () for number in topic.partition_indexes)
@@ -156,7 +202,7 @@ async def _committed(session: Session, wanted: Message) -> Fields:
                 "partition_index": number,
                 "committed_offset": found.offset,
                 "metadata": found.metadata,
-                "error_code": code,
+                "error_code": Code.UNSTABLE_OFFSET_COMMIT if (name, number) in unstable else code,
             }
         )
     topics = [{"name": name, "partitions": partitions} for name, partitions in by_topic.items()]

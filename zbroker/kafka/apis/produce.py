@@ -1,4 +1,4 @@
-"""Produce and InitProducerId. The gateway keeps nothing: it acknowledges a batch when the leader has."""
+"""Produce. The gateway keeps nothing: it acknowledges a batch when the leader has."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from typing import Any, TypeVar
 
 from zbroker.errors import InvalidRecord, InvalidTimestamp, NotEnoughReplicas, Overloaded, ZBrokerError
 from zbroker.kafka import codecs, records
+from zbroker.kafka.apis.membership import transactional_id
 from zbroker.kafka.client.cluster_client import Outcome
-from zbroker.kafka.errors import NO_TRANSACTIONS, REFUSALS, CloseConnection, Code, KafkaError, Refusal, failure
+from zbroker.kafka.errors import REFUSALS, CloseConnection, Code, KafkaError, Refusal, failure, transaction_failure
 from zbroker.kafka.gateway import Session
 from zbroker.kafka.pacing import paced
 from zbroker.kafka.records import SHORT_BYTES
@@ -30,18 +31,6 @@ ACKS: dict[int, messages.Acks] = {-1: "all", 1: "leader", 0: "leader"}
 T = TypeVar("T")
 
 _parse_size = lru_cache(maxsize=64)(parse_size)
-
-
-async def init_producer_id(session: Session, request: Message) -> Fields:
-    try:
-        if request.transactional_id == "":
-            raise KafkaError(Code.INVALID_REQUEST, "transactional.id is empty")
-        if request.transactional_id is not None:
-            raise KafkaError(Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, NO_TRANSACTIONS)
-        reply = await session.client.ask(messages.InitProducerId())
-    except REFUSALS as error:
-        return {"producer_epoch": -1, **failure(error, Code.COORDINATOR_LOAD_IN_PROGRESS)}
-    return {"producer_id": reply.producer_id, "producer_epoch": reply.producer_epoch}
 
 
 async def produce(session: Session, request: Message) -> Callable[[], Awaitable[Fields | None]]:
@@ -84,6 +73,7 @@ class _Append:
         self._header: records.KafkaHeader | None = None
         self._sequence = -1
         self._may_be_first = False
+        self._transaction = ""
         self._settings: dict[str, messages.SettingText] = {}
         self._sent: asyncio.Future[Outcome] | Fields = {}
         self._send_again: Callable[[], asyncio.Future[Outcome]] | None = None
@@ -94,6 +84,8 @@ class _Append:
         try:
             _check_request(request, self._session.version)
             header = self._header = records.read_header(self._data)
+            if header.attributes & records.TRANSACTIONAL:
+                self._transaction = _transaction_of(request, header)
             if header.producer_id >= 0 and header.base_sequence >= 0:
                 writer, is_only = self._writer(header), len(gateway.monitor.brokers.configured) == 1
                 self._sequence = gateway.sequences.unwrap(writer, header.base_sequence)
@@ -119,6 +111,10 @@ class _Append:
             timeout=min(max(request.timeout_ms, TIMEOUT_MIN_MS), TIMEOUT_MAX_MS),
             any_sequence=self._may_be_first, kafka_size=len(self._data),
         )  # fmt: skip
+        if self._transaction:
+            message.transaction = self._transaction
+            if self._session.version >= 12:  # each transaction begins at sequence 0: any other means lost records
+                message.adds, message.any_sequence = True, False
         send = partial(client.send, message, (self.name, self._number), batch)
         if not request.acks and self._session.repeats:  # one was refused while this one was unpacked
             self._sent = asyncio.get_running_loop().create_future()
@@ -209,6 +205,8 @@ class _Append:
         result = {"index": self._number, "log_start_offset": 0, **failure(error, Code.NOT_LEADER_OR_FOLLOWER)}
         if isinstance(error, KafkaError):
             return result
+        if self._transaction:
+            result |= transaction_failure(error, self._transaction, Code.NOT_LEADER_OR_FOLLOWER)
         if isinstance(error, NotEnoughReplicas):
             result["error_code"] = (
                 Code.NOT_ENOUGH_REPLICAS_AFTER_APPEND if error.outcome_unknown else Code.NOT_ENOUGH_REPLICAS
@@ -244,5 +242,11 @@ def _check_request(request: Message, version: int) -> None:
         raise KafkaError(Code.UNSUPPORTED_VERSION, "the client uses the protocol of before Kafka 0.11")
     if request.acks not in ACKS:
         raise KafkaError(Code.INVALID_REQUIRED_ACKS, f"found acks={request.acks}, expected -1, 0 or 1")
-    if request.transactional_id is not None:
-        raise KafkaError(Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, NO_TRANSACTIONS)
+
+
+def _transaction_of(request: Message, header: records.KafkaHeader) -> str:
+    if request.transactional_id is None:
+        raise KafkaError(Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "a transactional batch needs a transactional.id")
+    if min(header.producer_id, header.producer_epoch, header.base_sequence) < 0:
+        raise KafkaError(Code.INVALID_RECORD, "a transactional batch needs a producer id, an epoch and a sequence")
+    return transactional_id(request.transactional_id)

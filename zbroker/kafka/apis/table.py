@@ -19,6 +19,8 @@ from zbroker.kafka.apis import (
     share_fetch,
     share_groups,
     topics,
+    transaction_admin,
+    transactions,
 )
 from zbroker.kafka.gateway import Session
 from zbroker.kafka.wire import Fields, Message, schema
@@ -38,7 +40,13 @@ class Api(NamedTuple):
 
 def offered() -> Fields:
     """The response to ApiVersions."""
-    return {"api_keys": [{"api_key": key, **api._asdict()} for key, api in APIS.items()]}
+    feature = {"name": "transaction.version"}
+    return {
+        "api_keys": [{"api_key": key, **api._asdict()} for key, api in APIS.items()],
+        "supported_features": [{**feature, "min_version": 2, "max_version": 2}],
+        "finalized_features": [{**feature, "min_version_level": 2, "max_version_level": 2}],
+        "finalized_features_epoch": 1,
+    }
 
 
 def load_schemas() -> None:
@@ -56,7 +64,7 @@ async def _api_versions(_session: Session, _request: Message) -> Fields:
 
 APIS = {
     # Versions 0 to 2 are refused. Unless they are offered, librdkafka before 2.11.1 does not compress (KAFKA-18659).
-    PRODUCE: Api("Produce", 0, 11, produce.produce),
+    PRODUCE: Api("Produce", 0, 12, produce.produce),
     1: Api("Fetch", 4, 12, fetch.fetch),
     2: Api("ListOffsets", 1, 7, list_offsets.list_offsets),
     3: Api("Metadata", 0, 12, cluster.metadata),
@@ -76,7 +84,12 @@ APIS = {
     19: Api("CreateTopics", 2, 7, topics.create_topics),
     20: Api("DeleteTopics", 1, 6, topics.delete_topics),
     21: Api("DeleteRecords", 0, 2, topics.delete_records),
-    22: Api("InitProducerId", 0, 4, produce.init_producer_id),
+    22: Api("InitProducerId", 0, 5, transactions.init_producer_id),
+    24: Api("AddPartitionsToTxn", 0, 3, transactions.add_partitions_to_txn),
+    25: Api("AddOffsetsToTxn", 0, 4, transactions.add_offsets_to_txn),
+    26: Api("EndTxn", 0, 5, transactions.end_txn),
+    27: Api("WriteTxnMarkers", 1, 1, transaction_admin.write_txn_markers),
+    28: Api("TxnOffsetCommit", 0, 5, offsets.txn_offset_commit),
     29: Api("DescribeAcls", 1, 3, acls.describe_acls),
     32: Api("DescribeConfigs", 0, 4, configs.describe_configs),
     33: Api("AlterConfigs", 0, 2, configs.alter_configs),
@@ -88,7 +101,9 @@ APIS = {
     46: Api("ListPartitionReassignments", 0, 0, inventory.list_partition_reassignments),
     47: Api("OffsetDelete", 0, 0, offsets.offset_delete),
     60: Api("DescribeCluster", 0, 1, cluster.describe_cluster),
-    66: Api("ListTransactions", 0, 1, inventory.list_transactions),
+    61: Api("DescribeProducers", 0, 0, transaction_admin.describe_producers),
+    65: Api("DescribeTransactions", 0, 0, transaction_admin.describe_transactions),
+    66: Api("ListTransactions", 0, 1, transaction_admin.list_transactions),
     68: Api("ConsumerGroupHeartbeat", 0, 1, membership.consumer_group_heartbeat),
     69: Api("ConsumerGroupDescribe", 0, 1, groups.consumer_group_describe),
     76: Api("ShareGroupHeartbeat", 1, 1, share_groups.share_group_heartbeat),

@@ -2,7 +2,7 @@
 
 Batches and fetches go to their partition's leader once, in order, as far as the node takes more requests. Kafka's
 clients repeat them, and only they know how. Every other call is an `AdminRequest`. A `work` is tried once too, since
-each try needs a number of its own.
+each try needs a number of its own. So is an end that keeps its epoch: a late copy would end the next transaction.
 """
 
 from __future__ import annotations
@@ -12,7 +12,14 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from zbroker.client.admin.requests import AdminRequest, AdminRequests, GroupCoordinator, QueueCoordinator, Target
+from zbroker.client.admin.requests import (
+    AdminRequest,
+    AdminRequests,
+    GroupCoordinator,
+    QueueCoordinator,
+    Target,
+    TransactionCoordinator,
+)
 from zbroker.client.network.loop_handler import LoopHandler
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import (
@@ -125,8 +132,9 @@ class RequestLoop(LoopHandler):
         for address, queue in self._queued.items():
             while queue and self.network.free_slots(address) > 0:
                 call = queue.popleft()
+                feature = "transactions" if getattr(call.message, "transaction", "") else ""
                 sent = self.network.send(
-                    address, call.message, self._on_reply, now=now, timeout=SILENCE_MAX, body=call.body
+                    address, call.message, self._on_reply, now=now, timeout=SILENCE_MAX, body=call.body, feature=feature
                 )
                 self._in_flight[sent] = call
         return self._routed.step(now)
@@ -172,7 +180,7 @@ class RequestLoop(LoopHandler):
             self._events.append(Completed(call.token, InvalidRequest("the request is too large for a node"), None))
             return
         has_all_topics = isinstance(message, messages.Metadata) and message.topics is None
-        attempts = 1 if isinstance(message, messages.Work) else None
+        attempts = 1 if isinstance(message, messages.Work) or getattr(message, "keep_epoch", False) else None
         request = AdminRequest(message, self._target_of(call), attempts, SILENCE_MAX, updates_metadata=has_all_topics)
         self._routed.submit(
             request, lambda outcome: self._events.append(Completed(call.token, outcome, None)), call.timeout, now
@@ -183,5 +191,9 @@ class RequestLoop(LoopHandler):
             return self.metadata.nodes[call.target]
         if isinstance(call.message, messages.Work):
             return QueueCoordinator(call.message.queue)
+        if isinstance(call.message, messages.FindCoordinator):
+            return None
+        if transactional_id := getattr(call.message, "transactional_id", ""):
+            return TransactionCoordinator(transactional_id)
         group = getattr(call.message, "group", None)
-        return None if group is None or isinstance(call.message, messages.FindCoordinator) else GroupCoordinator(group)
+        return None if group is None else GroupCoordinator(group)

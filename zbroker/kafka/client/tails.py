@@ -2,7 +2,7 @@
 
 A fetch at the end of a partition costs the node nothing: it waits here. Pushed batches are kept for a moment, and are
 transcoded once for all consumers. Pushes may be lost. So `read` answers only what is known from a recent push, and
-everything else is fetched from the node.
+everything else is fetched from the node. Batches of transactions are never pushed.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import msgspec
 from zbroker.errors import ZBrokerError
 from zbroker.kafka.records import to_kafka
 from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches
-from zbroker.protocol.messages import Push
+from zbroker.protocol.messages import FetchReply, Isolation, Push
 
 FRESH = 1.5
 """Seconds for which a push counts. Leaders send a beacon every half second."""
@@ -23,6 +23,11 @@ UNUSED_MAX = 5.0
 """Seconds without a consumer at a partition's end after which its pushes are no longer wanted."""
 CACHE_BYTES = 16 << 20
 BATCH_OVERHEAD = 1000
+
+
+def end_of(said: Push | FetchReply, isolation: Isolation) -> int:
+    """The offset up to which a consumer may read."""
+    return said.replicated_end if said.replicated_end >= 0 and isolation == "uncommitted" else said.high_watermark
 
 
 class _Batch(msgspec.Struct):
@@ -47,11 +52,13 @@ class Tail:
         self.batches: dict[int, _Batch] = {}
         self.waiters: set[Callable[[], None]] = set()
 
-    def read(self, offset: int, max_bytes: int, codec: int, now: float) -> list[Buffer] | None:
+    def read(
+        self, offset: int, max_bytes: int, codec: int, now: float, isolation: Isolation = "committed"
+    ) -> list[Buffer] | None:
         """Kafka's batches from an offset on, at least one if there is any; None if only the node knows."""
         if now - self.heard_at >= FRESH or offset < self.last.log_start_offset:
             return None
-        if offset != self.last.high_watermark and offset not in self.batches:
+        if offset != end_of(self.last, isolation) and offset not in self.batches:
             return None
         self.used_at = now
         found: list[Buffer] = []
@@ -101,7 +108,7 @@ class Tails:
             return
         if push.leader_epoch > tail.last.leader_epoch:
             tail.batches.clear()  # after an unclean election, their offsets may have other records
-        has_moved = push.high_watermark != tail.last.high_watermark
+        has_moved = push.high_watermark != tail.last.high_watermark or push.replicated_end != tail.last.replicated_end
         tail.last, tail.heard_at = push, now
         if body is not None:
             self._keep(tail, body, now)
