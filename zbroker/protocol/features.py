@@ -42,6 +42,10 @@ ADDED: dict[str, int] = {
     "FindCoordinator.transactional_id": 5,
     "InitProducerId.transactional_id": 5,
     "PendingRecord": 5,
+    "AskCoordinator": 5,
+    "CoordinatorAnswer": 5,
+    "MarkersWritten": 5,
+    "WriteMarkers": 5,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 

@@ -523,10 +523,89 @@ class QueueReadReply(PeerMessage, tag="queue_read_reply"):
     reply: FetchReply | ListOffsetsReply | ErrorReply
 
 
+# Transactions ---
+
+Target = tuple[str, Annotated[int, Meta(ge=-1, le=2**31 - 1)]]
+"""What a transaction writes to: a topic id and a partition, or the name of a group and `GROUP`."""
+GROUP = -1
+
+
+class Marker(NamedTuple):
+    """The end of a transaction.
+
+    Attributes:
+        decision: the coordinator's leader epoch (upper 32 bits) and the transaction's number. It tells a late copy
+            from the marker of the next transaction.
+    """
+
+    producer_id: Limit
+    producer_epoch: Epoch
+    commit: bool
+    decision: Limit
+
+
+class WriteMarkers(PeerMessage, tag="write_markers"):
+    """A coordinator tells a committed decision to the node that leads these partitions and groups."""
+
+    marker: Marker
+    targets: list[Target]
+
+
+class MarkersWritten(PeerMessage, tag="markers_written"):
+    """The answer: where the marker is committed and flushed, and where it has to be sent again."""
+
+    marker: Marker
+    confirmed: list[Target] = []
+    refused: list[Target] = []
+
+
+class CheckTransaction(msgspec.Struct, tag="check", tag_field="op"):
+    """Whether a producer may begin to write to a target. The answer is the least decision of its transaction."""
+
+    transactional_id: str
+    producer_id: int
+    producer_epoch: int
+    target: Target
+    adds: bool
+
+
+class Unfinished(NamedTuple):
+    """A transaction as a partition or a group knows it."""
+
+    producer_id: int
+    producer_epoch: int
+    target: Target
+
+
+class FindOutcomes(msgspec.Struct, tag="outcomes", tag_field="op"):
+    """What has become of transactions. The answer has the known ones by their place here: a marker, or None if open."""
+
+    unfinished: list[Unfinished]
+
+
+Question = CheckTransaction | FindOutcomes
+
+
+class AskCoordinator(PeerMessage, tag="ask_coordinator"):
+    """A question to the leader of a partition of `__transactions`, repeated under one number until it is answered."""
+
+    number: Offset
+    partition: Number
+    question: Question
+
+
+class CoordinatorAnswer(PeerMessage, tag="coordinator_answer"):
+    """The answer, or the error, from a node that was that leader after the question came."""
+
+    number: Offset
+    answer: int | dict[int, Marker | None] = 0
+    error: ErrorReply | None = None
+
+
 Peer = (
     Handshake | NameInUse | BootstrapCluster | ConnectionsRefused | QueueFloors | FloorsWanted
     | VoteRequest | VoteReply | TimeoutNow | InstallSnapshot | InstallSnapshotReply
-    | QueueRead | QueueReadReply
+    | QueueRead | QueueReadReply | WriteMarkers | MarkersWritten | AskCoordinator | CoordinatorAnswer
     | AppendEntries | AppendEntriesReply | ForwardedRequest | ForwardedReply
 )  # fmt: skip
 """Every message between nodes."""

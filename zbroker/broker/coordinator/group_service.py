@@ -1,19 +1,18 @@
 """Requests of consumer groups: finds a group's coordinator, and takes each request to the partition with the group.
 
-Owns the making of `__groups` when a group is first asked for, and what coordinators know of topics. Never decides
-anything about a group.
+Owns what coordinators know of topics. Never decides anything about a group.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from zbroker.broker.backlog import ITEM_US
 from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.coordinator.group_shard import CheckTransaction, GroupShard, OnMarkerApplied
-from zbroker.broker.coordinator.service import FIND_COORDINATOR_MS, CoordinatorService, Requester
+from zbroker.broker.coordinator.service import CoordinatorService, Requester
 from zbroker.broker.interfaces import BrokerSettings, ReportEvent, RequestContext
 from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.partitions.replica_manager import ReplicaManager
@@ -33,7 +32,6 @@ from zbroker.protocol.messages import (
     ListGroups,
     ListGroupsReply,
 )
-from zbroker.protocol.peer_messages import CreateInternalTopic
 
 LAGS_MAX = 10_000
 """Positions for which lag is computed."""
@@ -68,11 +66,13 @@ class GroupService(CoordinatorService[GroupShard]):
         request_channel: RequestChannel,
         report: ReportEvent,
     ) -> None:
-        super().__init__(settings, quorum, replica_manager, request_channel, topic=TOPIC, kind="group")
+        super().__init__(
+            settings, quorum, replica_manager, request_channel, topic=TOPIC, kind="group",
+            creates_with=controller_channel,
+        )  # fmt: skip
         self.commits = 0
         self._controller_channel = controller_channel
         self._report = report
-        self._is_creating_topic = False
         self._views: dict[str, CatalogTopic] = {}
         self._catalog = TopicCatalog()
         self._stale: dict[str, None] = {}
@@ -169,16 +169,6 @@ class GroupService(CoordinatorService[GroupShard]):
             offsets_retention=self._settings.offsets_retention,
             feature_level=lambda: self._quorum.cluster_state.feature_level,
         )  # fmt: skip
-
-    def _create_topic(self, now: int) -> None:
-        if self._is_creating_topic:
-            return
-        self._is_creating_topic = True
-
-        def created(_: Any) -> None:
-            self._is_creating_topic = False
-
-        self._controller_channel.ask(CreateInternalTopic(name=TOPIC), created, now, timeout=FIND_COORDINATOR_MS)
 
     # Topics and time ---
 

@@ -1,8 +1,8 @@
 """State that every replica of a partition makes of its records, and that the partition's leader decides on.
 
 Owns which records are applied, when decisions may be made on them, and when those may be answered. Knows nothing of
-what the records mean: a `StateMachine` does. Groups and queues live on it (`group_shard`, `queue_shard`). Kafka's name
-for this is coordinator runtime.
+what the records mean: a `StateMachine` does. Groups, queues and transactions live on it (`group_shard` and the like).
+Kafka's name for this is coordinator runtime.
 
 ========= ======================================== ========= ==========================================================
 state     on                                       next      effect

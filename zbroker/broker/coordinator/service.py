@@ -1,4 +1,4 @@
-"""What groups and queues have in common: each lives on one partition of an internal topic, whose leader coordinates it.
+"""What groups, queues and transactions share: each lives on a partition of an internal topic, whose leader decides.
 
 Owns the way from a name to its coordinator, the clients that wait for one, and the count of requests that are held.
 """
@@ -10,6 +10,7 @@ from typing import Generic, TypeVar, cast
 
 import msgspec
 
+from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.coordinator.replicated_state import ReplicatedState, StateMachine
 from zbroker.broker.interfaces import BrokerSettings, RequestContext, Response
 from zbroker.broker.partitions.partition import Partition
@@ -20,6 +21,7 @@ from zbroker.groups.records import partition_of
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.metadata.state import ClusterState, TopicState
 from zbroker.protocol.messages import FindCoordinatorReply
+from zbroker.protocol.peer_messages import CreateInternalTopic
 
 FIND_COORDINATOR_MS = 10_000
 """How long a request waits for a coordinator to be there."""
@@ -59,21 +61,31 @@ class CoordinatorService(Generic[Shard]):
         *,
         topic: str,
         kind: str,
+        creates_with: ControllerChannel | None = None,
     ) -> None:
         """
         Args:
             kind: what is coordinated, in the singular, for sentences.
+            creates_with: where to ask for the topic when it is first needed, unless the controller makes it by itself.
         """
         self._settings = settings
         self._quorum = quorum
         self._replica_manager = replica_manager
         self._request_channel = request_channel
         self._topic, self._kind = topic, kind
+        self._creates_with, self._is_creating_topic = creates_with, False
         self._parked = 0
         self._lookups: list[_CoordinatorLookup] = []
 
     def _create_topic(self, now: int) -> None:
         """The topic is needed, and does not exist."""
+
+        def created(_: object) -> None:
+            self._is_creating_topic = False
+
+        if self._creates_with is not None and not self._is_creating_topic:
+            self._is_creating_topic = True
+            self._creates_with.ask(CreateInternalTopic(name=self._topic), created, now, timeout=FIND_COORDINATOR_MS)
 
     # Shards ---
 

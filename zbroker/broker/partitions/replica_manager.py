@@ -33,7 +33,7 @@ from zbroker.protocol.frames import Frame
 from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply
 from zbroker.replication.catch_up_throttle import CatchUpThrottle
 from zbroker.replication.replica import LeaderAndIsr
-from zbroker.topics import GROUPS_TOPIC, QUEUES_TOPIC
+from zbroker.topics import GROUPS_TOPIC, QUEUES_TOPIC, TRANSACTIONS_TOPIC
 
 CATCH_UP_BYTES_MAX = 1 << 20
 """Bytes of catch-up that may be on their way to one node."""
@@ -76,7 +76,7 @@ class ReplicaManager:
         Args:
             clock: monotonic, µs.
             on_failed: told why a partition failed, which is the end of the node.
-            attach: given each partition of `__groups` and `__queues` before it is opened.
+            attach: given each partition of an internal topic before it is opened.
         """
         self.partitions: dict[str, dict[int, Partition]] = {}
         self.retries = ChangedPartitions()
@@ -209,7 +209,7 @@ class ReplicaManager:
             cluster_clock=self._quorum.cluster_clock, clock=self._clock, on_woken=self._scheduler.wake,
             when_caught_up=self._controller_channel.when_caught_up,
         )  # fmt: skip
-        if topic.name in (GROUPS_TOPIC, QUEUES_TOPIC):
+        if topic.name in (GROUPS_TOPIC, QUEUES_TOPIC, TRANSACTIONS_TOPIC):
             self._attach(partition)
         self._by_folder[partition.log.folder] = partition
         self._scheduler.wake(partition)

@@ -1,6 +1,6 @@
 """What clients ask about this node and its cluster, and the changes that they ask for.
 
-Owns this node's block of producer ids. Never decides a change: it takes each to the controller, and answers once what
+Never decides a change: it takes each to the controller, and answers once what
 that decided holds here.
 """
 
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Annotated, TypeVar
 
 import msgspec
 
@@ -16,6 +15,7 @@ from zbroker.broker.backlog import BATCH_US, ITEM_US, Backlog, Job
 from zbroker.broker.client_activity import ClientActivity
 from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.cluster.controller_service import ControllerResult
+from zbroker.broker.cluster.producer_ids import ProducerIds
 from zbroker.broker.health.disk_space import DiskSpace
 from zbroker.broker.health.health_monitor import HealthMonitor
 from zbroker.broker.health.readiness import Readiness
@@ -39,7 +39,7 @@ from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.metadata.records import NodeRegistered
 from zbroker.metadata.state import ClusterState, TopicState
 from zbroker.protocol import messages
-from zbroker.protocol.peer_messages import AllocateProducerIds, ControllerRequest, ReadIndex
+from zbroker.protocol.peer_messages import ControllerRequest, ReadIndex
 from zbroker.security.rights import describable, forbidden, may
 from zbroker.topics import is_internal
 from zbroker.units import Address
@@ -67,24 +67,14 @@ class _DeletedTopic(msgspec.Struct):
     topic_id: str
 
 
-class _ProducerIdBlock(msgspec.Struct):
-    """The controller's grant of producer ids."""
-
-    first: Annotated[int, msgspec.Meta(ge=0, le=2**62)]
-    count: Annotated[int, msgspec.Meta(ge=1, le=2**31)]
-
-
-Result = TypeVar("Result", _DeletedTopic, _ProducerIdBlock)
-
-
-def _parse_result(result: ControllerResult, kind: type[Result]) -> Result:
+def _deleted_topic(result: ControllerResult) -> _DeletedTopic:
     """The controller's result, which may be anything that a peer says.
 
     Raises:
         InternalError: it is not what was asked for.
     """
     try:
-        return msgspec.convert(result.values, kind)
+        return msgspec.convert(result.values, _DeletedTopic)
     except msgspec.ValidationError as error:
         raise InternalError(f"the controller's answer makes no sense: {error}") from None
 
@@ -111,6 +101,7 @@ class AdminHandler:
         authorizer: Authorizer,
         readiness: Readiness,
         backlog: Backlog,
+        producer_ids: ProducerIds,
     ) -> None:
         self.started_at = 0
         self.clients = ClientActivity(transport.client_addresses)
@@ -126,7 +117,7 @@ class AdminHandler:
         self._authorizer = authorizer
         self._readiness = readiness
         self._backlog = backlog
-        self._producer_ids = range(0)
+        self._producer_ids = producer_ids
 
     # This node ---
 
@@ -341,20 +332,12 @@ class AdminHandler:
 
     def init_producer_id(self, to: RequestContext, _: messages.InitProducerId, now: int, _wall: int) -> None:
         """Gives a producer id out of this node's block, or of the next."""
-        if self._producer_ids:
-            self._reply(to, self._next_producer_id())
-            return
 
-        def granted(result: ControllerResult) -> messages.Reply:
-            block = _parse_result(result, _ProducerIdBlock)
-            self._producer_ids = self._producer_ids or range(block.first, block.first + block.count)
-            return self._next_producer_id()
+        def answer(error: ZBrokerError | None) -> None:
+            producer_id = -1 if error else self._producer_ids.take(now)
+            self._reply(to, error or messages.InitProducerIdReply(producer_id=producer_id, producer_epoch=0))
 
-        self._ask_controller(to, AllocateProducerIds(), granted, now)
-
-    def _next_producer_id(self) -> messages.InitProducerIdReply:
-        number, self._producer_ids = self._producer_ids[0], self._producer_ids[1:]
-        return messages.InitProducerIdReply(producer_id=number, producer_epoch=0)
+        self._producer_ids.when_available(answer, now)
 
     def _ask_controller(
         self,
@@ -380,7 +363,7 @@ def _describe_change(state: ClusterState, request: ClusterChange, result: Contro
     """What came of a change, as the metadata have it by now; of a drained node, what nobody else can lead."""
     match request:
         case messages.DeleteTopic():
-            return messages.DeleteTopicReply(topic_id=_parse_result(result, _DeletedTopic).topic_id)
+            return messages.DeleteTopicReply(topic_id=_deleted_topic(result).topic_id)
         case messages.DeleteQueue():
             return messages.DeleteQueueReply()
         case messages.DrainNode():

@@ -23,6 +23,7 @@ from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.cluster.controller_service import ControllerService, Decide
 from zbroker.broker.coordinator.group_service import GroupService
 from zbroker.broker.coordinator.queue_service import QueueService
+from zbroker.broker.coordinator.transaction_service import TransactionService
 from zbroker.broker.first_release import EXTRA_BEACONS
 from zbroker.broker.interfaces import BrokerSettings, RequestContext
 from zbroker.broker.partitions.intake import Intake
@@ -122,6 +123,7 @@ class RequestHandler:
         controller_channel: ControllerChannel,
         *,
         queues: QueueService,
+        transactions: TransactionService,
         request_channel: RequestChannel,
         authorizer: Authorizer,
         recover_quorum: Callable[[RequestContext, RecoverQuorum, int, int], None],
@@ -145,6 +147,7 @@ class RequestHandler:
         self._limits = authorizer.throttle.users
         self._why_closed = why_closed
         self._controller = controller
+        self._transactions = transactions
         self._clients = admin.clients
         self._is_in_turn = False
         self._intakes: dict[Partition, Intake] = {}
@@ -154,6 +157,14 @@ class RequestHandler:
             quorum, controller, controller_channel, admin,
             authorizer=authorizer, floors=replica_manager.floors, reply=self._reply,
         )  # fmt: skip
+
+        def init_producer_id(to: RequestContext, request: messages.InitProducerId, now: int, wall: int) -> None:
+            (transactions.handle if request.transactional_id else admin.init_producer_id)(to, request, now, wall)
+
+        def find_coordinator(to: RequestContext, request: messages.FindCoordinator, now: int, wall: int) -> None:
+            service = transactions if request.transactional_id else queues if request.queue else groups
+            service.find_coordinator(to, request, now, wall)
+
         self.apis: dict[type[Any], Api] = {
             # Records ---
             Produce: Api("write", self._produce),
@@ -163,18 +174,21 @@ class RequestHandler:
             ListOffsets: Api("read", self._list_offsets),
             DeleteRecords: Api("manage", self._delete_records),
             messages.DescribeProducers: Api("read", self._describe_producers),
-            messages.InitProducerId: Api("known", admin.init_producer_id),
+            messages.InitProducerId: Api("known", init_producer_id),
             # Groups ---
-            messages.FindCoordinator: Api(
-                "known",
-                lambda to, request, *time: (queues if request.queue else groups).find_coordinator(to, request, *time),
-            ),
+            messages.FindCoordinator: Api("known", find_coordinator),
             messages.GroupHeartbeat: Api("group", groups.handle),
             messages.CommitOffsets: Api("group", groups.handle),
             messages.FetchOffsets: Api("group", groups.handle),
             messages.DescribeGroup: Api("group", groups.handle),
             messages.ListGroups: Api("known", groups.list_groups),
             messages.DeleteGroup: Api("group", groups.handle),
+            # Transactions ---
+            messages.AddToTransaction: Api("group", transactions.handle),
+            messages.EndTransaction: Api("group", transactions.handle),
+            messages.ListTransactions: Api("known", transactions.list_transactions),
+            messages.DescribeTransaction: Api("group", transactions.handle),
+            messages.AbortTransaction: Api("group", transactions.handle),
             # Queues ---
             messages.Work: Api("group", queues.handle),
             messages.DescribeQueue: Api("group", queues.handle),

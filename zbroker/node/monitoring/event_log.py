@@ -120,6 +120,12 @@ EVENTS: dict[str, tuple[int, str]] = {
         logging.WARNING,
         "queue {queue} has lost {jobs} jobs of partition {partition} of topic {topic}: {reason}",
     ),
+    "transaction_timed_out": (logging.WARNING, "transaction {transactional_id} is aborted: it timed out after {age}"),
+    "transaction_aborted": (logging.WARNING, "transaction {transactional_id} is aborted by an operator after {age}"),
+    "transaction_lost": (
+        logging.ERROR,
+        "{place}: producer {producer_id}'s transaction is unknown, so aborted here; it may be committed elsewhere",
+    ),
     "queue_went_back": (
         logging.WARNING,
         "queue {queue} goes back from offset {before} to {offset}: partition {partition} of topic {topic} lost records",

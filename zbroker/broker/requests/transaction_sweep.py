@@ -1,0 +1,100 @@
+"""Ends the transactions in this node's partitions and groups that no coordinator is going to end.
+
+There are such only after `accept-loss` has lost a marker, or a coordinator's record. Neither a log nor a group knows a
+transactional id, so every coordinator is asked by producer id, about whatever has stayed open from one sweep to the
+next. A recorded decision is taken. A transaction is aborted only if all of them have answered and none knows it.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import NamedTuple
+
+from zbroker.broker.coordinator.group_service import GroupService
+from zbroker.broker.coordinator.transaction_service import TransactionService
+from zbroker.broker.interfaces import ReportEvent
+from zbroker.broker.partitions.replica_manager import ReplicaManager
+from zbroker.broker.requests.transaction_markers import NUMBER_MASK, TransactionMarkers
+from zbroker.errors import ZBrokerError
+from zbroker.metadata.quorum import MetadataQuorum
+from zbroker.protocol.peer_messages import GROUP, FindOutcomes, Marker, Unfinished
+from zbroker.topics import TRANSACTIONS_TOPIC
+
+SWEEP_MS = 60_000
+ASKED_MAX = 10_000
+
+
+class _Open(NamedTuple):
+    """An open transaction. `decision`: in a partition the least that ends it, in a group its number."""
+
+    unfinished: Unfinished
+    decision: int
+
+    def is_ended_by(self, marker: Marker) -> bool:
+        if self.unfinished.target[1] == GROUP:
+            return marker.decision & NUMBER_MASK == self.decision
+        return marker.decision >= self.decision
+
+
+class TransactionSweep:
+    """See the module."""
+
+    def __init__(
+        self,
+        quorum: MetadataQuorum,
+        replica_manager: ReplicaManager,
+        *,
+        groups: GroupService,
+        transactions: TransactionService,
+        markers: TransactionMarkers,
+        report: ReportEvent,
+    ) -> None:
+        self._quorum, self._replica_manager, self._groups = quorum, replica_manager, groups
+        self._transactions, self._markers, self._report = transactions, markers, report
+        self._seen: dict[_Open, str] = {}
+        self._next_sweep = 0
+
+    def on_tick(self, now: int) -> None:
+        """About every 100 ms."""
+        if now < self._next_sweep or (topic := self._quorum.cluster_state.topic_by_name(TRANSACTIONS_TOPIC)) is None:
+            return
+        self._next_sweep = now + SWEEP_MS
+        before, self._seen = self._seen, self._find_open()
+        old = [each for each in self._seen if each in before][:ASKED_MAX]
+        unanswered, known = set(range(len(topic.partitions))), dict[int, Marker | None]()
+
+        def on_answer(number: int, answer: dict[int, Marker | None] | ZBrokerError, now: int) -> None:
+            if isinstance(answer, dict):
+                known.update(answer)
+                unanswered.discard(number)
+                if answer or not unanswered:
+                    self._end(old, known, now, all_answered=not unanswered)
+
+        question = FindOutcomes([each.unfinished for each in old])
+        for number in range(len(topic.partitions)) if old else ():
+            self._transactions.ask(number, question, partial(on_answer, number), now)
+
+    def _find_open(self) -> dict[_Open, str]:
+        """What is open where this node leads, each with the name of its place."""
+        found = {}
+        for partition in self._replica_manager:
+            if partition.leads and partition.log.state == "open" and partition.log.producers.transactions:
+                for producer_id, state in partition.log.producers.open_transactions().items():
+                    unfinished = Unfinished(producer_id, state.epoch, (partition.topic_id, partition.number))
+                    found[_Open(unfinished, state.decision + 1)] = partition.name
+        for group, producer_id, epoch, number in self._groups.pending():
+            found[_Open(Unfinished(producer_id, epoch, (group, GROUP)), number)] = f"group {group!r}"
+        return found
+
+    def _end(self, old: list[_Open], known: dict[int, Marker | None], now: int, *, all_answered: bool) -> None:
+        still_open = self._find_open()  # a marker that has come meanwhile voids the answers
+        for place, each in enumerate(old):
+            (producer_id, epoch, target), marker = each.unfinished, known.get(place)
+            if each not in still_open or (place in known and marker is None):
+                continue
+            if marker is None or not each.is_ended_by(marker):
+                if not all_answered:
+                    continue
+                marker = Marker(producer_id, epoch, False, each.decision)
+                self._report("transaction_lost", producer_id=producer_id, place=still_open[each])
+            self._markers.write(marker, [target], lambda _: None, now)
