@@ -96,9 +96,9 @@ class TransactionShard:
             with suppress(ZBrokerError):
                 coordinator.on_tick()
         # Markers go first: the producer's next transaction waits for them.
-        releases = [(partial(self._release, coordinator, name), None) for name in coordinator.decided]
+        answers[:0] = [(partial(self._release, coordinator, name), None) for name in coordinator.decided]
         records, coordinator.records, coordinator.decided = coordinator.records, [], []
-        return records, [*releases, *answers]
+        return records, answers
 
     # Markers ---
 
