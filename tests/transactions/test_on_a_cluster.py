@@ -1,0 +1,255 @@
+"""Transactions by script on simulated nodes: the way of questions and markers, and what may be in it."""
+
+from itertools import pairwise
+
+import pytest
+from simulation.invariants import Invariants
+from simulation.scenario import Scenario, numbered
+
+from zbroker.broker.broker import Broker
+from zbroker.broker.requests.transaction_markers import TransactionMarkers
+from zbroker.broker.requests.transaction_sweep import SWEEP_MS
+from zbroker.errors import InvalidRequest, TransactionAborted, TransactionBusy, UnknownPartition, UnknownTransaction
+from zbroker.groups.records import partition_of
+from zbroker.protocol import messages as m
+from zbroker.protocol.peer_messages import MarkersWritten
+
+
+class LogInvariants(Invariants):
+    def _check_served(self, *_):
+        """Readers get other bytes than are stored. The tests compare their values."""
+
+
+class Site(Scenario):
+    """The transactional id `x` has a producer. In a cluster, its coordinator does not lead t/0."""
+
+    def __init__(self, nodes=3, timeout=60_000, **topic):
+        super().__init__(nodes=nodes, invariants=LogInvariants(), **topic)
+        names = (f"x{number}" for number in range(100))
+        self.name = next(name for name in names if nodes == 1 or self.find(name) != self.state.leader)
+        self.timeout = timeout
+        self.init()
+
+    def find(self, name):
+        return self.admin.call(m.FindCoordinator(transactional_id=name)).node
+
+    @property
+    def coordinator(self):
+        return self.cluster.machines[self.find(self.name)]
+
+    def named(self):
+        return {"transactional_id": self.name, "producer_id": self.id, "producer_epoch": self.epoch}
+
+    def once(self, node, request, body=None):
+        """The answer to one attempt."""
+        found = self.ask(node, request, body)
+        self.cluster.run_until(lambda: found, 20, "an answer")
+        return found[0]
+
+    def go_on(self, reply):
+        self.id, self.epoch = reply.producer_id, reply.producer_epoch
+
+    def init(self):
+        self.go_on(self.admin.call(m.InitProducerId(transactional_id=self.name, transaction_timeout=self.timeout)))
+
+    def write(self, value):
+        request = m.Produce(topic="t", topic_id=self.topic_id, transaction=self.name, adds=True, timeout=15_000)
+        return self.once(self.leader.name, request, numbered(value, (self.id, self.epoch, 0)))
+
+    def commit_offset(self, offset):
+        offsets = [m.GroupOffset(topic="t", partition=0, offset=offset)]
+        fields = {"producer_id": self.id, "producer_epoch": self.epoch}
+        self.admin.call(m.CommitOffsets(group="g", offsets=offsets, transaction=self.name, adds=True, **fields))
+
+    def offsets(self):
+        reply = self.admin.call(m.FetchOffsets(group="g"))
+        return [each.offset for each in reply.offsets], bool(reply.pending)
+
+    def finish(self, commit=True):
+        self.go_on(self.admin.call(m.EndTransaction(commit=commit, **self.named())))
+
+    def described(self):
+        return self.admin.call(m.DescribeTransaction(transactional_id=self.name)).transaction
+
+    def becomes_idle(self, seconds=10):
+        deadline = self.cluster.now + seconds
+        while self.described().state != "idle":
+            assert self.cluster.now < deadline
+            self.cluster.run(0.1)
+
+    def stored(self):
+        topic = self.coordinator.broker.metadata.topic_by_name("__transactions")
+        return self.coordinator.broker.partitions[topic.topic_id][partition_of(self.name, len(topic.partitions))]
+
+
+def test_transactions_follow_each_other_without_a_refusal_a_tick_or_a_third_record(monkeypatch):
+    site = Site()
+    site.commit_offset(1)
+    site.finish(commit=False)
+    node, stored = site.coordinator.name, site.stored()
+    site.becomes_idle()
+    records = stored.log.end_offset
+    monkeypatch.setattr(Broker, "_on_full_tick", lambda *_: None)
+    for number in range(10):
+        assert isinstance(site.write(b"%d" % number), m.ProduceReply)
+        site.go_on(site.once(node, m.EndTransaction(commit=number % 2 == 0, **site.named())))
+    monkeypatch.undo()
+    assert stored.log.end_offset - records == 20
+    site.commit_offset(5)
+    assert site.offsets() == ([], True)
+    site.finish()
+    site.becomes_idle()
+    assert (site.values(), site.offsets()) == ([b"0", b"2", b"4", b"6", b"8"], ([5], False))
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_commit_that_is_answered_outlives_a_loss_of_power(nodes):
+    site = Site(nodes, fsync="never")
+    site.write(b"a")
+    site.commit_offset(1)
+    site.finish()
+    for machine in site.cluster.up:
+        machine.lose_power()
+    site.cluster.form()
+    site.becomes_idle()
+    assert (site.values(), site.offsets()) == ([b"a"], ([1], False))
+
+
+def test_no_marker_leaves_before_its_decision_is_on_disk_and_it_does_leave_afterwards():
+    site = Site()
+    site.write(b"a")
+    coordinator, partition = site.coordinator, site.leader.broker.partitions[site.topic_id][0]
+    coordinator.stall_disk()
+    found = site.ask(coordinator.name, m.EndTransaction(commit=True, **site.named()))
+    site.cluster.run(0.9)
+    assert (found, partition.log.end_offset) == ([], 1)
+    coordinator.release_disk()
+    site.cluster.run(0.1)
+    assert (type(found[0]), partition.last_stable_offset) == (m.EndTransactionReply, 2)
+
+
+@pytest.mark.parametrize("victim", ["coordinator", "leader"])
+def test_markers_and_questions_find_the_successor_of_a_lost_node(victim):
+    site = Site()
+    site.write(b"a")
+    machine = getattr(site, victim)
+    site.finish()
+    machine.lose_power()
+    if victim == "leader":
+        site.another_leads(machine)
+        site.cluster.run_until(lambda: site.end() >= 0, 10)
+    while not isinstance(answer := site.write(b"b"), m.ProduceReply):
+        assert (answer.code, answer.outcome_unknown) == ("not_ready", False)
+    site.finish()
+    site.becomes_idle()
+    assert site.values() == [b"a", b"b"]
+
+
+def test_a_partition_without_a_leader_holds_the_next_transaction_until_its_topic_is_deleted():
+    site = Site(replicas=1)
+    site.write(b"a")
+    site.leader.kill()
+    site.finish()
+    add = m.AddToTransaction(groups=["never used"], **site.named())
+    assert isinstance(site.once(site.coordinator.name, add), TransactionBusy)
+    assert (site.described().state, site.described().partitions[0].topic) == ("committing", "t")
+    found = site.ask(site.coordinator.name, add)
+    site.admin.delete_topic("t")
+    site.cluster.run_until(lambda: found, 1)
+    assert isinstance(found[0], m.AddToTransactionReply)
+    site.finish()
+    site.becomes_idle()
+
+
+def test_a_full_disk_delays_an_end_and_a_timeout_and_loses_neither():
+    site = Site(1, timeout=2000)
+    site.write(b"a")
+    site.leader.disk.free_bytes = 0
+    refusal = site.once("n1", m.EndTransaction(commit=True, **site.named()))
+    assert refusal.retriable
+    site.cluster.run(3)
+    site.leader.disk.free_bytes = None
+    site.becomes_idle()
+    assert site.values() == []
+    with pytest.raises(TransactionAborted, match="timeout of 2s"):
+        site.finish()
+    assert site.write(b"b").details == {"reason": "timeout"}
+
+
+def test_an_operator_lists_and_aborts_and_a_new_instance_finds_nothing_open():
+    site = Site(1)
+    site.write(b"a")
+    listed = site.admin.call(m.ListTransactions(partition=site.stored().number)).transactions
+    assert [(each.transactional_id, each.state) for each in listed] == [(site.name, "open")]
+    site.admin.call(m.AbortTransaction(**site.named()))
+    assert site.write(b"b").details == {"reason": "operator"}
+    site.finish(commit=False)
+    site.write(b"c")
+    site.init()
+    assert site.leader.broker.partitions[site.topic_id][0].last_stable_offset == site.end()
+    assert site.values() == []
+
+
+def test_bad_requests_are_refused_and_an_operators_question_creates_nothing():
+    site = Scenario(nodes=1)
+    with pytest.raises(UnknownTransaction):
+        site.admin.call(m.DescribeTransaction(transactional_id="x"))
+    assert "__transactions" not in site.leader.broker.metadata.topic_ids
+    site = Site(1)
+    ours = site.leader.broker.metadata.topic_ids["__transactions"]
+
+    def add(topic_id, number):
+        return m.AddToTransaction(
+            partitions=[m.TopicPartitions(topic_id=topic_id, partitions=[number])], **site.named()
+        )
+
+    for request, error, words in [
+        (m.InitProducerId(transactional_id="x", transaction_timeout=3_600_001), InvalidRequest, "max_transaction"),
+        (m.InitProducerId(transactional_id="x", transaction_timeout=0), InvalidRequest, "expected 1ms"),
+        (m.InitProducerId(transactional_id="x\n"), InvalidRequest, "transactional id"),
+        (m.EndTransaction(), InvalidRequest, "transactional id"),
+        (m.ListTransactions(partition=6), UnknownPartition, "6 partitions"),
+        (add(site.topic_id, 1), UnknownPartition, "not 1"),
+        (add(ours, 0), Exception, "__transactions"),
+    ]:
+        with pytest.raises(error, match=words):
+            site.admin.call(request)
+    assert site.described().state == "idle"
+
+
+@pytest.mark.slow
+def test_the_markers_of_many_partitions_are_written_in_steps():
+    site = Site(1, partitions=200)
+    everything = [m.TopicPartitions(topic_id=site.topic_id, partitions=list(range(200)))]
+    site.admin.call(m.AddToTransaction(partitions=everything, **site.named()))
+    site.ask("n1", m.EndTransaction(commit=True, **site.named()))
+    partitions, counts = site.leader.broker.partitions[site.topic_id].values(), [0]
+    while counts[-1] < 200:
+        assert site.cluster.timeline.step(site.cluster.timeline.now + 1_000_000)
+        counts.append(sum(each.log.end_offset for each in partitions))
+    assert max(after - before for before, after in pairwise(counts)) < 60
+    site.becomes_idle()
+
+
+@pytest.mark.parametrize("lost", ["nothing", "marker", "record"])
+def test_what_stays_open_is_ended_as_a_coordinator_knows_it(lost, monkeypatch):
+    site = Site(1, timeout=600_000)
+    site.write(b"a")
+    site.commit_offset(1)
+    if lost == "marker":
+        with monkeypatch.context() as patch:
+            patch.setattr(
+                TransactionMarkers, "write",
+                lambda _, marker, targets, respond, _now: respond(MarkersWritten(marker=marker, confirmed=targets)),
+            )  # fmt: skip
+            site.finish()
+            site.becomes_idle()
+    elif lost == "record":
+        coordinator = site.stored().listener.machine.coordinator
+        coordinator.transactions.clear()
+        coordinator.unfinished.clear()
+    site.cluster.run(2 * SWEEP_MS / 1000 + 1)
+    is_open = site.leader.broker.partitions[site.topic_id][0].last_stable_offset == 0
+    assert (is_open, site.offsets()) == (lost == "nothing", ([1] * (lost == "marker"), lost == "nothing"))
+    if not is_open:
+        assert site.values() == [b"a"] * (lost == "marker")
