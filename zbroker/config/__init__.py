@@ -46,7 +46,7 @@ MAX_TRANSACTION_TIMEOUT = 3_600_000
 """The default limit of a transaction's timeout, in milliseconds: Flink asks for an hour."""
 _DURATIONS = {
     "session_timeout": (300, 60_000),  # a short pause of a process must not fence its node
-    "max_transaction_timeout": (1000, 86_400_000),  # a partition forgets an idle producer soon after
+    "max_transaction_timeout": (1000, 7 * 86_400_000),  # an idle id expires after that
 }
 """The cluster's durations, with their bounds in milliseconds."""
 _CLUSTER_KEYS = ("name", "nodes", "voters", *_DURATIONS, "topics", "key", "open")
