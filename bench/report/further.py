@@ -6,14 +6,16 @@ from pathlib import Path
 
 from bench.harness.results import Results
 from bench.report.figures import RUNS_MIN, TITLES, with_spread
+from bench.streams.trial import ENGINES
 
 METRICS = {
     "gateway": ("produce: records/s", "fetch: records/s"),
     "keys": ("records/s", "p50 ms", "p99 ms"),
+    "streams": ("records/s", "p50 ms", "p99 ms"),
 }
 """What is published of each file."""
 OWN = ("zbroker", "gateway")
-SYSTEMS = {**TITLES, "gateway": "zbroker's gateway"}
+SYSTEMS = {**TITLES, **{name: engine.title for name, engine in ENGINES.items()}, "gateway": "zbroker's gateway"}
 
 
 def read(path: Path, published: Results) -> Results:
