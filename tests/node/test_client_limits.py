@@ -268,8 +268,12 @@ def test_too_many_clients_are_told_so(tmp_path: Path) -> None:
                 admin.add_user("user", key)
             node.stop()  # so that it forgets this client
             node.start()
+        for _ in range(15):  # those that hang up leave their places
+            with RawClient(node.servers, key) as passing:
+                wait_for(lambda passing=passing: getattr(passing.ask(Status()), "clients", 0) == 1, 30)
         for _ in range(10):
-            assert stack.enter_context(RawClient(node.servers, key)).ask(Status()).node == "node1"
+            client = stack.enter_context(RawClient(node.servers, key))
+            wait_for(lambda client=client: not isinstance(client.ask(Status()), ErrorReply), 30)
         refused = stack.enter_context(RawClient(node.servers, key)).ask(Status())
         assert isinstance(refused, ErrorReply)
         assert refused.code == "overloaded"

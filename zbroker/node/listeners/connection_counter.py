@@ -37,10 +37,15 @@ class ConnectionCounter:
     """
 
     def __init__(
-        self, socket: zmq.Socket[bytes], on_accepted: Callable[[int], None] = lambda _: None, *, curve: bool = False
+        self,
+        socket: zmq.Socket[bytes],
+        on_accepted: Callable[[int], None] = lambda _: None,
+        *,
+        on_gone: Callable[[bytes], object] = lambda _: None,
+        curve: bool = False,
     ) -> None:
-        """`on_accepted` gets the descriptor of each new connection, from `count`."""
-        self._on_accepted = on_accepted
+        """`on_accepted` gets the descriptor of each new connection, and `on_gone` each id that leaves `addresses`."""
+        self._on_accepted, self._on_gone = on_accepted, on_gone
         endpoint = f"inproc://connected-{uuid.uuid4().hex}"
         socket.monitor(endpoint, ACCEPTED | DISCONNECTED | HANDSHAKE_ENDED | (0 if curve else PROTOCOL_ERROR))
         self._watched = socket
@@ -65,19 +70,20 @@ class ConnectionCounter:
             return
         self.addresses[routing_id] = address.removeprefix("::ffff:")
         if descriptor in self._open:
-            self._forget(descriptor)  # a frame that had waited took it, of an earlier connection
+            self._forget(self._routing_ids.get(descriptor))  # a frame that had waited took it, of an earlier connection
             self._routing_ids[descriptor] = routing_id
         else:
             self._gone = routing_id
 
-    def _forget(self, descriptor: int) -> None:
-        self.addresses.pop(self._routing_ids.pop(descriptor, b""), None)
+    def _forget(self, routing_id: bytes | None) -> None:
+        if routing_id is not None:
+            self.addresses.pop(routing_id, None)
+            self._on_gone(routing_id)
 
     def count(self) -> int:
         """How many there are."""
-        if self._gone is not None:
-            del self.addresses[self._gone]
-            self._gone = None
+        self._forget(self._gone)
+        self._gone = None
         while True:
             try:
                 frames = self._socket.recv_multipart(_NOBLOCK)
@@ -89,7 +95,7 @@ class ConnectionCounter:
                 self._on_accepted(value)
             elif event == DISCONNECTED:
                 self.wrong_types += self._open.pop(value, None) == self._handshakes
-                self._forget(value)
+                self._forget(self._routing_ids.pop(value, None))
             else:
                 self._handshakes += 1
                 self.wrong_mechanisms += (event, value) == _OTHER_MECHANISM

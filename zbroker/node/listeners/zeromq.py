@@ -454,6 +454,7 @@ class ZmqListener:
         if client not in seen:
             if refusal := self._check_routing_id(client):
                 return refusal
+            self.client_count()  # those that have hung up leave their places
             if len(seen) >= self._clients_max:
                 # Silent ones make room.
                 oldest, last = next(iter(seen.items()))
@@ -483,7 +484,9 @@ class ZmqListener:
             router.set(zmq.ROUTER_MANDATORY, 1)
             router.set(zmq.SNDHWM, REPLIES_MAX)
             ids = RoutingIds(router, self.zap)
-            counter = ConnectionCounter(router, curve=self._key is not None)
+            counter = ConnectionCounter(
+                router, on_gone=lambda client: self._last_request_at.pop(client, None), curve=self._key is not None
+            )
             self._bind(router, self._server_sockets[0])
         except BaseException:
             if counter is not None:
