@@ -58,21 +58,25 @@ def show(path: Path, records: bool, as_json: bool) -> None:
     """Show every batch, one per line.
 
     PATH is a .log file, or the folder of a partition, of a topic or of a node. While the node runs, the last batch may
-    be incomplete.
+    be incomplete. A transaction's batches are shown with its outcome, and their records only if it is committed.
     """
-    from zbroker.log.verifier import scan_segment
+    from zbroker.log.verifier import ScannedBatch, StoredMarkers, scan_segment
 
     for folder in find_logs(path):
         files = folder.files
+        markers = StoredMarkers(files, folder.folder)
         for segment in folder.segments():
             if not as_json:
                 print_line(f"{folder.title}  {folder.root / segment}", bold=True)
             for found in scan_segment(files, segment):
-                rows = _read_records(folder, files, segment, found) if records else None
+                outcome = ""
+                if isinstance(found, ScannedBatch) and found.header.is_transactional and not found.header.is_marker:
+                    outcome = markers.outcome_of(found.header)
+                rows = _read_records(folder, files, segment, found, outcome) if records else None
                 if as_json:
-                    click.echo(_batch_json(folder, segment, found, rows))
+                    click.echo(_batch_json(folder, segment, found, rows, outcome))
                     continue
-                click.echo(_batch_line(found))
+                click.echo(_batch_line(found) + (f"  transaction {outcome}" if outcome else ""))
                 if isinstance(rows, str):
                     print_line(f"    {rows}")
                 else:
@@ -82,6 +86,7 @@ def show(path: Path, records: bool, as_json: bool) -> None:
 
 def _batch_line(found: ScannedBatch | DamagedRange) -> str:
     from zbroker.log.segment import DamagedRange
+    from zbroker.protocol.markers import read_marker
 
     if isinstance(found, DamagedRange):
         following = "the end" if found.next_offset is None else f"offset {found.next_offset}"
@@ -95,13 +100,17 @@ def _batch_line(found: ScannedBatch | DamagedRange) -> str:
         f"epoch {header.leader_epoch}",
         f"appended {format_timestamp(header.append_time)}",
         f"run time {format_duration(header.run_time / 1000)}",
-        f"records of {' to '.join(dict.fromkeys(times))}",
+        *([] if header.is_marker else [f"records of {' to '.join(dict.fromkeys(times))}"]),
         f"{_codec_name(header.compression)} {header.size} B",
         f"at {found.position}",
     ]
-    if header.producer_id >= 0:
+    if header.is_marker:
+        marker = read_marker(header)
+        parts.append(f"producer {header.producer_id} epoch {header.producer_epoch}")
+        parts.append(f"{'commit' if marker.commit else 'abort'} marker from offset {marker.first_offset}")
+    elif header.producer_id >= 0:
         parts.append(f"producer {header.producer_id} epoch {header.producer_epoch} sequence {header.base_sequence}")
-    if header.is_control:
+    if header.is_control and not header.is_marker:
         parts.append("control")
     if not found.payload_intact:
         parts.append(click.style("damaged payload", fg="red"))
@@ -115,11 +124,16 @@ def _codec_name(number: int) -> str:
 
 
 def _batch_json(
-    folder: LogFolder, segment: str, found: ScannedBatch | DamagedRange, rows: list[OutputRecord] | str | None
+    folder: LogFolder,
+    segment: str,
+    found: ScannedBatch | DamagedRange,
+    rows: list[OutputRecord] | str | None,
+    outcome: str,
 ) -> str:
     import msgspec
 
     from zbroker.log.segment import DamagedRange
+    from zbroker.protocol.markers import read_marker
 
     line: dict[str, Any] = {"log": folder.title, "segment": str(folder.root / segment)}
     if isinstance(found, DamagedRange):
@@ -127,6 +141,10 @@ def _batch_json(
     else:
         line |= _header_facts(found)
         line["compression"] = _codec_name(found.header.compression)
+        if found.header.is_marker:
+            line["marker"] = "commit" if read_marker(found.header).commit else "abort"
+        elif outcome:
+            line["transaction"] = outcome
         if rows is not None:
             line["records"] = None if isinstance(rows, str) else rows
     text = msgspec.json.encode(line)
@@ -142,17 +160,20 @@ def _header_facts(batch: ScannedBatch) -> dict[str, Any]:
 
 
 def _read_records(
-    folder: LogFolder, files: Files, segment: str, found: ScannedBatch | DamagedRange
+    folder: LogFolder, files: Files, segment: str, found: ScannedBatch | DamagedRange, outcome: str
 ) -> list[OutputRecord] | str:
     """A batch's records as `consume --json` writes them, or a sentence that says why they cannot be read."""
     from zbroker.client.record_json import record_to_json
     from zbroker.client.records import Record
     from zbroker.log.segment import DamagedRange
     from zbroker.protocol.batch import APPEND_TIME, decode_records
+    from zbroker.protocol.markers import plain_header
 
-    if isinstance(found, DamagedRange):
+    if isinstance(found, DamagedRange) or found.header.is_marker:
         return []
-    header = found.header
+    if outcome not in ("", "committed"):
+        return "its records are not shown, because they are not committed"
+    header = plain_header(found.header)
     try:
         rows = decode_records(files.read(segment, found.position, header.size), 0, header)
     except ZBrokerError as error:

@@ -2,7 +2,8 @@
 
 Segments may begin and end at different offsets, and flush marks differ: each replica writes its own. Each replica is
 compacted on its own, too. A batch that is marked `COMPACTED` may lack records that the other replica has, and batches
-before it may be missing; the records that both have are the same. Never changes a file.
+before it may be missing; the records that both have are the same. It is not transactional any more, and may be a blank
+in place of a marker. Never changes a file.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from zbroker.log.segment import DamagedRange, read_leniently
 from zbroker.log.storage import Files
 from zbroker.log.torn_writes import without_flush_mark
 from zbroker.log.verifier import ScannedBatch, scan_segment
-from zbroker.protocol.batch import COMPACTED, COMPRESSION_MASK, BatchHeader, decode_records
+from zbroker.protocol.batch import COMPACTED, COMPRESSION_MASK, HEADER_SIZE, BatchHeader, decode_records, read_header
+from zbroker.protocol.markers import blank, plain_header
 
 
 class LogCopy(NamedTuple):
@@ -111,17 +113,36 @@ def _equal(left: LogCopy, mine: _BatchInSegment, right: LogCopy, other: _BatchIn
     header, theirs = mine.batch.header, other.batch.header
     if header.header_crc == theirs.header_crc:
         return _read_batch(left.files, mine) == _read_batch(right.files, other)
-    if not (header.is_compacted or theirs.is_compacted) or _fixed_fields(header) != _fixed_fields(theirs):
+    if not (header.is_compacted or theirs.is_compacted):
+        return False
+    header, theirs = _compacted_like(header, theirs), _compacted_like(theirs, header)
+    if _fixed_fields(header) != _fixed_fields(theirs):
         return False
     if not (mine.batch.payload_intact and other.batch.payload_intact):
         return False
-    try:
-        rows = decode_records(_read_batch(left.files, mine), 0, header)
-        others = decode_records(_read_batch(right.files, other), 0, theirs)
-    except (InvalidRecord, UnsupportedAttribute):
-        return False
+    one, another = _read_batch(left.files, mine), _read_batch(right.files, other)
+    if one[HEADER_SIZE:] == another[HEADER_SIZE:]:
+        return True
+    rows, others = _records(one, header), _records(another, theirs)
+    if rows is None or others is None:  # a malformed batch changes only if it is aborted
+        return [None] * header.span in (rows, others)
     pairs = zip(rows, others, strict=True)
     return all(ours == their for ours, their in pairs if ours is not None and their is not None)
+
+
+def _compacted_like(header: BatchHeader, other: BatchHeader) -> BatchHeader:
+    """A header as it will be once compaction has settled its transaction, if that has happened to the other's."""
+    if not header.is_transactional or other.is_transactional or not other.is_compacted:
+        return header
+    return read_header(blank(header)) if header.is_marker else plain_header(header)
+
+
+def _records(batch: bytes, header: BatchHeader) -> Sequence[object] | None:
+    """A batch's records; None where they cannot be decoded."""
+    try:
+        return decode_records(batch, 0, plain_header(header))
+    except (InvalidRecord, UnsupportedAttribute):
+        return None
 
 
 def _fixed_fields(header: BatchHeader) -> tuple[int, ...]:

@@ -5,7 +5,10 @@ It never changes a file. Beside a running node, it may find the last batch half 
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterator
+from functools import cached_property
+from typing import Literal
 
 import msgspec
 
@@ -19,6 +22,7 @@ from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.segment import DamagedRange, ScanCursor, read_leniently, scan
 from zbroker.log.storage import Files
 from zbroker.protocol.batch import BatchHeader, payload_intact
+from zbroker.protocol.markers import Marker, read_marker
 
 
 class ScannedBatch(msgspec.Struct):
@@ -77,12 +81,41 @@ class VerificationReport(msgspec.Struct):
         return not self.problems
 
 
-def scan_segment(files: Files, path: str) -> Iterator[ScannedBatch | DamagedRange]:
-    """The batches of a `.log` file, and the damage between them, in order."""
+class StoredMarkers:
+    """The markers in a log's folder. They are read from its segments, without an index, when one is first wanted."""
+
+    def __init__(self, files: Files, folder: str) -> None:
+        self._files, self._folder = files, folder
+
+    @cached_property
+    def _by_producer(self) -> dict[int, list[Marker]]:
+        markers: dict[int, list[Marker]] = {}
+        for _, path in state.segment_paths(self._files, self._folder):
+            for found in _scan_headers(self._files, path):
+                if not isinstance(found, DamagedRange) and found[1].is_marker:
+                    markers.setdefault(found[1].producer_id, []).append(read_marker(found[1]))
+        return markers
+
+    def outcome_of(self, header: BatchHeader) -> Literal["committed", "aborted", "open", "unknown"]:
+        """What became of a transactional batch. It is unknown where the producer's next marker is of a later one."""
+        markers = self._by_producer.get(header.producer_id, [])
+        at = bisect_right(markers, header.base_offset, key=lambda marker: marker.offset)
+        if at == len(markers):
+            return "open"
+        if not markers[at].ends(header):
+            return "unknown"
+        return "committed" if markers[at].commit else "aborted"
+
+
+def _scan_headers(files: Files, path: str) -> Iterator[tuple[int, BatchHeader] | DamagedRange]:
     name = path.rpartition("/")[2].removesuffix(file_names.TEMPORARY)
     base = file_names.offset_of(name, file_names.LOG)
-    size = max(0, files.size(path))
-    for found in scan(files, path, 0, size, ScanCursor(base or 0), payloads=False):
+    return scan(files, path, 0, max(0, files.size(path)), ScanCursor(base or 0), payloads=False)
+
+
+def scan_segment(files: Files, path: str) -> Iterator[ScannedBatch | DamagedRange]:
+    """The batches of a `.log` file, and the damage between them, in order."""
+    for found in _scan_headers(files, path):
         if isinstance(found, DamagedRange):
             yield found
         else:
@@ -99,8 +132,9 @@ def verify_folder(files: Files, folder: str) -> VerificationReport:
     known = _check_checkpoint(files, report)
     table = _check_epochs(files, report, bool(paths))
     expected: int | None = None
+    markers = StoredMarkers(files, folder)
     for base, path in paths:
-        segment = _check_segment(files, path, base, table, report)
+        segment = _check_segment(files, path, base, table, report, markers=markers)
         if expected is not None and base != expected:
             report.problems.append(f"offsets {expected} to {base - 1} are missing before {segment.path}")
         report.segments.append(segment)
@@ -154,10 +188,17 @@ def _file_state(files: Files, path: str, *, whole: bool) -> str:
 
 
 def _check_segment(
-    files: Files, path: str, base: int, table: LeaderEpochs | None, report: VerificationReport
+    files: Files,
+    path: str,
+    base: int,
+    table: LeaderEpochs | None,
+    report: VerificationReport,
+    *,
+    markers: StoredMarkers,
 ) -> SegmentReport:
     folder = report.folder
     segment, contradicts = SegmentReport(path, base, files.size(path), base), False
+    undecided: list[int] = []
     for found in scan_segment(files, path):
         if isinstance(found, DamagedRange):
             segment.damage.append(found)
@@ -174,6 +215,13 @@ def _check_segment(
             segment.first_append_time = header.append_time
         if table is not None and table.epoch_at(header.base_offset) != header.leader_epoch:
             contradicts = True
+        if header.is_transactional and not header.is_marker and markers.outcome_of(header) == "unknown":
+            undecided.append(header.base_offset)
+    if undecided:
+        report.problems.append(
+            f"{path} has batches of a transaction whose marker is lost, the first at offset {undecided[0]}; "
+            "committed readers get none of them"
+        )
     for damage in segment.damage:
         missing = "" if damage.next_offset is None else f", offsets {damage.first_offset} to {damage.next_offset - 1}"
         report.problems.append(f"{path} is damaged from byte {damage.position} to {damage.until}{missing}")

@@ -97,7 +97,7 @@ class Cleaner:
         """The part of the log's bytes that is new since the last compaction; 0 where no compaction is due.
 
         Args:
-            committed: the high watermark: segments that reach beyond it are not compacted.
+            committed: the last stable offset: segments that reach beyond it are not compacted.
             run_time: how long the cluster has been running, ms. `tombstone_grace` is counted in run time.
             tombstones_below: tombstones from this offset on stay, because followers do not have them yet.
         """
@@ -151,6 +151,7 @@ class Cleaner:
         settings, snapshots = self._log.settings, list(self._checkpointer.snapshots)
         return CompactionPlan(
             sources=[msgspec.structs.replace(segment, index=None) for segment in segments],
+            segments=list(self._log.segments), start_offset=self._log.start_offset,
             first_dirty_offset=max(self.state.first_dirty_offset, segments[0].base_offset),
             tombstones_removable_below=removable_below,
             snapshots=snapshots if snapshots or len(self._log.producers) else None,

@@ -4,15 +4,19 @@ First it reads the keys of the part that is not compacted yet into a map from ke
 memory reaches. Then it copies all segments, from the log's start to there, into new ones. These stay:
 
 - the newest record of each key, as far as the map knows, and every record without a key;
-- tombstones until their grace is over;
-- control batches, and batches whose records cannot be decoded, as they are;
-- the headers of each producer's last batches, by which duplicates are recognized;
+- tombstones and the markers of transactions until their grace is over;
+- other control batches, and batches whose records cannot be decoded, as they are;
+- the headers of each producer's last batches, by which duplicates are recognized, and its last marker;
 - the header of a new segment's last batch, so that the segment ends at the same offset.
 
 A removed record is nil in its batch. A batch without records is left out, and the next one is marked `COMPACTED`.
 Offsets never change, and old and new segments agree on the newest value of each key.
 
-A segment that is damaged stays as it is, in a file of its own. Old files are not removed here: `SegmentSwap` does that.
+A committed transaction's batches become plain ones, and an aborted one's lose all records. So no batch of this log
+needs a marker by the time its grace begins. A replica that has yet to copy the marker may, as it may need a tombstone.
+
+A segment that is damaged stays as it is, in a file of its own; so does one with a batch whose marker is lost. Old files
+are not removed here: `SegmentSwap` does that.
 """
 
 from __future__ import annotations
@@ -27,9 +31,10 @@ from zbroker.log.checkpoint import SegmentInfo
 from zbroker.log.cleaner.state import SegmentSwap
 from zbroker.log.derived_state import rebuild_producers
 from zbroker.log.index import Index
+from zbroker.log.outcomes import Outcomes
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, read_leniently, scan, valid_header_at
 from zbroker.log.storage import Files, StorageRequest
-from zbroker.protocol import compacted_batch
+from zbroker.protocol import compacted_batch, markers
 from zbroker.protocol.batch import HEADER_SIZE, BatchHeader, Buffer, payload_intact, read_header
 
 DEDUPE_BUFFER_BYTES = 48 << 20
@@ -49,13 +54,17 @@ class CompactionPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         sources: the log's sealed segments, all committed: copies without their indexes.
+        segments: all of the log's, in which markers are looked for.
+        start_offset: the log start offset.
         first_dirty_offset: everything below it has been compacted before.
-        tombstones_removable_below: tombstones below it are removed.
+        tombstones_removable_below: tombstones and markers below it are removed.
         snapshots: offsets of the producer snapshots on disk; None where the log has no idempotent producers.
         segment_size, index_interval, producer_expiry: the log's settings.
     """
 
     sources: list[Segment]
+    segments: list[Segment]
+    start_offset: int
     first_dirty_offset: int
     tombstones_removable_below: int
     snapshots: list[int] | None
@@ -79,7 +88,8 @@ class CompactionStats(msgspec.Struct):
     Attributes:
         first_dirty_offset: everything below it is compacted now.
         mapped_to: how far the map of keys reached. Behind damage, less is compacted.
-        removed_records: how many records were removed. `tombstone_count`: tombstones left below `first_dirty_offset`.
+        removed_records: how many records were removed.
+        tombstone_count: tombstones and markers that wait for their grace below `first_dirty_offset`.
         damaged: ranges of offsets that were found to be unreadable.
     """
 
@@ -93,7 +103,7 @@ class CompactionStats(msgspec.Struct):
 
 
 class _DamagedSegment(Exception):
-    """A segment has something else than its batches in it."""
+    """A segment has something else than its batches in it, or a batch whose outcome is not known."""
 
 
 class Compaction:
@@ -153,9 +163,10 @@ class Compaction:
             self._producer_batches = self._find_producer_batches(files)
             yield 0
         yield from self._build_offset_map(files)
+        outcomes = self._outcomes(files)  # it only looks ahead, where no segment has been replaced yet
         for source in plan.sources:
             if source.base_offset < self.stats.mapped_to:
-                yield from self._compact_segment(files, source)
+                yield from self._compact_segment(files, source, outcomes)
         yield from self._finish_segment(files)
         self.stats.first_dirty_offset = min(self.stats.first_dirty_offset, self._stop_offset)
         yield from self._free_offset_map()
@@ -172,6 +183,35 @@ class Compaction:
             path = file_names.path(self._folder, source.base_offset, file_names.LOG)
             durable_file.remove(files, path + file_names.TEMPORARY)
 
+    # Transactions ---
+
+    def _outcomes(self, files: Files) -> Outcomes:
+        return Outcomes(files, self._folder, self.plan.segments, self.plan.index_interval)
+
+    def _decided_batches(
+        self, files: Files, source: Segment, outcomes: Outcomes
+    ) -> Iterator[tuple[Buffer, BatchHeader, bool]]:
+        """The batches of a segment, each with whether it is aborted. Raises `_DamagedSegment`."""
+        position = 0
+        for batch, header in _batches(files, self._folder, source):
+            is_aborted = False
+            if header.is_transactional and not header.is_control:
+                marker = outcomes.find_marker(header, position)
+                if marker is None and header.next_offset > self.plan.start_offset:
+                    raise _DamagedSegment
+                is_aborted = marker is None or not marker.commit  # what is deleted may be open, and is never read
+            yield batch, header, is_aborted
+            position += header.size
+
+    def _write_marker(self, writer: _SegmentWriter, batch: Buffer, header: BatchHeader) -> None:
+        """Writes a marker, unless it is due. A producer's last one fences it, and tells late copies from new ones."""
+        is_due = header.base_offset < self.plan.tombstones_removable_below
+        if is_due and header.base_offset not in self._producer_batches:
+            writer.drop(header, new=True)
+        else:
+            self.stats.tombstone_count += not is_due and header.base_offset < self.stats.first_dirty_offset
+            writer.add(batch, header, new=False)
+
     # Keys ---
 
     def _find_producer_batches(self, files: Files) -> set[int]:
@@ -181,21 +221,22 @@ class Compaction:
         table, _ = rebuild_producers(
             files, self._folder, plan.sources, plan.snapshots, last.end_offset, plan.producer_expiry
         )
-        known = table.snapshot(last.end_offset, last.last_run_time).producers
-        return {entry.base_offset for entries in known.values() for entry in entries}
+        known = table.snapshot(last.end_offset, last.last_run_time)
+        last_markers = {state.marker_offset for state in known.transactions.values()}
+        return last_markers | {entry.base_offset for entries in known.producers.values() for entry in entries}
 
     def _build_offset_map(self, files: Files) -> Iterator[int]:
         """Fills the map of keys from the part that is not compacted yet, as far as its memory reaches."""
-        stats, room = self.stats, self.plan.dedupe_buffer_bytes
+        stats, room, outcomes = self.stats, self.plan.dedupe_buffer_bytes, self._outcomes(files)
         for source in self.plan.sources:
             if source.end_offset <= self.plan.first_dirty_offset:
                 continue
             try:
-                for batch, header in _batches(files, self._folder, source):
+                for batch, header, is_aborted in self._decided_batches(files, source, outcomes):
                     if header.next_offset > self.plan.first_dirty_offset:
                         if room <= 0:
                             return
-                        room -= self._map_keys(batch, header)
+                        room -= 0 if is_aborted else self._map_keys(batch, header)
                         stats.mapped_to = stats.first_dirty_offset = header.next_offset
                     yield header.size
             except _DamagedSegment:
@@ -207,7 +248,9 @@ class Compaction:
         if header.is_control:
             return 0
         try:
-            pieces = list(compacted_batch.iter_keys(batch, header))
+            pieces = list(
+                compacted_batch.iter_keys(batch, markers.plain_header(header) if header.is_transactional else header)
+            )
         except (InvalidRecord, UnsupportedAttribute):
             return 0
         offset_map, offset, size = self._offset_map, header.base_offset, 0
@@ -223,7 +266,7 @@ class Compaction:
 
     # Segments ---
 
-    def _compact_segment(self, files: Files, source: Segment) -> Iterator[int]:
+    def _compact_segment(self, files: Files, source: Segment, outcomes: Outcomes) -> Iterator[int]:
         """Copies what stays of a segment into the new one. A damaged segment stays as it is."""
         writer = self._writer
         if writer is not None and not writer.has_room_for(source, self.plan.segment_size):
@@ -234,9 +277,12 @@ class Compaction:
         counted = (self.stats.removed_records, self.stats.tombstone_count)
         writer.begin_source()
         try:
-            for batch, header in _batches(files, self._folder, source):
+            for batch, header, is_aborted in self._decided_batches(files, source, outcomes):
                 self.stats.bytes_read += header.size
-                self._write_remaining(writer, batch, header)
+                if header.is_marker:
+                    self._write_marker(writer, batch, header)
+                else:
+                    self._write_remaining(writer, batch, header, is_aborted=is_aborted)
                 yield header.size
         except _DamagedSegment:
             self.stats.removed_records, self.stats.tombstone_count = counted
@@ -248,14 +294,24 @@ class Compaction:
         writer.end_source(source)
         self._writer = writer
 
-    def _write_remaining(self, writer: _SegmentWriter, batch: Buffer, header: BatchHeader) -> None:
-        """Writes what stays of a batch."""
-        rows, removed = self._select_records(batch, header)
+    def _write_remaining(self, writer: _SegmentWriter, batch: Buffer, header: BatchHeader, *, is_aborted: bool) -> None:
+        """Writes what stays of a batch, as one that is not transactional."""
+        was_transactional = header.is_transactional
+        header = markers.plain_header(header) if was_transactional else header
+        rows: list[compacted_batch.RawRecord | None] | None
+        if is_aborted:
+            rows, removed = [None] * header.span, header.span
+            self.stats.removed_records += removed
+        else:
+            rows, removed = self._select_records(batch, header)
         empty = rows is not None and all(row is None for row in rows)
         if empty and header.base_offset not in self._producer_batches:
-            writer.drop(header, new=bool(removed))
+            writer.drop(header, new=bool(removed) or was_transactional)
         elif rows is None or not removed:
-            writer.add(batch, header, new=False)
+            if was_transactional:
+                batch = bytearray(batch)
+                compacted_batch.stamp_compacted(batch, header)
+            writer.add(batch, header, new=was_transactional)
         else:
             compacted = compacted_batch.encode_remaining(header, rows)
             writer.add(compacted, read_header(compacted), new=True)
@@ -370,6 +426,7 @@ class _SegmentWriter:
         self._changed = self._changed or new or self._dropped is not None
         self._dropped = None
         self._index.add(header.base_offset, self._size, header.size, header.visible_max_timestamp)
+        self._index.add_marker(header, self._size)
         self._buffers.append(batch)
         self._buffered += header.size
         self._size += header.size
@@ -402,6 +459,8 @@ class _SegmentWriter:
         """Adds the last batch without its records, if it was left out, so that the segment ends at the same offset."""
         header, self._dropped = self._dropped, None
         if header is not None:
+            if header.is_marker:
+                header = read_header(markers.blank(header))
             empty = compacted_batch.encode_remaining(header, [None] * header.span)
             self.add(empty, read_header(empty), new=False)
 

@@ -67,7 +67,7 @@ class CleanerState(msgspec.Struct, array_like=True):
         compacted_below: below it records may be missing, because a later record with the same key replaced them: here,
             or in the log that this one was copied from. The log cannot be truncated to such an offset, only fully: a
             truncation would discard the later records as well.
-        tombstone_count: how many tombstones are left below `first_dirty_offset`; -1: not known.
+        tombstone_count: how many tombstones and markers are left below `first_dirty_offset`; -1: not known.
         tombstone_horizons: since when they wait, in order.
         tombstones_removed_below: tombstones below it may be missing, removed here or in the log that this one was
             copied from.
