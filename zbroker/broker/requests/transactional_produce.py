@@ -108,18 +108,17 @@ def describe_producers(partition: Partition, only_open: bool, respond: Respond) 
     partition.check_readable()
 
     def reply() -> None:
-        producers, found = partition.log.producers, {}
-        for producer, last in producers.last_batches().items():
-            found[producer] = ProducerInfo(
-                producer_id=producer, producer_epoch=last.epoch, last_sequence=last.last_sequence,
-                last_append_time=last.append_time,
-            )  # fmt: skip
-        for producer, state in producers.transactions.items():
-            info = found.setdefault(producer, ProducerInfo(producer_id=producer))
-            if state.epoch > info.producer_epoch:  # a marker has raised it
-                info.producer_epoch, info.last_sequence = state.epoch, -1
-            info.open_from = state.first_offset
-        listed = [info for _, info in sorted(found.items()) if info.open_from >= 0 or not only_open]
-        respond(DescribeProducersReply(producers=listed))
+        producers, found = partition.log.producers, []
+        batches = producers.last_batches()
+        for producer in sorted(producers.open_transactions() if only_open else {*batches, *producers.transactions}):
+            found.append(info := ProducerInfo(producer_id=producer))
+            if last := batches.get(producer):
+                info.producer_epoch, info.last_sequence = last.epoch, last.last_sequence
+                info.last_append_time = last.append_time
+            if state := producers.transactions.get(producer):
+                info.open_from = state.first_offset
+                if state.epoch > info.producer_epoch:  # a marker has raised it
+                    info.producer_epoch, info.last_sequence = state.epoch, -1
+        respond(DescribeProducersReply(producers=found))
 
     partition.respond_as_leader(respond, reply)
