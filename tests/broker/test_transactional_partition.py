@@ -261,6 +261,25 @@ def test_a_client_of_the_first_release_gets_committed_records():
     assert [node.answer(99, b"first")[name] for name in ("next", "high_watermark")] == [4, 4]
 
 
+@pytest.mark.parametrize(("fsync", "served"), [("always", [[], [(3, b"next")]]), ("interval", ["diverged"] * 2)])
+def test_a_position_behind_blanks_may_have_the_epoch_of_the_record_before_them(fsync, served):
+    """But not where the reader may have had other records, which the crash has lost."""
+    node = Node(fsync=fsync)
+    epoch = node.produce(b"read").leader_epoch
+    node.kill()
+    node.start()
+    node.write(b"aborted")
+    node.end(commit=False)
+    node.produce(b"next")
+
+    def fetch(offset):
+        reply = node.ask(Fetch(topic="t", offset=offset, last_fetched_epoch=epoch, max_bytes=1))
+        node.check_idle()
+        return getattr(reply, "code", None) or rows(node.chunk(reply.id))
+
+    assert [fetch(offset) for offset in (2, 3, 4, 5)] == [*served, "diverged", "diverged"]
+
+
 def test_each_fetch_wakes_when_its_own_end_moves():
     node = Node()
     committed = node.send(Fetch(topic="t", max_wait=9000))

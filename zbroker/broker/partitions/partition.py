@@ -151,6 +151,7 @@ class Partition:
         pending_reads: reads that the log has yet to answer; the partition stays open for them.
         restoring: a backup is being restored into the topic: other clients can neither read nor write it.
         isr_unconfirmed: the metadata have a smaller ISR than a leader is known to have lived under.
+        lost_from: an unclean election may have lost committed records from this offset on; -1: none is known of.
     """
 
     def __init__(
@@ -210,6 +211,7 @@ class Partition:
         self.pending_reads = 0
         self.restoring = False
         self.isr_unconfirmed = False
+        self.lost_from = -1
         self.ingest_meter = IngestMeter()
         self.memory_quota = memory_quota
         self._uncommitted_bytes = 0

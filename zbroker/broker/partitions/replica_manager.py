@@ -184,6 +184,7 @@ class ReplicaManager:
         else:
             self.leaderless.pop(partition, None)
         partition.isr_unconfirmed = unclean_recovery.needs_isr_confirmation(metadata, topic, state)
+        partition.lost_from = 0 if state.unclean else state.lost_from
         leadership = _leader_and_isr(metadata, state, self._quorum.applied_offset)
         partition.apply_leadership(leadership, state.version, now)
 

@@ -10,12 +10,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from zbroker.broker.interfaces import Respond
+from zbroker.broker.interfaces import Respond, Response
 from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.quotas import FetchQuota
 from zbroker.errors import DataDamaged, Diverged, NotReady, OffsetOutOfRange, StaleEpoch, ZBrokerError
 from zbroker.log.events import OffsetFound, ReadDone
-from zbroker.protocol.batch import Buffer
+from zbroker.protocol.batch import Buffer, iter_batches
+from zbroker.protocol.markers import is_blank
 from zbroker.protocol.messages import Fetch, FetchReply, Isolation, ListOffsets, ListOffsetsReply, PartitionStats
 
 SENT_BEFORE_MS = 1000
@@ -73,12 +74,47 @@ class PendingFetch:
 
         Where it has not, the fetch is refused, as only the present leader may do.
         """
+        partition, offset = self._partition, self._request.offset
         try:
-            _check_position(self._partition, self._request.offset, self._request.last_fetched_epoch)
+            _check_position(partition, offset, self._request.last_fetched_epoch)
         except (OffsetOutOfRange, Diverged) as error:
-            self._partition.refuse_as_leader(self._respond, error)
+            log = partition.log
+            may_be_lost = offset > log.end_offset or 0 <= partition.lost_from < offset
+            if isinstance(error, Diverged) and log.producers.transactions and not may_be_lost:
+                self._pass_blanks(max(error.details["end"], log.start_offset), error)
+            else:
+                partition.refuse_as_leader(self._respond, error)
             return False
         return True
+
+    def _pass_blanks(self, offset: int, diverged: Diverged) -> None:
+        """Serves the fetch if there are only blanks from an offset up to its own, and otherwise refuses it.
+
+        Consumers of releases without transactions commit a position behind blanks with the epoch of the last record
+        before them, which may be older.
+        """
+        partition, request = self._partition, self._request
+
+        def on_read(response: Response, body: Buffer | None = None) -> None:
+            if not isinstance(response, FetchReply):
+                self._respond(response)
+            elif not all(is_blank(one) or one.base_offset >= request.offset for _, one in iter_batches(body or b"")):
+                partition.refuse_as_leader(self._respond, diverged)
+            elif response.next_offset <= offset:
+                self._respond(NotReady(f"offset {offset} of {partition.name} cannot be read yet; try again"))
+            else:
+                self._pass_blanks(response.next_offset, diverged)
+
+        try:
+            if offset < request.offset:
+                between = Fetch(offset=offset, max_bytes=request.max_bytes)
+                fetch = PendingFetch(partition, between, client=self._client, quota=self._quota, respond=on_read)
+                fetch.start(partition.now)
+            else:
+                request.last_fetched_epoch = -1
+                self.start(partition.now)
+        except ZBrokerError as error:
+            self._respond(error)
 
     def _acquire(self) -> None:
         self._quota.acquire(self._client, self._request.max_bytes, self._read)
