@@ -120,7 +120,7 @@ def batches_in(data: Any) -> list[Any]:
 
 
 def values_in(partition: Any) -> list[bytes]:
-    return [record.value for each in batches_in(partition.records) for record in each]
+    return [record.value for each in batches_in(partition.records) if not each.is_control_batch for record in each]
 
 
 def create(client: RawClient, name: str, configs: dict[str, object], partitions: int = 1) -> None:
@@ -227,9 +227,9 @@ class RawClient:
         self.send_fetch(topic, offset, **fields)
         return self.fetched()
 
-    def offset_at(self, topic: str, time: int) -> Any:
+    def offset_at(self, topic: str, time: int, **fields: Any) -> Any:
         return (
-            self.ask("ListOffsets", topics=[{"name": topic, "partitions": [{"timestamp": time}]}])
+            self.ask("ListOffsets", topics=[{"name": topic, "partitions": [{"timestamp": time}]}], **fields)
             .topics[0]
             .partitions[0]
         )
@@ -274,6 +274,53 @@ class RawClient:
 
     def group(self, name: str) -> Any:
         return self.ask("DescribeGroups", groups=[name]).groups[0]
+
+
+class RawTransaction:
+    """A transactional producer on partition 0 of a topic, in version 1 or 2 of Kafka's transaction protocol."""
+
+    def __init__(self, client: RawClient, name: str, topic: str, protocol: int = 2, timeout_ms: int = 300_000) -> None:
+        self.client, self.name, self._topic, self._is_old, self._sequence = client, name, topic, protocol == 1, 0
+        reply = client.ask("InitProducerId", transactional_id=name, transaction_timeout_ms=timeout_ms)
+        assert reply.error_code == 0
+        self.producer = {"producer_id": reply.producer_id, "producer_epoch": reply.producer_epoch}
+
+    def ask(self, api: str, version: int | None = None, /, **fields: Any) -> Any:
+        return self.client.ask(api, version, **{"transactional_id": self.name, **self.producer, **fields})
+
+    def add(self, partitions: dict[str, list[int]]) -> list[int]:
+        """The error code of each partition."""
+        topics = [{"name": name, "partitions": numbers} for name, numbers in partitions.items()]
+        fields = {"transactional_id": self.name, "topics": topics, **self.producer}
+        reply = self.client.ask("AddPartitionsToTxn", **{f"v3and_below_{name}": fields[name] for name in fields})
+        return [
+            each.partition_error_code for at in reply.results_by_topic_v3and_below for each in at.results_by_partition
+        ]
+
+    def produce(self, *values: bytes, adds: bool = True) -> int:
+        """Returns the error code, as the methods below do."""
+        if self._is_old and adds and (code := self.add({self._topic: [0]})[0]):
+            return code
+        data = batch(*values, attributes=records.TRANSACTIONAL, base_sequence=self._sequence, **self.producer)
+        topics = [{"name": self._topic, "partition_data": [{"records": [data]}]}]
+        reply = self.ask("Produce", 11 if self._is_old else 12, acks=-1, timeout_ms=30_000, topic_data=topics)
+        code = reply.responses[0].partition_responses[0].error_code
+        self._sequence += 0 if code else len(values)
+        return code
+
+    def commit_offset(self, group_id: str, offset: int, **member: Any) -> int:
+        if self._is_old and (code := self.ask("AddOffsetsToTxn", group_id=group_id).error_code):
+            return code
+        topics = [{"name": self._topic, "partitions": [{"committed_offset": offset}]}]
+        reply = self.ask("TxnOffsetCommit", 4 if self._is_old else 5, group_id=group_id, topics=topics, **member)
+        return reply.topics[0].partitions[0].error_code
+
+    def end(self, *, commit: bool) -> int:
+        reply = self.ask("EndTxn", 4 if self._is_old else 5, committed=commit)
+        if not (reply.error_code or self._is_old):
+            self.producer = {"producer_id": reply.producer_id, "producer_epoch": reply.producer_epoch}
+            self._sequence = 0
+        return reply.error_code
 
 
 class RawShare:

@@ -1,7 +1,7 @@
 """With keys, the gateway shows and allows what a node would, also from its own memory and in dry runs."""
 
 import pytest
-from gateway.kafka_clients import RawClient, RawShare, batch, set_configs
+from gateway.kafka_clients import RawClient, RawShare, RawTransaction, batch, set_configs
 
 from zbroker import Admin
 from zbroker.errors import Forbidden
@@ -110,9 +110,22 @@ def test_rights_are_listed_as_acls_for_administrators(admin, raw, user, name):
 
     admin.allow(name, write="sensors.*")
     assert acls(user) == Code.CLUSTER_AUTHORIZATION_FAILED
-    assert acls(raw) == {(2, name, 3): [3, 10], (2, "sensors.", 4): [4, 10], (3, name, 3): [3, 6]}
+    assert acls(raw) == {(2, name, 3): [3, 10], (2, "sensors.", 4): [4, 10], (3, name, 3): [3, 6], (5, name, 3): [4]}
     assert acls(raw, resource_name_filter="sensors.a", pattern_type_filter=2, operation=4) == {(2, "sensors.", 4): [4]}
     assert acls(raw, resource_name_filter="sensors.a") == acls(raw, permission_type=2) == {}
+
+
+def test_a_transaction_needs_rights_on_its_id_its_topics_and_its_groups(raw, user, topic):
+    foreign = RawTransaction(raw, f"{topic}-other", topic)
+    foreign.client = user
+    found = user.ask("FindCoordinator", 3, key_type=1, key=foreign.name)
+    codes = {found.error_code, foreign.commit_offset(topic, 1), foreign.end(commit=False)}
+    assert codes == {Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED}
+    for protocol in (1, 2):
+        own = RawTransaction(user, topic, topic, protocol)
+        assert own.produce(b"a") == Code.TOPIC_AUTHORIZATION_FAILED
+        assert own.commit_offset(f"{topic}-other", 1) == Code.GROUP_AUTHORIZATION_FAILED
+    assert [each.transactional_id for each in user.ask("ListTransactions").transaction_states] == [topic]
 
 
 def test_members_are_removed_only_with_the_right_on_their_group(raw, user, topic):

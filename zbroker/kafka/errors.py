@@ -133,11 +133,7 @@ CODES = {
     "unknown_transaction": Code.INVALID_PRODUCER_ID_MAPPING,
     "unsupported_attribute": Code.UNSUPPORTED_COMPRESSION_TYPE,
 }
-_SETTING_CODES = {
-    "partitions": Code.INVALID_PARTITIONS,
-    "replicas": Code.INVALID_REPLICATION_FACTOR,
-    "transaction_timeout": Code.INVALID_TRANSACTION_TIMEOUT,
-}
+_SETTING_CODES = {"partitions": Code.INVALID_PARTITIONS, "replicas": Code.INVALID_REPLICATION_FACTOR}
 
 
 def code_of(error: Refusal, temporary: Code) -> Code:

@@ -30,6 +30,9 @@ group.share.assignor.offload.enable=false
 share.coordinator.state.topic.replication.factor=1
 share.coordinator.state.topic.min.isr=1
 share.coordinator.state.topic.num.partitions=1
+transaction.state.log.replication.factor=1
+transaction.state.log.min.isr=1
+transaction.state.log.num.partitions=1
 """
 
 
@@ -51,7 +54,11 @@ def real_kafka(request, tmp_path_factory):
     def coordinates():
         with contextlib.suppress(OSError, EOFError), RawClient(f"127.0.0.1:{port}") as client:
             client.ask("FindCoordinator", 0, key="g")  # which creates the topic of the groups
-            replies = client.ask("OffsetFetch", 7, group_id="g", topics=None), client.ask("InitProducerId")
+            client.ask("FindCoordinator", 1, key="t", key_type=1)  # and that of the transactions
+            replies = (
+                client.ask("OffsetFetch", 7, group_id="g", topics=None),
+                client.ask("InitProducerId", transactional_id="t", transaction_timeout_ms=1000),
+            )
             return not any(reply.error_code for reply in replies)
 
     with running(folder / "out", command[0], "-Xmx512m", *command[1:], "kafka.Kafka", file):

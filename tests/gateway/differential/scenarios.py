@@ -5,13 +5,13 @@ from __future__ import annotations
 import time
 from types import SimpleNamespace
 
-from gateway.kafka_clients import NOW, WAIT, altered, batch
+from gateway.kafka_clients import NOW, WAIT, altered, batch, values_in
 from kafka.record.default_records import DefaultRecordBatchBuilder
 
 from zbroker.kafka import codecs
 from zbroker.kafka.apis.configs import GROUP
 from zbroker.kafka.consumer_protocol import encode_assignment, encode_subscription
-from zbroker.kafka.records import HEADER
+from zbroker.kafka.records import HEADER, TRANSACTIONAL
 from zbroker.kafka.share_session import ACCEPT, REJECT, RELEASE, RENEW
 from zbroker.kafka_configs import CONFIGS
 from zbroker.testing.nodes import wait_for
@@ -81,9 +81,9 @@ def fetch(side, step, topic, offsets, partition_max_bytes=1 << 20, **fields):
     side.ask("Fetch", step, topics=[{"topic": topic, "partitions": wanted}], **fields)
 
 
-def list_offsets(side, step, topic, timestamp, partition=0):
+def list_offsets(side, step, topic, timestamp, partition=0, **fields):
     wanted = [{"name": topic, "partitions": [{"partition_index": partition, "timestamp": timestamp}]}]
-    side.ask("ListOffsets", step, replica_id=-1, topics=wanted)
+    side.ask("ListOffsets", step, replica_id=-1, topics=wanted, **fields)
 
 
 @scenario
@@ -108,7 +108,6 @@ def cluster(side):
     side.ask("DescribeAcls", "all", resource_type_filter=1, pattern_type_filter=1, operation=1, permission_type=1)
     side.ask("ListPartitionReassignments", "all")
     side.ask("ListPartitionReassignments", "named", topics=[{"name": topic, "partition_indexes": [0, 9]}])
-    side.ask("ListTransactions", "all", state_filters=["Ongoing", "Asleep"])
     side.ask("DescribeLogDirs", "named", topics=[{"topic": topic, "partitions": [1, 9]}])
     side.ask("DescribeLogDirs", "none", topics=[])
 
@@ -380,6 +379,118 @@ def offsets(side):
     committed(side, "what is left", None, least=2)
     side.ask("DeleteGroups", "both", groups_names=[side.name, f"{side.name}-none"])
     committed(side, "of a deleted group", [1])
+
+
+class Transaction:
+    """The steps of a producer that adds partitions and groups itself, as it may in every version."""
+
+    def __init__(self, side):
+        self.side, self.sequence = side, 0
+        self.me = {"transactional_id": side.name}
+        self.init("first")
+
+    def init(self, step, **fields):
+        reply = self.side.ask(
+            "InitProducerId", step, **{"transactional_id": self.side.name, "transaction_timeout_ms": 60_000, **fields}
+        )
+        self._go_on(reply)
+
+    def _go_on(self, reply):
+        if not reply.error_code and reply.producer_id >= 0:
+            self.me, self.sequence = (
+                self.me | {"producer_id": reply.producer_id, "producer_epoch": reply.producer_epoch},
+                0,
+            )
+
+    def add(self, step, *partitions, **me):
+        fields = self.me | me | {"topics": [{"name": self.side.name, "partitions": partitions}]}
+        self.side.ask("AddPartitionsToTxn", step, **{f"v3and_below_{name}": fields[name] for name in fields})
+
+    def produce(self, step, **me):
+        producer = {name: (self.me | me)[name] for name in ("producer_id", "producer_epoch")}
+        data = batch(step.encode(), attributes=TRANSACTIONAL, base_sequence=self.sequence, **producer)
+        reply = produce(self.side, step, self.side.name, data, transactional_id=self.side.name)
+        self.sequence += not reply.responses[0].partition_responses[0].error_code
+
+    def commit_offset(self, step, offset, **fields):
+        topics = [{"name": self.side.name, "partitions": [{"committed_offset": offset, "committed_metadata": ""}]}]
+        self.side.ask("TxnOffsetCommit", step, **self.me | {"group_id": self.side.name, "topics": topics} | fields)
+
+    def end(self, step, commit, **me):
+        self._go_on(self.side.ask("EndTxn", step, committed=commit, **self.me | me))
+        self.wait()
+
+    def wait(self):
+        def state():
+            reply = self.side.client().ask("DescribeTransactions", transactional_ids=[self.side.name])
+            return reply.transaction_states[0].transaction_state
+
+        wait_for(lambda: not state().startswith("Prepare"), WAIT)
+
+    def look(self, step):
+        side, name = self.side, self.side.name
+
+        def without_times(reply):
+            for each in getattr(reply, "transaction_states", ()):
+                each.transaction_start_time_ms = each.transaction_start_time_ms > 0
+            for each in reply.topics[0].partitions[0].active_producers if hasattr(reply, "topics") else ():
+                each.last_timestamp = each.last_timestamp > 0
+            return reply
+
+        def only_values(reply):
+            (found,) = reply.responses[0].partitions
+            found.values, found.records = values_in(found), b""
+            return reply
+
+        side.ask("ListTransactions", step, producer_id_filters=[self.me["producer_id"]])
+        side.ask("DescribeTransactions", step, transactional_ids=[name, f"{name}-none"], shown=without_times)
+        side.ask("DescribeProducers", step, topics=[{"name": name, "partition_indexes": [0, 9]}], shown=without_times)
+        for level in (0, 1):
+            fetch(side, f"{step}, isolation {level}", name, {0: 0}, isolation_level=level, shown=only_values)
+            list_offsets(side, f"{step}, isolation {level}", name, -1, isolation_level=level)
+        wanted = {"group_id": name, "topics": [{"name": name, "partition_indexes": [0]}]}
+        side.ask("OffsetFetch", step, require_stable=True, groups=[wanted], **wanted)
+
+
+@scenario
+def transactions(side):
+    name = side.create(partitions=2)
+    side.ask("FindCoordinator", "transaction", least=1, key_type=1, key=name, coordinator_keys=[name])
+    side.ask("ListTransactions", "no such state", state_filters=["Dead", "Asleep"])
+    writer = Transaction(side)
+    for timeout in (0, 2**31 - 1):
+        writer.init(f"timeout {timeout}", transaction_timeout_ms=timeout)
+    writer.end("nothing open", True)
+    writer.add("no such partition", 0, 9)
+    writer.add("one", 0)
+    writer.produce("committed")
+    side.ask("AddOffsetsToTxn", "open", group_id=name, **writer.me)
+    writer.commit_offset("no member", 1)
+    writer.commit_offset("a stranger", 2, least=3, member_id="m", generation_id=1)
+    writer.look("open")
+    before = dict(writer.me)
+    writer.end("commit", True)
+    for step, commit in {"commit again": True, "the other outcome": False}.items():
+        side.ask("EndTxn", step, committed=commit, **before)
+    writer.look("committed")
+    fetch(side, "a marker", name, {0: 1})
+    writer.add("again", 0)
+    writer.produce("aborted")
+    writer.end("abort", False)
+    writer.look("aborted")
+    old = dict(writer.me)
+    writer.init("a successor")
+    writer.add("successor", 0)
+    writer.produce("successor")
+    writer.add("fenced", 1, **old)
+    writer.produce("fenced", **old)
+    side.ask("AddOffsetsToTxn", "fenced", group_id=name, **old)
+    writer.end("fenced", True, **old)
+    writer.init("fenced", least=3, **old)
+    writer.end("no such id", True, transactional_id=f"{name}-none")
+    writer.end("another producer id", True, producer_id=2**40)
+    marker = {**writer.me, "coordinator_epoch": 2**30, "topics": [{"name": name, "partition_indexes": [0]}]}
+    side.ask("WriteTxnMarkers", "abort", markers=[marker])
 
 
 def send_join(side, step, on, least=0, **fields):

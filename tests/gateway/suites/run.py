@@ -1,8 +1,8 @@
 """Runs the test suite of one of Kafka's clients against a node: `tox -e franz-go`, `tox -e librdkafka`.
 
 The first run downloads and builds the suite. franz-go needs Go; librdkafka needs cargo, whose crate has the source,
-make, compilers for C and C++, and Maven for kafka-topics.sh. The run fails if a test fails that `expected.toml` does
-not list, or if a listed one passes.
+make, compilers for C and C++, and Maven for Kafka's tools; without RapidJSON it skips test 0098. The run fails if a
+test fails that `expected.toml` does not list, or if a listed one passes.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from zbroker.testing.nodes import running_node, wait_for
+from zbroker.testing.nodes import ClusterProcesses, wait_for
 
 HERE = Path(__file__).parent
 CACHE = Path(os.environ.get("ZBROKER_SUITES", HERE.parents[2] / "build" / "suites")).absolute()
@@ -32,6 +32,8 @@ FRANZ_GO = "github.com/twmb/franz-go/pkg/kgo", "v1.22.4"
 RDKAFKA_SYS = "4.11.1"
 """The crate with librdkafka 2.16.0."""
 TEST_TIMEOUT = 900
+NODES = {"0098": 3, "0103": 3}
+"""The tests whose topics have three replicas. The others share one node."""
 
 
 def call(folder: Path, *command: str) -> str:
@@ -98,12 +100,13 @@ class Librdkafka:
             call(source, "make", "libs")
             call(source, "make", "-C", "tests", "build")
         call(JAVA, "mvn", "-q", "dependency:copy-dependencies")
-        script = folder / "bin" / "kafka-topics.sh"
-        script.parent.mkdir(exist_ok=True)
-        script.write_text(
-            f'#!/bin/sh\nexec java -cp "{JAVA}/target/dependency/*" org.apache.kafka.tools.TopicCommand "$@"\n'
-        )
-        script.chmod(0o755)
+        classes = f"{JAVA}/target/dependency/*:{source}/tests/java"
+        if not (source / "tests" / "java" / "TransactionProducerCli.class").exists():
+            call(source / "tests" / "java", "javac", "-cp", classes, "TransactionProducerCli.java")
+        (folder / "bin").mkdir(exist_ok=True)
+        for name, main in {"kafka-topics.sh": "org.apache.kafka.tools.TopicCommand", "kafka-run-class.sh": ""}.items():
+            (folder / "bin" / name).write_text(f'#!/bin/sh\nexec java -cp "{classes}" {main} "$@"\n')
+            (folder / "bin" / name).chmod(0o755)
 
     def tests(self) -> list[str]:
         found = re.findall(r"\b_TEST\((0\d{3})(_\w+,\s*[^,)]+)", (self._source / "tests" / "test.c").read_text())
@@ -136,16 +139,17 @@ class Librdkafka:
 
 
 @contextlib.contextmanager
-def gateway(settings: dict[str, Any], log: Path) -> Iterator[str]:
-    """The address of a new node's gateway."""
+def gateways(settings: dict[str, Any], count: int, log: Path) -> Iterator[str]:
+    """The addresses of a new cluster's gateways."""
     with (
         tempfile.TemporaryDirectory() as folder,
-        running_node(Path(folder), key="", kafka=settings, limits={"frame": "16MiB"}) as node,
+        ClusterProcesses(Path(folder), count, key="", kafka=settings, limits={"frame": "16MiB"}) as cluster,
     ):
-        wait_for(lambda: "is ready" in node.said(), 120)
-        yield node.kafka
-        shutil.copy(node.log, log)
-        if re.search("Traceback|is started again", node.said()):
+        nodes = cluster.nodes.values()
+        wait_for(lambda: all("is ready" in node.said() for node in nodes), 120)
+        yield ",".join(node.kafka for node in nodes)
+        log.write_text(said := "".join(node.said() for node in nodes))
+        if re.search("Traceback|is started again", said):
             raise SystemExit(f"the gateway has failed; see {log}")
 
 
@@ -170,10 +174,16 @@ def main() -> int:
         print(f"{test}: {outcome}{f' ({expected[test]})' if test in expected else ''}", flush=True)
         return outcome
 
-    with gateway(suite.gateway, logs / "node.log") as bootstrap, ThreadPoolExecutor(args.jobs) as pool:
-        outcomes = dict(zip(tests, pool.map(partial(run, bootstrap), tests), strict=True))
+    outcomes: dict[str, str] = {}
+    for count in sorted({NODES.get(test, 1) for test in tests}):
+        some = [test for test in tests if NODES.get(test, 1) == count]
+        with (
+            gateways(suite.gateway, count, logs / f"nodes-{count}.log") as bootstrap,
+            ThreadPoolExecutor(args.jobs) as pool,
+        ):
+            outcomes |= zip(some, pool.map(partial(run, bootstrap), some), strict=True)
     for test in [test for test in tests if outcomes[test] == "failed"]:  # some measure times, and others disturb them
-        with gateway(suite.gateway, logs / f"node-{test}.log") as bootstrap:
+        with gateways(suite.gateway, NODES.get(test, 1), logs / f"node-{test}.log") as bootstrap:
             if run(bootstrap, test) == "passed":
                 outcomes[test] = "passed when repeated alone"
     counts = Counter(outcomes.values())

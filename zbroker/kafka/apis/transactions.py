@@ -10,9 +10,9 @@ import secrets
 from typing import Any
 
 from zbroker.client.network.request_size import split_list
-from zbroker.errors import ZBrokerError
+from zbroker.errors import InvalidRequest, ZBrokerError
 from zbroker.kafka.apis.membership import group_name, transactional_id
-from zbroker.kafka.errors import REFUSALS, Code, KafkaError, Refusal, failure, transaction_failure
+from zbroker.kafka.errors import REFUSALS, Code, Refusal, failure, transaction_failure
 from zbroker.kafka.gateway import Session
 from zbroker.kafka.pacing import paced
 from zbroker.kafka.wire import Fields, Message
@@ -40,19 +40,17 @@ async def init_producer_id(session: Session, request: Message) -> Fields:
     name, message = request.transactional_id, messages.InitProducerId()
     try:
         if name is not None:
-            if request.transaction_timeout_ms <= 0:
-                raise KafkaError(Code.INVALID_TRANSACTION_TIMEOUT, "transaction.timeout.ms has to be above 0")
-            # Kafka's request has no id. A producer goes on from one epoch only once, so that tells its repeats.
-            goes_on = f"{request.producer_id}/{request.producer_epoch}" if request.producer_id >= 0 else ""
             message = messages.InitProducerId(
-                transactional_id=transactional_id(name), transaction_timeout=request.transaction_timeout_ms,
-                request_id=goes_on or secrets.token_hex(16), **producer_of(request.producer_id, request.producer_epoch),
+                transactional_id=transactional_id(name), transaction_timeout=max(0, request.transaction_timeout_ms),
+                request_id=secrets.token_hex(16), **producer_of(request.producer_id, request.producer_epoch),
             )  # fmt: skip
         reply = await session.client.ask(message)
     except REFUSALS as error:
         refusal = (
             failure(error, Code.COORDINATOR_LOAD_IN_PROGRESS) if name is None else _refuse(session, name, error, 4)
         )
+        if isinstance(error, InvalidRequest) and "limit" in error.details:
+            refusal["error_code"] = Code.INVALID_TRANSACTION_TIMEOUT
         return {"producer_epoch": -1, **refusal}
     return {"producer_id": reply.producer_id, "producer_epoch": reply.producer_epoch}
 
