@@ -11,6 +11,7 @@ import pytest
 from broker.simulated_node import SimulatedNode, batch
 from simulation.group_invariants import to_plain_data
 
+from zbroker.errors import DiskFull, ProducerFenced
 from zbroker.groups.records import TOPIC
 from zbroker.metadata.controller import internal_topics
 from zbroker.protocol.messages import (
@@ -423,3 +424,40 @@ def test_a_group_begins_where_its_empty_partition_is_led_in_a_new_epoch(simulate
         partition.apply_leadership(again, partition.version, partition.now)
     simulated.run()
     assert join(simulated).member_epoch == 1
+
+
+# Offsets in transactions ---
+
+
+@pytest.mark.parametrize("meanwhile", ["its marker", "the marker before", "a new coordinator", "a refusal"])
+def test_an_offset_is_pending_only_if_its_transaction_is_still_open(simulated: SimulatedNode, meanwhile: str) -> None:
+    simulated.ask(FindCoordinator(transactional_id="x"))
+    groups, questions, confirmed = simulated.broker.groups, [], []
+    groups.check_transaction = lambda *question: questions.append(question[5])
+    position = GroupOffset(topic="t", partition=0, offset=9)
+    asked = simulated.send(CommitOffsets(group="g", offsets=[position], transaction="x", producer_id=7))
+    simulated.run()
+    if meanwhile == "a new coordinator":
+        for shard in groups.shards():
+            shard.partition.listener.on_append_failed(DiskFull())
+    elif meanwhile != "a refusal":
+        groups.apply_marker("g", 7, 2 if meanwhile == "its marker" else 1, True, confirmed.append, simulated.now, 0)
+    simulated.run()
+    (on_answer,) = questions
+    on_answer(ProducerFenced() if meanwhile == "a refusal" else 5 << 32 | 2, simulated.now, 0)
+    simulated.run()
+    codes = {"its marker": "not_ready", "a new coordinator": "not_coordinator", "a refusal": "producer_fenced"}
+    assert getattr(simulated.answer(asked), "code", None) == codes.get(meanwhile)
+    assert confirmed == [None] * ("marker" in meanwhile)
+    simulated.check_idle()
+    simulated.lose_power()
+    groups = simulated.start().groups
+    find(simulated)
+    assert groups.pending() == ([] if meanwhile in codes else [("g", 7, -1, 2)])
+    groups.apply_marker("g", 7, 2, True, lambda error: confirmed.append("on disk"), simulated.now, 0)
+    while "on disk" not in confirmed:
+        assert simulated.step()
+    simulated.lose_power()
+    simulated.start()
+    find(simulated)
+    assert committed(simulated) == ({} if meanwhile in codes else {0: 9})

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import itertools
+import json
 import random
+import re
 
 import pytest
+from click.testing import CliRunner
 from log.cleaner.keyed_log import COMPACT, Keyed, keyed_batch, records_in
 from log.world import FOLDER, World
 from msgspec.structs import replace
 from support.seeds import seeds
 
+from zbroker.cli.root import cli
 from zbroker.errors import DataDamaged, ProducerFenced
 from zbroker.log import DuplicateBatch
 from zbroker.log.cleaner.state import segment_paths
@@ -136,6 +140,30 @@ def test_only_what_is_committed_replaces_a_value():
     assert [header.base_offset for header in log.headers() if header.is_transactional] == [7, 8, 9]
 
 
+def test_a_segment_is_rewritten_though_it_loses_no_record():
+    log = Transacted()
+    log.send(1, (b"k", b"v"))
+    log.roll()
+    log.end(1, commit=True)
+    log.compact()
+    assert [header.is_transactional for header in log.headers()] == [False, True]
+
+
+def test_the_deleted_beginning_of_an_open_transaction_holds_nothing_back():
+    log = Transacted()
+    log.send(1, (b"a", b"deleted"))
+    log.send(None, (b"b", b"1"), (b"b", b"2"))
+    log.log.retention.delete_before("token", 1)
+    log.world.run()
+    log.clean(0)
+    assert log.read() == {2: (b"b", b"2")}
+    log.send(1, (b"c", b"3"))
+    log.world.crash()
+    log.check()
+    log.end(1, commit=True)
+    log.check()
+
+
 def test_markers_wait_for_their_grace_and_for_followers_and_the_last_for_its_producer():
     log = Transacted()
     for number in range(4):
@@ -187,10 +215,13 @@ def test_a_batch_whose_marker_is_lost_is_neither_dropped_nor_made_plain():
     log = Transacted()
     log.send(None, (b"a", b"1"))
     log.send(1, (b"a", b"lost"))
+    log.send(2, (b"c", b"3"))
     log.roll()
     log.end(1, commit=True)
+    log.roll()
     log.send(1, (b"b", b"2"))
     log.end(1, commit=True)
+    log.end(2, commit=True)
     log.roll()
     log.world.close()
     log.world.flip(log.world.segment(1), 30)
@@ -200,8 +231,28 @@ def test_a_batch_whose_marker_is_lost_is_neither_dropped_nor_made_plain():
     for run_time in (0, 5000):
         log.clean(run_time)
     assert log.world.content(log.world.segment(0)) == before
-    assert log.read() == {0: (b"a", b"1"), 1: None, 2: None, 3: (b"b", b"2")}
+    assert log.read() == {0: (b"a", b"1"), 1: None, 2: (b"c", b"3"), 3: None, 4: (b"b", b"2")}
     assert "marker is lost, the first at offset 1;" in problems(log)[0]
+
+
+def test_log_show_names_markers_and_outcomes_and_prints_only_committed_records(tmp_path):
+    log = Transacted()
+    for producer, value in enumerate((b"kept", b"undone", b"unsure")):
+        log.send(producer, (b"k", value))
+    log.end(0, commit=True)
+    log.end(1, commit=False)
+    (tmp_path / log.world.names(".log")[0]).write_bytes(log.world.content(log.world.segment(0)))
+    text, lines = (
+        CliRunner().invoke(cli, ["log", "show", str(tmp_path), "--records", *more]).stdout for more in ([], ["--json"])
+    )
+    assert re.findall(r"transaction \w+|\w+ marker from offset \d|kept|undone|unsure", text) == [
+        "transaction committed", "kept", "transaction aborted", "transaction open",
+        "commit marker from offset 0", "abort marker from offset 1",
+    ]  # fmt: skip
+    shown = [json.loads(line) for line in lines.splitlines()]
+    assert [(each.get("transaction") or each["marker"], len(each["records"] or ())) for each in shown] == [
+        ("committed", 1), ("aborted", 0), ("open", 0), ("commit", 0), ("abort", 0),
+    ]  # fmt: skip
 
 
 def test_replicas_that_disagree_on_an_outcome_differ():
