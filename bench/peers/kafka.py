@@ -24,7 +24,7 @@ HEAP = (
 JAVA = frozenset(
     {
         "produce", "produce_producers", "produce_partitions", "produce_compressed", "consume", "live",
-        "latency_produce", "latency_consume",
+        "latency_produce", "latency_consume", "transact",
     }
 )  # fmt: skip
 FLUSH = {"never": {}, "interval": {"flush.ms": "1000"}, "always": {"flush.messages": "1"}}
@@ -128,6 +128,7 @@ class KafkaServers(Servers):
                     "message.max.bytes=4194304", "replica.fetch.max.bytes=4194304",
                     f"transaction.state.log.replication.factor={nodes}",
                     f"transaction.state.log.min.isr={min(2, nodes)}", "group.initial.rebalance.delay.ms=0",
+                    "add.partitions.to.txn.retry.backoff.ms=1",  # not 20 ms, where one transaction follows another
                     "log.segment.delete.delay.ms=100",  # not a minute later, during the turn of another system
                 ]
             ),

@@ -24,7 +24,10 @@ public class KafkaLoad {
     };
 
     static KafkaProducer<byte[], byte[]> producer() {
-        Properties p = new Properties();
+        return producer(new Properties());
+    }
+
+    static KafkaProducer<byte[], byte[]> producer(Properties p) {
         p.put("bootstrap.servers", Words.word("servers", ""));
         p.put("acks", "all");
         p.put("batch.size", Words.number("batch", 262144));
@@ -80,6 +83,28 @@ public class KafkaLoad {
                 producer.flush();
                 check();
                 return records;
+            });
+        }
+    }
+
+    static void transact() throws Exception {
+        byte[][] ring = Words.ring();
+        String topic = Words.word("topic", "");
+        int size = Words.number("records", 0);
+        Properties p = new Properties();
+        p.put("transactional.id", topic);
+        try (KafkaProducer<byte[], byte[]> producer = producer(p)) {
+            producer.initTransactions();
+            AtomicLong sent = new AtomicLong();
+            Words.laps(end -> {
+                long before = sent.get();
+                do {
+                    producer.beginTransaction();
+                    for (int n = 0; n < size; n++)
+                        producer.send(new ProducerRecord<>(topic, ring[(int) (sent.getAndIncrement() % ring.length)]));
+                    producer.commitTransaction();
+                } while (System.nanoTime() < end);
+                return sent.get() - before;
             });
         }
     }
@@ -190,6 +215,7 @@ public class KafkaLoad {
         switch (action) {
             case "produce" -> produce();
             case "consume" -> consume();
+            case "transact" -> transact();
             case "live" -> live();
             case "latency_produce" -> latencyProduce();
             case "latency_consume" -> latencyConsume();

@@ -6,6 +6,7 @@ second between fetches, which is how its users get throughput out of it.
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
@@ -80,6 +81,23 @@ def produce(args: LoadArgs) -> dict[str, Any]:
         rounds = load.repeated(seconds, once)
         sender.flush()
         laps.done(rounds * len(values))
+    return laps.result
+
+
+def transact(args: LoadArgs) -> dict[str, Any]:
+    """Commits transactions of so many records, one after the other."""
+    values, laps = itertools.cycle(load.ring(args)), load.Laps(args)
+    sender = Sender(args, **{"transactional.id": args.topic})
+    sender.client.init_transactions()
+
+    def once() -> None:
+        sender.client.begin_transaction()
+        for value in itertools.islice(values, args.records):
+            sender.send(args.topic, value)
+        sender.client.commit_transaction()
+
+    for seconds in laps:
+        laps.done(load.repeated(seconds, once) * args.records)
     return laps.result
 
 
@@ -293,7 +311,7 @@ if __name__ == "__main__":
         {
             "produce": produce, "consume": consume, "live": live, "latency_produce": latency_produce,
             "latency_consume": latency_consume, "failover": failover, "failover_read": failover_read,
-            "first": first, "again": first, "crowd": crowd,
+            "first": first, "again": first, "crowd": crowd, "transact": transact,
             "admin": admin,
         }
     )  # fmt: skip

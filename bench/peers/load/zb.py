@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
@@ -83,6 +84,21 @@ async def produce_async(args: LoadArgs) -> dict[str, Any]:
                 rounds += 1
             await client.flush()
             laps.done(rounds * len(values))
+    return laps.result
+
+
+def transact(args: LoadArgs) -> dict[str, Any]:
+    """Commits transactions of so many records, one after the other."""
+    values, laps = itertools.cycle(load.ring(args)), load.Laps(args)
+    with producer(args, transactional_id=args.topic) as client:
+
+        def once() -> None:
+            with client.transaction() as transaction:
+                for value in itertools.islice(values, args.records):
+                    transaction.send(args.topic, value)
+
+        for seconds in laps:
+            laps.done(load.repeated(seconds, once) * args.records)
     return laps.result
 
 
@@ -248,6 +264,6 @@ if __name__ == "__main__":
             "produce": produce, "produce_async": produce, "consume": consume, "consume_async": consume,
             "live": live, "latency_produce": latency_produce, "latency_consume": latency_consume,
             "failover": failover, "failover_read": failover_read, "first": first, "again": again,
-            "crowd": crowd,
+            "crowd": crowd, "transact": transact,
         }
     )  # fmt: skip
