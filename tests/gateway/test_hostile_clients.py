@@ -51,7 +51,7 @@ def test_versions_that_are_not_offered_get_a_code(raw, topic):
     raw.socket.sendall(frame(18, 99, b"whatever the future brings"))
     reply = wire.codec("ApiVersionsResponse", 0).read(wire.Reader(raw.read_frame(), 4))
     assert reply.error_code == Code.UNSUPPORTED_VERSION
-    assert {(18, 0, 4), (0, 0, 11)} <= {tuple(vars(each).values()) for each in reply.api_keys}
+    assert {(18, 0, 4), (0, 0, 12)} <= {tuple(vars(each).values()) for each in reply.api_keys}
     assert raw.ask("Fetch", 13).error_code == raw.produce(topic, GOOD, version=2).error_code == Code.UNSUPPORTED_VERSION
 
 

@@ -15,7 +15,7 @@ from zbroker._util.text import command_line
 from zbroker.errors import Forbidden, InvalidRequest
 from zbroker.protocol.frames import CLUSTER_SUBJECT
 from zbroker.protocol.messages import User
-from zbroker.topics import GROUPS_TOPIC, is_internal
+from zbroker.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC, is_internal
 from zbroker.units import format_rate
 
 Right = Literal["read", "write", "manage", "group"]
@@ -57,11 +57,11 @@ def _prefixes(grants: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def describable(user: User) -> Callable[[str], bool]:
-    """Tells whether a user may know a topic and its leaders. Listing groups takes `__groups`."""
+    """Tells whether a user may know a topic and its leaders. Listing groups or transactions takes their topic."""
     if user.admin:
         return lambda _topic: True
     grants = user.read + user.write + user.manage
-    names, prefixes = {*grants, *[GROUPS_TOPIC] * bool(user.group)}, _prefixes(grants)
+    names, prefixes = {*grants, *[GROUPS_TOPIC, TRANSACTIONS_TOPIC] * bool(user.group)}, _prefixes(grants)
     return lambda topic: topic in names or (topic.startswith(prefixes) and not is_internal(topic))
 
 
