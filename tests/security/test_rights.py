@@ -96,6 +96,31 @@ def test_without_its_right_a_request_tells_nothing_and_changes_nothing(lab: Lab,
     wait_for(lambda: f"forbidden: user {key.stem} " in lab.node.said(), PATIENCE)
 
 
+def test_a_transaction_needs_the_rights_on_its_id_and_on_all_that_it_adds(lab: Lab) -> None:
+    secret, own = lab.topic("secret"), lab.topic("own")
+    with Producer(lab.servers, key=lab.key, transactional_id=secret) as other, other.transaction() as transaction:
+        transaction.send(own, b"1").result(PATIENCE)
+        client = lab.raw(key := lab.user(write=own, group=own))
+        hidden = [m.TopicPartitions(topic_id=lab.admin.describe_topic(secret).id, topic=own, partitions=[0])]
+        for request in (
+            m.FindCoordinator(transactional_id=secret),
+            m.InitProducerId(transactional_id=secret),
+            m.Produce(topic=own, transaction=secret),
+            m.CommitOffsets(group=own, transaction=secret),
+            m.CommitOffsets(group=secret, transaction=own),
+            m.AddToTransaction(transactional_id=own, groups=[secret]),
+            m.AddToTransaction(transactional_id=own, partitions=hidden),
+        ):
+            assert client.ask(request, *[batch(b"x")] * isinstance(request, m.Produce)).code == "forbidden", request
+        with (
+            Producer(key=key, transactional_id=own) as producer,
+            producer.transaction() as mine,
+            Admin(key=key) as admin,
+        ):
+            mine.send(own, b"2").result(PATIENCE)
+            assert [one.transactional_id for one in admin.transactions()] == [own]
+
+
 def test_lists_have_only_the_names_on_which_the_user_has_a_right(lab: Lab) -> None:
     secret, own = lab.topic("secret"), lab.topic("own")
     for group in (secret, own):
