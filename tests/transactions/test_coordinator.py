@@ -34,9 +34,12 @@ class Bench:
         self.fail_over()
         self.first = self.init()
 
+    def append(self):
+        self.log += self.c.take_records() if self.c else []
+
     def fail_over(self, run_time=0, **options):
         """The next leader has only the records."""
-        self.log += self.c.records if self.c else []
+        self.append()
         transactions = {}
         for _, key, value, _ in self.log:
             name, new = decode(key, value)
@@ -52,9 +55,11 @@ class Bench:
         )  # fmt: skip
 
     def init(self, producer=(-1, -1), name="x", **fields):
+        self.append()
         return self.c.init(m.InitProducerId(transaction_timeout=1000, **named(producer, name), **fields))
 
     def end(self, producer, commit, **fields):
+        self.append()
         return self.c.end(m.EndTransaction(commit=commit, **named(producer), **fields))
 
     def check(self, producer, target, adds=False):
@@ -62,12 +67,14 @@ class Bench:
 
     def confirm(self, name="x"):
         """The markers arrive. Returns them."""
+        self.append()
         marker = self.c.find(name).marker
         self.c.decided.remove(name)
         self.c.complete(name, marker)
         return marker
 
     def tick(self, run_time):
+        self.append()
         self.c.run_time = run_time
         self.c.on_tick()
 
@@ -208,7 +215,9 @@ def test_the_last_epoch_ends_under_the_old_producer_id(bench, monkeypatch):
 
 def test_after_a_loss_the_next_instance_gets_a_producer_id_that_no_partition_fences(bench):
     bench.fail_over(may_lack_records=True)
-    assert [bench.init(), bench.init()] == [(8, 0), (8, 1)]
+    with pytest.raises(ProducerFenced, match="has lost"):
+        bench.c.add("x", (7, 40), [A])
+    assert [bench.init(), bench.init()] == [(8, 1), (8, 2)]
 
 
 def test_what_cannot_be_written_changes_nothing(bench):
@@ -225,12 +234,15 @@ def test_what_cannot_be_written_changes_nothing(bench):
 
 def test_a_busy_producer_writes_two_records_for_a_transaction(bench):
     producer = bench.first
+    bench.append()
     for step in range(5):
         bench.c.add("x", producer, [A])
+        bench.c.add("x", producer, [B])
         producer = bench.end(producer, True)
         bench.confirm()
         bench.tick(100 * step)
-    assert len(bench.c.records) == 1 + 5 * 2
+    bench.append()
+    assert len(bench.log) == 1 + 5 * 2
     bench.tick(2000)
     bench.fail_over()
     assert not bench.c.decided

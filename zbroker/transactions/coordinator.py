@@ -55,7 +55,7 @@ LISTED_MAX = 1000
 
 
 class TransactionCoordinator:
-    """See the module. A decision changes `transactions` at once, and leaves its record in `records`.
+    """See the module. A decision changes `transactions` at once, and leaves its record for `take_records`.
 
     Attributes:
         transactions: by id, in the order of their last records.
@@ -77,18 +77,18 @@ class TransactionCoordinator:
     ) -> None:
         """
         Args:
-            may_lack_records: this leader was elected by accepting a loss.
+            may_lack_records: this leader's election was unclean.
             new_producer_id: may raise an error after which a retry helps.
         """
         self.transactions = transactions
         self.unfinished = {name: None for name, each in transactions.items() if each.state != "idle"}
         self.decided = [name for name in self.unfinished if transactions[name].is_ending]
-        self.records: list[EncodedRecord] = []
         self.run_time = run_time
         self.refusal: ZBrokerError | None = None
         self._least_decision = leader_epoch << 32
         self._new_producer_id = new_producer_id
         self._report = report
+        self._changed: dict[str, Transaction | None] = {}
         self._completed: dict[str, int] = {}
         """Ids that are idle without a record of that, each with the run time since when."""
         self._doubted = {each.producer[0] for each in transactions.values()} if may_lack_records else set()
@@ -188,6 +188,8 @@ class TransactionCoordinator:
             why = f"because it was open for longer than its timeout of {format_duration(found.timeout)}"
             why = why if found.cause == "timeout" else "by an operator"
             raise TransactionAborted(f"the transaction of {name!r} was aborted {why}", reason=found.cause)
+        if producer[0] == found.producer[0] and producer > found.producer:
+            raise ProducerFenced(f"the coordinator has lost the last transactions of {name!r}: start a new producer")
         raise _fenced(name)
 
     # Operators and other nodes ---
@@ -260,14 +262,22 @@ class TransactionCoordinator:
 
     # Records ---
 
+    def take_records(self) -> list[EncodedRecord]:
+        """What is to be appended: one record for each id, however many requests have changed it."""
+        changed, self._changed = self._changed, {}
+        return [encode(name, new) for name, new in changed.items()]
+
     def _opened(self, old: Transaction) -> Transaction:
         return replace(old, state="open", number=old.number + 1, started=self.run_time)
 
     def _next_epoch(self, old: Transaction, cause: Cause) -> Transaction:
         producer_id, epoch = old.producer
-        is_spent = epoch >= EPOCH_MAX or producer_id in self._doubted
-        producer = (self._new_producer_id(), 0) if is_spent else (producer_id, epoch + 1)
-        return replace(old, producer=producer, former=old.producer, cause=cause)
+        if epoch >= EPOCH_MAX or producer_id in self._doubted:
+            producer_id = self._new_producer_id()
+        # Flink takes epoch 0 for an id that was never used, so a new producer id alone does not begin there.
+        return replace(
+            old, producer=(producer_id, 0 if epoch >= EPOCH_MAX else epoch + 1), former=old.producer, cause=cause
+        )
 
     def _abort(self, name: str, old: Transaction, cause: Cause) -> None:
         self._decide(name, old, self._next_epoch(old, cause), commit=False)
@@ -292,7 +302,7 @@ class TransactionCoordinator:
             new = self.transactions[name] = replace(new, updated=self.run_time)
             if new.state != "idle":
                 self.unfinished[name] = None
-        self.records.append(encode(name, new))
+        self._changed[name] = new
 
 
 def _some(names: Iterable[str]) -> list[str]:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from zbroker.broker.backlog import BATCH_US
 from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.cluster.peer_connections import PeerConnections
 from zbroker.broker.cluster.producer_ids import ProducerIds
@@ -210,7 +211,13 @@ class TransactionService(CoordinatorService["TransactionShard"]):
         def answered(answer: int | ZBrokerError, now: int) -> None:
             if isinstance(answer, ZBrokerError) and answer.retriable:  # the client must not look for another leader
                 answer = NotReady(f"the coordinator of {transactional_id!r} cannot answer now: {answer}")
-            on_answer(answer, now, self._wall(now))
+            backlog = self._request_channel.backlog
+
+            def tell() -> None:
+                on_answer(answer, later := max(now, backlog.now), self._wall(later))
+
+            # One commit may answer a thousand questions, and each lets a batch in.
+            backlog.call(b"questions of %d" % producer_id, tell, BATCH_US)
 
         def caught_up(error: ZBrokerError | None) -> None:
             topic, later = self._quorum.cluster_state.topic_by_name(TRANSACTIONS_TOPIC), max(now, self._now)

@@ -97,8 +97,8 @@ class TransactionShard:
                 coordinator.on_tick()
         # Markers go first: the producer's next transaction waits for them.
         answers[:0] = [(partial(self._release, coordinator, name), None) for name in coordinator.decided]
-        records, coordinator.records, coordinator.decided = coordinator.records, [], []
-        return records, answers
+        coordinator.decided = []
+        return coordinator.take_records(), answers
 
     # Markers ---
 
