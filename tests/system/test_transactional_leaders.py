@@ -79,7 +79,20 @@ def test_what_is_acknowledged_is_on_every_disk_in_sync():
     scenario.cluster.start()
     scenario.cluster.run_until(lambda: len(scenario.cluster.serving) == 3 and scenario.in_sync(), 30, "all are back")
     scenario.cluster.run_until(lambda: scenario.end() > end, 30, "the marker is committed")
-    assert scenario.values() == [b"before", b"under the next leader"]
+    assert scenario.stable_end() == end + 1 == 3
+
+
+def test_no_step_of_a_commit_waits_for_a_tick():
+    scenario = Transactional()
+    scenario.write(b"first")
+    partition = scenario.partition_at(scenario.leader)
+    for machine in scenario.cluster.up:
+        machine.broker.replica_manager.on_tick = machine.broker.transactions.on_tick = lambda *_: None
+    scenario.insist = lambda attempt: attempt()
+    for _ in range(5):
+        scenario.commit()
+        end = scenario.write(b"next")
+        assert partition.last_stable_offset == end - 1
 
 
 def test_an_answer_does_not_outlast_the_leadership():
