@@ -29,6 +29,7 @@ class Flags(TypedDict):
     streams: bool
     keys: bool
     queues: bool | None
+    transactions: bool
 
 
 @click.command()
@@ -42,6 +43,7 @@ class Flags(TypedDict):
 @click.option("--jobs", default=1, show_default=True, help="Processes to run seeds in.")
 @click.option("--streams", is_flag=True, help="Run a stream app on each cluster.")
 @click.option("--queues/--no-queues", default=None, help="Whether a queue has workers; by the seed if left out.")
+@click.option("--transactions", is_flag=True, help="Add transactional producers.")
 @click.option("--keys", is_flag=True, help="Check rights; clients are a user who is no administrator.")
 @click.option("--replay", type=int, metavar="SEED", help="Run one seed again, and show all of it.")
 def main(
@@ -52,12 +54,15 @@ def main(
     jobs: int,
     streams: bool,
     queues: bool | None,
+    transactions: bool,
     keys: bool,
     replay: int | None,
 ) -> None:
     """Runs simulated clusters in which everything goes wrong, and says what was wrong with the brokers."""
     _prepare_process()
-    flags = Flags(streams=streams, keys=keys, queues=queues)
+    if streams and transactions:
+        raise click.UsageError("a stream app runs in place of all other clients: use --streams or --transactions")
+    flags = Flags(streams=streams, keys=keys, queues=queues, transactions=transactions)
     if replay is not None:
         sys.exit(_replay(replay, "mixed" if profile == "all" else profile, flags))
     names = list(PROFILES) if profile == "all" else [profile]

@@ -16,6 +16,7 @@ class FaultSchedule:
     Attributes:
         active: whether faults go on. Once they do not, `SimulatedCluster.heal` mends what is still wrong.
         done: how often each fault began.
+        victim: the machine that the fault which begins now is aimed at, if it is aimed.
     """
 
     def __init__(self, cluster: SimulatedCluster) -> None:
@@ -23,6 +24,7 @@ class FaultSchedule:
         self.rng = random.Random(f"{cluster.seed} faults")
         self.active = False
         self.done: Counter[str] = Counter()
+        self.victim: Machine | None = None
         self._down: set[str] = set()
         """Machines whose start is scheduled already."""
 
@@ -34,7 +36,7 @@ class FaultSchedule:
     def any_up(self) -> Machine | None:
         """One of the machines that have a process."""
         up = self.cluster.up
-        return self.rng.choice(up) if up else None
+        return self.victim or (self.rng.choice(up) if up else None)
 
     def later(self, delay: int, action: Callable[[], object]) -> None:
         """Does something after so many microseconds, if faults still go on by then."""

@@ -17,7 +17,7 @@ from simulation.fault_schedule import FaultSchedule
 from simulation.network_faults import NetworkFaults
 from simulation.process_faults import ProcessFaults
 
-from zbroker.testing.simulator.cluster import SimulatedCluster
+from zbroker.testing.simulator.cluster import Machine, SimulatedCluster
 from zbroker.testing.simulator.timeline import MS
 from zbroker.topics import FsyncPolicy
 
@@ -58,6 +58,8 @@ CLOCK = {"clock_jump": 2, "clock_drift": 1, "clock_strobe": 1, "clock_pace": 2}
 DAMAGE = {
     "flip": 4, "cut_file": 2, "lose_file": 3, "harm_metadata": 3, "replace": 2, "put_back": 3,
 }  # fmt: skip
+AIMED = ("kill", "freeze", "restart", "isolate", "power_loss", "power_loss_all", "crash_in_request", "failed_flush")
+"""Those that `Faults.strike` chooses from."""
 PROFILES: dict[str, Profile] = {
     "calm": Profile(about="nothing goes wrong", weights={}),
     "process": Profile(about="kills, freezes and restarts", weights=PROCESS),
@@ -157,13 +159,26 @@ class Faults:
         found: Callable[[], None] = next(getattr(kind, name) for kind in self._kinds if hasattr(kind, name))
         return found
 
-    def _next(self) -> None:
-        if not self.active or not self.profile.weights:
-            return
-        schedule, weights = self._schedule, self.profile.weights
-        names = sorted(weights)
-        (name,) = schedule.rng.choices(names, [weights[name] for name in names])
+    def strike(self, machine: Machine) -> bool:
+        """Begins one of the profile's faults on a machine, now. Returns whether there was one to begin."""
+        names = [name for name in AIMED if name in self.profile.weights]
+        if not (self.active and names and machine.is_up):
+            return False
+        self._schedule.victim = machine
+        self._begin_one_of(names)
+        self._schedule.victim = None
+        return True
+
+    def _begin_one_of(self, names: list[str]) -> None:
+        schedule = self._schedule
+        (name,) = schedule.rng.choices(names, [self.profile.weights[name] for name in names])
         schedule.cluster.trace.note("fault", name)
         schedule.done[name] += 1
         self.find(name)()
+
+    def _next(self) -> None:
+        if not self.active or not self.profile.weights:
+            return
+        schedule = self._schedule
+        self._begin_one_of(sorted(self.profile.weights))
         schedule.cluster.timeline.after(schedule.rng.randint(*self.profile.pause) * MS, self._next)

@@ -79,7 +79,7 @@ class GroupObserver(Observer):
         except Exception:  # what is malformed is the broker's to refuse
             return
         key = (process.name, process.incarnation, route, request.id)
-        if isinstance(request, CommitOffsets):
+        if isinstance(request, CommitOffsets) and not request.transaction:
             self._commits[key] = request
         elif isinstance(request, FetchOffsets):
             known = {place: at for place, at in self.promised.items() if place[0] == request.group}
@@ -202,6 +202,7 @@ def to_plain_data(state: GroupsState) -> Any:
                 group.has_record, group.epoch, group.assignor, group.empty_since, sorted(group.instances.items()),
                 [(each, member.value) for each, member in sorted(group.members.items())],
                 sorted((topic, sorted(positions.items())) for topic, positions in group.offsets.items()),
+                sorted((place, sorted(pending.items())) for place, pending in group.pending.items()),
             )
         )
         for name, group in sorted(state.groups.items())

@@ -8,7 +8,7 @@ the same.
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from simulation.group_invariants import find_state_differences
@@ -37,10 +37,12 @@ class GroupWorkload:
         topics: tuple[str, ...],
         *,
         wild: bool,
+        records: Callable[[str, int, int, int], list[tuple[int, int]]],
     ) -> None:
         """
         Args:
             wild: members come, crash, freeze and leave.
+            records: takes a topic's id, a partition, a start and an end. Returns the ranges in it that are no blanks.
         """
         self.cluster = cluster
         self.observer = observer
@@ -51,6 +53,7 @@ class GroupWorkload:
         self._topics = topics
         self._assignor = self.rng.choice(("sticky", "sticky", "range"))
         self._wild = wild
+        self._records = records
         self._numbers = 0
         self._active = True
         for _ in range(self.rng.randint(1, 3)):
@@ -62,7 +65,8 @@ class GroupWorkload:
         """Checks a committed offset, unless the log begins there: the records below it were deleted."""
         kept = [machine.broker.replica_manager.find(topic_id, number) for machine in self.cluster.up]
         if offset not in [each.log.start_offset for each in kept if each is not None]:
-            self.deliveries.check_commit(topic_id, number, offset)
+            records = self._records(topic_id, number, 0, offset)
+            self.deliveries.check_commit(topic_id, number, offset, offset - (records[-1][1] if records else 0))
 
     @property
     def alive(self) -> list[SimulatedMember]:
@@ -141,9 +145,9 @@ class GroupWorkload:
             have = ", ".join(f"{member.name}: {sorted(member.owned_topic_ids)}" for member in self.alive)
             return f"every partition is to be one member's, and they have {have}"
         for (topic, number), (topic_id, start, end) in partitions.items():
-            missed = self.deliveries.not_delivered(topic_id, number, start, end)
-            if missed and topic not in excused:
-                return missed
+            for span in () if topic in excused else self._records(topic_id, number, start, end):
+                if missed := self.deliveries.not_delivered(topic_id, number, *span):
+                    return missed
             at = self.observer.promised.get((GROUP, topic_id, number), -1)
             if at < end and topic not in excused:
                 return f"the group has committed {at} of {topic}/{number}, which ends at {end}"

@@ -33,6 +33,7 @@ from zbroker.testing.simulator.errors import InvariantViolated
 
 if TYPE_CHECKING:
     from simulation.queue_invariants import QueueObserver
+    from simulation.transaction_invariants import TransactionObserver
 
     from zbroker.replication.leader import Leader
     from zbroker.testing.simulator.cluster import Machine, Process, SimulatedCluster
@@ -58,6 +59,7 @@ class Invariants(Observer):
         groups, leader_answers: check consumer groups, and answers that only a leader may give.
         retention: checks which records expire; None in most runs.
         queue: checks a queue; None in runs without one.
+        transactions: checks transactions, and what readers get in their place; None in runs without any.
         all_keep_up: no fault holds a replica back, so none may leave an ISR.
         metadata: the newest committed metadata that any node has applied.
         checks: how often each comparison was made, to find checks that never run.
@@ -80,9 +82,10 @@ class Invariants(Observer):
             lambda topic_id, number: self.committed_log(partition_folder(topic_id, number)).lost_from,
             self._is_gone,
         )
-        self.leader_answers = LeaderObserver(self.committed_log, self._leader_at)
+        self.leader_answers = LeaderObserver(self.committed_log, self._leader_at, self._stable_end)
         self.retention: RetentionObserver | None = None
         self.queue: QueueObserver | None = None
+        self.transactions: TransactionObserver | None = None
 
     def committed_log(self, folder: str) -> CommittedLog:
         """What was committed of the log in a folder."""
@@ -90,6 +93,10 @@ class Invariants(Observer):
         if found is None:
             found = self.committed_logs[folder] = CommittedLog(folder)
         return found
+
+    def _stable_end(self, folder: str) -> int:
+        end = self.committed_log(folder).end
+        return end if self.transactions is None else self.transactions.log(folder).stable_range(end, 0)[0]
 
     def _count(self, check: str) -> None:
         self.checks[check] = self.checks.get(check, 0) + 1
@@ -112,6 +119,8 @@ class Invariants(Observer):
             )
         if added:
             self._check_records(process, copy, added)
+        if self.transactions is not None:
+            self.transactions.on_write(process, copy, added, cut)
 
     def _check_records(self, process: Process, copy: DiskLog, added: list[StoredBatch]) -> None:
         known = self.committed_log(copy.folder).known
@@ -178,6 +187,8 @@ class Invariants(Observer):
         """See `Observer`."""
         self._note_lost(process.machine, [copy for copy in self._disk_logs(process.machine) if copy.is_suspect])
         self._seen.pop(process, None)
+        if self.transactions is not None:
+            self.transactions.on_end(process, how)
         self._produces = {key: found for key, found in self._produces.items() if key[0] != process.name}
 
     def on_power_loss(self, machine: Machine) -> None:
@@ -276,6 +287,8 @@ class Invariants(Observer):
                 f"{most} has {extents[most]} (epoch, end)"
             )
         ledger.on_unclean_election(state.epoch, list(found.batches), found.written, state.lost_from)
+        if self.transactions is not None:
+            self.transactions.on_unclean_election(ledger, is_accepted=given_up)
 
     def _check_leader(self, process: Process, folder: str, leader: Leader) -> None:
         seen = self._seen.get(process)
@@ -450,6 +463,8 @@ class Invariants(Observer):
             batches = process.machine.disk_logs.of(ledger.folder).batches_between(ledger.end, to)
         ledger.batches += batches
         ledger.end = to
+        if self.transactions is not None:
+            self.transactions.on_committed(process, ledger.folder, batches)
 
     # What nodes say ---
 
@@ -486,6 +501,8 @@ class Invariants(Observer):
         self.leader_answers.on_request(process, route, head)
         if self.queue is not None:
             self.queue.on_request(process, route, head)
+        if self.transactions is not None:
+            self.transactions.on_request(process, route, head)
         if b"produce" not in head:
             return
         try:
@@ -509,7 +526,7 @@ class Invariants(Observer):
                 self._check_acknowledged(process, folder, message.base_offset)
         elif isinstance(message, FetchReply):
             folder = partition_folder(message.topic_id, message.partition)
-            self._check_served(process, folder, message.high_watermark, body, "serves")
+            self._check_served(process, folder, message, body, "serves")
             if message.next_offset > max(self.committed_log(folder).end, message.base_offset):
                 raise InvariantViolated(
                     f"committed-reads: {process.name} serves {folder} up to {message.next_offset}, and all below "
@@ -517,7 +534,9 @@ class Invariants(Observer):
                 )
         elif isinstance(message, ListOffsetsReply):
             folder = partition_folder(message.topic_id, message.partition)
-            self._check_served(process, folder, message.high_watermark, None, "names the end of")
+            self._check_served(process, folder, message, None, "names the end of")
+        if self.transactions is not None:
+            self.transactions.on_reply(process, to, message, body)
 
     def _brought_up_to(self, process: Process, folder: str, offset: int) -> CommittedLog:
         """What is committed, with what the node has committed in this very call."""
@@ -540,11 +559,14 @@ class Invariants(Observer):
     def on_push(self, process: Process, subject: bytes, head: Push, batch: Buffer | None) -> None:
         """See `Observer`."""
         folder = partition_folder(head.topic_id, head.partition)
-        self._check_served(process, folder, head.high_watermark, batch, "pushes")
+        self._check_served(process, folder, head, batch, "pushes")
+        if self.transactions is not None:
+            self.transactions.on_push(process, subject, head, batch)
 
     def _check_served(
-        self, process: Process, folder: str, high_watermark: int, chunk: Buffer | None, does: str
+        self, process: Process, folder: str, told: FetchReply | ListOffsetsReply | Push, chunk: Buffer | None, does: str
     ) -> None:
+        high_watermark = max(told.high_watermark, told.replicated_end)
         ledger = self._brought_up_to(process, folder, high_watermark)
         self._count("committed-reads served")
         if high_watermark > ledger.end:
@@ -558,6 +580,8 @@ class Invariants(Observer):
             if header.is_compacted:
                 continue
             batch, committed = batch_identity(header), ledger.find(header.base_offset)
+            if self.transactions is not None and committed is not None and committed.transactional:
+                continue  # it is served without its bit, or as a blank, which `transactions` checks
             if batch != committed and header.base_offset < ledger.end:
                 raise InvariantViolated(
                     f"committed-reads: {process.name} {does} {batch} of {folder}, and {committed} was committed there"

@@ -57,6 +57,7 @@ class _PendingRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         end: all below it was committed by then.
+        stable: the same, up to the first open transaction.
         epoch: the newest epoch in which a leader had told what is committed.
         clock: of its node, in µs.
     """
@@ -64,6 +65,7 @@ class _PendingRequest(msgspec.Struct, frozen=True):
     folder: str
     request: Fetch | ListOffsets | Produce | DeleteRecords
     end: int
+    stable: int
     epoch: int
     clock: int
 
@@ -79,14 +81,17 @@ class LeaderObserver(Observer):
         self,
         ledger: Callable[[str], CommittedLog],
         leader_at: Callable[[Any, str], Leader | None],
+        stable_end: Callable[[str], int],
     ) -> None:
         """
         Args:
             leader_at: a process's leadership of a log, by the log's folder.
+            stable_end: the least that a log's last stable offset may be now.
         """
         self.checks = {"leader-answers answers": 0, "leader-answers out of range": 0}
         self._ledger = ledger
         self._leader_at = leader_at
+        self._stable_end = stable_end
         self._asked: dict[tuple[str, int, bytes, int], _PendingRequest] = {}
 
     def on_request(self, process: Any, route: bytes, head: bytes) -> None:
@@ -100,7 +105,9 @@ class LeaderObserver(Observer):
             ledger = self._ledger(folder)
             epoch = max((epoch for _, _, epoch in ledger.exposed), default=-1)
             key = (process.name, process.incarnation, route, request.id)
-            self._asked[key] = _PendingRequest(folder, request, ledger.end, epoch, process.clock)
+            self._asked[key] = _PendingRequest(
+                folder, request, ledger.end, self._stable_end(folder), epoch, process.clock
+            )
 
     def on_reply(self, process: Any, to: RequestContext, message: Reply, body: Any) -> None:
         """See `Observer`."""
@@ -108,6 +115,8 @@ class LeaderObserver(Observer):
         if asked is None:
             return
         refused = isinstance(message, ErrorReply) and message.code in LOG_ERRORS
+        if refused and message.code == ProducerFenced.code and getattr(asked.request, "transaction", ""):
+            return  # the coordinator's word, which any node may pass on
         if not (refused or isinstance(message, ListOffsetsReply | DeleteRecordsReply)):
             return
         self.checks["leader-answers answers"] += 1
@@ -132,7 +141,8 @@ class LeaderObserver(Observer):
             return
         self.checks["leader-answers out of range"] += 1
         lost_from = self._ledger(asked.folder).lost_from
-        if end < (asked.end if lost_from is None else min(asked.end, lost_from)):
+        kept = asked.end if lost_from is None else min(asked.end, lost_from)
+        if end < min(asked.stable, kept) or (isinstance(asked.request, Fetch) and asked.request.offset <= kept):
             raise InvariantViolated(
                 f"leader-answers: {process.name} answers {asked.request!r} that {asked.folder} ends at {end}, and all "
                 f"below {asked.end} was committed when it was asked"

@@ -33,7 +33,8 @@ class NetworkFaults:
 
     def isolate(self) -> None:
         """One node hears no other and is heard by none; clients may reach it or not."""
-        name = self._rng.choice(self._cluster.names)
+        victim = self._schedule.victim
+        name = self._rng.choice(self._cluster.names) if victim is None else victim.name
         others = [other for other in self._cluster.names if other != name]
         if self._rng.random() < 0.5:
             others += self._cluster.clients

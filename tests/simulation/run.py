@@ -27,6 +27,8 @@ from simulation.invariants import Invariants
 from simulation.queue_workload import QUEUE_SHARE, QUEUE_TOPICS, QueueWorkload
 from simulation.retention_invariants import RetentionObserver
 from simulation.stream_workload import StreamWorkload
+from simulation.transaction_invariants import TransactionObserver
+from simulation.transaction_workload import TRANSACTION_TOPICS, TransactionWorkload
 
 from zbroker.broker.partitions.partition import partition_folder
 from zbroker.errors import DataDamaged, ZBrokerError
@@ -114,6 +116,7 @@ class Simulation:
         keys: bool | None = None,
         fleet: bool | None = None,
         queues: bool | None = None,
+        transactions: bool = False,
     ) -> None:
         """
         Args:
@@ -124,6 +127,7 @@ class Simulation:
             keys: whether brokers check rights, and clients are a user with few of them; as `pytest --keys` says.
             fleet: whether devices report together, and nodes take many requests in a turn; by the seed.
             queues: whether a queue has workers, in place of the second producer and consumer; by the seed.
+            transactions: whether transactional producers write too, in place of the second producer and consumer.
         """
         rng = self.rng = random.Random(f"{seed} simulation")
         chosen = rng.choices((3, 5, 1), (80, 14, 6))[0]
@@ -154,6 +158,9 @@ class Simulation:
         self._with_queue = by_seed if queues is None else queues
         self.streams: StreamWorkload | None = None
         self._with_streams = streams
+        self.transactions: TransactionWorkload | None = None
+        if transactions:
+            self.invariants.transactions = TransactionObserver(self.invariants)
 
     def run(self) -> Result:
         """Runs all phases. Exceptions become problems of the result."""
@@ -166,6 +173,7 @@ class Simulation:
             self._run_with_faults()
             self._heal()
             problems += [] if self.streams is None else self.streams.finish()
+            problems += [] if self.transactions is None else self.transactions.finish()
             problems += [] if self.queue is None else self.queue.finish()
             problems += self._check_results()
         except (
@@ -182,10 +190,13 @@ class Simulation:
             gc.set_threshold(*thresholds)
             if self.streams is not None:
                 self.streams.close()
+            if self.transactions is not None:
+                self.transactions.close()
         cluster = self.cluster
+        hits = {} if self.transactions is None else self.transactions.observer.hits
         return Result(
             seed=cluster.seed, profile=self.name, problems=problems, seconds=cluster.now,
-            steps=cluster.timeline.steps, digest=cluster.trace.digest, faults=dict(self.faults.done),
+            steps=cluster.timeline.steps, digest=cluster.trace.digest, faults={**self.faults.done, **hits},
             checks={**self.invariants.checks, **self.invariants.leader_answers.checks, **self._more_checks()},
             outcomes=dict(Counter(send.outcome for send in self.history.sends)),
             transcript=list(cluster.trace.lines), place=place,
@@ -196,6 +207,8 @@ class Simulation:
         found = {} if self.invariants.retention is None else self.invariants.retention.checks
         if self.queue is not None:
             found = {**found, **self.queue.observer.checks}
+        if self.transactions is not None:
+            found = {**found, **self.transactions.observer.checks}
         if self.streams is not None:
             return {**found, "exactly-once results": self.streams.checked}
         if self.group is None:
@@ -210,7 +223,8 @@ class Simulation:
         cluster.form()
         self.admin = SimulatedAdmin("admin", cluster)
         if cluster.keys:
-            topics = ("*",) if self._with_streams else ("a", "b", EXPIRING, FLOW, *QUEUE_TOPICS)
+            named = ("a", "b", EXPIRING, FLOW, *QUEUE_TOPICS, *TRANSACTION_TOPICS)
+            topics = ("*",) if self._with_streams else named
             self.admin.limit_clients(read=topics, write=topics, manage=("_streams.*",), group=("*",))
         self._make_topic("a", partitions=rng.choice((1, 2, 3)))
         if self.profile.churn:
@@ -229,7 +243,11 @@ class Simulation:
             return
         if self._with_queue:
             self.queue = QueueWorkload(cluster, self.invariants, self.profile, wild=self.name != "calm")
-        for number, linger in enumerate((0.005,) if self._with_queue else (0.005, 0.0)):
+        if self.invariants.transactions is not None:
+            self.transactions = TransactionWorkload(
+                cluster, self.invariants, self.faults, self.history, tuple(self.topics), wild=self.name != "calm"
+            )
+        for number, linger in enumerate((0.005,) if self.queue or self.transactions else (0.005, 0.0)):
             self.producers.append(
                 SimulatedProducer(f"p{number}", cluster, self.history, dict(self.topics), linger=linger)
             )
@@ -239,7 +257,10 @@ class Simulation:
         if self._with_fleet:
             self.producers += FleetWorkload(cluster, self.history, self.topics).devices
         if self._with_group:
-            self.group = GroupWorkload(cluster, self.invariants.groups, tuple(self.topics), wild=self.name != "calm")
+            self.group = GroupWorkload(
+                cluster, self.invariants.groups, tuple(self.topics), wild=self.name != "calm",
+                records=self._record_ranges,
+            )  # fmt: skip
 
     def _start_expiring_topic(self) -> None:
         """Creates a topic whose records expire meanwhile, with a producer whose history nobody checks."""
@@ -296,6 +317,8 @@ class Simulation:
 
     def _start_latest_consumer(self, name: str) -> None:
         ends = {path: ledger.end for path, ledger in self.invariants.committed_logs.items()}
+        if self.transactions is not None:
+            ends = {path: self.transactions.observer.log(path).stable_range(end, 0)[1] for path, end in ends.items()}
         self.consumers.append(
             LatestConsumer(name, self.cluster, self.history, tuple(self.topics), ends, self._forgot_end)
         )
@@ -322,6 +345,8 @@ class Simulation:
             self.streams.stop_changes()
         if self.queue is not None:
             self.queue.stop_changes()
+        if self.transactions is not None:
+            self.transactions.stop_changes()
         until = cluster.now + HEAL_SECONDS
         self._wait_until(
             lambda: all(list(map(self._is_whole, cluster.machines.values()))),
@@ -333,6 +358,8 @@ class Simulation:
         for producer in self.producers:
             producer.interval = SETTLE_PACE  # that a whole cluster takes records fast has been seen at the beginning
         cluster.run(SETTLE_SECONDS)
+        if self.transactions is not None:
+            self.transactions.settle()
         self.topics = {
             name: count
             for name, count in self.topics.items()
@@ -387,6 +414,13 @@ class Simulation:
             if self.invariants.committed_log(partition_folder(wanted[name, number][0], number)).lost_from is not None
         ]  # fmt: skip
         return self.group.missing(wanted, excused=excused)
+
+    def _record_ranges(self, topic_id: str, number: int, start: int, end: int) -> list[tuple[int, int]]:
+        """The parts of a partition's range of offsets that have records for readers."""
+        if self.transactions is None:
+            return [(start, end)]
+        log = self.transactions.observer.log(partition_folder(topic_id, number))
+        return [(offset, offset + 1) for offset in log.records(start, end)]
 
     def _bounds(self, topic_id: str, number: int) -> tuple[int, int] | None:
         """A partition's log start and high watermark at its leader."""

@@ -269,11 +269,13 @@ class SimulatedProducer(SimulatedClient):
         interval: tuple[int, int] = (5 * MS, 60 * MS),
         size: int = 60,
         linger: float = 0.005,
+        **settings: Any,
     ) -> None:
         """
         Args:
             topics: how many partitions each topic has, by name.
             linger: seconds. With 0, the application sends lone records itself.
+            settings: further fields of `SenderSettings`.
         """
         super().__init__(name, cluster)
         self.interruptions = 0.02
@@ -287,8 +289,8 @@ class SimulatedProducer(SimulatedClient):
             batch_bytes=1500, buffer_bytes=1 << 20, linger=linger, delivery_timeout=DELIVERY_TIMEOUT,
             record_max=1 << 20, clock=lambda: self.now, wall_clock=lambda: 1_790_000_000 + self.now,
         )  # fmt: skip
-        settings = SenderSettings(acks=acks, codec=0, request_timeout=REQUEST_TIMEOUT)  # type: ignore[arg-type]
-        self.sender = ProducerLoop(settings, self.accumulator, self.network, self.metadata, self.rng.random)
+        given = SenderSettings(acks=acks, codec=0, request_timeout=REQUEST_TIMEOUT, **settings)  # type: ignore[arg-type]
+        self.sender = ProducerLoop(given, self.accumulator, self.network, self.metadata, self.rng.random)
         self.accumulator.wake = lambda by: self._wake(max(0 if linger else int(by * SECOND), cluster.timeline.now + 10))
         self._acks = acks
         self._order = 0

@@ -35,6 +35,7 @@ class StoredBatch(NamedTuple):
     epoch: int
     crc: int
     compacted: bool = False
+    transactional: bool = False
 
     def __str__(self) -> str:
         return f"offsets {self.base} to {self.next - 1} of epoch {self.epoch} (checksum {self.crc:08x})"
@@ -56,6 +57,7 @@ class DiskLog:
         damaged: ranges of offsets that the last recovery found unreadable.
         unexplained: those that it was the first to find although only power failures had happened.
         changes: grows with each change.
+        last_write: the batches that the last write has added.
     """
 
     __slots__ = (
@@ -70,6 +72,7 @@ class DiskLog:
         "is_damaged_on_purpose",
         "is_exact",
         "is_suspect",
+        "last_write",
         "start",
         "unexplained",
         "written",
@@ -86,6 +89,7 @@ class DiskLog:
         self.damaged: list[tuple[int, int]] = []
         self.unexplained: list[tuple[int, int]] = []
         self.changes = 0
+        self.last_write: list[bytes] = []
 
     def batches_between(self, first: int, end: int) -> list[StoredBatch]:
         """The batches that begin within a range of offsets."""
@@ -173,6 +177,7 @@ class DiskLogs:
                 added[0],
             )
             copy.batches += added
+            copy.last_write = list(map(bytes, request.buffers))
             copy.written = added[-1].next
             if request.flush:
                 copy.flushed = copy.written
@@ -246,7 +251,8 @@ class DiskLogs:
 def batch_identity(header: BatchHeader) -> StoredBatch:
     """A batch's identity, by its header as stamped."""
     return StoredBatch(
-        header.base_offset, header.next_offset, header.leader_epoch, header.header_crc, header.is_compacted
+        header.base_offset, header.next_offset, header.leader_epoch, header.header_crc, header.is_compacted,
+        header.is_transactional,
     )  # fmt: skip
 
 

@@ -85,8 +85,11 @@ class GroupDeliveries:
         """An application has processed a range. An empty range says where it starts."""
         _add_range(self.processed, (topic_id, partition), span)
 
-    def check_commit(self, topic_id: str, partition: int, offset: int) -> None:
+    def check_commit(self, topic_id: str, partition: int, offset: int, blanks: int = 0) -> None:
         """Checks that applications have processed everything below a committed offset.
+
+        Args:
+            blanks: how many offsets just before it have no record.
 
         Raises:
             InvariantViolated: they have not.
@@ -95,7 +98,7 @@ class GroupDeliveries:
         handed = self.handed.get((topic_id, partition), [])
         if not handed or offset <= handed[0].first:
             return  # where the group begins
-        if not any(span.first <= offset <= span.next for span in spans):
+        if not any(span.first <= offset <= span.next + blanks for span in spans):
             found = [(span.first, span.next) for span in spans]
             raise InvariantViolated(
                 f"group-safety: {offset} of {topic_id}/{partition} is committed, and processed is only {found}"
