@@ -32,11 +32,11 @@ from zbroker.cli.formatting import Row, align_table, escape_json, rich_table
 from zbroker.errors import ZBrokerError
 
 if TYPE_CHECKING:
-    from zbroker.client.records import GroupSummary, QueueDescription, TopicDescription
+    from zbroker.client.records import GroupSummary, QueueDescription, TopicDescription, TransactionDescription
     from zbroker.streams.admin import AppSummary
 
 T = TypeVar("T")
-Named = TypeVar("Named", "TopicDescription", "GroupSummary", "QueueDescription", "AppSummary")
+Named = TypeVar("Named", "TopicDescription", "GroupSummary", "QueueDescription", "AppSummary", "TransactionDescription")
 
 ShowProgress = Callable[[str, int, int | None], None]
 """Updates a progress bar: its text, how much is done, and of how much, if that is known."""

@@ -60,7 +60,7 @@ class SenderHarness:
     def __init__(
         self, partitions: int = 1, *, seed: int = 0, acks: Any = "all", delivery_timeout: float = 30.0,
         batch_bytes: int = 2000, linger: float = 0.0, codec: int = 0, known: bool = True, request_timeout: float = 1.0,
-        batch_max: int = 1 << 20, buffer_bytes: int = 1 << 20,
+        batch_max: int = 1 << 20, buffer_bytes: int = 1 << 20, transactional_id: str = "",
     ) -> None:  # fmt: skip
         self.now = 100.0
         self.random = random.Random(seed)
@@ -77,7 +77,7 @@ class SenderHarness:
         self.network = NetworkClient()
         random_float = self.random.random
         self.metadata = MetadataCache((NODE,), self.network, random_float, follow_changes=False)
-        settings = SenderSettings(acks=acks, codec=codec, request_timeout=request_timeout)
+        settings = SenderSettings(acks, codec, request_timeout, transactional_id)
         self.sender = ProducerLoop(settings, self.accumulator, self.network, self.metadata, random_float)
         self.accumulator.on_unreported = lambda *_: None  # the tests ask for outcomes, or not
         self.in_flight: list[tuple[float, int, str, Any]] = []

@@ -6,7 +6,8 @@ is wrong, `zbroker.metadata.health.checks` says.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -20,11 +21,14 @@ from zbroker.errors import DiskFull, LimitReached
 from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS, run_checks
 from zbroker.metadata.health.cluster_checks import ClusterFacts
 from zbroker.metadata.health.fault_tolerance import FaultTolerance, fault_tolerance
-from zbroker.metadata.health.node_checks import DuplicateName, NodeFacts, OtherClusterNode
+from zbroker.metadata.health.node_checks import DuplicateName, NodeFacts, OtherClusterNode, UnfinishedTransaction
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.protocol.messages import Finding
 from zbroker.protocol.peer_messages import Handshake
 from zbroker.topics import is_internal
+
+if TYPE_CHECKING:
+    from zbroker.broker.coordinator.transaction_shard import TransactionShard
 
 REPORT_AFTER_MS = 5000
 """How long a finding lasts before the log tells of it: a node that is started again is none."""
@@ -65,6 +69,7 @@ class HealthMonitor:
         report: ReportEvent,
     ) -> None:
         self.facts = NodeFacts(node=settings.node)
+        self.transaction_shards: Callable[[], Iterable[TransactionShard]] = tuple
         self._settings = settings
         self._quorum = quorum
         self._peers = peers
@@ -170,6 +175,15 @@ class HealthMonitor:
         # That takes a look at every log, and matters only while the disk fills.
         facts.disk_used = 0 if disk_space.full_in is None else self._replica_manager.total_size()
 
+    def _unfinished_transactions(self, now: int) -> Iterator[UnfinishedTransaction]:
+        topics = self._quorum.cluster_state.topics
+        for shard in self.transaction_shards():
+            for name in shard.coordinator.unfinished if shard.coordinator else ():
+                found = shard.transactions[name]
+                age = max(0, shard.partition.cluster_clock.stamp_at(now) - found.started)
+                names = sorted(topics[topic_id].name for topic_id in found.partitions if topic_id in topics)
+                yield UnfinishedTransaction(age, name, found.state, found.timeout, names)
+
     def on_second(self, now: int, waiting_for: str) -> None:
         """Once a second: tells the log what is new, what lasts, and what is over.
 
@@ -180,6 +194,7 @@ class HealthMonitor:
         self._update_disk_facts()
         floors = self._replica_manager.floors
         self.facts.queues, self.facts.held_partitions = list(floors.reports()), floors.held_partitions()
+        self.facts.transactions = list(self._unfinished_transactions(now))
         present = {(finding.code, finding.subject): finding for finding in self.findings()}
         present.pop(("waiting", self.facts.node), None)  # that is told already, more often
         for key in [key for key in self._active if key not in present]:

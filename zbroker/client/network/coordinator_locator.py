@@ -67,6 +67,12 @@ class CoordinatorLocator:
             )  # fmt: skip
         return self._lookup.step(now)
 
+    @property
+    def last_error(self) -> ZBrokerError | None:
+        """How the last attempt to look it up failed. For any thread."""
+        lookup = self._lookup
+        return None if lookup is None else lookup.last_error
+
     def never_reached_error(self) -> ZBrokerError | None:
         """The error if the coordinator's node was never reached from here, and never will be."""
         return self._metadata.node_addresses.never_reached_error(self.address)

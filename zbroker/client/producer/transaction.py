@@ -74,7 +74,7 @@ class Transactions:
 
     def timed_out(self, what: str, timeout: float | None, *, unknown: bool) -> WaitTimedOut:
         """The error of a wait whose time is up."""
-        reason = str(self.manager.last_error or self.stall_reason())
+        reason = self.manager.trouble or self.stall_reason()
         if not reason and len(self.callers) > 1:
             reason = "another thread or task is in a transaction of this producer, which has one at a time"
         sentence = f"after {timeout or 0:g} s, the transaction of {self.manager.transactional_id!r} {what}"
@@ -99,7 +99,7 @@ class BaseTransaction:
         self._send_many = partial(type(producer).send_many, producer)
         self._shared = shared
         self._timeout = timeout
-        self._state: TransactionState | None = None
+        self._state = TransactionState(shared.manager.hurry)
         self._caller: object = None
         self._is_open = False
         self._consumers: list[BaseConsumer] = []
@@ -109,22 +109,21 @@ class BaseTransaction:
     @property
     def outcome(self) -> Literal["open", "committed", "aborted", "unknown"]:
         """What has become of it. `"unknown"` changes as soon as the producer finds out."""
-        state = self._state
-        return "open" if state is None else state.outcome or ("unknown" if state.wants_commit else "open")
+        return self._state.outcome or ("unknown" if self._state.wants_commit else "open")
 
     async def _enter(self) -> None:
-        shared, caller = self._shared, self._shared.waiter.current_caller()
+        state, shared, caller = self._state, self._shared, self._shared.waiter.current_caller()
         check_not_client_thread()
-        require(self._state is None, "a transaction is used once: call producer.transaction() again")
         require(caller not in shared.callers, "transactions cannot be nested: pass `tx` on, or end the outer one first")
+        require(self._caller is None, "a transaction is used once: call producer.transaction() again")
         try:
             self._caller = caller
             shared.callers.add(caller)
-            self._state = state = shared.manager.begin()
+            shared.manager.begin(state)
             if not await shared.wait(lambda: state.done or shared.manager.is_open(state), self._timeout):
                 raise shared.timed_out("could not begin", self._timeout, unknown=False)
             if state.error is not None:
-                raise self._error(state) if shared.manager.fenced else clone_error(state.error)
+                raise self._error() if shared.manager.fenced else clone_error(state.error)
             self._is_open = True
         except BaseException as error:
             self._leave(error)
@@ -132,33 +131,35 @@ class BaseTransaction:
 
     async def _exit(self, error: BaseException | None) -> None:
         state, shared = self._state, self._shared
-        assert state is not None
         try:
-            self._is_open = False
-            state.calls.discard(self._caller)  # Ctrl-C may have left it there
-            if error is None:
-                state.commit()
-            else:
-                state.abort(_aborted_by(error))
+            self._close(error)
             if error is None or isinstance(error, Exception):  # nobody waits after Ctrl-C or a cancellation
                 await shared.settle(state, self._timeout)
         except BaseException as interruption:
-            error = interruption
-            if self.outcome in ("unknown", "committed"):
-                error.add_note("This has not aborted the transaction: its `outcome` says what becomes of it.")
+            self._leave(interruption)
+            if self.outcome != "aborted":
+                interruption.add_note("This has not aborted the transaction: its `outcome` says what becomes of it.")
             raise
-        finally:
-            self._leave(error)
+        self._leave(error)
         is_fenced = isinstance(error, TransactionAborted) and shared.manager.fenced  # which the abort has brought out
         if state.error is not None and (error is None or is_fenced):
-            raise self._error(state) from state.error
+            raise self._error() from state.error
+
+    def _close(self, error: BaseException | None) -> None:
+        """Commits, or aborts because of an error, unless that is decided. Safe to repeat after Ctrl-C."""
+        self._is_open = False
+        self._state.calls.discard(self._caller)  # Ctrl-C may have left it there
+        if error is None or self._state.wants_commit:
+            self._state.commit()
+        else:
+            self._state.abort(_aborted_by(error))
 
     def _leave(self, error: BaseException | None) -> None:
         """Gives up the turn. Unless the transaction is committed, its consumers hand out their records again."""
-        state, shared = self._state, self._shared
+        shared = self._shared
         shared.callers.discard(self._caller)
-        if state is not None and not state.is_ending:
-            state.abort(_aborted_by(error))
+        if self._is_open or not self._state.done:
+            self._close(error)
         if self.outcome != "committed":
             if not self._is_echo:
                 shared.failed_at = monotonic()
@@ -166,9 +167,9 @@ class BaseTransaction:
             for consumer in self._consumers or (list(shared.consumers) if len(shared.consumers) == 1 else ()):
                 consumer._rewind_later()
 
-    def _error(self, state: TransactionState) -> ZBrokerError:
+    def _error(self) -> ZBrokerError:
         """Why the transaction is not committed, or not for certain."""
-        manager, cause, is_unknown = self._shared.manager, state.error, state.outcome == "unknown"
+        manager, cause, is_unknown = self._shared.manager, self._state.error, self.outcome == "unknown"
         assert cause is not None
         name = manager.transactional_id
         fate = "may be committed or not" if is_unknown else "is aborted"
@@ -183,46 +184,41 @@ class BaseTransaction:
         advice = ". Keep transactions shorter, or raise transaction_timeout" if reason == "timeout" else ""
         return TransactionAborted(f"the transaction of {name!r} {fate}: {cause}{advice}", reason=reason)
 
-    def _begin_call(self, caller: object) -> TransactionState:
+    def _begin_call(self, caller: object) -> None:
         """Keeps the transaction from ending until `_end_call`, so that nothing slips into the next one."""
-        state = self._state
-        if state is not None:
-            state.calls.add(caller)
-            if self._is_open and state.error is None:
-                return state
-            self._end_call(state, caller)
-            if self._is_open:
-                raise self._error(state)
-        raise InvalidRequest("this transaction is not open: use it only within its `with` block")
+        self._state.calls.add(caller)
+        if not self._is_open or self._state.error is not None:
+            self._end_call(caller)
+            require(self._is_open, "this transaction is not open: use it only within its `with` block")
+            raise self._error()
 
-    def _end_call(self, state: TransactionState, caller: object) -> None:
-        state.calls.discard(caller)
-        if not self._is_open or state.error is not None:
-            state.hurry()
+    def _end_call(self, caller: object) -> None:
+        self._state.calls.discard(caller)
+        if not self._is_open or self._state.error is not None:
+            self._state.hurry()
 
     def _call(self, send: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        state = self._begin_call(caller := get_ident())
+        self._begin_call(caller := get_ident())
         try:
             return send(*args, **options)
         except BaseException as error:
-            state.abort(_aborted_by(error))
+            self._state.abort(_aborted_by(error))
             raise
         finally:
-            self._end_call(state, caller)
+            self._end_call(caller)
 
     async def _await_call(self, call: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        state = self._begin_call(caller := self._shared.waiter.current_caller())
+        self._begin_call(caller := self._shared.waiter.current_caller())
         try:
             return await call(*args, **options)
         except BaseException as error:
-            state.abort(_aborted_by(error))
+            self._state.abort(_aborted_by(error))
             raise
         finally:
-            self._end_call(state, caller)
+            self._end_call(caller)
 
     async def _commit_offsets(self, consumer: BaseConsumer, offsets: Any) -> None:
         state, shared, manager = self._state, self._shared, self._shared.manager
-        assert state is not None
         require(
             hasattr(consumer, "_commit") and consumer._waiter.wait is shared.waiter.wait,
             f"a Producer takes the offsets of a Consumer, and an AsyncProducer of an AsyncConsumer, not {consumer!r}",
@@ -241,10 +237,10 @@ class BaseTransaction:
             raise
         except ZBrokerError as error:
             state.abort(error)
-            raise self._error(state) from error
+            raise self._error() from error
 
 
-def _aborted_by(error: BaseException | None) -> ZBrokerError:
+def _aborted_by(error: BaseException) -> ZBrokerError:
     if isinstance(error, ZBrokerError):
         return error
     return TransactionAborted(f"the application has raised {type(error).__name__}", reason="application")
@@ -275,10 +271,18 @@ class Transaction(BaseTransaction):
         run(self._await_call, self._commit_offsets, consumer, offsets)
 
     def __enter__(self) -> Transaction:
-        run(self._enter)
+        try:
+            run(self._enter)
+        except (KeyboardInterrupt, SystemExit) as error:  # from a signal's handler, which may run at any call
+            self._leave(error)
+            raise
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:  # fmt: skip
-        run(self._exit, error)
+        try:
+            run(self._exit, error)
+        except (KeyboardInterrupt, SystemExit) as interruption:
+            self._leave(interruption)
+            raise

@@ -91,7 +91,7 @@ class TransactionManager:
         self.on_end: Callable[[], None] = lambda: None
         self._timeout = max(1, round(transaction_timeout * 1000))
         self._attempt_timeout = attempt_timeout
-        self._hurry = hurry
+        self.hurry = hurry
         self._network = network
         self._random = random
         self._locator = CoordinatorLocator(transactional_id, network, metadata, random, transaction=True)
@@ -101,14 +101,14 @@ class TransactionManager:
 
     # Any thread ---
 
-    def begin(self) -> TransactionState:
+    def begin(self, transaction: TransactionState | None = None) -> TransactionState:
         """Puts a new transaction in line."""
-        transaction = TransactionState(self._hurry)
+        transaction = transaction or TransactionState(self.hurry)
         self.line.append(transaction)
         if self._failure is not None:
             transaction.error, transaction.done = self._failure, True
         elif not self.is_open(transaction):
-            self._hurry()
+            self.hurry()
         return transaction
 
     @property
@@ -129,10 +129,10 @@ class TransactionManager:
         return self.is_open(self.current)
 
     @property
-    def last_error(self) -> ZBrokerError | None:
-        """Why the coordinator has not answered yet."""
+    def trouble(self) -> str:
+        """Why the coordinator has not answered yet; empty if nothing is known to be wrong."""
         request = self._request
-        return None if request is None else request.last_error
+        return "" if request is None else str(request.last_error or self._locator.last_error or "")
 
     # The client's thread ---
 
@@ -154,7 +154,7 @@ class TransactionManager:
             else:  # the coordinator has never heard of it
                 current.answer = None if current.error else "committed"
                 self._pop()
-                self._hurry()
+                self.hurry()
         if self._request is None and not (self._is_registered or self.fenced) and (self.line or not self._has_tried):
             self._has_tried = True
             message = messages.InitProducerId(

@@ -41,6 +41,7 @@ from zbroker.metadata.health.node_checks import (
 )
 from zbroker.metadata.health.problem import Problem
 from zbroker.metadata.health.queue_checks import queue_dead_jobs, queue_full, queue_holds_retention, queue_lost_jobs
+from zbroker.metadata.health.transaction_checks import long_transaction
 from zbroker.protocol.messages import Finding
 
 
@@ -96,6 +97,7 @@ NODE_CHECKS = (
     Check("queue_holds_retention", False, "a queue keeps a topic beyond its retention", queue_holds_retention),
     Check("queue_dead_jobs", False, "a queue has jobs that were rejected, or have failed too often", queue_dead_jobs),
     Check("queue_lost_jobs", False, "in the last day, a queue found records of its jobs gone", queue_lost_jobs),
+    Check("long_transaction", False, "a transaction has held readers back for 10 s or more", long_transaction),
 )
 
 

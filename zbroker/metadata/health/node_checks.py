@@ -32,6 +32,16 @@ class OtherClusterNode(NamedTuple):
     topics: int = -1
 
 
+class UnfinishedTransaction(NamedTuple):
+    """A transaction that is open, or whose markers are under way. Times are in ms."""
+
+    age: int
+    name: str
+    state: str
+    timeout: int
+    topics: list[str]
+
+
 class NodeFacts(msgspec.Struct, kw_only=True):
     """What a node knows about itself. The parts of the broker that learn these facts keep them up to date.
 
@@ -54,6 +64,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         is_exposed: other machines can reach the node, and its file has neither a key nor `open: true`.
         queues: those that the node coordinates.
         held_partitions: those that it leads, and that queues keep beyond their retention.
+        transactions: the unfinished ones that it coordinates.
     """
 
     node: str
@@ -73,6 +84,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     is_exposed: bool = False
     queues: list[QueueReport] = []
     held_partitions: list[HeldPartition] = []
+    transactions: list[UnfinishedTransaction] = []
 
 
 def not_serving(facts: NodeFacts) -> Iterator[Problem]:

@@ -37,6 +37,7 @@ class PartitionMetrics(msgspec.Struct, frozen=True):
     leads: bool
     isr: int
     under_replicated: bool
+    held_back: int = 0
 
 
 class NodeMetrics(msgspec.Struct, frozen=True):
@@ -75,6 +76,8 @@ class NodeMetrics(msgspec.Struct, frozen=True):
     slowed: tuple[tuple[str, str, float], ...] = ()
     """Each user with a rate, a direction, and the seconds for which it was held back."""
     queues: tuple[QueueReport, ...] = ()
+    transactions: int = 0
+    oldest_transaction: int = 0
 
     @property
     def healthy(self) -> bool:
@@ -111,6 +114,8 @@ NODE_METRICS: dict[str, tuple[str, Callable[[NodeMetrics], float | None]]] = {
     "group_members": ("members of these groups", lambda node: node.group_members),
     "group_rebalances_total": ("target assignments", lambda node: node.group_rebalances),
     "group_commits_total": ("committed offsets", lambda node: node.group_commits),
+    "transactions": ("unfinished transactions that this node coordinates", lambda node: node.transactions),
+    "transaction_oldest_seconds": ("age of the oldest one", lambda node: node.oldest_transaction / 1000),
 }
 """Help text and value. A metric whose value is None is left out."""
 
@@ -169,6 +174,7 @@ LABELLED_METRICS: dict[str, tuple[str, tuple[str, ...], Callable[[NodeMetrics], 
 PARTITION_METRICS: dict[str, tuple[str, str]] = {
     "log_start_offset": ("first offset in the log", "start"),
     "high_watermark": ("first offset that is not committed", "high_watermark"),
+    "held_back_offsets": ("offsets that readers cannot have yet because of an open transaction", "held_back"),
     "log_end_offset": ("offset of the next record", "end"),
     "log_size_bytes": ("bytes on disk", "size"),
     "leader": ("1 if this node leads", "leads"),
@@ -187,6 +193,7 @@ def collect(broker: Broker, sockets: ZmqListener, links: ZmqPeerTransport) -> No
             partition.topic, number, partition.log.start_offset, partition.high_watermark,
             partition.log.end_offset, partition.log.size, partition.ingest_meter.records, partition.ingest_meter.size,
             partition.leads, 0 if partition.leader is None else len(partition.leader.isr), partition.under_replicated,
+            partition.high_watermark - partition.last_stable_offset,
         )
         for by_number in broker.partitions.values()
         for number, partition in by_number.items()
@@ -212,7 +219,8 @@ def collect(broker: Broker, sockets: ZmqListener, links: ZmqPeerTransport) -> No
         limited_by=broker.health.tolerance().reason, waiting_for=broker.health.facts.waiting_for,
         rates=tuple((name, limits.user.rate) for name, limits in throttle.users.items()),
         slowed=tuple((name, direction, bucket.slowed_ms / 1000) for name, direction, bucket in throttle.buckets()),
-        queues=tuple(own_findings.queues),
+        queues=tuple(own_findings.queues), transactions=len(own_findings.transactions),
+        oldest_transaction=max((each.age for each in own_findings.transactions), default=0),
     )  # fmt: skip
 
 

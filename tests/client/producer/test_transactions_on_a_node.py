@@ -1,0 +1,342 @@
+"""Transactions as programs and operators use them, on one real node."""
+
+# ruff: noqa: PT012, SIM117 (it is the end of a block that raises)
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import json
+import logging
+import traceback
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from click.testing import CliRunner
+from client.tracing import interrupted
+
+from zbroker import (
+    Admin,
+    AsyncConsumer,
+    AsyncProducer,
+    Consumer,
+    InvalidRequest,
+    Producer,
+    ProducerFenced,
+    SerializationError,
+    TransactionAborted,
+    UnknownTransaction,
+    WaitTimedOut,
+)
+from zbroker.cli.root import cli
+from zbroker.testing.nodes import free_ports, running_node, wait_for
+
+WAIT = 60
+NAMES = (f"t{number}" for number in itertools.count())
+
+
+@pytest.fixture(scope="module")
+def shared_node(tmp_path_factory):
+    with running_node(tmp_path_factory.mktemp("node")) as node, Admin(node.servers, WAIT) as admin:
+        with pytest.raises(UnknownTransaction):
+            admin.describe_transaction("nobody")
+        assert admin.transactions() == []
+        assert admin.cluster().feature_level < 5, "looking has ended the way back"
+        yield node, admin
+
+
+class Place:
+    """A topic, a transactional id and a group of one name, and a topic with input."""
+
+    def __init__(self, node, admin):
+        self.node, self.servers, self.admin, self.name = node, node.servers, admin, next(NAMES)
+        self.input = f"{self.name}-in"
+        admin.create_topics([self.name, self.input])
+
+    def producer(self, kind=Producer, **options):
+        return kind(self.servers, transactional_id=self.name, **options)
+
+    def consumer(self, *values, kind=Consumer, auto_commit=False):
+        with Producer(self.servers) as plain:
+            plain.send_many(self.input, values)
+        return kind(self.servers, self.input, group=self.name, start="earliest", auto_commit=auto_commit)
+
+    def read(self):
+        with Consumer(self.servers, self.name, start="earliest", until_end=True) as consumer:
+            return [record.value for record in consumer]
+
+    def write(self, producer, value):
+        with producer.transaction() as tx:
+            tx.send(self.name, value)
+        return tx
+
+    @contextlib.contextmanager
+    def frozen(self):
+        self.node.freeze()
+        try:
+            yield
+        finally:
+            self.node.thaw()
+
+
+@pytest.fixture
+def place(shared_node):
+    return Place(*shared_node)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"transactional_id": ""},
+        {"transactional_id": 7},
+        {"transactional_id": "a\ud800"},
+        {"transactional_id": "a", "acks": "leader"},
+        {"transactional_id": "a", "transaction_timeout": 0},
+    ],
+)
+def test_wrong_options_are_refused_at_once(options):
+    with pytest.raises(InvalidRequest, match="transaction"):
+        Producer(f"127.0.0.1:{free_ports()}", **options)
+
+
+def test_without_a_node_a_block_does_not_begin_and_says_why():
+    port = free_ports()
+    with Producer(f"127.0.0.1:{port}", transactional_id="a") as producer:
+
+        def names_the_node():
+            with pytest.raises(WaitTimedOut, match="could not begin") as raised, producer.transaction(timeout=0.05):
+                pytest.fail("it has begun")
+            assert not raised.value.outcome_unknown
+            return str(port) in str(raised.value)
+
+        wait_for(names_the_node, WAIT)
+
+
+@pytest.mark.parametrize("error", [ValueError, KeyboardInterrupt])
+def test_a_block_commits_and_an_exception_aborts(place, error):
+    with place.producer(linger_ms=100_000) as producer:
+        assert place.write(producer, b"1").outcome == "committed"
+        with pytest.raises(error), producer.transaction() as tx:
+            tx.send_many(place.name, [b"2", b"3"]).result(WAIT)
+            tx.send(place.name, b"4")
+            raise error
+        assert tx.outcome == "aborted"
+        place.write(producer, b"5")
+    assert place.read() == [b"1", b"5"]
+
+
+def test_a_failed_send_aborts_though_nobody_looks(place):
+    with place.producer() as producer:
+        with pytest.raises(TransactionAborted, match="nowhere") as raised, producer.transaction() as tx:
+            tx.send(place.name, b"1").result(WAIT)
+            tx.send("nowhere", b"2")
+        assert (raised.value.details["reason"], raised.value.outcome_unknown) == ("unknown_topic", False)
+        with pytest.raises(TransactionAborted), producer.transaction() as tx:
+            tx.send(place.name, b"3")
+            with pytest.raises(SerializationError):
+                tx.send(place.name, object())
+    assert place.read() == []
+
+
+def test_misuse_is_refused_and_harms_nothing(place):
+    with Producer(place.servers) as plain, pytest.raises(InvalidRequest, match="transactional_id"):
+        plain.transaction()
+    with place.producer() as producer:
+        with producer.transaction() as tx:
+            tx.send(place.name, b"1")
+            for send in (producer.send, producer.send_many):
+                with pytest.raises(InvalidRequest, match="only in transactions"):
+                    send(place.name, b"2")
+            with pytest.raises(InvalidRequest, match="nested"):
+                place.write(producer, b"3")
+        with producer.transaction(), pytest.raises(InvalidRequest, match="not open"):
+            tx.send(place.name, b"4")
+        with place.consumer(auto_commit=True) as consumer:
+            for wrong, sentence in ((consumer, "auto_commit=False"), ("group", "takes the offsets of a Consumer")):
+                with pytest.raises(InvalidRequest, match=sentence), producer.transaction() as tx:
+                    tx.commit_offsets(wrong)
+    with place.producer(transaction_timeout=100_000) as producer:
+        with pytest.raises(InvalidRequest, match="max_transaction_timeout"):
+            place.write(producer, b"5")
+    assert place.read() == [b"1"]
+
+
+def test_threads_take_turns(place):
+    def write(number):
+        with contextlib.suppress(ValueError), producer.transaction() as tx:
+            tx.send(place.name, b"%d" % number).result(WAIT)
+            if number % 3 == 0:
+                raise ValueError
+            tx.send(place.name, b"%d" % number)
+
+    with place.producer() as producer, ThreadPoolExecutor(4) as pool:
+        list(pool.map(write, range(12)))
+    values = [int(value) for value in place.read()]
+    assert values[::2] == values[1::2]
+    assert sorted(values[::2]) == [number for number in range(12) if number % 3]
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_ctrl_c_anywhere_in_a_block_leaves_a_true_outcome_and_a_usable_producer(place):
+    def write():
+        tx.__enter__()
+        try:
+            tx.send(place.name, b"%d" % at)
+            tx.__exit__(None, None, None)
+        except KeyboardInterrupt as error:
+            frames = {frame.name for frame in traceback.extract_tb(error.__traceback__)[1:-1]}
+            if "__exit__" not in frames or len(frames) == 1:  # no context manager can guard its first instruction
+                tx.__exit__(KeyboardInterrupt, error, None)
+            raise
+
+    with place.producer() as producer:
+        committed = [b"first"]
+        place.write(producer, b"first")
+        for at in itertools.count(2):
+            tx = producer.transaction(WAIT)
+            was_interrupted = interrupted(write, at)
+            with producer.transaction(WAIT):
+                assert tx.outcome in ("committed", "aborted")
+            committed += [b"%d" % at] * (tx.outcome == "committed")
+            if not was_interrupted:
+                break
+    assert at > 30
+    assert place.read() == committed
+
+
+def test_a_successor_fences(place):
+    with place.producer() as old, contextlib.ExitStack() as stack:
+        with pytest.raises(ProducerFenced, match="ids of their own") as raised, old.transaction() as tx:
+            tx.send(place.name, b"1").result(WAIT)
+            new = stack.enter_context(place.producer())
+            place.write(new, b"2")
+        assert (tx.outcome, raised.value.outcome_unknown) == ("aborted", False)
+        with pytest.raises(ProducerFenced):
+            place.write(old, b"3")
+        place.write(new, b"4")
+    assert place.read() == [b"2", b"4"]
+
+
+def test_an_expired_transaction_names_the_option(place):
+    with place.producer(transaction_timeout=0.05) as producer:
+        with pytest.raises(TransactionAborted, match="raise transaction_timeout"), producer.transaction() as tx:
+            tx.send(place.name, b"1").exception(WAIT)
+            wait_for(lambda: place.admin.describe_transaction(place.name).last_outcome == "aborted", WAIT)
+    assert place.read() == []
+
+
+def test_closing_aborts_an_open_block(place):
+    producer = place.producer(transaction_timeout=3600)
+    with pytest.raises(TransactionAborted, match="closed"), producer.transaction() as tx:
+        tx.send(place.name, b"1").result(WAIT)
+        producer.close()
+    assert place.read() == []
+
+
+@pytest.mark.parametrize("closes", [False, True])
+def test_a_commit_that_takes_too_long_is_not_an_abort(place, closes):
+    with place.producer() as producer:
+        place.write(producer, b"1")
+        with contextlib.ExitStack() as stack:
+            with pytest.raises(WaitTimedOut) as raised, producer.transaction(timeout=0.2) as tx:
+                tx.send(place.name, b"2").result(WAIT)
+                stack.enter_context(place.frozen())
+            if closes:
+                wait_for(lambda: tx._state.is_sent, WAIT)
+                producer.close(0.1)
+            assert (tx.outcome, raised.value.outcome_unknown) == ("unknown", True)
+        if not closes:
+            producer.flush(WAIT)
+            assert (tx.outcome, place.read()) == ("committed", [b"1", b"2"])
+
+
+@pytest.mark.parametrize("retries", [False, True])
+@pytest.mark.parametrize("fails", ["before", "after"])
+@pytest.mark.parametrize("bad", [b"0", b"2"])
+def test_a_loop_neither_skips_nor_repeats_the_input_of_an_abort(place, bad, fails, retries):
+    values, failures = [b"%d" % number for number in range(4)], {(bad, fails)}
+
+    def step(value, where):
+        if (value, where) in failures:
+            failures.clear()
+            raise ValueError
+
+    with place.producer() as producer, place.consumer(*values) as consumer:
+        for record in consumer:
+            while True:
+                with contextlib.suppress(ValueError, TransactionAborted), producer.transaction() as tx:
+                    tx.send(place.name, record.value)
+                    step(record.value, "before")
+                    tx.commit_offsets(consumer)
+                    step(record.value, "after")
+                if tx.outcome == "committed" or not retries:
+                    break
+            if tx.outcome == "committed" and record.value == values[-1]:
+                break
+        assert consumer.committed() == {(place.input, 0): 4}
+    assert place.read() == values
+
+
+def test_asyncio_and_cancellation(place):
+    async def copy(producer, consumer, ready, stack):
+        records = await consumer.poll(WAIT, 1)
+        async with producer.transaction() as tx:
+            await (await tx.send(place.name, records[0].value))
+            await tx.commit_offsets(consumer)
+            ready.set_result(tx)
+            if stack is None:
+                await asyncio.Event().wait()
+            stack.enter_context(place.frozen())
+
+    async def cancelled(producer, consumer, stack=None):
+        ready = asyncio.get_running_loop().create_future()
+        task = asyncio.create_task(copy(producer, consumer, ready, stack))
+        tx = await asyncio.wait_for(ready, WAIT)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        return tx
+
+    async def main():
+        async with (
+            place.producer(AsyncProducer) as producer,
+            place.consumer(b"1", b"2", kind=AsyncConsumer) as consumer,
+        ):
+            with pytest.raises(InvalidRequest, match="only in transactions"):
+                await producer.send(place.name, b"0")
+            assert (await cancelled(producer, consumer)).outcome == "aborted"
+            with contextlib.ExitStack() as stack:
+                tx = await cancelled(producer, consumer, stack)
+                assert tx.outcome == "unknown"
+            assert [record.value for record in await consumer.poll(WAIT)] == [b"2"]
+            async with producer.transaction() as following:
+                assert tx.outcome == "committed"
+                await following.send_many(place.name, [b"3"])
+
+    asyncio.run(main())
+    assert place.read() == [b"1", b"3"]
+
+
+def test_an_operator_finds_and_aborts_a_transaction(place, monkeypatch):
+    monkeypatch.setattr(logging.getLogger("zbroker"), "handlers", [])  # a command puts its own there
+
+    def run(*arguments, status=0):
+        done = CliRunner().invoke(cli, ["transaction", *arguments, "--servers", place.servers, "--timeout", str(WAIT)])
+        assert done.exit_code == status, done.output
+        return done
+
+    with place.producer() as producer:
+        with pytest.raises(TransactionAborted, match="by an operator"), producer.transaction() as tx:
+            tx.send(place.name, b"1").result(WAIT)
+            assert place.name in run("list").stdout.split()
+            assert f"{place.name}/0" in run("describe", place.name).stdout
+            assert [one.open_from for one in place.admin.producers(place.name, 0)] == [0]
+            assert [place.admin.offsets(place.name, isolation=one) for one in (None, "committed")] == [{0: 1}, {0: 0}]
+            assert json.loads(run("abort", place.name, "--json").stdout)["partitions"] == [[place.name, 0]]
+        place.write(producer, b"2")
+    assert place.read() == [b"2"]
+    assert "no open transaction" in run("abort", place.name, status=1).stderr
+    assert "no transactional id" in run("describe", "nobody", status=1).stderr
+    listed = {one["name"]: one for one in json.loads(run("list", "--all", "--json").stdout)}
+    assert listed[place.name]["last_outcome"] == "committed"
