@@ -33,6 +33,20 @@ def test_a_static_member_outlasts_a_rebalance_until_its_session_ends(instance, m
     assert list(group.members) == ["new"]
 
 
+@pytest.mark.parametrize("instance", ["", "a"])
+@pytest.mark.parametrize(("is_heard", "ends"), [(False, 10.0), (True, 300.0)])
+def test_a_rebalance_waits_for_the_members_of_the_former_gateway(instance, is_heard, ends):
+    group = ClassicGroup()
+    group.take_over(7, {"former": instance}, 0.0)
+    answers = join(group, "new", 1.0)
+    if is_heard:
+        group.heartbeat("former", instance or None, 7, ends - 1)
+    group.on_tick(ends - 0.1)
+    assert answers == []
+    group.on_tick(ends)
+    assert (answers[0]["generation_id"], [each["member_id"] for each in answers[0]["members"]]) == (8, ["new"])
+
+
 def beat(raw, group, member, epoch=0, **fields):
     return raw.ask(
         "ConsumerGroupHeartbeat", group_id=group, member_id=member, member_epoch=epoch, rebalance_timeout_ms=60_000,

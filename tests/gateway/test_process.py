@@ -11,7 +11,7 @@ import sys
 import urllib.request
 
 import pytest
-from gateway.kafka_clients import WAIT, RawClient, batch, batches_in, create, gateway_pid
+from gateway.kafka_clients import WAIT, RawClient, RawTransaction, batch, batches_in, create, gateway_pid
 from prometheus_client.parser import text_string_to_metric_families
 
 from zbroker import config, kafka_settings
@@ -111,6 +111,29 @@ def test_a_gateway_by_itself_that_was_frozen_commits_nothing_for_its_former_memb
 
 
 @pytest.mark.slow
+@pytest.mark.slow
+def test_a_classic_member_outlasts_its_gateway(node, raw, topic):
+    transaction, address = RawTransaction(raw, topic, topic), f"127.0.0.1:{free_ports(1)}"
+    command = [sys.executable, "-m", "zbroker", "kafka", "--listen", address, "--servers", node.servers]
+    with subprocess.Popen(command) as process, contextlib.ExitStack() as stack:
+        stack.callback(process.kill)
+        wait_for(lambda: listens(address), WAIT)
+        with RawClient(address, node.key) as other:
+            me = other.join_alone(topic)
+        process.send_signal(signal.SIGINT)
+        assert process.wait(WAIT) == 0
+    member = {"member_id": me["member_id"], "generation_id": me["generation_id"]}
+    assert transaction.commit_offset(topic, 3, **member) == transaction.end(commit=True) == 0
+    assert transaction.commit_offset(topic, 4, **member | {"member_id": "stranger"}) == Code.UNKNOWN_MEMBER_ID
+    assert raw.ask("Heartbeat", **me).error_code == Code.REBALANCE_IN_PROGRESS
+    assert raw.commit(topic, 5, **me) == 0
+    raw.send_join(topic, me["member_id"])
+    assert raw.joined(topic) == me | {"generation_id": me["generation_id"] + 1}
+    assert raw.ask("LeaveGroup", 2, group_id=topic, member_id=me["member_id"]).error_code == 0
+    assert raw.ask("Heartbeat", **me).error_code == Code.UNKNOWN_MEMBER_ID
+    assert raw.committed(topic) == [5]
+
+
 def test_a_host_with_too_many_connections_loses_its_idlest(node):
     address = f"127.0.0.1:{free_ports(1)}"
     command = [sys.executable, "-m", "zbroker", "kafka", "--listen", address, "--servers", node.servers]

@@ -2,6 +2,7 @@
 
 A Kafka gateway holds such a group: it is the only member, a static one with the assignor `classic`. It is given no
 partitions and may commit any. Nobody else can join meanwhile, and a gateway whose session has ended commits nothing.
+The group keeps the ids of the members that the gateway stands for, so that the next gateway takes their commits.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from zbroker.errors import GroupNotEmpty, InvalidRequest
 from zbroker.groups.records import MemberValue
 from zbroker.groups.sessions import Sessions
 from zbroker.groups.state import Group, Member
-from zbroker.protocol.messages import GroupHeartbeat, GroupMember
+from zbroker.protocol.messages import ClassicGeneration, GroupHeartbeat, GroupMember
 
 CLASSIC = "classic"
 
@@ -53,6 +54,13 @@ def members_of(group: Group, sessions: Sessions) -> list[GroupMember]:
     """The members that a group's gateway has last named; none for other groups."""
     session = sessions.find(group.name, next(iter(group.members), ""))
     return [] if session is None else session.classic_members or []
+
+
+def generation_of(members: list[GroupMember]) -> ClassicGeneration | None:
+    """What is kept of the members that a gateway names. It names no generation where it has shortened their ids."""
+    if not members or members[0].member_epoch <= 0:
+        return None
+    return ClassicGeneration(members[0].member_epoch, {each.member_id: each.instance_id or "" for each in members})
 
 
 def state_of(members: list[GroupMember]) -> Literal["stable", "assigning"]:

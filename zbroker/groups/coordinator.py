@@ -77,11 +77,13 @@ class GroupCoordinator:
     Attributes:
         state: the groups; only this coordinator changes it.
         result: what was decided, for the owner to take after each call.
+        keeps_generations: all nodes can read a `ClassicGeneration`; set by the owner.
     """
 
     def __init__(self, state: GroupsState, catalog: TopicCatalog, now: int) -> None:
         self.state = state
         self.result = CoordinatorResult(state)
+        self.keeps_generations = False
         self.sessions = Sessions(now)
         self.targets = TargetAssignments(self.result, self.sessions, catalog, self._is_too_costly)
         for group in state.groups.values():
@@ -126,6 +128,8 @@ class GroupCoordinator:
         check_heartbeat(request)
         group = self.state.groups.get(request.group)
         member = None if group is None else group.members.get(request.member_id)
+        if group is not None and member is not None and member.value.assignor == classic.CLASSIC:
+            self._keep_generation(group, request)
         if request.member_epoch < 0:
             self._leave(requester, request, group, member, run_time)
         elif member is not None and group is not None:
@@ -135,6 +139,15 @@ class GroupCoordinator:
         else:
             raise _fenced(request.group, request.member_id)
         self.targets.make_due()
+
+    def _keep_generation(self, group: Group, request: GroupHeartbeat) -> None:
+        if request.classic_members is None or not self.keeps_generations:
+            return
+        if (generation := classic.generation_of(request.classic_members)) != group.classic_generation:
+            self.result.check_writable()
+            record = GroupRecord(GroupKey(group.name), GroupValue(group.epoch, group.assignor, None, generation))
+            self._check_memory(self.state.growth(record))
+            self.result.write(record)
 
     def _heartbeat(self, requester: Requester, request: GroupHeartbeat, group: Group, member: Member) -> None:
         if request.member_epoch > member.epoch:
@@ -346,7 +359,7 @@ class GroupCoordinator:
             self.targets.reconcile_owners(group, free)
             self.targets.request(group.name)
         else:
-            value = GroupValue(group.epoch + 1, group.assignor, empty_since=run_time)
+            value = GroupValue(group.epoch + 1, group.assignor, run_time, group.classic_generation)
             self.result.write(GroupRecord(GroupKey(group.name), value))
             self.targets.forget(group.name)
 

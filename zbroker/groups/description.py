@@ -57,6 +57,7 @@ def describe(
         state=classic.state_of(behind) if behind else group_state(group, target, pending=pending),
         group_epoch=group.epoch, assignor=group.assignor, gateway=classic.gateway_of(group),
         rebalances=rebalances, members=members, offsets=offsets.fetch(group, None, catalog),
+        classic_generation=group.classic_generation,
     )  # fmt: skip
 
 

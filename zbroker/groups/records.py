@@ -16,6 +16,7 @@ import msgspec
 from zbroker import topics
 from zbroker.errors import UnsupportedVersion
 from zbroker.protocol.batch import DECODE_ERRORS, EncodedRecord, crc32c
+from zbroker.protocol.messages import ClassicGeneration
 
 TOPIC = topics.GROUPS_TOPIC
 
@@ -62,11 +63,13 @@ class GroupValue(msgspec.Struct, frozen=True, omit_defaults=True):
         epoch: grows with each new target.
         assignor: how the last target was made.
         empty_since: the cluster's run time when the last member went, ms; None while it has members.
+        classic_generation: the members of Kafka's classic protocol, which outlast their gateway.
     """
 
     epoch: int
     assignor: str = "sticky"
     empty_since: int | None = None
+    classic_generation: ClassicGeneration | None = None
 
 
 class MemberValue(msgspec.Struct, frozen=True, omit_defaults=True):

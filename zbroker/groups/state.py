@@ -33,6 +33,7 @@ from zbroker.groups.records import (
     PendingValue,
     Record,
 )
+from zbroker.protocol.messages import ClassicGeneration
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -70,7 +71,7 @@ class Group(msgspec.Struct):
 
     Attributes:
         has_record: there is a record of the group itself.
-        epoch, assignor, empty_since: as in its record.
+        epoch, assignor, empty_since, classic_generation: as in its record.
         members: by id.
         instances: ids of static members, by the name of the instance.
         owners: the member that holds each partition, without released ones.
@@ -83,6 +84,7 @@ class Group(msgspec.Struct):
     epoch: int = 0
     assignor: str = "sticky"
     empty_since: int | None = None
+    classic_generation: ClassicGeneration | None = None
     members: dict[str, Member] = {}
     instances: dict[str, str] = {}
     owners: dict[TopicIdPartition, str] = {}
@@ -118,7 +120,8 @@ class GroupsState:
         if isinstance(record, PendingRecord):
             held = None if group is None else group.pending.get(record.key[1:3], {}).get(record.key.producer_id)
             return _pending_size(record.value) - _pending_size(held)
-        return 0
+        kept = record.value and record.value.classic_generation
+        return _generation_size(kept) - _generation_size(group and group.classic_generation)
 
     def apply(self, record: Record) -> None:
         """Makes one record true."""
@@ -141,6 +144,10 @@ class GroupsState:
             del self.groups[group.name]
 
 
+def _generation_size(kept: ClassicGeneration | None) -> int:
+    return 0 if kept is None else sum(ENTRY_BYTES + len(name) + len(more) for name, more in kept.members.items())
+
+
 def member_size(value: MemberValue | None) -> int:
     """About how many bytes a member takes, without its partitions."""
     if value is None:
@@ -160,6 +167,7 @@ def _pending_size(value: PendingValue | None) -> int:
 def _apply_group(group: Group, record: GroupRecord) -> None:
     value = record.value
     group.has_record = value is not None
+    group.classic_generation = value and value.classic_generation
     if value is not None:
         group.epoch, group.assignor = value.epoch, value.assignor
         group.empty_since = value.empty_since

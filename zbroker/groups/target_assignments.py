@@ -183,7 +183,8 @@ class TargetAssignments:
         runtime.rebalances += 1
         self.rebalances += 1
         epoch = 1 if group is None else group.epoch + 1
-        self._result.write(GroupRecord(GroupKey(name), GroupValue(epoch, target.assignor)))
+        kept = group.classic_generation if group is not None and target.assignor == CLASSIC else None
+        self._result.write(GroupRecord(GroupKey(name), GroupValue(epoch, target.assignor, classic_generation=kept)))
         group = self._result.state.groups[name]
         if target.assignor != CLASSIC:
             self._result.report(

@@ -1,7 +1,8 @@
 """The classic groups of this gateway, and its membership in zbroker's groups of the same names.
 
 While a classic group has members, the gateway holds zbroker's group (`zbroker.groups.classic`) and commits for them.
-Members are in memory only. When the gateway dies or loses the group, they join again, here or elsewhere.
+When the gateway dies or loses the group, they join again, here or elsewhere. Until then, they can commit with the ids
+and the generation that zbroker's group has kept.
 """
 
 from __future__ import annotations
@@ -23,7 +24,14 @@ from zbroker.kafka.consumer_protocol import CONSUMER, read_assignment
 from zbroker.kafka.errors import Code, KafkaError
 from zbroker.kafka.log import warn
 from zbroker.protocol.frames import encode
-from zbroker.protocol.messages import NO_TOPICS, GroupHeartbeat, GroupMember, KafkaMember, TopicPartitions
+from zbroker.protocol.messages import (
+    NO_TOPICS,
+    DescribeGroup,
+    GroupHeartbeat,
+    GroupMember,
+    KafkaMember,
+    TopicPartitions,
+)
 
 SESSION_TIMEOUT = 6.0
 """Seconds after which the groups of a dead gateway are free for another."""
@@ -44,6 +52,7 @@ class HeldGroup:
         client: that of the member that was heard last, whose user has the right on the group.
         member_id: the gateway's; empty while it is no member.
         size: about how many bytes the members have stored.
+        is_closing: the members are gone from here, but go on at another gateway.
     """
 
     def __init__(self, name: str, gateway: str, client: ClusterClient) -> None:
@@ -52,6 +61,7 @@ class HeldGroup:
         self.member_id, self.epoch = "", 0
         self.commit_numbers = itertools.count()
         self.size = 0
+        self.is_closing = False
         self.lock = asyncio.Lock()
         self._name, self._gateway = name, gateway
         self._renewed_at = 0.0
@@ -73,17 +83,20 @@ class HeldGroup:
                 subscribed_topics=[NO_TOPICS], session_timeout=int(SESSION_TIMEOUT * 1000), client_id="Kafka gateway",
             )  # fmt: skip
             try:
-                await self._send(join)
+                sent_at, reply = monotonic(), await self.client.ask(join)
             except GroupNotEmpty as error:
                 code = Code.NOT_COORDINATOR if "gateway" in error.details else Code.INCONSISTENT_GROUP_PROTOCOL
                 raise KafkaError(code, str(error)) from None
+            if kept := (await self.client.ask(DescribeGroup(group=self._name))).classic_generation:
+                self.group.take_over(kept.generation, kept.members, monotonic())
+            self.member_id, self.epoch, self._renewed_at = join.member_id, reply.member_epoch, sent_at
 
     async def renew(self) -> None:
         """Expires members. Sends a heartbeat if one is due or the group has changed; leaves if it is unused."""
         async with self.lock:
             group = self.group
             group.on_tick(monotonic())
-            shown = (group.state, group.generation, len(group.members), group.is_unused)
+            shown = (group.state, group.generation, list(group.members), group.is_unused)
             if not self.member_id or (shown == self._shown and monotonic() - self._renewed_at < HEARTBEAT_INTERVAL):
                 return
             self._shown, self.size = shown, sum(map(_size_of, group.members.values()))
@@ -91,18 +104,17 @@ class HeldGroup:
             try:
                 if group.is_unused:
                     self._lose()
-                    await self.client.ask(replace(beat, member_epoch=-1))
+                    await self.client.ask(
+                        replace(beat, member_epoch=-1, classic_members=None if self.is_closing else [])
+                    )
                 else:
-                    await self._send(replace(beat, classic_members=self._members_to_show()))
+                    sent_at = monotonic()
+                    reply = await self.client.ask(replace(beat, classic_members=self._members_to_show()))
+                    self.epoch, self._renewed_at = reply.member_epoch, sent_at
             except ZBrokerError as error:
                 if group.members:
                     warn("group_lost", f"the members of group {self._name!r} have to join again: {error}")
                 self._lose()
-
-    async def _send(self, beat: GroupHeartbeat) -> None:
-        sent_at = monotonic()
-        reply = await self.client.ask(beat)
-        self.member_id, self.epoch, self._renewed_at = beat.member_id, reply.member_epoch, sent_at
 
     def _lose(self) -> None:
         self.member_id = ""
@@ -115,6 +127,15 @@ class HeldGroup:
             described = [self._describe(member) for member in members]
             if len(encode(described)) <= LIST_BYTES_MAX:
                 return described
+        named = [
+            GroupMember(
+                member_id=member.id, instance_id=member.join.instance_id, member_epoch=self.group.generation,
+                state=self._member_state,
+            )
+            for member in members
+        ]  # fmt: skip
+        if len(encode(named)) <= LIST_BYTES_MAX:
+            return named
         return [GroupMember(member_id=member.id[:16], state=self._member_state) for member in members]
 
     @property
@@ -148,7 +169,7 @@ class ClassicCoordinator:
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
     async def acquire(self, name: str, client: ClusterClient) -> HeldGroup:
-        """The group for a member that joins. Raises `KafkaError` or `ZBrokerError`."""
+        """The group for a member that joins, or comes from another gateway. Raises `KafkaError` or `ZBrokerError`."""
         held = self.groups.get(name)
         if held is None:
             if len(self.groups) >= GROUPS_MAX:
@@ -172,6 +193,7 @@ class ClassicCoordinator:
     async def close(self, timeout: float) -> None:
         """Leaves all groups, so that other gateways need not wait for the sessions to end."""
         for held in self.groups.values():
+            held.is_closing = True
             held.group.abandon(monotonic())
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(asyncio.gather(*self._tasks.values()), timeout)

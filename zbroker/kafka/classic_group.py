@@ -6,6 +6,7 @@ Pure: it is told the time, in seconds. A request that has to wait brings a funct
 state               on                                            next                effect
 =================== ============================================= =================== ================================
 Empty               a member joins                                PreparingRebalance  others get `INITIAL_DELAY`
+Empty               it is taken over from another gateway         PreparingRebalance  its members commit, and join again
 PreparingRebalance  all have joined, or the rebalance times out   CompletingRebalance a new generation without the late
 PreparingRebalance  static members are late                       CompletingRebalance they stay, and get their share
 PreparingRebalance  the last member is gone                       Empty
@@ -33,13 +34,15 @@ Respond = Callable[[dict[str, Any]], None]
 
 INITIAL_DELAY = 0.1
 MEMBERS_MAX = 1000
+TAKEOVER_TIMEOUTS = 10.0, 300.0
+"""The session and the rebalance timeout of members whose own went with their gateway; the second is Kafka's default."""
 
 
 class Join(msgspec.Struct, frozen=True, kw_only=True):
     """What a member says when it joins.
 
     Attributes:
-        protocols: its metadata for each assignor that it knows, the preferred one first.
+        protocols: its metadata for each assignor that it knows, the preferred one first. Empty after a takeover.
         topics: the subscription in the metadata; None if they are not a consumer's.
     """
 
@@ -69,6 +72,11 @@ class Member(msgspec.Struct, eq=False):
     assignment: bytes = b""
     waiting: Respond | None = None
 
+    @property
+    def may_be_absent(self) -> bool:
+        """Whether it keeps its share through a rebalance that it misses (KIP-345), which takes its subscription."""
+        return self.join.instance_id is not None and bool(self.join.protocols)
+
     def answer(self, response: dict[str, Any], now: float) -> None:
         """Answers the request that waits, if there is one. The session did not run meanwhile."""
         respond, self.waiting = self.waiting, None
@@ -93,6 +101,18 @@ class ClassicGroup:
     def is_unused(self) -> bool:
         """Whether nobody is a member, or about to become one."""
         return not self.members and not self._invited
+
+    def take_over(self, generation: int, members: dict[str, str], now: float) -> None:
+        """Goes on with the members of another gateway: by id, the name of a static one or else nothing."""
+        session, rebalance = TAKEOVER_TIMEOUTS
+        self.generation = generation
+        for member_id, instance_id in members.items():
+            join = Join(
+                member_id=member_id, instance_id=instance_id or None, protocol_type="", protocols={},
+                session_timeout=session, rebalance_timeout=rebalance,
+            )  # fmt: skip
+            self.members[member_id] = Member(member_id, join, now)
+        self._prepare(now)
 
     def join(self, join: Join, new_id: str, respond: Respond, now: float) -> None:
         """JoinGroup. `new_id` is for a member that has none."""
@@ -153,7 +173,7 @@ class ClassicGroup:
         is_overdue = self.state != "Stable" and now >= self._deadline
 
         def is_out(member: Member) -> bool:
-            is_spared = member.join.instance_id is not None and self.state == "PreparingRebalance"  # KIP-345
+            is_spared = member.may_be_absent and self.state == "PreparingRebalance"
             return (is_overdue and not is_spared) or now >= member.heard_at + member.join.session_timeout
 
         self._remove([member for member in self.members.values() if member.waiting is None and is_out(member)], now)
@@ -167,7 +187,7 @@ class ClassicGroup:
 
     def _check_protocols(self, join: Join) -> None:
         itself = self.members.get(join.member_id) or self._by_instance(join.instance_id)
-        others = [member.join for member in self.members.values() if member is not itself]
+        others = [member.join for member in self.members.values() if member is not itself and member.join.protocols]
         common = set(join.protocols).intersection(*(other.protocols for other in others))
         if not join.protocol_type or not common or (others and join.protocol_type != self.protocol_type):
             raise KafkaError(Code.INCONSISTENT_GROUP_PROTOCOL, "the member has no assignor in common with the others")
@@ -232,10 +252,8 @@ class ClassicGroup:
         if self.state != "PreparingRebalance" or now < self._not_before:
             return
         joined = [member.id for member in members if member.waiting]
-        may_be_absent = now >= self._deadline
-        if not joined or not all(
-            member.waiting or (may_be_absent and member.join.instance_id is not None) for member in members
-        ):
+        is_overdue = now >= self._deadline
+        if not joined or not all(member.waiting or (is_overdue and member.may_be_absent) for member in members):
             return
         self._begin("CompletingRebalance", now)
         self.generation += 1

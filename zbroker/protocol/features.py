@@ -42,6 +42,8 @@ ADDED: dict[str, int] = {
     "FindCoordinator.transactional_id": 5,
     "InitProducerId.transactional_id": 5,
     "PendingRecord": 5,
+    "ClassicGeneration": 5,
+    "GroupValue.classic_generation": 5,
     "AskCoordinator": 5,
     "CoordinatorAnswer": 5,
     "MarkersWritten": 5,

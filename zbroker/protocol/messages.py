@@ -635,6 +635,13 @@ class DescribeGroup(Message, tag_field="op", tag="describe_group"):
     group: GroupName = ""
 
 
+class ClassicGeneration(msgspec.Struct, omit_defaults=True, frozen=True):
+    """The members of Kafka's classic protocol that may commit. It is stored from feature level 5 on."""
+
+    generation: Annotated[int, Meta(description="Kafka's number for it")]
+    members: Annotated[dict[str, str], Meta(description="by id: a static member's name, or else empty")]
+
+
 class DescribeGroupReply(Message, tag_field="op", tag="describe_group"):
     """The present state of the group."""
 
@@ -648,6 +655,9 @@ class DescribeGroupReply(Message, tag_field="op", tag="describe_group"):
     members: Annotated[list[GroupMember], Meta(description="by id")] = []
     offsets: Annotated[list[GroupOffset], Meta(description="committed offsets")] = []
     gateway: Annotated[str, Meta(description="the Kafka gateway that holds the group for classic members")] = ""
+    classic_generation: Annotated[
+        ClassicGeneration | None, Meta(description="as its gateway has last named it, for the next gateway")
+    ] = None
 
 
 class GroupListing(msgspec.Struct, omit_defaults=True, kw_only=True):
@@ -739,7 +749,7 @@ class ListTransactions(Message, tag_field="op", tag="list_transactions"):
 
     partition: PartitionField = 0
     include_idle: Annotated[bool, Meta(description="also the ids that are between two transactions")] = False
-    after: Annotated[int, Meta(description="`next` of the reply before")] = -1
+    after: Annotated[ProducerId, Meta(description="`next` of the reply before")] = -1
 
 
 class ListTransactionsReply(Message, tag_field="op", tag="list_transactions"):

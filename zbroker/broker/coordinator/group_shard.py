@@ -140,6 +140,7 @@ class GroupShard:
         assert coordinator is not None
         self.partition.wake(now)
         coordinator.result.refusal = self._replicated.append_error()
+        coordinator.keeps_generations = self._feature_level() >= ADDED["ClassicGeneration"]
         return coordinator
 
     def _decide(

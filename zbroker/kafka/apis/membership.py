@@ -101,7 +101,9 @@ async def held_group(session: Session, name: str) -> HeldGroup:
     if held is None or not held.member_id:
         group = await describe(session, name)
         is_elsewhere = group is not None and group.gateway not in ("", session.gateway.classic.name)
-        raise KafkaError(Code.NOT_COORDINATOR if is_elsewhere else Code.UNKNOWN_MEMBER_ID)
+        if is_elsewhere or group is None or group.classic_generation is None:
+            raise KafkaError(Code.NOT_COORDINATOR if is_elsewhere else Code.UNKNOWN_MEMBER_ID)
+        held = await session.gateway.classic.acquire(name, session.client)
     if not held.is_held:
         raise KafkaError(Code.COORDINATOR_NOT_AVAILABLE)
     return held
@@ -156,6 +158,7 @@ async def _read_join(session: Session, request: Message) -> Join:
 async def sync_group(session: Session, request: Message) -> Fields:
     try:
         held = await held_group(session, request.group_id)
+        await held.renew()  # the next gateway must not take the commits of the generation before
         group, assignments = held.group, {given.member_id: given.assignment for given in request.assignments}
         member = group.heartbeat(request.member_id, request.group_instance_id, request.generation_id, monotonic())
         if request.protocol_type not in (None, group.protocol_type) or request.protocol_name not in (

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
 from time import monotonic
 from typing import Any
@@ -39,15 +39,16 @@ async def _offsets_of(request: Message) -> list[GroupOffset]:
 async def offset_commit(session: Session, request: Message) -> Fields:
     offsets = await _offsets_of(request)
     codes: Codes = {}
-    member_id, epoch = request.member_id, request.generation_id_or_member_epoch
-    member: HeldGroup | tuple[str, int] = (member_id[:64], epoch) if epoch >= 0 else ("", -1)
-    held = session.gateway.classic.groups.get(request.group_id)
+    epoch = request.generation_id_or_member_epoch
+    commit = partial(_commit, session, request.group_id, offsets=offsets, codes=codes)
     try:
-        if epoch >= 0 and (session.version < 9 or (held is not None and held.member_id) or not member_id):
-            member = await held_group(session, request.group_id)
-            member.group.heartbeat(member_id, request.group_instance_id, epoch, monotonic())
-            member.group.refuse_in("CompletingRebalance")
-        await _commit(session, request.group_id, member, offsets, codes)
+        if epoch < 0:
+            await commit(member=("", -1))
+        elif session.version < 9 or not await _commit_unless_classic(session, request, epoch, commit):
+            held = await held_group(session, request.group_id)
+            held.group.heartbeat(request.member_id, request.group_instance_id, epoch, monotonic())
+            held.group.refuse_in("CompletingRebalance")
+            await commit(member=held)
     except GroupNotEmpty:
         return await _respond(request, codes, Code.UNKNOWN_MEMBER_ID)
     except REFUSALS as error:
@@ -66,26 +67,35 @@ async def txn_offset_commit(session: Session, request: Message) -> Fields:
 
 
 async def _commit_in_transaction(session: Session, request: Message, codes: Codes) -> None:
-    """The request does not say which protocol the member has. A producer that names no member is not checked."""
+    """A producer that names no member is not checked."""
     group, member_id, generation = request.group_id, request.member_id, request.generation_id
     commit = partial(
         _commit, session, group, offsets=await _offsets_of(request), codes=codes, adds=session.version >= 5,
         transaction=transactional_id(request.transactional_id),
         **producer_of(request.producer_id, request.producer_epoch),
     )  # fmt: skip
-    held = session.gateway.classic.groups.get(group)
     if generation < 0 and not member_id:
         await commit(member=("", -1))
         return
-    if member_id and not (held and held.member_id):
-        with contextlib.suppress(MemberFenced):  # its group may be a classic one, at another gateway by now
-            await commit(member=(member_id[:64], max(-1, generation)))
-            return
+    if await _commit_unless_classic(session, request, max(-1, generation), commit):
+        return
     held = await held_group(session, group)
     held.group.heartbeat(member_id, request.group_instance_id, generation, monotonic())
     await commit(member=held)
     # After a rebalance meanwhile, the next owner may have fetched the offsets before these were pending (KIP-447).
     held.group.heartbeat(member_id, request.group_instance_id, generation, monotonic())
+
+
+async def _commit_unless_classic(
+    session: Session, request: Message, epoch: int, commit: Callable[..., Awaitable[None]]
+) -> bool:
+    """Commits for a member of the consumer protocol. False if it is none: the request does not say."""
+    held = session.gateway.classic.groups.get(request.group_id)
+    if request.member_id and not (held and held.member_id):
+        with contextlib.suppress(MemberFenced):  # its group may be a classic one of another gateway
+            await commit(member=(request.member_id[:64], epoch))
+            return True
+    return False
 
 
 async def _commit(
