@@ -42,7 +42,7 @@ REPLIES = {kind.__struct_config__.tag: kind for kind in get_args(Reply) if kind 
 SHARED = (
     messages.Topic, messages.Partition, messages.Node, messages.Finding, messages.ClusterEvent, messages.PartitionStats,
     messages.TopicPartitions, messages.GroupOffset, messages.GroupMember, messages.KafkaMember, messages.GroupListing,
-    messages.ClassicGeneration,
+    messages.ClassicGeneration, messages.TransactionInfo, messages.ProducerInfo,
     messages.User,
     messages.Client,
     messages.Slowed,

@@ -6,7 +6,7 @@ import pytest
 from groups.coordinator_harness import CoordinatorHarness, assigned_partitions
 
 from zbroker.errors import GroupNotEmpty, InvalidRequest, MemberFenced
-from zbroker.protocol.messages import NO_TOPICS
+from zbroker.protocol.messages import NO_TOPICS, ClassicGeneration, GroupMember
 
 
 def hold(harness, member, gateway):
@@ -30,6 +30,22 @@ def test_a_gateway_that_was_replaced_commits_nothing(successor, silence):
     harness.tick(silence)
     assert assigned_partitions(hold(harness, "new", successor)) == []
     assert isinstance(harness.commit("old", epoch, ("t", 0, 5)), MemberFenced)
+
+
+@pytest.mark.parametrize("all_nodes_know_it", [True, False])
+def test_a_generation_outlasts_gateway_and_coordinator_until_other_members_come(all_nodes_know_it):
+    harness = CoordinatorHarness(t=2)
+    harness.coordinator.keeps_generations = all_nodes_know_it
+    epoch = hold(harness, "old", "node1").member_epoch
+    harness.beat("old", epoch, classic_members=[GroupMember(member_id="m", instance_id="pod", member_epoch=7)])
+    harness.take_over()
+    harness.tick(11_000)
+    hold(harness, "new", "node2")
+    kept = ClassicGeneration(7, {"m": "pod"}) if all_nodes_know_it else None
+    assert harness.coordinator.state.groups["g"].classic_generation == kept
+    harness.beat("new", -1)
+    harness.beat("native", 0, "t")
+    assert harness.coordinator.state.groups["g"].classic_generation is None
 
 
 def test_a_group_with_members_gets_no_gateway():

@@ -118,7 +118,7 @@ def test_a_transaction_needs_the_rights_on_its_id_and_on_all_that_it_adds(lab: L
             Admin(key=key) as admin,
         ):
             mine.send(own, b"2").result(PATIENCE)
-            assert [one.transactional_id for one in admin.transactions()] == [own]
+            assert [one.name for one in admin.transactions()] == [own]
 
 
 def test_lists_have_only_the_names_on_which_the_user_has_a_right(lab: Lab) -> None:
