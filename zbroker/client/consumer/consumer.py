@@ -364,7 +364,8 @@ class BaseConsumer(BaseClient):
     @property
     def ended(self) -> bool:
         """With `until_end`: whether everything was handed over, and in a group processed, too."""
-        return self._has_ended() and not (self._subscription.grouped and self._subscription.in_hand)
+        is_unfinished = self._subscription.in_hand or self._sought_since_abort is not None
+        return self._has_ended() and not (self._subscription.grouped and is_unfinished)
 
     def pause(self, topic: str | None = None, partition: int | None = None) -> None:
         """Hands over nothing of a partition, a topic or everything until `resume`.
@@ -610,7 +611,10 @@ class Consumer(BaseConsumer):
         run(self._commit, offsets, timeout)
 
     def committed(self) -> dict[tuple[str, int], int]:
-        """The offsets that the group's members have committed: `{(topic, partition): offset}`."""
+        """The offsets that the group's members have committed: `{(topic, partition): offset}`.
+
+        If a transaction has offsets of this member's partitions, the call waits for its outcome.
+        """
         return run(self._committed)
 
     def close(self, timeout: float = CLOSE_TIMEOUT) -> None:

@@ -111,7 +111,7 @@ class ConsumerCoordinator:
             ))  # fmt: skip
 
     def fetch_committed(self, on_complete: Callable[[ReplyOrError], None], deadline: float, now: float) -> None:
-        """Asks for the offsets that the group has committed. Those of a transaction are waited for."""
+        """Asks for the offsets that the group has committed. Pending ones of this member are waited for."""
 
         def on_settled(others: list[messages.GroupOffset], outcome: ReplyOrError, _now: float) -> None:
             if isinstance(outcome, messages.FetchOffsetsReply):
@@ -119,10 +119,12 @@ class ConsumerCoordinator:
             on_complete(outcome)
 
         def on_listed(outcome: ReplyOrError, now: float) -> None:
-            if isinstance(outcome, messages.FetchOffsetsReply) and outcome.pending:
-                self._fetch_offsets(outcome.pending, partial(on_settled, outcome.offsets), deadline, now)
-            else:
-                on_complete(outcome)
+            if isinstance(outcome, messages.FetchOffsetsReply):
+                pending = {(one.topic_id, number) for one in outcome.pending for number in one.partitions}
+                if own := {tp: id_ for tp, id_ in self.membership.owned.items() if (id_, tp.partition) in pending}:
+                    self._fetch_offsets(to_wire_partitions(own), partial(on_settled, outcome.offsets), deadline, now)
+                    return
+            on_complete(outcome)
 
         self._fetch_offsets(None, on_listed, deadline, now)
 

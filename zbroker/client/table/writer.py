@@ -17,7 +17,6 @@ from zbroker.errors import (
     OutOfOrderSequence,
     RequestTimedOut,
     TopicChanged,
-    UnknownOperation,
     UnknownProducer,
 )
 from zbroker.protocol import messages
@@ -107,11 +106,6 @@ class TableWriter:
         except Conflict:
             self.sequence = sequence  # no attempt was appended, and none can be
             raise
-        except UnknownOperation as error:
-            raise UnknownOperation(
-                f"the node that leads table {reader.topic.name!r} is too old for compare-and-set; upgrade all nodes",
-                outcome_unknown=error.outcome_unknown,
-            ) from None
         self.sequence = sequence + 1
         return reply.base_offset
 

@@ -219,7 +219,7 @@ def _check(host: ClusterHost, pipeline: Pipeline, known: PipelineEntry, topics: 
 def _create(host: ClusterHost, pipeline: Pipeline, start: Any, tasks: int | None) -> PipelineEntry:
     client, topics = host.client, _topics(host)
     starts = {
-        topics[source.topic].topic_id: client.offsets(source.topic, start)
+        topics[source.topic].topic_id: client.offsets(source.topic, start, isolation="committed")
         for source in pipeline.sources
         if start != "earliest"
     }
