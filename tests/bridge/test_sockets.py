@@ -10,6 +10,7 @@ import pytest
 import zmq
 from support import zmtp
 from support.bridges import PATIENCE, count, fill, numbers, stored, tcp, values, wait_for_position
+from support.history import AFTER, OPEN_AT, History
 from support.tools import skip_without_ipv6
 
 from zbroker import Admin, Producer
@@ -158,6 +159,18 @@ def test_a_new_subscriber_gets_the_last_value_of_each_of_its_keys(servers, topic
     late.subscribe(b"")
     assert sorted(late.recv_multipart() for _ in range(3)) == [[b"flow", b"3"], [b"temp.a", b"2"], [b"temp.c", b"5"]]
     assert sink.stop() == 0
+
+
+def test_last_values_wait_for_an_open_transaction(servers, topic, bridge, program):
+    with contextlib.closing(History(servers, topic)) as history:
+        history.write()
+        sink = bridge(f"topic:{topic}", f"pub:{(address := tcp())}", "--bind", "--last-values")
+        assert "ready" not in sink.wait_to_say(f"the transaction that is open at offset {OPEN_AT}").said
+        history.commit()
+    sink.ready()
+    reader = program(zmq.SUB, connect=address)
+    reader.subscribe(b"")
+    assert sorted(reader.recv_multipart() for _ in AFTER) == [[value, value] for _, value in AFTER]
 
 
 @pytest.mark.parametrize("binds", [False, True])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import subprocess
 import sys
@@ -13,9 +14,10 @@ from typing import Any
 
 import pytest
 from security.lab import Lab
+from support.history import AFTER, BEFORE, History
 from support.rawclient import RawClient
 
-from zbroker import Consumer, Producer
+from zbroker import Admin, Consumer, Producer
 from zbroker.client.producer.partitioner import partition_of
 from zbroker.protocol.batch import decode_records, encode_batch, iter_batches
 from zbroker.protocol.compression import CODECS
@@ -325,3 +327,22 @@ def test_an_example_is_short_and_alone(name: str, most: int) -> None:
     assert len(text.splitlines()) <= most
     assert "import zbroker" not in text
     assert "from zbroker" not in text
+
+
+@pytest.mark.tools
+def test_javascript_reads_until_the_end_behind_an_open_transaction(shared: NodeProcess, javascript: Path) -> None:
+    def records(lines: Any) -> list[Any]:
+        return [(record["offset"], record["value"].encode()) for record in map(json.loads, lines)]
+
+    with Admin(shared.servers, 60) as admin:
+        admin.create_topic("open")
+    command = ["node", "consumer.js", "--servers", shared.servers, "--from", "earliest", "--until-end", "open"]
+    with contextlib.closing(History(shared.servers, "open")) as history:
+        history.write()
+        with subprocess.Popen(command, cwd=javascript, stdout=subprocess.PIPE) as consumer:
+            try:
+                assert records(consumer.stdout.readline() for _ in BEFORE) == BEFORE
+                history.commit()
+                assert (records(consumer.stdout), consumer.wait(60)) == (AFTER[2:], 0)
+            finally:
+                consumer.kill()
