@@ -25,6 +25,7 @@ import msgspec
 
 from zbroker.groups.records import (
     GroupRecord,
+    GroupValue,
     MemberRecord,
     MemberValue,
     OffsetRecord,
@@ -120,8 +121,7 @@ class GroupsState:
         if isinstance(record, PendingRecord):
             held = None if group is None else group.pending.get(record.key[1:3], {}).get(record.key.producer_id)
             return _pending_size(record.value) - _pending_size(held)
-        kept = record.value and record.value.classic_generation
-        return _generation_size(kept) - _generation_size(group and group.classic_generation)
+        return _generation_size(record.value) - _generation_size(group)
 
     def apply(self, record: Record) -> None:
         """Makes one record true."""
@@ -144,7 +144,8 @@ class GroupsState:
             del self.groups[group.name]
 
 
-def _generation_size(kept: ClassicGeneration | None) -> int:
+def _generation_size(group: Group | GroupValue | None) -> int:
+    kept = None if group is None else group.classic_generation
     return 0 if kept is None else sum(ENTRY_BYTES + len(name) + len(more) for name, more in kept.members.items())
 
 
@@ -167,7 +168,7 @@ def _pending_size(value: PendingValue | None) -> int:
 def _apply_group(group: Group, record: GroupRecord) -> None:
     value = record.value
     group.has_record = value is not None
-    group.classic_generation = value and value.classic_generation
+    group.classic_generation = None if value is None else value.classic_generation
     if value is not None:
         group.epoch, group.assignor = value.epoch, value.assignor
         group.empty_since = value.empty_since
