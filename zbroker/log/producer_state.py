@@ -216,9 +216,10 @@ class ProducerStates:
 
     def replay(self, header: BatchHeader) -> None:
         """Takes note of the next batch that a scan finds in the log."""
-        self.skip_to(header.base_offset)
+        if header.base_offset != self.written_offset:
+            self.skip_to(header.base_offset)
         self.append(header)
-        self.written_offset = header.next_offset
+        self.written_offset = header.base_offset + header.span
 
     def skip_to(self, offset: int) -> None:
         """A scan has found no further batch below an offset.
@@ -226,8 +227,9 @@ class ProducerStates:
         What it could not read may have been a marker, so a new one must not decide the batches before the gap.
         """
         if offset > self.written_offset:
-            for producer, state in self.open_transactions().items():
-                self._change(offset - 1, producer, msgspec.structs.replace(state, first_offset=offset))
+            for producer in self._holds:
+                shortened = msgspec.structs.replace(self.transactions[producer], first_offset=offset)
+                self._change(offset - 1, producer, shortened)
         self.written_offset = offset
 
     def last_batches(self) -> dict[int, BatchMetadata]:
@@ -340,12 +342,12 @@ class ProducerStates:
         """The open transactions that hold the last stable offset below an offset, and where."""
         return {producer: hold for producer, hold in self._holds.items() if hold < offset}
 
-    def has_batch_from(self, producer: int, offset: int) -> bool:
-        """Whether a producer's newest batch reaches beyond an offset."""
-        return any(
-            last.base_offset + last.last_sequence - last.base_sequence >= offset
-            for last in self._producers.get(producer, [])[-1:]
-        )
+    def first_remembered(self, producer: int, offset: int) -> int | None:
+        """The first offset, from the given one on, in a producer's remembered batches."""
+        for entry in self._producers.get(producer, []):
+            if entry.base_offset + entry.last_sequence - entry.base_sequence >= offset:
+                return max(entry.base_offset, offset)
+        return None
 
     def move_hold(self, producer: int, old: int, new: int | None) -> None:
         """A transaction's batches are deleted from `old` on, up to `new` or altogether. It may have ended meanwhile."""

@@ -291,9 +291,15 @@ class FindOffset(StorageRequest):
 
 
 class FindFirstBatches(StorageRequest):
-    """Looks for open transactions' first batches behind the log start offset (`LogReader.find_first_batches`)."""
+    """Looks for open transactions' first batches behind the log start offset (`LogReader.find_first_batches`).
+
+    Attributes:
+        holds: where each producer holds the last stable offset now.
+        remembered: where it will if none of its batches is found, because none is written yet.
+    """
 
     holds: dict[int, int]
+    remembered: dict[int, int]
     segments: list[Segment]
     start: int
     end: int

@@ -252,24 +252,25 @@ class LogReader:
 
     def find_first_batches(self) -> None:
         """Lets them hold the last stable offset from their first batch that is left, as in a log that began there."""
-        log, holds = self._log, {}
+        log, holds, remembered = self._log, {}, {}
         for producer, hold in log.producers.holds_below(log.start_offset).items():
-            if log.producers.has_batch_from(producer, log.start_offset):
-                holds[producer] = hold
-            else:
+            if (first := log.producers.first_remembered(producer, log.start_offset)) is None:
                 log.producers.move_hold(producer, hold, None)
+            else:
+                holds[producer], remembered[producer] = hold, first
         if holds:
             request = FindFirstBatches(
-                owner=log.folder, lane="read", holds=holds, segments=log.segments, start=log.start_offset,
-                end=log.written_offset, generation=self._generation,
+                owner=log.folder, lane="read", holds=holds, remembered=remembered, segments=log.segments,
+                start=log.start_offset, end=log.written_offset, generation=self._generation,
             )  # fmt: skip
             log.submit(request)
 
     def on_first_batches_found(self, request: FindFirstBatches, found: dict[int, int] | None) -> None:
         """Takes the result. Until then, and after an error, the transactions hold the log start offset."""
-        if found is not None and request.generation == self._generation and request.start == self._log.start_offset:
+        start = max(self._log.start_offset, self.deleting_below)
+        if found is not None and request.generation == self._generation and request.start == start:
             for producer, hold in request.holds.items():
-                self._log.producers.move_hold(producer, hold, found.get(producer, request.end))
+                self._log.producers.move_hold(producer, hold, found.get(producer, request.remembered[producer]))
 
 
 def _overlap(one: tuple[int, int], other: tuple[int, int]) -> bool:
