@@ -130,9 +130,9 @@ class TransactionHistory(History):
         high_watermark = self.rng.randint(max(log.start_offset, self.exact_from), log.written_offset)
         found, expected = log.last_stable_offset(high_watermark), self.stable_offset(high_watermark)
         assert log.start_offset <= found <= expected
-        if self.storage.idle and high_watermark == log.end_offset and not self.has_lost_snapshots:
-            assert found == expected
-        elif not log.start_offset:
+        # Once a transaction's beginning is deleted, it may hold too much for a while.
+        is_settled = self.storage.idle and high_watermark == log.end_offset and not self.has_lost_snapshots
+        if is_settled or not log.start_offset:
             assert found == expected
 
     def deliver(self, completion):

@@ -178,8 +178,9 @@ def test_a_batch_whose_marker_is_damaged_is_not_decided_by_the_next_marker(simul
         lose_derived_files(world)
     world.open()
     end(world, 1, commit=True, decision=2)
+    assert isinstance(read(world, 1).error, DataDamaged)
+    assert world.log.damaged == [(4, 5)]  # so the leader resigns, if another replica has the marker
     assert view(world) == "r!!r!rrr-"
-    assert world.log.damaged == [(4, 5)]  # followers can copy the others
 
 
 def test_damage_between_a_batch_and_its_marker_hides_only_itself(simulated):

@@ -30,6 +30,7 @@ class Outcomes:
 
     Attributes:
         looked_up: the markers that this pass has taken from indexes, which are worth keeping for the next.
+        damaged: the unreadable ranges of offsets that it has met.
     """
 
     def __init__(
@@ -37,6 +38,7 @@ class Outcomes:
     ) -> None:
         self._files, self._folder, self._segments, self._interval = files, folder, segments, interval
         self.looked_up: list[Marker] = []
+        self.damaged: list[tuple[int, int]] = []
         self._markers: dict[int, list[Marker]] = {}
         self._indexed: dict[int, list[tuple[int, Marker]]] = {}
         self._scan: Iterator[tuple[int, BatchHeader] | DamagedRange] = iter(())
@@ -66,7 +68,9 @@ class Outcomes:
             self._scanned_segment, self._cursor = segment.base_offset, ScanCursor(header.base_offset)
             self._scan = scan(self._files, self._path(segment), position, segment.size, self._cursor, payloads=False)
         while self._cursor.offset < header.next_offset + NEAR_OFFSETS and (found := next(self._scan, None)):
-            if not isinstance(found, DamagedRange) and found[1].is_marker:
+            if isinstance(found, DamagedRange):
+                self.damaged.append((found.first_offset, found.next_offset or segment.end_offset))
+            elif found[1].is_marker:
                 marker = read_marker(found[1])
                 self._learn([marker])
                 if marker.ends(header):

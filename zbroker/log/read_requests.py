@@ -62,7 +62,7 @@ class ReadResult(msgspec.Struct):
         index: the segment's index, where it was loaded for this.
         has_transactions: some of the batches are stored as transactional.
         markers: those that were looked up in indexes for this.
-        undecided: nothing was read, because the first batch's marker is lost.
+        undecided: nothing was read, because the first batch's marker is lost. `damaged`: where that may have been.
     """
 
     chunk: Buffer
@@ -73,6 +73,7 @@ class ReadResult(msgspec.Struct):
     has_transactions: bool = False
     markers: list[Marker] | None = None
     undecided: DataDamaged | None = None
+    damaged: tuple[tuple[int, int], ...] = ()
 
 
 class Read(StorageRequest):
@@ -127,6 +128,7 @@ class Read(StorageRequest):
             if header.is_transactional and is_shown and self.isolation == "committed":
                 if (marker := outcomes.find_marker(header, start + at)) is None:
                     span.undecided = None if parts else _undecided_error(header)
+                    span.damaged = tuple(outcomes.damaged)
                     break
                 is_shown = marker.commit
             if header.is_transactional:

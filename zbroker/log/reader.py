@@ -148,10 +148,11 @@ class LogReader:
             found_range = (error.details["first"], error.details["next"])
             self._log.damaged = merge_ranges([*self._log.damaged, found_range])
         if error is None and found is not None and found.undecided is not None:
-            # Not noted as damage of the log: the batch itself is whole, and followers have to copy it.
             error = self._interpret_error(found.undecided, request.offset, request.generation)
             if request.segments is not self._log.segments or self._blocked_range[1]:
                 error = NotReady("segments were replaced while they were read; read them again")
+            elif isinstance(error, DataDamaged):  # the batch itself is whole, and followers have to copy it
+                self._log.damaged = merge_ranges([*self._log.damaged, *found.damaged])
         if error is not None or found is None:
             return ReadDone(request.token, request.offset, request.offset, b"", error)
         assert request.place is not None or not found.chunk
