@@ -131,17 +131,47 @@ def test_only_a_producer_without_an_open_transaction_expires(simulated):
 def test_a_truncation_opens_a_transaction_again_however_long_ago_it_ended(simulated):
     world = simulated
     world.open(LARGE)
-    send(world, 1, records=NEAR_OFFSETS, size=0)
+    send(world, 1)
+    send(world, 1, sequence=1, records=NEAR_OFFSETS, size=0)
     marker = end(world, 1, commit=True)
     for decision in range(ProducerStates.TRANSACTION_CHANGES_MAX + 2):
         end(world, 2, commit=True, decision=decision)
         world.run()
-    assert view(world).count("r") == NEAR_OFFSETS
+    assert view(world).count("r") == NEAR_OFFSETS + 1
     world.checkpoint()
     world.log.truncate("token", marker.base_offset)
     assert stable(world) == 0
     end(world, 1, commit=False)
     assert set(view(world)) == {"-"}
+
+
+def test_a_read_does_not_learn_a_marker_that_a_full_disk_takes_back(simulated):
+    world = simulated
+    send(world, 1)
+    send(world, 2)
+    world.fill(10)
+    end(world, 1, commit=True)
+    world.log.reader.read("token", 0, 1, stable(world), "committed")
+    world.disk.free_bytes = 0
+    end(world, 2, commit=True)
+    assert stable(world) == 1
+    world.disk.free_bytes = None
+    world.tick(2000)
+    end(world, 2, commit=False)
+    assert view(world)[:2] == "r-"
+
+
+def test_a_transactional_batch_is_flushed_with_its_write_whatever_the_settings(simulated):
+    world = simulated
+    world.open(msgspec.structs.replace(LARGE, fsync="never"))
+    world.storage.write_now = lambda *_: True
+    world.fill(2)
+    assert world.log.write_ahead(*world.make())
+    assert not world.log.write_ahead(*stamped(world, world.make(producer=(1, 0, 0))[0]))
+    send(world, 1)
+    world.run()
+    world.fill(1)
+    assert (world.log.flushed_offset, world.log.written_offset) == (3, 4)
 
 
 def test_a_transaction_holds_from_its_first_batch_that_is_left(simulated):
