@@ -6,12 +6,15 @@ import asyncio
 import socket
 from collections import deque
 from contextlib import ExitStack, closing
+from time import monotonic
 
-from gateway.kafka_clients import WAIT, batch, frame
+from gateway.kafka_clients import WAIT, RawTransaction, batch, frame
 
 from zbroker.client.network.network_client import Transmit
 from zbroker.kafka import gateway, wire
-from zbroker.kafka.apis import fetch
+from zbroker.kafka.apis import fetch, offsets
+from zbroker.kafka.classic_group import Join
+from zbroker.kafka.classic_group import Member as ClassicMember
 from zbroker.kafka.client.cluster_client import ClusterClient
 from zbroker.kafka.client.request_loop import Call, RequestLoop
 from zbroker.kafka.connection import Connection
@@ -116,6 +119,50 @@ def test_batches_beyond_a_response_are_neither_held_nor_skipped(node, raw, topic
 
     partitions = asyncio.run(fetch_both())["responses"][0]["partitions"]
     assert sum(len(each["records"]) for each in partitions) == sum(map(bool, bodies)) == 1
+
+
+def send_offsets(session, writer, topic, **member):
+    fields = {"transactional_id": writer.name, "topics": [{"name": topic, "partitions": [{}]}]}
+    data = wire.encode("TxnOffsetCommitRequest", 5, fields | writer.producer | member)
+    session.version = 5
+    return offsets.txn_offset_commit(session, wire.codec("TxnOffsetCommitRequest", 5).read(wire.Reader(data)))
+
+
+def test_offsets_are_refused_if_a_rebalance_ends_before_they_are_pending(node, raw, topic):
+    writer = RawTransaction(raw, topic, topic)
+
+    async def codes():
+        session = gateway.Session(gateway_of(node), "")
+        with closing(session.client):
+            held, ask = await session.gateway.classic.acquire(topic, session.client), session.client.ask
+            join = Join(protocol_type="consumer", protocols={}, session_timeout=300, rebalance_timeout=300)
+            held.group.members["m"] = ClassicMember("m", join, monotonic())
+
+            async def ask_during_a_rebalance(message):
+                held.group.generation += isinstance(message, messages.CommitOffsets)
+                return await ask(message)
+
+            replies = []
+            for session.client.ask in (ask, ask_during_a_rebalance):
+                replies.append(
+                    await send_offsets(session, writer, topic, group_id=topic, member_id="m", generation_id=0)
+                )
+            await session.gateway.classic.close(WAIT)
+            return [reply["topics"][0]["partitions"][0]["error_code"] for reply in replies]
+
+    assert asyncio.run(codes()) == [0, Code.ILLEGAL_GENERATION]
+
+
+def test_a_producer_learns_that_its_classic_group_is_at_another_gateway(node, raw, topic):
+    writer, me = RawTransaction(raw, topic, topic), raw.join_alone(topic)
+
+    async def ask_elsewhere():
+        session = gateway.Session(gateway_of(node), "")
+        session.gateway.classic.name = "node2"
+        with closing(session.client):
+            return await send_offsets(session, writer, topic, **me)
+
+    assert asyncio.run(ask_elsewhere())["topics"][0]["partitions"][0]["error_code"] == Code.NOT_COORDINATOR
 
 
 def test_a_small_request_overtakes_a_flood_and_each_answer_is_a_sign_of_life(node, monkeypatch, capfd):

@@ -24,6 +24,7 @@ from gateway.kafka_clients import (
 )
 
 from zbroker import errors
+from zbroker.client.network.node_features import too_old
 from zbroker.kafka import records
 from zbroker.kafka.errors import Code, transaction_failure
 from zbroker.kafka.sequences import Sequences
@@ -259,6 +260,12 @@ def test_an_unknown_outcome_gets_only_a_code_that_clients_repeat():
     unknown = [kind("", outcome_unknown=True) for kind in kinds if kind.__init__ is errors.ZBrokerError.__init__]
     codes = {transaction_failure(error, "a")["error_code"] for error in [*unknown, errors.InternalError()]}
     assert codes == {Code.COORDINATOR_NOT_AVAILABLE}
+
+
+def test_a_producer_ends_with_the_name_of_a_node_that_is_too_old():
+    refusal = transaction_failure(too_old("node2", "transactions"), "a")
+    assert refusal["error_code"] == Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+    assert "node2" in refusal["error_message"]
 
 
 def test_sequences_are_kept_for_a_producer_and_not_for_each_of_its_transactions():

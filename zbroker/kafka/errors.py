@@ -171,10 +171,10 @@ def transaction_failure(
     if isinstance(error, KafkaError):
         return fields
     is_forbidden = (error.details.get("right"), error.details.get("name")) == ("group", transactional_id)
+    if is_forbidden or isinstance(error, UnknownOperation | UnsupportedVersion):  # librdkafka repeats on other codes
+        fields["error_code"] = Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
     if error.outcome_unknown or fields["error_code"] == Code.UNKNOWN_SERVER_ERROR:
         fields["error_code"] = temporary
-    elif is_forbidden or isinstance(error, UnknownOperation | UnsupportedVersion):  # librdkafka repeats on other codes
-        fields["error_code"] = Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
     return fields
 
 

@@ -408,7 +408,8 @@ class Transaction:
 
     def produce(self, step, **me):
         producer = {name: (self.me | me)[name] for name in ("producer_id", "producer_epoch")}
-        data = batch(step.encode(), attributes=TRANSACTIONAL, base_sequence=self.sequence, **producer)
+        now = [time.time_ns() // 10**6]  # or Kafka would begin a new segment at the marker
+        data = batch(step.encode(), times=now, attributes=TRANSACTIONAL, base_sequence=self.sequence, **producer)
         reply = produce(self.side, step, self.side.name, data, transactional_id=self.side.name)
         self.sequence += not reply.responses[0].partition_responses[0].error_code
 
@@ -480,13 +481,13 @@ def transactions(side):
     writer.look("aborted")
     old = dict(writer.me)
     writer.init("a successor")
+    writer.init("fenced", least=3, **old)
     writer.add("successor", 0)
     writer.produce("successor")
     writer.add("fenced", 1, **old)
     writer.produce("fenced", **old)
     side.ask("AddOffsetsToTxn", "fenced", group_id=name, **old)
     writer.end("fenced", True, **old)
-    writer.init("fenced", least=3, **old)
     writer.end("no such id", True, transactional_id=f"{name}-none")
     writer.end("another producer id", True, producer_id=2**40)
     marker = {**writer.me, "coordinator_epoch": 2**30, "topics": [{"name": name, "partition_indexes": [0]}]}

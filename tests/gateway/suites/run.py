@@ -101,8 +101,8 @@ class Librdkafka:
             call(source, "make", "-C", "tests", "build")
         call(JAVA, "mvn", "-q", "dependency:copy-dependencies")
         classes = f"{JAVA}/target/dependency/*:{source}/tests/java"
-        if not (source / "tests" / "java" / "TransactionProducerCli.class").exists():
-            call(source / "tests" / "java", "javac", "-cp", classes, "TransactionProducerCli.java")
+        (folder / "libs").unlink(missing_ok=True)
+        (folder / "libs").symlink_to(JAVA / "target" / "dependency")
         (folder / "bin").mkdir(exist_ok=True)
         for name, main in {"kafka-topics.sh": "org.apache.kafka.tools.TopicCommand", "kafka-run-class.sh": ""}.items():
             (folder / "bin" / name).write_text(f'#!/bin/sh\nexec java -cp "{classes}" {main} "$@"\n')
@@ -118,6 +118,7 @@ class Librdkafka:
             text = next((self._source / "tests").glob(f"{number}-*.c")).read_text()
             main = text.partition(f"\nint main_{number}")[2].partition("\n}")[0]
             tests = tests - {number} | {f"{number}-{part}" for part in re.findall(r"\b(do_test_\w+)\(", main)}
+        tests = tests - {"0177"} | {"0177-level=read_committed", "0177-level=read_uncommitted"}
         # It expects a response of its own for each of two partitions, which with one broker is a matter of chance.
         tests.remove("0179-do_test_destroy_with_explicit_ack")
         if "#define WITH_ZSTD 1" not in (self._source / "config.h").read_text():
