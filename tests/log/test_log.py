@@ -655,3 +655,18 @@ def test_a_log_that_is_killed_in_use_is_not_clean(world: World) -> None:
     world.fill(1)
     assert not world.crash().clean
     assert world.log.end_offset == 2
+
+
+def test_a_read_that_meets_a_deletion_is_told_the_new_start(simulated: World) -> None:
+    world = simulated
+    world.fill(25)
+    world.log.retention.delete_before("token", 20)
+    world.log.reader.read("token", 4, 1000, 25)
+    move, read = (execute(world.files, request) for request in world.storage._waiting)
+    world.storage.discard()
+    world.deliver(read)
+    world.deliver(move)
+    assert world.run()[0].error.details == {"start": 20, "end": 25}
+    world.log.truncate_fully("token", 10)
+    world.run()
+    assert world.read(4).error.details == {"start": 10, "end": 10}

@@ -202,11 +202,8 @@ class LogReader:
             self._indexed_segments.pop(oldest).index = None
 
     def _out_of_range(self, offset: int) -> OffsetOutOfRange:
-        log = self._log
-        return OffsetOutOfRange(
-            f"offset {offset} is not in the log, which has {log.start_offset} to {log.end_offset}",
-            start=log.start_offset, end=log.end_offset,
-        )  # fmt: skip
+        start, end = max(self._log.start_offset, self.deleting_below), self._log.end_offset
+        return OffsetOutOfRange(f"offset {offset} is not in the log, which has {start} to {end}", start=start, end=end)
 
     # Searching by time ---
 
