@@ -2,9 +2,8 @@
 
     python listen.py HOST:PORT TOPIC
 
-Some records may be missing: the node never waits for a slow subscriber, but drops its messages. The records of
-transactions, and those that have waited behind one, are never published, and have to be fetched. PORT is the node's
-base port, and the node publishes on the next port. Needs pyzmq and msgpack.
+Some records may be missing: the node never waits for a slow subscriber, but drops its messages. It does not publish
+what is in or behind an open transaction. PORT is its base port, and it publishes on the next. Needs pyzmq and msgpack.
 """
 
 import os

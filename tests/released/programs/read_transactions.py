@@ -21,6 +21,12 @@ def stored(name, **options):
         return list(consumer)
 
 
+if has_streams := importlib.util.find_spec("zbroker.streams"):
+    from zbroker.backup import backup, restore
+    from zbroker.streams import App
+
+    assert backup(servers, f"{folder}/backup", [topic], timeout=60).records == 5  # offsets before the open transaction
+
 with Consumer(servers, topic, start="earliest") as live:
     records = iter(live)
     followed = [next(records), next(records)]
@@ -28,10 +34,7 @@ with Consumer(servers, topic, start="earliest") as live:
     show([*followed, next(records), next(records)])
 show(stored(topic, group=topic))
 
-if importlib.util.find_spec("zbroker.streams"):
-    from zbroker.backup import backup, restore
-    from zbroker.streams import App
-
+if has_streams:
     with Admin(servers, 60) as admin:
         admin.create_topic(f"{topic}-out", partitions=1)
         app = App(f"{topic}-app", servers, state_dir=f"{folder}/state")
