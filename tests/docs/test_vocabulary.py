@@ -67,6 +67,7 @@ NOT_OURS = {
     "running.md": "copytruncate Environment nohup Restart setsid",
     "security.md": "export lab2.x Lab2.X ZMQ_CURVE_PUBLICKEY ZMQ_CURVE_SECRETKEY ZMQ_CURVE_SERVERKEY",
     "streams.md": "ann celsius datetime dumps Infinity NaN NDArray Struct",
+    "transactions.md": "tx",
     "upgrading.md": "starts",
 }
 """By page: the names of other programs, and the variables of a page's own examples."""
