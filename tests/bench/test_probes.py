@@ -29,4 +29,4 @@ def test_every_stage_is_found(nodes: int) -> None:
 @pytest.mark.processes
 def test_the_traced_records_take_the_fast_paths() -> None:
     functions = {call.partition(":")[2] for loads in calls.measure().values() for call in loads["record"]}
-    assert {"Sender.predict_request", "Leader.commit_ahead", "Log.write_ahead"} <= functions
+    assert {"Sender.predict_request", "Leader.commit_ahead", "SubscriptionState.hand_out_whole"} <= functions

@@ -13,8 +13,10 @@ from typing import Any
 import pytest
 from simulation.run import simulate
 
+from zbroker.client.consumer import fast_path
 from zbroker.client.consumer.fetch_collector import FetchCollector
 from zbroker.client.consumer.fetcher import Fetcher
+from zbroker.client.consumer.partition_fetcher import PartitionFetcher
 from zbroker.client.producer.direct_sender import DirectSender
 from zbroker.client.producer.producer_loop import ProducerLoop
 from zbroker.log.storage import Completion
@@ -78,6 +80,8 @@ class Recording:
         self._wrap(FetchCollector, "collect", self._collect)
         self._wrap(DirectSender, "send", self._fast_path)
         self._wrap(ProducerLoop, "_is_calm", self._fast_path)
+        self._wrap(PartitionFetcher, "take_next_batch", self._fast_path)
+        self._wrap(fast_path, "collect_only_batch", self._fast_path)
 
     def _wrap(self, owner: object, name: str, around: Callable[..., Any]) -> None:
         real = getattr(owner, name)
@@ -156,7 +160,7 @@ def compare(seed: int, profile: str, nodes: int | None = None, seconds: float | 
 @pytest.mark.parametrize(("nodes", "of_the_leader"), [(1, {"commit_ahead"}), (3, set())])
 def test_fast_and_usual_paths_agree(nodes: int, of_the_leader: set[str]) -> None:
     taken = compare(0, "dark", nodes, seconds=3)
-    assert taken.keys() >= {"write_now", "send", "_is_calm", *of_the_leader}
+    assert taken.keys() >= {"write_now", "send", "_is_calm", "take_next_batch", "collect_only_batch", *of_the_leader}
 
 
 @pytest.mark.soak

@@ -425,6 +425,16 @@ def payload_intact(data: Buffer, at: int, header: BatchHeader) -> bool:
     return len(payload) == header.payload_length and crc32c(payload, crc32c(view[at : at + CRC_AT])) == header.crc
 
 
+def single_batch(chunk: Buffer) -> BatchHeader | None:
+    """The header, if a chunk is exactly one intact batch. Else None, and `iter_batches` tells what it is."""
+    if len(chunk) < HEADER_SIZE:
+        return None
+    header = BatchHeader(*_HEADER.unpack_from(chunk))
+    if header.magic != MAGIC or header.version != VERSION or header.payload_length != len(chunk) - HEADER_SIZE:
+        return None
+    return header if header_intact(chunk, 0, header) and payload_intact(chunk, 0, header) else None
+
+
 def iter_batches(chunk: Buffer) -> Iterator[tuple[int, BatchHeader]]:
     """The positions and headers of the whole batches in a chunk, checked.
 

@@ -288,7 +288,9 @@ def interrupt_at(line: int) -> Callable[..., Any]:
         return each_line
 
     def each_call(frame: Any, _event: str, _arg: Any) -> Any:
-        handing = frame.f_code.co_filename.endswith(("/fetch_collector.py", "/batch_decoder.py", "/subscription.py"))
+        handing = frame.f_code.co_filename.endswith(
+            ("/fetch_collector.py", "/fast_path.py", "/batch_decoder.py", "/subscription.py")
+        )
         return each_line if handing else None
 
     return each_call

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import NoReturn
 
+from zbroker.client.consumer import fast_path
 from zbroker.client.consumer.batch_decoder import decode_batch
 from zbroker.client.consumer.fetch_merger import BatchSlice
 from zbroker.client.consumer.offset_committer import OffsetAndEpoch
@@ -85,6 +86,11 @@ class FetchCollector:
         subscription, ready = self._subscription, self._buffer.ready
         if subscription.batch is None and not ready:
             return []
+        if subscription.batch is None and len(ready) == 1 and not (self._value_of or self._key_of):
+            whole = fast_path.collect_only_batch(ready[0], subscription, max_records, self._clock)
+            if whole is not None:
+                self._remove_first()
+                return whole
         found: list[Record] = []
         self._unpacked_bytes = 0
         batch = subscription.rest_in_hand(self._clock())

@@ -25,11 +25,13 @@ from __future__ import annotations
 
 import msgspec
 
-from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches
+from zbroker.protocol.batch import CONTROL, BatchHeader, Buffer, iter_batches, single_batch
 from zbroker.protocol.messages import FetchReply, Push
 
 MAX_BUFFERED_BYTES = 4 << 20
 """Most bytes of pushed batches, decompressed, that wait behind a gap."""
+FAST_PATH_BYTES = 16 << 10
+"""Larger pushes gain nothing by the fast path, and would have their CRC computed twice where it does not apply."""
 MAX_EPOCH_STARTS = 64
 """Most leader epochs whose beginnings are remembered: they tell where another history parts from the one read."""
 
@@ -99,6 +101,21 @@ class FetchMerger:
             self._epoch_starts = [(self.position_epoch, self.position)]
         self._accept_buffered(out)
         return out
+
+    def take_next_batch(self, push: Push, data: Buffer) -> BatchSlice | None:
+        """The fast path of `on_push`: one batch from the position to the high watermark, in the same epoch."""
+        epoch = self.position_epoch
+        if self._buffered or not epoch == push.leader_epoch == self.leader_epoch == self.validated_epoch:
+            return None
+        if len(data) > FAST_PATH_BYTES or (header := single_batch(data)) is None:
+            return None
+        first, end = header.base_offset, header.base_offset + header.span
+        if first != self.position or header.leader_epoch != epoch or header.attributes & CONTROL:
+            return None
+        if not self.high_watermark <= end == push.high_watermark:
+            return None
+        self.position = self.high_watermark = end
+        return BatchSlice(data, 0, header, first)
 
     def on_push(self, push: Push, data: Buffer) -> list[BatchSlice]:
         """The batches that a push adds.

@@ -178,11 +178,10 @@ class Fetcher:
     def on_push(self, sender: Address | None, push: messages.Push, body: Body, now: float) -> bool:
         """A node has pushed a batch or a beacon of a partition. Returns True if `step` has nothing to do about it."""
         fetcher = self._partitions_by_id.get((push.topic_id, push.partition))
-        if fetcher is None:
+        if fetcher is None or fetcher.take_next_batch(sender, push, body, now):
             return True
-        was_live = fetcher.state == "live"
         fetcher.on_push(sender, push, body, now)
-        return was_live and body is not None and fetcher.only_listens
+        return False
 
     # Topics and partitions ---
 

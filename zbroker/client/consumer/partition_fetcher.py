@@ -268,11 +268,19 @@ class PartitionFetcher:
         self._send_fetch(leader.address, now)
         return None
 
-    @property
-    def only_listens(self) -> bool:
-        """Whether pushes bring all there is to read, so that `step` has nothing to do about them."""
-        is_live = self.state == "live" and self.subscribed_to is not None and self.end_offset is None
-        return is_live and self.merger.is_validated and not self.merger.is_lagging
+    def take_next_batch(self, sender: Address | None, push: messages.Push, body: Body, now: float) -> bool:
+        """The fast path of `on_push`, for a live partition's next batch. If it returns False, nothing has changed."""
+        buffer = self._context.buffer
+        if body is None or self.state != "live" or self.end_offset is not None or (buffer.ready and buffer.is_full()):
+            return False
+        batch = self.merger.take_next_batch(push, body)
+        if batch is None:
+            return False
+        if sender is None or sender == self.subscribed_to:
+            self.last_push_at = now
+        self.emitted_position = position = self.merger.position
+        buffer.append(CompletedFetch(self.tp, self.fetch_position, position, batch))
+        return True
 
     def on_push(self, sender: Address | None, push: messages.Push, body: Body, now: float) -> None:
         """A node has pushed a batch or a beacon of the partition."""

@@ -425,6 +425,22 @@ class SubscriptionState:
             self.interrupted = False
         return batch
 
+    def hand_out_whole(
+        self, tp: TopicPartition, fetched_for: FetchPosition | None, first: int, end: OffsetAndEpoch, now: float
+    ) -> bool:
+        """Does `check`, `take_in_hand` and `finish_batch` at once, for the records from an offset on."""
+        with self._lock:
+            if self.must_wait(now) or not self.is_current(tp, fetched_for):
+                return False
+            partition = self._partitions[tp]
+            start = partition.position
+            if start is None or start.offset != first:
+                return False
+            self.in_hand.setdefault(tp, start)  # before the position moves: Ctrl-C may come between
+            partition.handed_out = partition.position_exists = True
+            partition.position = end
+            return True
+
     def finish_batch(self) -> bool:
         """Has nothing in hand any more, to take the next batch; False while records of the last one are left."""
         with self._lock:
