@@ -61,6 +61,9 @@ FLOW = "flow"
 LINK_DELAYS = (2 * MS, 30 * MS)
 """Least and most microseconds that a slow link adds."""
 
+BESIDE_TRANSACTIONS = (20 * MS, 200 * MS)
+"""Least and most microseconds between two sends of the plain producer, where transactions write too."""
+
 GROUP_SHARE = 0.5
 """The share of seeds with a consumer group."""
 
@@ -151,7 +154,7 @@ class Simulation:
         self.group: GroupWorkload | None = None
         by_seed = random.Random(f"{seed} with a group").random() < GROUP_SHARE
         self._with_group = by_seed if group is None else group
-        by_seed = random.Random(f"{seed} with a fleet").random() < FLEET_SHARE
+        by_seed = random.Random(f"{seed} with a fleet").random() < FLEET_SHARE / (4 if transactions else 1)
         self._with_fleet = by_seed if fleet is None else fleet
         self.queue: QueueWorkload | None = None
         by_seed = random.Random(f"{seed} with a queue").random() < QUEUE_SHARE
@@ -254,6 +257,8 @@ class Simulation:
             consumer = SimulatedConsumer(f"c{number}", cluster, self.history, tuple(self.topics))
             consumer.is_slow = rng.choice((0.0, 0.3))
             self.consumers.append(consumer)
+            if self.transactions is not None:
+                self.producers[-1].interval = BESIDE_TRANSACTIONS
         if self._with_fleet:
             self.producers += FleetWorkload(cluster, self.history, self.topics).devices
         if self._with_group:

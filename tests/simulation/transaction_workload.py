@@ -13,12 +13,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
+from msgspec.structs import replace
 from simulation.queue_invariants import SentJob
 from simulation.queue_workload import JOBS
 from simulation.transaction_apps import BareApp, CoreApp, Program, Steps, TransactionalApp
 from simulation.transaction_invariants import Consumed, Place, TransactionObserver
 
 from zbroker.errors import OffsetOutOfRange, ZBrokerError
+from zbroker.metadata.controller import internal_topics
 from zbroker.protocol import messages
 from zbroker.testing.simulator.clients import REQUEST_TIMEOUT, SimulatedAdmin, SimulatedConsumer, SimulatedProducer
 from zbroker.testing.simulator.errors import InvariantViolated
@@ -37,6 +39,8 @@ SETTINGS: dict[str, dict[str, int | str]] = {
     LAZY: {"fsync": "interval", "segment_size": "2KiB"},
     BRIEF: {"segment_size": "1KiB", "segment_age": "1s"},
 }
+INTERNAL = {"partitions": 2, "segment_size": 4096}
+"""Of the internal topics: ids share a coordinator, and its log is compacted."""
 GROUP = "transformers"
 """Its position in the first partition of `a` is committed in the transactions of `TRANSFORMER`."""
 TRANSFORMER = "transformer"
@@ -51,7 +55,7 @@ KINDS: dict[str, Callable[..., TransactionalApp]] = {
 ENDINGS = {"commit": 14, "abort": 4, "stray": 2, "dawdle": 1}
 """How likely each is. `stray` aborts with a batch under way; `dawdle` commits at about the timeout."""
 TIMEOUTS = (1.0, 1.5, 3.0)
-PAUSES = (0.0, 0.0, 0.3, 0.8)
+PAUSES = (0.0, 0.0, 0.1, 0.5)
 """Seconds between two transactions. Without a pause, one begins while the markers of the other are under way."""
 MOMENTS = (
     messages.EndTransactionReply, messages.EndTransactionReply, messages.CommitOffsetsReply,
@@ -101,6 +105,8 @@ class TransactionWorkload:
             admin.create_topic(topic, **SETTINGS[topic], **(limit if topic == BRIEF else {}))
         admin.stop()
         self._limits = ExitStack()
+        small = {name: replace(each, **INTERNAL) for name, each in internal_topics.SETTINGS.items()}
+        self._limits.enter_context(patch.dict(internal_topics.SETTINGS, small))
         for names, value in RARELY_REACHED.items():
             for name in names.split() if rng.random() < 0.25 else ():
                 cluster.trace.note("limit", f"{name} is {value}")
@@ -117,7 +123,7 @@ class TransactionWorkload:
         self._supervise()
         self._repeat(self._supervise, (200 * MS, 400 * MS))
         self._repeat(self._send_plain, (50 * MS, 400 * MS))
-        self._repeat(self._aim, (500 * MS, 4 * SECOND))
+        self._repeat(self._aim, (500 * MS, 6 * SECOND))
         if wild:
             self._repeat(self._change_apps, (200 * MS, 3 * SECOND))
             self._operator = Program("auditor of transactions", cluster)
@@ -185,7 +191,7 @@ class TransactionWorkload:
         for _ in range(rng.choice((1, 1, 2))):
             places = rng.choices(self._places(self._topics), k=rng.randint(1, 3))
             is_whole = is_whole and (yield from app.write([(place, self._records(app, place)) for place in places]))
-            yield from app.sleep(rng.choice((0.0, 0.05, 0.4)) * rng.random())
+            yield from app.sleep(rng.choice((0.0, 0.0, 0.05, 0.4)) * rng.random())
         if is_whole and consumed is not None:
             is_whole = yield from app.commit_offsets(consumed)
             yield from app.sleep(rng.choice((0.0, 0.1)) * rng.random())
@@ -314,8 +320,8 @@ class TransactionWorkload:
                     **place._asdict(), at=rng.choice(("latest", "time")), isolation=rng.choice((None, isolation)),
                     timestamp=rng.choice((0, 1_790_000_000_000)) + int(1000 * rng.uniform(0, self.cluster.now)),
                 )  # fmt: skip
-            inspector.submit(request, patience=1.0)
-            yield from inspector.sleep(rng.uniform(0.01, 0.15))
+            inspector.submit(request, patience=0.4)
+            yield from inspector.sleep(rng.uniform(0.01, 0.2))
 
     # What is to be true after healing ---
 
