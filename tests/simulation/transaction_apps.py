@@ -20,6 +20,7 @@ from zbroker.protocol import frames as wire
 from zbroker.protocol import messages
 from zbroker.protocol.batch import encode_batch
 from zbroker.testing.simulator.clients import DELIVERY_TIMEOUT, REQUEST_TIMEOUT, FallibleClient, SimulatedProducer
+from zbroker.testing.simulator.errors import InvariantViolated
 from zbroker.testing.simulator.history import History
 from zbroker.testing.simulator.timeline import MS, SECOND
 
@@ -51,19 +52,20 @@ class Program(FallibleClient):
         self._requests: list[RoutedRequest] = []
         self._locators: dict[tuple[str, bool], CoordinatorLocator] = {}
 
-    def start(self, steps: Steps) -> None:
-        """Runs a generator from now on."""
-        self._steps, self._waits_for = steps, lambda: True
-        self.wake_soon()
-
-    def do(self, steps: Steps, seconds: float = 20.0) -> Any:
-        """Lets time pass until a generator has ended, and returns its result."""
+    def start(self, steps: Steps) -> list[Any]:
+        """Runs a generator from now on. Its result is appended to the returned list."""
         found = []
 
         def keep_result() -> Steps:
             found.append((yield from steps))
 
-        self.start(keep_result())
+        self._steps, self._waits_for = keep_result(), lambda: True
+        self.wake_soon()
+        return found
+
+    def do(self, steps: Steps, seconds: float = 20.0) -> Any:
+        """Lets time pass until a generator has ended, and returns its result."""
+        found = self.start(steps)
         self.cluster.run_until(lambda: found, seconds, f"{self.name} ends {steps.__name__}")
         return found[0]
 
@@ -135,6 +137,7 @@ class TransactionalApp(Program):
         self.on_stored: Callable[[bytes, Place, int], None] = lambda *_: None
         self.on_message: Callable[[str, Any], None] = lambda *_: None
         self.copies = 0.0
+        self.started_at = self.now
         self.registered_at: float | None = None
         self.is_fenced = False
         self.error: ZBrokerError | None = None
@@ -184,7 +187,11 @@ class TransactionalApp(Program):
     def end(self, *, commit: bool) -> Steps:
         """Ends the transaction. Returns whether it is committed, as the application is told; None for unknown."""
         self.current.wants_commit = commit
+        successor = self._find_successor()
         is_committed = yield from self._end(commit)
+        self.observer.checks["transaction-fenced zombies"] += successor is not None
+        if is_committed and successor is not None:
+            raise InvariantViolated(f"transaction-fenced: {self.current} commits after {successor.name} has its id")
         if is_committed is None:
             self.observer.checks["transaction-atomic unknown"] += 1
         else:
@@ -195,6 +202,14 @@ class TransactionalApp(Program):
             self.cluster.timeline.after(delay, lambda node=node, frames=frames: self._send_copy(node, frames))
         self._copied = []
         return is_committed
+
+    def _find_successor(self) -> TransactionalApp | None:
+        """An application that was started after this one had the id, and has been given it since."""
+        for other in () if self.current.is_exposed else self.cluster.clients.values():
+            is_later = isinstance(other, TransactionalApp) and other.started_at >= self.registered_at
+            if is_later and other.transactional_id == self.transactional_id and other.registered_at:
+                return other
+        return None
 
     adds = True
     """Whether its batches and offsets add their partitions and groups to the transaction."""

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from simulation.transaction_log import Batch, Run, TransactionLog
 
 from zbroker.broker.partitions.partition import partition_folder
+from zbroker.broker.requests.transaction_markers import NUMBER_MASK
 from zbroker.errors import OffsetOutOfRange
 from zbroker.groups.records import partition_of
 from zbroker.log import file_names
@@ -108,6 +109,8 @@ class TransactionObserver(Observer):
         self._logs: dict[str, TransactionLog] = {}
         self._senders: dict[bytes, Transaction] = {}
         self._stored: dict[bytes, tuple[TransactionLog, Batch]] = {}
+        self._decisions: dict[tuple[int, int], tuple[bool, str]] = {}
+        """By producer id and the transaction's number: whether its first marker commits, and where that is."""
         self._positions: dict[tuple[str, Place], int] = {}
         """By group: the highest offset of a transaction that is known to be committed."""
         self._requests: dict[tuple[Process, bytes, int], tuple[Any, dict[tuple[str, Place], int]]] = {}
@@ -206,10 +209,8 @@ class TransactionObserver(Observer):
 
     def _commit(self, log: TransactionLog, batch: Batch) -> None:
         header = batch.header
-        if header.is_marker and header.base_sequence <= log.decisions.get(header.producer_id, -1):
-            raise InvariantViolated(
-                f"transaction-atomic: the marker at {header.base_offset} of {log.folder} repeats an earlier decision"
-            )
+        if header.is_marker:
+            self._check_marker(log, header)
         run = log.on_committed(batch)
         for offset, _, value in batch.records:
             if value in self._senders:
@@ -218,6 +219,15 @@ class TransactionObserver(Observer):
             for transaction in self._transactions_of(run):
                 witness = f"the marker at {header.base_offset} of {log.folder}"
                 self.on_outcome(transaction, markers.read_marker(header).commit, witness)
+
+    def _check_marker(self, log: TransactionLog, header: BatchHeader) -> None:
+        what, commit = f"the marker at {header.base_offset} of {log.folder}", markers.read_marker(header).commit
+        if header.base_sequence <= log.decisions.get(header.producer_id, -1):
+            raise InvariantViolated(f"transaction-atomic: {what} repeats an earlier decision")
+        number = header.base_sequence & NUMBER_MASK
+        outcome, other = self._decisions.setdefault((header.producer_id, number), (commit, what))
+        if outcome != commit:
+            raise InvariantViolated(f"transaction-atomic: {what} contradicts {other}")
 
     def _check_record(self, log: TransactionLog, batch: Batch, offset: int, value: bytes) -> None:
         transaction, what = self._senders[value], f"{value.decode()} at {offset} of {log.folder}"

@@ -23,7 +23,6 @@ from zbroker.errors import OffsetOutOfRange, ZBrokerError
 from zbroker.metadata.controller import internal_topics
 from zbroker.protocol import messages
 from zbroker.testing.simulator.clients import REQUEST_TIMEOUT, SimulatedAdmin, SimulatedConsumer, SimulatedProducer
-from zbroker.testing.simulator.errors import InvariantViolated
 from zbroker.testing.simulator.history import History, Send
 from zbroker.testing.simulator.timeline import MS, SECOND
 
@@ -95,7 +94,6 @@ class TransactionWorkload:
         self._done: set[str] = set()
         """Ids that have committed after healing."""
         self._sends: dict[bytes, Send] = {}
-        self._started_at: dict[TransactionalApp, float] = {}
         self._moment: type | None = None
         self.apps: list[TransactionalApp] = []
 
@@ -169,7 +167,6 @@ class TransactionWorkload:
         app.on_message = partial(self._on_message, app)
         app.start(self._work(app))
         self.apps.append(app)
-        self._started_at[app] = self.cluster.now
 
     def _work(self, app: TransactionalApp) -> Steps:
         while not app.is_fenced and app.transactional_id not in self._done:
@@ -200,18 +197,7 @@ class TransactionWorkload:
             return (yield from app.abort_with_a_batch_under_way(place, self._records(app, place)))
         if ending == "dawdle":
             yield from app.sleep(began + app.timeout * rng.uniform(0.95, 1.3) - self.cluster.now)
-        successor = self._successor_of(app)
-        is_committed = yield from app.end(commit=is_whole and ending in ("commit", "dawdle"))
-        self.observer.checks["transaction-fenced zombies"] += successor is not None
-        if is_committed and successor is not None:
-            raise InvariantViolated(f"transaction-fenced: {app.current} commits after {successor.name} has its id")
-        return is_committed
-
-    def _successor_of(self, app: TransactionalApp) -> TransactionalApp | None:
-        """An application that was started after this one had the id, and has been given it since."""
-        later = (each for each in self.apps if self._started_at[each] > app.registered_at)
-        found = [each for each in later if each.transactional_id == app.transactional_id and each.registered_at]
-        return found[0] if found and not app.current.is_exposed else None
+        return (yield from app.end(commit=is_whole and ending in ("commit", "dawdle")))
 
     def _consume(self, app: TransactionalApp) -> Steps:
         """Reads on from the group's position. Returns the offsets that it has got, None if there are none."""
