@@ -48,6 +48,19 @@ def test_a_generation_outlasts_gateway_and_coordinator_until_other_members_come(
     assert harness.coordinator.state.groups["g"].classic_generation is None
 
 
+def test_members_that_are_between_two_gateways_cannot_undo_a_reset():
+    harness = CoordinatorHarness(t=2)
+    harness.coordinator.keeps_generations = True
+    epoch = hold(harness, "old", "node1").member_epoch
+    harness.beat("old", epoch, classic_members=[GroupMember(member_id="m", member_epoch=7)])
+    harness.tick(11_000)
+    harness.commit("", -1, ("t", 1, 5), within=(7, 1))
+    group = harness.coordinator.state.groups["g"]
+    assert group.classic_generation == ClassicGeneration(7, {"m": ""})
+    assert not harness.commit("", -1, ("t", 0, 0)).refused
+    assert (group.classic_generation, group.empty_since is None) == (None, False)
+
+
 def test_a_group_with_members_gets_no_gateway():
     harness = CoordinatorHarness(t=2)
     epoch = harness.beat("native", 0, "t").member_epoch

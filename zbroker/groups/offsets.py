@@ -63,6 +63,9 @@ def commit(
         records.append(
             GroupRecord(GroupKey(request.group), GroupValue(0 if group is None else group.epoch, empty_since=run_time))
         )
+    elif group.classic_generation and not (group.members or request.transaction):
+        # Members that are between two gateways would undo a reset: they have to join again.
+        records.append(GroupRecord(GroupKey(group.name), GroupValue(group.epoch, group.assignor, group.empty_since)))
     _check_limit(group, request)
     for position in request.offsets:
         topic, error = _look_up(position, catalog)
