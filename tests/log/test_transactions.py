@@ -128,6 +128,22 @@ def test_only_a_producer_without_an_open_transaction_expires(simulated):
     assert isinstance(world.log.producers.check(first), DuplicateBatch)
 
 
+@pytest.mark.parametrize(("pause", "kept"), [(100_000, 4), (1_000_000, 3), (1, 19)])
+def test_producers_of_one_transaction_each_do_not_pile_up(simulated, monkeypatch, pause, kept):
+    monkeypatch.setattr(ProducerStates, "TRANSACTIONS_KEPT", 3)
+    first, marker = send(simulated, 0), end(simulated, 0, commit=True)
+    often, once = ProducerStates(1 << 40), ProducerStates(1 << 40)
+    for producer in range(20):
+        time = producer * pause
+        for header in (first, marker)[: 2 if producer else 1]:
+            for table in often, once:
+                fields = {"producer_id": producer, "base_offset": table.written_offset, "run_time": time}
+                table.replay(msgspec.structs.replace(header, **fields))
+        snapshot = often.snapshot(often.written_offset, time)
+    assert snapshot == once.snapshot(once.written_offset, time)
+    assert list(once.transactions) == list(once.last_batches()) == [0, *range(20 - kept, 20)]
+
+
 def test_a_truncation_opens_a_transaction_again_however_long_ago_it_ended(simulated):
     world = simulated
     world.open(LARGE)

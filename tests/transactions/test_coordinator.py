@@ -266,6 +266,25 @@ def test_idle_ids_are_listed_in_pages_and_expire_a_few_at_a_time(bench):
     assert list(bench.c.transactions) == bench.c.decided == ["x"]
 
 
+def test_ids_of_one_transaction_each_do_not_pile_up_and_push_out_no_other(bench, monkeypatch):
+    monkeypatch.setattr(module, "IDS_KEPT", 5)
+
+    def transact(name, producer):
+        bench.c.add(name, producer, [A])
+        bench.append()
+        bench.c.end(m.EndTransaction(commit=True, keep_epoch=True, **named(producer, name)))
+        bench.confirm(name)
+
+    transact("x", bench.first)
+    transact("x", bench.first)
+    bench.c.add("open", bench.c.init(m.InitProducerId(transactional_id="open", transaction_timeout=99_000)), [A])
+    for number in range(30):
+        transact(f"job-{number}", bench.init(name=f"job-{number}"))
+        bench.tick((number + 1) * module.COMPLETE_MS)
+    bench.fail_over()
+    assert sorted(bench.c.transactions) == [*(f"job-{number}" for number in range(25, 30)), "open", "x"]
+
+
 def test_a_transaction_has_a_limit_of_partitions(bench):
     bench.c.add("x", (7, 0), [(str(number), 0) for number in range(module.TARGETS_MAX)])
     with pytest.raises(InvalidRequest, match="at most 10000"):

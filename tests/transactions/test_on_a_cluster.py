@@ -12,7 +12,7 @@ from zbroker.broker.requests.transaction_sweep import SWEEP_MS
 from zbroker.errors import InvalidRequest, TransactionAborted, TransactionBusy, UnknownPartition, UnknownTransaction
 from zbroker.groups.records import partition_of
 from zbroker.protocol import messages as m
-from zbroker.protocol.peer_messages import MarkersWritten
+from zbroker.protocol.peer_messages import MarkersWritten, WriteMarkers
 
 
 class LogInvariants(Invariants):
@@ -143,6 +143,27 @@ def test_markers_and_questions_find_the_successor_of_a_lost_node(victim):
     site.finish()
     site.becomes_idle()
     assert site.values() == [b"a", b"b"]
+
+
+@pytest.mark.parametrize("is_deposed", [True, False])
+def test_a_marker_is_repeated_for_long_only_by_a_node_that_still_coordinates(is_deposed, monkeypatch):
+    monkeypatch.setattr("zbroker.broker.requests.transaction_markers.REPEAT_FOR_MS", 2000)
+    site, sent = Site(), []
+    site.write(b"a")
+    coordinator, send = site.coordinator, site.coordinator.broker.peers.send
+    monkeypatch.setattr(
+        coordinator.broker.peers, "send",
+        lambda *to: sent.append(site.cluster.now) if isinstance(to[1], WriteMarkers) else send(*to),
+    )  # fmt: skip
+    site.finish()
+    if is_deposed:
+        site.cut_off(coordinator)
+    site.cluster.run(5)
+    assert (sent[-1] - sent[0] > 2) != is_deposed
+    monkeypatch.undo()
+    site.cluster.heal()
+    site.becomes_idle()
+    assert site.values() == [b"a"]
 
 
 def test_a_partition_without_a_leader_holds_the_next_transaction_until_its_topic_is_deleted():

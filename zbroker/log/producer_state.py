@@ -12,6 +12,7 @@ A transactional producer also has an open transaction or a last marker. From tho
 from __future__ import annotations
 
 from collections import deque
+from heapq import nlargest
 from operator import itemgetter
 
 import msgspec
@@ -111,6 +112,9 @@ class ProducerStates:
     """How many batches are kept aside for `rollback`: more than a few producers have in flight."""
     TRANSACTION_CHANGES_MAX = 256
     """How many written beginnings and ends of transactions are remembered."""
+    TRANSACTIONS_KEPT, ENDED_MS = 1000, 300_000
+    """A producer is forgotten once so many have had a transaction since its own ended, and no copy of its marker can
+    come any more. Flink has a new producer for each checkpoint, and every snapshot lists them all."""
 
     __slots__ = (
         "_earlier", "_forgotten", "_holds", "_producers", "changes", "expiry", "last_run_time", "rollback_floor",
@@ -285,10 +289,12 @@ class ProducerStates:
 
     def snapshot(self, offset: int, time: int) -> ProducerSnapshot:
         """The state below an offset, the same on every replica. Forgets expired producers."""
-        transactions = self._transactions_below(offset)
+        transactions, forgotten = self._transactions_below(offset), {}
+        newest = nlargest(self.TRANSACTIONS_KEPT, (each.run_time for each in transactions.values()))
+        kept_from = max(time - self.expiry, min([time - self.ENDED_MS, *newest]))
         for producer, last in list(transactions.items()):
-            if not last.is_open and time - last.run_time > self.expiry:
-                del transactions[producer]
+            if not last.is_open and last.run_time < kept_from:
+                forgotten[producer] = transactions.pop(producer).marker_offset
                 if self.transactions[producer] is last:
                     del self.transactions[producer]
                     self.rollback_floor = max(self.rollback_floor, offset)
@@ -296,7 +302,8 @@ class ProducerStates:
         for producer, entries in list(self._producers.items()):
             known = [entry for entry in entries if entry.base_offset < offset]
             is_open = transactions.get(producer, _NO_TRANSACTION).is_open
-            if known and (is_open or time - known[-1].run_time <= self.expiry):
+            is_kept = known and known[-1].base_offset > forgotten.get(producer, -1)
+            if is_kept and (is_open or time - known[-1].run_time <= self.expiry):
                 state[producer] = _since_first(known)[-self.BATCHES_RETAINED :]
             elif len(known) == len(entries):
                 del self._producers[producer]  # expired, and nothing in flight

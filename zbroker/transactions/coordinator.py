@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from heapq import nsmallest
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile
 
 from msgspec.structs import replace
 
@@ -45,6 +45,8 @@ from zbroker.units import format_duration
 EPOCH_MAX = 32_766
 """The highest epoch of a producer. Kafka's have 16 bits, and a marker needs one more."""
 EXPIRE_IDS_MS = 7 * 86_400_000
+IDS_KEPT = 10_000
+"""An id with at most one transaction is forgotten behind so many newer ones: Flink has one for each checkpoint."""
 COMPLETE_MS = 1000
 TARGETS_MAX = 10_000
 """Partitions and groups of one transaction: each of its records lists them all."""
@@ -257,7 +259,9 @@ class TransactionCoordinator:
         for name in _some(takewhile(lambda name: now - self._completed[name] >= COMPLETE_MS, self._completed)):
             self._write(name, transactions[name])
         old = takewhile(lambda name: now - transactions[name].updated >= EXPIRE_IDS_MS, transactions)
-        for name in _some(name for name in old if name not in self.unfinished and name not in self._completed):
+        surplus = islice(transactions.items(), max(0, len(transactions) - IDS_KEPT))
+        due = chain(old, (name for name, each in surplus if each.number <= 1))
+        for name in _some(name for name in due if name not in self.unfinished and name not in self._completed):
             self._write(name, None)
 
     # Records ---

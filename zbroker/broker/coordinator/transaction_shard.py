@@ -27,8 +27,8 @@ Decide = Callable[[TransactionCoordinator], Any]
 """Returns the answer to a request, or raises its refusal."""
 OnAnswer = Callable[[Any], None]
 """Is given that answer, or an error."""
-SendMarkers = Callable[[Marker, list[Target], Callable[[int], None], int], None]
-"""Carries a marker to its targets, and calls back with the time when all have confirmed it."""
+SendMarkers = Callable[[Marker, list[Target], Callable[[bool, int], None], int], None]
+"""See `TransactionMarkers.send`."""
 
 
 class _Held(NamedTuple):
@@ -112,11 +112,15 @@ class TransactionShard:
             return
         transaction = self.transactions[name]
         if transaction.is_ending and (marker := transaction.marker) is not None:
-            on_done = partial(self._on_markers_confirmed, coordinator, name, marker)
+            on_done = partial(self._on_markers_sent, coordinator, name, marker)
             self._send_markers(marker, transaction.targets(), on_done, self.partition.now)
 
-    def _on_markers_confirmed(self, coordinator: TransactionCoordinator, name: str, marker: Marker, now: int) -> None:
-        if coordinator is self.coordinator:
+    def _on_markers_sent(
+        self, coordinator: TransactionCoordinator, name: str, marker: Marker, are_confirmed: bool, now: int
+    ) -> None:
+        if not are_confirmed:
+            coordinator.decided.append(name)  # they leave again once this node is confirmed as the leader
+        elif coordinator is self.coordinator:
             self.partition.wake(max(now, self.partition.now))
             coordinator.complete(name, marker)
             if name in self._held:

@@ -1,7 +1,7 @@
 """Both ends of a marker's way: from a coordinator to the leaders of partitions and the coordinators of groups.
 
-A marker is repeated until each target has confirmed it, or is gone. It tells a committed decision, so it does no harm
-however late it comes, and from whom.
+A marker is repeated until each target has confirmed it, or is gone. A partition tells a late copy from the next
+transaction's only while it remembers the producer. So a coordinator has to prove now and then that it still is one.
 """
 
 from __future__ import annotations
@@ -26,6 +26,8 @@ from zbroker.topics import GROUPS_TOPIC
 
 REPEAT_MS = 1000
 """How long a marker may be unanswered. One that is refused, or whose leader may be another, goes with the next tick."""
+REPEAT_FOR_MS = 30_000
+"""How long a marker is repeated on a coordinator's word: far less than `ProducerStates.ENDED_MS`."""
 MARKER_US = 150
 """About what it costs to append one."""
 NUMBER_MASK = 0xFFFF_FFFF
@@ -36,8 +38,9 @@ class _Delivery(msgspec.Struct):
     """One marker. `waiting`: the targets that have not confirmed it, each with the node to which it is on its way."""
 
     waiting: dict[Target, str | None]
-    on_done: Callable[[int], None]
+    on_done: Callable[[bool, int], None]
     repeat_at: int
+    deadline: int
     is_catching_up: bool = False
 
 
@@ -64,15 +67,20 @@ class TransactionMarkers:
 
     # As a coordinator ---
 
-    def send(self, marker: Marker, targets: list[Target], on_done: Callable[[int], None], now: int) -> None:
-        """Calls `on_done` with the time once all targets have the marker on disk, which may be before this returns."""
-        self._deliveries[marker] = delivery = _Delivery(dict.fromkeys(targets), on_done, now + REPEAT_MS)
+    def send(self, marker: Marker, targets: list[Target], on_done: Callable[[bool, int], None], now: int) -> None:
+        """Calls `on_done`, perhaps before this returns: whether all targets have the marker on disk, and the time."""
+        delivery = _Delivery(dict.fromkeys(targets), on_done, now + REPEAT_MS, now + REPEAT_FOR_MS)
+        self._deliveries[marker] = delivery
         self._send(marker, delivery, now)
         self.on_written(MarkersWritten(marker=marker))
 
     def on_tick(self, now: int) -> None:
         """About every 100 ms."""
         for marker, delivery in list(self._deliveries.items()):
+            if now >= delivery.deadline:
+                self._deliveries.pop(marker, None)
+                delivery.on_done(False, now)
+                continue
             if now >= delivery.repeat_at:
                 delivery.waiting, delivery.repeat_at = dict.fromkeys(delivery.waiting), now + REPEAT_MS
             self._send(marker, delivery, now)
@@ -116,7 +124,7 @@ class TransactionMarkers:
             delivery.waiting.update({target: None for target in message.refused if target in delivery.waiting})
             if not delivery.waiting:
                 del self._deliveries[message.marker]
-                delivery.on_done(self._now())
+                delivery.on_done(True, self._now())
 
     # As a leader ---
 
