@@ -80,7 +80,7 @@ class Transaction:
     name: str
     transactional_id: str
     values: list[bytes] = field(default_factory=list)
-    consumed: Consumed | None = None
+    consumed: list[Consumed] = field(default_factory=list)
     wants_commit: bool | None = None
     is_committed: bool | None = None
     witness: str = ""
@@ -157,8 +157,7 @@ class TransactionObserver(Observer):
             raise InvariantViolated(
                 f"transaction-atomic: {transaction} is {outcome} by {witness}, and not by {transaction.witness}"
             )
-        if is_committed and transaction.consumed is not None:
-            group, place, _, position = transaction.consumed
+        for group, place, _, position in transaction.consumed if is_committed else ():
             self._positions[group, place] = max(self._positions.get((group, place), -1), position)
 
     # Logs ---
@@ -400,7 +399,7 @@ class TransactionObserver(Observer):
             roles = {
                 "coordinator": [self._folder_of(TRANSACTIONS_TOPIC, transaction.transactional_id)],
                 "leader": [log.folder for log, batch in stored if batch.run.marker is None],
-                "group": [self._folder_of(GROUPS_TOPIC, transaction.consumed.group)] if transaction.consumed else [],
+                "group": [self._folder_of(GROUPS_TOPIC, each.group) for each in transaction.consumed],
             }
             led = {each.log.folder for each in process.broker.replica_manager if each.leads}
             self.hits.update(f"{role} while {state}" for role, folders in roles.items() if led.intersection(folders))
@@ -467,15 +466,17 @@ class TransactionObserver(Observer):
 
     def misprocessed(self, group: str, place: Place, position: int) -> Iterator[str]:
         """Offsets below a group's position whose results are not committed exactly once, and results beyond it."""
-        done = [each.consumed for each in self.transactions.values() if each.is_committed and each.consumed]
+        log, end = self.log(place.folder), self._invariants.committed_log(place.folder).end
+        done = [span for each in self.transactions.values() if each.is_committed for span in each.consumed]
+        spans = sorted((each.first, each.next) for each in done if (each.group, each.place) == (group, place))
         at = 0
-        for consumed in sorted(each for each in done if (each.group, each.place) == (group, place)):
+        for first, behind in (*spans, (max(position, 0), 0)):
             self.checks["transaction-offsets results"] += 1
-            if consumed.first != at:
-                yield f"transaction-offsets: results of {consumed} are committed after those below {at}"
-            at = consumed.next
-        if at != max(position, 0):
-            yield f"transaction-offsets: {group} is at {position} of {place}, and the results below {at} are committed"
+            low, high = sorted((at, first))
+            if low < high and (high > end or log.records(max(low, log.start) if first > at else low, high)):
+                fault = "no results" if first > at else "results twice" if behind else "results"
+                yield f"transaction-offsets: {group} is at {position} of {place}, with {fault} of {low} to {high - 1}"
+            at = max(at, behind)
 
 
 def _stands_for(served: BatchHeader, stored: BatchHeader, *, is_shown: bool) -> bool:

@@ -16,7 +16,7 @@ from unittest.mock import patch
 from msgspec.structs import replace
 from simulation.queue_invariants import SentJob
 from simulation.queue_workload import JOBS
-from simulation.transaction_apps import BareApp, CoreApp, Program, Steps, TransactionalApp
+from simulation.transaction_apps import BareApp, CoreApp, PipelineApp, Program, Steps, TransactionalApp
 from simulation.transaction_invariants import Consumed, Place, TransactionObserver
 
 from zbroker.errors import OffsetOutOfRange, ZBrokerError
@@ -43,6 +43,8 @@ INTERNAL = {"partitions": 2, "segment_size": 4096}
 GROUP = "transformers"
 """Its position in the first partition of `a` is committed in the transactions of `TRANSFORMER`."""
 TRANSFORMER = "transformer"
+PIPELINE = "pipeline"
+"""In two seeds of five, the applications with the other ids are members of this group, which reads `a`."""
 
 KINDS: dict[str, Callable[..., TransactionalApp]] = {
     "core": CoreApp,
@@ -91,6 +93,7 @@ class TransactionWorkload:
         self._topics = (*topics, *TRANSACTION_TOPICS, *([JOBS] if invariants.queue is not None else ()))
         self._active = True
         self._ids = [TRANSFORMER, "id1", "id2"]
+        self._has_pipeline = rng.random() < 0.4
         self._done: set[str] = set()
         """Ids that have committed after healing."""
         self._sends: dict[bytes, Send] = {}
@@ -159,8 +162,10 @@ class TransactionWorkload:
 
     def _start_app(self, transactional_id: str) -> None:
         kind = self.rng.choice([each for each in KINDS if each != "careless" or transactional_id != TRANSFORMER])
-        name = f"x{len(self.apps) + 1}"
-        app = KINDS[kind](name, self.cluster, self.observer, transactional_id, self.rng.choice(TIMEOUTS))
+        name, make = f"x{len(self.apps) + 1}", KINDS[kind]
+        if self._has_pipeline and transactional_id != TRANSFORMER:
+            kind, make = "member", partial(PipelineApp, group=PIPELINE, topic="a")
+        app = make(name, self.cluster, self.observer, transactional_id, self.rng.choice(TIMEOUTS))
         self.cluster.trace.note(name, f"starts as {transactional_id}: {kind}")
         app.copies = 0.0 if kind == "older protocol" else self.rng.choice((0.0, 0.1, 0.3))
         app.on_stored = self._on_stored
@@ -184,6 +189,8 @@ class TransactionWorkload:
         rng, began = app.rng, self.cluster.now
         (ending,) = rng.choices([*ENDINGS], [*ENDINGS.values()]) if self._active else ("commit",)
         consumed = (yield from self._consume(app)) if app.transactional_id == TRANSFORMER else None
+        if isinstance(app, PipelineApp):
+            yield from app.poll()
         is_whole = True
         for _ in range(rng.choice((1, 1, 2))):
             places = rng.choices(self._places(self._topics), k=rng.randint(1, 3))
@@ -191,6 +198,9 @@ class TransactionWorkload:
             yield from app.sleep(rng.choice((0.0, 0.0, 0.05, 0.4)) * rng.random())
         if is_whole and consumed is not None:
             is_whole = yield from app.commit_offsets(consumed)
+            yield from app.sleep(rng.choice((0.0, 0.1)) * rng.random())
+        if is_whole and isinstance(app, PipelineApp):
+            is_whole = yield from app.commit_positions()
             yield from app.sleep(rng.choice((0.0, 0.1)) * rng.random())
         if ending == "stray" and isinstance(app, BareApp):
             place = rng.choice(self._places(self._topics))
@@ -278,7 +288,9 @@ class TransactionWorkload:
             return
         self._moment = None
         victim = node if self.rng.random() < 0.6 else self.rng.choice(self.cluster.names)
-        self.cluster.timeline.after(self.rng.randrange(self.rng.choice((MS, 5 * MS))), partial(self._strike, victim))
+        self.cluster.timeline.after(
+            self.rng.randrange(50, self.rng.choice((300, 5 * MS))), partial(self._strike, victim)
+        )
 
     def _strike(self, node: str) -> None:
         machine = self.cluster.machines[node]
@@ -340,14 +352,15 @@ class TransactionWorkload:
             return self._plain.is_idle and self._reader.positions == ends
 
         cluster.run_until(is_read, SETTLE_SECONDS, "transaction-ends: the transactions' topics are read")
-        source = self._places(("a",))[0]
-        asked = messages.FetchOffsets(group=GROUP, partitions=[source.listed])
-        answer = self._inspector.do(self._inspector.ask(asked, 10.0))
-        assert not isinstance(answer, ZBrokerError), f"transaction-ends: the group's offset is not told: {answer}"
         for place in self._places(self._topics):
             observer.check_replicas(cluster, place, self.rng)
         problems = [*observer.misread([*self._reads.polls, *self._history.polls]), *observer.lost()]
-        problems += observer.misprocessed(GROUP, source, answer.offsets[0].offset)
+        for group in (GROUP, PIPELINE):
+            for place in self._places(("a",)):
+                asked = messages.FetchOffsets(group=group, partitions=[place.listed])
+                answer = self._inspector.do(self._inspector.ask(asked, 10.0))
+                assert not isinstance(answer, ZBrokerError), f"transaction-ends: {group} has no offset: {answer}"
+                problems += observer.misprocessed(group, place, answer.offsets[0].offset)
         is_excused = self._faults.damage.harmed is not None or self._invariants.unclean_elections
         problems += [] if is_excused else [f"{self._reader.name} was told: {error}" for error in self._reader.errors]
         return problems[:10]

@@ -152,6 +152,7 @@ class SimulatedMember(FallibleClient):
         session: float = 3.0,
         pace: tuple[int, int] = (20 * MS, 150 * MS),
         commits: float = COMMIT_SHARE,
+        auto_commit: bool = True,
     ) -> None:
         """
         Args:
@@ -186,7 +187,7 @@ class SimulatedMember(FallibleClient):
         self.collector = FetchCollector(self.subscription, self.fetcher.buffer, self.wake_soon, lambda: self.now)
         member = GroupSettings(
             group=group, topics=topics, instance=instance, assignor=assignor, session_timeout=session,
-            max_poll_interval=20.0, commit_interval=COMMIT_INTERVAL, client_id=name,
+            max_poll_interval=20.0, auto_commit=auto_commit, commit_interval=COMMIT_INTERVAL, client_id=name,
         )  # fmt: skip
         self.coordinator = ConsumerCoordinator(
             member, self.fetcher, self.subscription, self.metadata, self.rng.random,
