@@ -1,10 +1,11 @@
-"""Kafka's configs in a cluster that still has a node of the second release."""
+"""Kafka's configs and transactions in a cluster that still has a node of the second release."""
 
 import pytest
 from gateway.kafka_clients import RawClient, create, own_configs, set_configs
 from released.releases import SECOND
 from released.test_rolling_upgrade import TODAY, MixedCluster
 
+from zbroker.kafka.errors import Code
 from zbroker.testing.nodes import wait_for
 
 pytestmark = [pytest.mark.tools, pytest.mark.processes, pytest.mark.keyless("it is about feature levels")]
@@ -22,6 +23,10 @@ def test_configs_hold_beside_an_old_node_and_read_back_once_it_is_upgraded(insta
             assert set_configs(raw, "orders", {"compression.type": "lz4"}) == 0
             assert set_configs(raw, "orders", {"retention.ms": "5"}, validate_only=True) == 0
             assert own_configs(raw, "orders") == {"max.message.bytes": "8323072"}
+            refusal = raw.ask("FindCoordinator", 3, key_type=1, key="billing")
+            assert refusal.error_code == Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+            assert "node2" in refusal.error_message
+            assert raw.ask("ListTransactions").error_code == 0
         assert "cannot keep max.message.bytes, cleanup.policy as set" in cluster.nodes["node1"].said()
         cluster.stop("node2")
         cluster.bring_back("node2", TODAY)
