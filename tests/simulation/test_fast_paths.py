@@ -25,7 +25,7 @@ from zbroker.testing.simulator.clients import SimulatedProducer
 from zbroker.testing.simulator.cluster import DelayedStorage, Process
 from zbroker.testing.simulator.network import Network
 
-SHARED = ("_storage", "_transport", "_context", "owner", "_lock", "cluster_clock", "throttle", "_reporter")
+SHARED = ("_storage", "_transport", "_context", "owner", "_lock", "cluster_clock", "throttle", "reporter")
 """Attributes that lead out of the part that is compared."""
 OF_OPEN_BATCHES = ("max_bytes", "size", "must_check", "next_tick", "timestamp_marks")
 """What only a batch's appender needs, and the fast path has none."""

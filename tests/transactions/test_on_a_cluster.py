@@ -7,6 +7,7 @@ from simulation.invariants import Invariants
 from simulation.scenario import Scenario, numbered
 
 from zbroker.broker.broker import Broker
+from zbroker.broker.partitions.partition import partition_folder
 from zbroker.broker.requests.transaction_markers import TransactionMarkers
 from zbroker.broker.requests.transaction_sweep import SWEEP_MS
 from zbroker.errors import InvalidRequest, TransactionAborted, TransactionBusy, UnknownPartition, UnknownTransaction
@@ -274,3 +275,47 @@ def test_what_stays_open_is_ended_as_a_coordinator_knows_it(lost, monkeypatch):
     assert (is_open, site.offsets()) == (lost == "nothing", ([1] * (lost == "marker"), lost == "nothing"))
     if not is_open:
         assert site.values() == [b"a"] * (lost == "marker")
+
+
+def go_on_with_a_stale_replica(site, meanwhile):
+    """The follower of t/0 misses what is done meanwhile. Then the leader is lost, and an operator accepts that."""
+    (stale,), leader = site.followers, site.leader
+    stale.kill()
+    site.cluster.run_until(lambda: site.in_sync(leader.name), 10)
+    meanwhile()
+    leader.kill()
+    stale.start()
+    site.serves(stale)
+    site.cluster.run_until(lambda: site.state.leader is None, 20)
+    site.invariants.committed_log(partition_folder(site.topic_id, 0)).given_up = True
+    site.admin.call(m.AcceptLoss(topic_id=site.topic_id, leader_epoch=site.state.epoch, request_id="1"))
+    site.cluster.run_until(lambda: site.state.leader and site.end() >= 0, 20)
+
+
+def test_a_later_commit_does_not_commit_the_transaction_whose_marker_was_lost():
+    site = Site(replicas=2, min_insync=1)
+    site.write(b"aborted")
+
+    def meanwhile():
+        site.finish(commit=False)
+        site.becomes_idle()
+        assert isinstance(site.write(b"lost"), m.ProduceReply)
+
+    go_on_with_a_stale_replica(site, meanwhile)
+    site.finish()
+    site.becomes_idle()
+    assert any(f"transaction_lost producer_id={site.id} " in line for line in site.cluster.trace.lines)
+    assert site.values() == []
+
+
+def test_a_producer_goes_on_within_its_timeout_where_its_last_marker_was_lost():
+    site = Site(replicas=2, min_insync=1)
+    site.write(b"a")
+    go_on_with_a_stale_replica(site, lambda: (site.finish(), site.becomes_idle()))
+    deadline = site.cluster.now + 5
+    while not isinstance(answer := site.write(b"b"), m.ProduceReply):
+        assert site.cluster.now < deadline, answer
+        site.cluster.run(0.5)
+    site.finish()
+    site.becomes_idle()
+    assert site.values() == [b"a", b"b"]

@@ -57,7 +57,11 @@ class _Asked(msgspec.Struct):
 
 
 class TransactionService(CoordinatorService["TransactionShard"]):
-    """What one node does for transactions."""
+    """What one node does for transactions.
+
+    Attributes:
+        is_marker_missed: since the last sweep, a batch was refused because the transaction before it has no marker.
+    """
 
     def __init__(
         self,
@@ -85,6 +89,7 @@ class TransactionService(CoordinatorService["TransactionShard"]):
         self._send_markers, self._wall, self._report = send_markers, wall, report
         self._asked: dict[int, _Asked] = {}
         self._number = self._now = 0
+        self.is_marker_missed = False
 
     def attach_shard(self, partition: Partition) -> None:
         """A partition of `__transactions` is opened here."""

@@ -52,6 +52,10 @@ class LogReporter:
             self._next_failure_report = now + REPORT_MS
             self._report("append_failed", partition=self._partition, error=str(error))
 
+    def on_transaction_lost(self, producer_id: int) -> None:
+        """A transaction is aborted here because its outcome is not known any more."""
+        self._report("transaction_lost", producer_id=producer_id, place=self._partition)
+
     def on_second(self, now: int, *, leads: bool) -> None:
         """Reports deletions, if that is due."""
         if now >= self._next_report and self.has_news:

@@ -218,7 +218,7 @@ class Partition:
         """Bytes of uncommitted batches, counted in the quota."""
         self._committed = -1
         self._stop_deadline: int | None = None
-        self._reporter = LogReporter(self.log, topic, number, self.name, report)
+        self.reporter = LogReporter(self.log, topic, number, self.name, report)
         self.publisher = PushPublisher(transport, topic_id, topic, number)
         self.produce_purgatory = ProducePurgatory()
         self.transaction_purgatory = TransactionPurgatory(memory_quota)
@@ -278,7 +278,7 @@ class Partition:
     def stop(self, now: int) -> None:
         """Refuses new records, finishes pending ones, then closes the log in order."""
         self.wake(now)
-        self._reporter.report_deletions(leads=self.leads)
+        self.reporter.report_deletions(leads=self.leads)
         self.fetch_purgatory.resume_all()
         if self.listener is not None:
             self.listener.stop()
@@ -544,9 +544,9 @@ class Partition:
                 self._refuse_all(error)
             case LogOpened():
                 self.watermarks.open(self.log.last_stable_offset(self.log.end_offset), self.clock())
-                self._reporter.on_opened(event)
+                self.reporter.on_opened(event)
             case CompactionDone():
-                self._reporter.on_compacted(event)
+                self.reporter.on_compacted(event)
 
     def _on_append_failed(self, event: AppendFailed) -> None:
         """Nothing at or above the offset was kept; a full disk is survived, everything else breaks the log."""
@@ -558,7 +558,7 @@ class Partition:
         self.produce_purgatory.refuse_from(event.from_offset, error)
         if self.listener is not None:
             self.listener.on_append_failed(error)
-        self._reporter.on_append_failed(error, self.now)
+        self.reporter.on_append_failed(error, self.now)
 
     def _on_replica_changed(self) -> None:
         """Acts on a new role or a higher high watermark of the replica."""
@@ -656,7 +656,7 @@ class Partition:
         Returns:
             Whether there is something to do in the next second, too.
         """
-        self._reporter.on_second(now, leads=self.leads)
+        self.reporter.on_second(now, leads=self.leads)
         if self.state == "open" and self.serves and not self.restoring:
             log, kept, stable = self.log, self.log.settings.retention, None
             if log.producers.transactions and kept is not None and not log.full:
@@ -667,4 +667,4 @@ class Partition:
         if not self.log.is_idle:
             self.resume_ticks()
         self.ingest_meter.update_rates(now)
-        return self._reporter.has_news
+        return self.reporter.has_news

@@ -506,7 +506,7 @@ class RequestHandler:
 
         if request.transaction:
             held = HeldBatch(len(batch), deadline, append, lambda error: self._refuse(to, error, partition.now))
-            produce_in_transaction(partition, request, batch, limit, held, self._transactions.check)
+            produce_in_transaction(partition, request, batch, limit, held, self._transactions)
         else:
             append()
 

@@ -21,6 +21,8 @@ from zbroker.protocol.peer_messages import GROUP, FindOutcomes, Marker, Unfinish
 from zbroker.topics import TRANSACTIONS_TOPIC
 
 SWEEP_MS = 60_000
+HURRIED_MS = 1000
+"""While a producer waits for a lost marker. Its timeout would make the coordinator forget that marker."""
 ASKED_MAX = 10_000
 
 
@@ -52,13 +54,14 @@ class TransactionSweep:
         self._quorum, self._replica_manager, self._groups = quorum, replica_manager, groups
         self._transactions, self._markers, self._report = transactions, markers, report
         self._seen: dict[_Open, str] = {}
-        self._next_sweep = 0
+        self._last_sweep = -SWEEP_MS
 
     def on_tick(self, now: int) -> None:
         """About every 100 ms."""
-        if now < self._next_sweep or (topic := self._quorum.cluster_state.topic_by_name(TRANSACTIONS_TOPIC)) is None:
+        is_due = now - self._last_sweep >= (HURRIED_MS if self._transactions.is_marker_missed else SWEEP_MS)
+        if not is_due or (topic := self._quorum.cluster_state.topic_by_name(TRANSACTIONS_TOPIC)) is None:
             return
-        self._next_sweep = now + SWEEP_MS
+        self._last_sweep, self._transactions.is_marker_missed = now, False
         before, self._seen = self._seen, self._find_open()
         old = [each for each in self._seen if each in before][:ASKED_MAX]
         unanswered, known = set(range(len(topic.partitions))), dict[int, Marker | None]()

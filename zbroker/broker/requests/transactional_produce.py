@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from zbroker.broker.coordinator.transaction_service import TransactionService
 from zbroker.broker.interfaces import Respond, Response
 from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.partitions.purgatory import HeldBatch
@@ -24,15 +25,11 @@ from zbroker.protocol.messages import DescribeProducersReply, Produce, ProduceRe
 MARKER_MS = 5000
 """How long a marker's sender waits for the commit before it is told to send it again."""
 
-OnAnswer = Callable[[int | ZBrokerError, int, int], None]
-"""Is given the least decision that the open transaction can get, or why the batch is refused; and the time."""
-CheckTransaction = Callable[[str, int, int, tuple[str, int], bool, OnAnswer, int], None]
-"""Asks the coordinator: transactional id, producer id and epoch, the partition, whether to add it, and the time."""
-
 
 def produce_in_transaction(
-    partition: Partition, request: Produce, batch: Frame, max_length: int, held: HeldBatch, check: CheckTransaction
-) -> None:
+    partition: Partition, request: Produce, batch: Frame, max_length: int, held: HeldBatch,
+    transactions: TransactionService,
+) -> None:  # fmt: skip
     """Has a batch appended at once if its transaction is open here, and otherwise once the coordinator agrees."""
     partition.check_writable()
     partition.check_not_restoring()
@@ -51,18 +48,22 @@ def produce_in_transaction(
     def on_answer(answer: int | ZBrokerError, now: int, _wall: int) -> None:
         if purgatory.waiting.get(key) is queue:  # else their time was up, or the leadership has ended
             partition.wake(now)
-            purgatory.complete(key, answer if isinstance(answer, ZBrokerError) else _refusal(partition, header, answer))
+            error = answer if isinstance(answer, ZBrokerError) else _refusal(partition, header, answer, transactions)
+            purgatory.complete(key, error)
 
     if len(queue) == 1:
-        check(*key, (partition.topic_id, partition.number), request.adds, on_answer, partition.now)
+        transactions.check(*key, (partition.topic_id, partition.number), request.adds, on_answer, partition.now)
 
 
-def _refusal(partition: Partition, header: BatchHeader, decision: int) -> ZBrokerError | None:
+def _refusal(
+    partition: Partition, header: BatchHeader, decision: int, transactions: TransactionService
+) -> ZBrokerError | None:
     """Why a first batch is to be sent again, although the coordinator has agreed."""
     state, producer = partition.log.producers.transactions.get(header.producer_id), header.producer_id
     if state is not None and state.decision >= decision:
         return TransactionBusy(f"the transaction of producer {producer} was ended meanwhile; try again")
     if state is not None and state.is_open and state.epoch < header.producer_epoch:
+        transactions.is_marker_missed = True
         return TransactionBusy(f"{partition.name} lacks the end of producer {producer}'s last transaction; try again")
     return None
 
@@ -96,6 +97,10 @@ def append_marker(
         on_done(error)
         return
     if is_needed:
+        # An end raises the epoch by one at most. So this ends a later transaction, and the open one's marker is lost.
+        if state is not None and state.is_open and state.epoch + 1 < producer_epoch:
+            commit = False
+            partition.reporter.on_transaction_lost(producer_id)
         marker = log.producers.make_marker(producer_id, producer_epoch, decision, commit=commit)
         batch, header = stamped(marker, log.end_offset, wall, partition.run_time(), epoch, TRANSACTIONAL)
         partition.append_stamped([batch], [header])
