@@ -115,6 +115,34 @@ def test_a_leader_is_killed_under_librdkafka(tmp_path):
         workload.check()
 
 
+def test_librdkafka_commits_offsets_after_its_groups_coordinator_has_left_the_metadata(tmp_path):
+    with ClusterProcesses(tmp_path, kafka={}) as cluster:
+        cluster.admin.create_topic("t")
+        bootstrap, key = ",".join(node.kafka for node in cluster.nodes.values()), cluster.nodes["node1"].key
+        producer = confluent_kafka.Producer(rdkafka(bootstrap, key, transactional_id="x", log_level=0))
+        with contextlib.closing(confluent_kafka.Consumer(rdkafka(bootstrap, key, group_id="g"))) as consumer:
+            group = consumer.consumer_group_metadata()
+
+        def commit(offset):
+            producer.begin_transaction()
+            producer.send_offsets_to_transaction([confluent_kafka.TopicPartition("t", 0, offset)], group, WAIT)
+            producer.commit_transaction(WAIT)
+
+        def brokers():
+            with contextlib.suppress(confluent_kafka.KafkaException):
+                return len(producer.list_topics(timeout=1).brokers)
+
+        wait_for(lambda: brokers() == 3, WAIT)
+        producer.init_transactions(WAIT)
+        commit(1)
+        with RawClient(cluster.nodes["node1"].kafka, key) as raw:
+            cluster.kill(f"node{raw.ask('FindCoordinator', 3, key='g').node_id}")
+        wait_for(lambda: brokers() == 2, WAIT)
+        commit(2)
+        wait_for(lambda: [each.offset for each in cluster.admin.describe_group("g").offsets] == [2], WAIT)
+        producer.close()
+
+
 @pytest.mark.soak
 @pytest.mark.keyless("Java and Go do not log in here")
 @pytest.mark.parametrize("fault", ["node killed", "node frozen", "gateway killed", "gateway frozen"])

@@ -31,6 +31,7 @@ USER_PIPELINE_BYTES = 32 << 20
 """Beyond so many, a user's connections have one each: one whose rate holds it up leaves memory to the others."""
 GREETING_TIMEOUT, IDLE_TIMEOUT = 30.0, 600.0
 """Seconds for the login, and without progress afterwards."""
+EXPECTED_TIMEOUT = 3.0
 TURN = 0.002
 """Seconds after which a connection with more requests lets the others go first."""
 SMALL_REQUEST = 1024
@@ -105,8 +106,8 @@ class Connection(asyncio.Protocol):
             self.close()
 
     def _is_idle(self, now: float) -> bool:
-        share = self.session.share
-        return now - self.active_at > IDLE_TIMEOUT and not (share and share.is_busy(now))
+        share, timeout = self.session.share, EXPECTED_TIMEOUT if self.session.is_expected else IDLE_TIMEOUT
+        return now - self.active_at > timeout and not (share and share.is_busy(now))
 
     # The transport ---
 
@@ -231,7 +232,7 @@ class Connection(asyncio.Protocol):
         if self.session.login is not None and self.session.login.error is not None:
             raise CloseConnection(_KEY_REFUSED)
         self.session.client_id = str(reader.take(max(0, id_size))[:CLIENT_ID_MAX], "utf-8", "replace")
-        self.session.version, self._handling = version, size
+        self.session.version, self.session.is_expected, self._handling = version, False, size
         await self._handle(key, version, correlation_id, reader)
         self._handling = 0
         if self.session.closing:

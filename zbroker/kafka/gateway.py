@@ -142,6 +142,7 @@ class Session:
         closing: why the connection is closed after this response; empty if it is not.
         repeats: one for each of its batches with acks=0 that a node has refused; done once that is settled.
         share, share_member: its share session, and the member whose heartbeats it carries.
+        is_expected: it is closed unless its next request comes soon.
     """
 
     def __init__(self, gateway: Gateway, host: str) -> None:
@@ -151,7 +152,7 @@ class Session:
         self.login = None if gateway.settings.key else gateway.client
         self.client_id = ""
         self.version = 0
-        self.has_mechanism = False
+        self.has_mechanism = self.is_expected = False
         self.closing = ""
         self.repeats: set[asyncio.Future[None]] = set()
         self.share: ShareSession | None = None

@@ -20,6 +20,7 @@ app = Application(
     auto_offset_reset="earliest",
     processing_guarantee="exactly-once",
     commit_interval=0.5,
+    producer_extra_config={"transaction.timeout.ms": 30_000},  # a killed worker's transaction stays open so long
     consumer_extra_config={"session.timeout.ms": 10_000},
 )
 numbers = app.dataframe(app.topic("numbers", value_deserializer="json"))

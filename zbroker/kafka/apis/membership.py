@@ -69,16 +69,17 @@ async def find_coordinator(session: Session, request: Message) -> Fields:
 
 
 async def _coordinator(session: Session, kind: int, name: str) -> Broker:
-    """The gateway that holds the group, or else that of the node that coordinates it or the transactional id."""
+    """The gateway that holds the group, or else that of the node that coordinates it; for a transactional id, this one.
+
+    A producer of librdkafka that is told a dead broker, or none, may never ask again. So a live one is named.
+    """
     if kind == TRANSACTION:
-        reply = await session.client.ask(messages.FindCoordinator(transactional_id=transactional_id(name)))
-        return session.gateway.monitor.brokers.for_node(reply.node)
+        await session.client.ask(messages.FindCoordinator(transactional_id=transactional_id(name)))
+        return session.gateway.monitor.brokers.own
     if kind != GROUP:
         raise KafkaError(Code.INVALID_REQUEST, "only groups and transactions have coordinators that clients can ask")
     group, monitor = await describe(session, name), session.gateway.monitor
-    if group is not None and group.gateway in monitor.brokers.configured.keys() - {""}:
-        if group.gateway not in monitor.brokers.live:
-            raise KafkaError(Code.COORDINATOR_NOT_AVAILABLE, f"the gateway of {group.gateway} does not answer")
+    if group is not None and group.gateway in monitor.brokers.live.keys() - {""}:
         return monitor.brokers.live[group.gateway]
     reply = await session.client.ask(messages.FindCoordinator(group=name))
     return monitor.brokers.for_node(reply.node)

@@ -105,6 +105,9 @@ async def add_offsets_to_txn(session: Session, request: Message) -> Fields:
         await session.client.ask(message)
     except REFUSALS as error:
         return _refuse(session, request.transactional_id, error)
+    # librdkafka (2.12 to 2.16, which send version 0) goes on to the group's coordinator that it remembers. If that
+    # broker has left the metadata since, it waits for ever, unless one of its connections ends.
+    session.is_expected = session.version == 0
     return {}
 
 
