@@ -20,6 +20,8 @@ inter.broker.listener.name=CLIENTS
 controller.listener.names=CONTROLLER
 log.dirs={folder}/data
 auto.create.topics.enable=false
+# Retention would delete the records of the scenarios, whose timestamps are old.
+log.initial.task.delay.ms=86400000
 offsets.topic.replication.factor=1
 offsets.topic.num.partitions=1
 group.initial.rebalance.delay.ms=0
