@@ -85,7 +85,7 @@ TESTS = Path(__file__).parents[1]
 DIGESTS = """
 from simulation.run import simulate
 for seed, profile in ((1, "storm"), (3, "churn")):
-    print(simulate(seed, profile, queues=profile == "churn").digest)
+    print(simulate(seed, profile, queues=profile == "churn", transactions=profile == "storm").digest)
 """
 
 

@@ -316,6 +316,12 @@ def test_an_offset_counts_with_its_results_and_is_not_told_before() -> None:
 
 # From seeds ---
 
+CHECKS = (
+    "atomic aborted", "atomic committed", "atomic unknown", "atomic late copies", "atomic operator's aborts",
+    "atomic records", "durable batches", "durable elections", "fenced zombies", "offsets positions", "offsets results",
+    "reads batches", "reads compacted", "reads replicas", "reads searches", "retention deletions", "stable held back",
+)  # fmt: skip
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2, first=1000))
@@ -324,3 +330,17 @@ def test_transactions_keep_their_promises_whatever_happens(profile: str, seed: i
     result = simulate(seed, profile, transactions=True)
     again = f"PYTHONPATH=tests python -m simulation --transactions --profile {profile} --replay {seed}"
     assert not result.problems, "\n".join([*result.problems, result.place, again])
+
+
+@pytest.mark.soak
+def test_every_check_is_made_and_faults_meet_transactions_in_every_state() -> None:
+    """A check that never runs finds nothing, nor does a fault that always misses."""
+    states = ("open", "deciding", "committing", "aborting")
+    missing = {f"{role} while {state}" for role in ("coordinator", "leader", "group") for state in states}
+    missing |= {f"transaction-{check}" for check in CHECKS}
+    for seed in range(200):
+        result = simulate(seed, ("process", "dark")[seed % 2], transactions=True, queues=False, group=False)
+        missing -= {name for name, count in (result.faults | result.checks).items() if count}
+        if not missing:
+            return
+    pytest.fail(f"never: {sorted(missing)}")
