@@ -119,7 +119,7 @@ def test_librdkafka_commits_offsets_after_its_groups_coordinator_has_left_the_me
     with ClusterProcesses(tmp_path, kafka={}) as cluster:
         cluster.admin.create_topic("t")
         bootstrap, key = ",".join(node.kafka for node in cluster.nodes.values()), cluster.nodes["node1"].key
-        producer = confluent_kafka.Producer(rdkafka(bootstrap, key, transactional_id="x", log_level=0))
+        producer = confluent_kafka.Producer(rdkafka(bootstrap, key, transactional_id="x"))
         with contextlib.closing(confluent_kafka.Consumer(rdkafka(bootstrap, key, group_id="g"))) as consumer:
             group = consumer.consumer_group_metadata()
 
