@@ -128,7 +128,9 @@ def test_bad_requests_get_the_codes_that_name_their_cause(raw, topic):
     for name, timeout, code in (
         (topic, 0, Code.INVALID_TRANSACTION_TIMEOUT),
         (topic, 3_600_001, Code.INVALID_TRANSACTION_TIMEOUT),
-        ("x" * 256, 1000, Code.INVALID_REQUEST),
+        ("", 1000, Code.INVALID_REQUEST),
+        ("x" * 256, 1000, Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED),
+        ("x\n", 1000, Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED),
     ):
         assert raw.ask("InitProducerId", transactional_id=name, transaction_timeout_ms=timeout).error_code == code
     writer = RawTransaction(raw, topic, topic, 1)

@@ -32,17 +32,23 @@ HEARTBEAT_CODES = {Code.UNKNOWN_MEMBER_ID: Code.FENCED_MEMBER_EPOCH, Code.NON_EM
 """Where members of the consumer protocol need another code than usual."""
 
 
+def _is_name(name: str) -> bool:
+    return 0 < len(name) <= NAME_MAX and min(name) >= " " and "\x7f" not in name
+
+
 def group_name(name: str) -> str:
     """Returns a name that a group may have. Raises `KafkaError`."""
-    if not 0 < len(name) <= NAME_MAX or min(name) < " " or "\x7f" in name:
+    if not _is_name(name):
         raise KafkaError(Code.INVALID_GROUP_ID, f"group.id has 1 to {NAME_MAX} characters, and no control characters")
     return name
 
 
 def transactional_id(name: str) -> str:
     """Returns a name that a transactional producer may have. Raises `KafkaError`."""
-    if not 0 < len(name) <= NAME_MAX:
-        raise KafkaError(Code.INVALID_REQUEST, f"transactional.id has 1 to {NAME_MAX} characters")
+    if not _is_name(name):
+        # librdkafka repeats on other codes until its timeout, and never says why. Kafka too refuses an empty id.
+        code = Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED if name else Code.INVALID_REQUEST
+        raise KafkaError(code, f"transactional.id has 1 to {NAME_MAX} characters, and no control characters")
     return name
 
 
