@@ -12,7 +12,7 @@ from simulation.scenario import Scenario
 from zbroker.errors import DataFolderError, Diverged, InvalidRequest
 from zbroker.metadata.controller.quorum_loss import EPOCHS_SKIPPED
 from zbroker.metadata.rollback_protection import RENEWAL_INTERVAL_MS
-from zbroker.protocol.messages import ChangeVoters, InitProducerId, RecoverQuorum
+from zbroker.protocol.messages import AlterTopic, ChangeVoters, ForgetNode, InitProducerId, RecoverQuorum
 from zbroker.testing.simulator.clients import SimulatedConsumer
 from zbroker.testing.simulator.cluster import Machine, Process
 
@@ -151,6 +151,22 @@ def goes_on_alone(scenario: Scenario, left: Machine) -> None:
         scenario.cluster.run(3)
         assert left.broker.quorum.is_controller == accept
     scenario.serves(left)
+
+
+def test_clients_still_take_the_metadata_once_the_lost_nodes_are_forgotten() -> None:
+    scenario = Scenario()
+    left, *lost = scenario.cluster.machines.values()
+    for machine in lost:
+        machine.kill()
+    scenario.cluster.run(3)
+    scenario.cluster.observer = scenario.invariants = Invariants()
+    goes_on_alone(scenario, left)
+    scenario.admin.call(AlterTopic(name="t", settings={"replicas": 1, "min_insync": 1}, request_id="alter"))
+    scenario.cluster.run(5)
+    for machine in lost:
+        before = left.broker.quorum.version
+        scenario.admin.call(ForgetNode(node=machine.name, request_id=machine.name))
+        assert left.broker.quorum.version > before
 
 
 def test_two_of_three_nodes_are_lost_and_the_third_goes_on() -> None:

@@ -12,7 +12,7 @@ from zbroker.errors import InvalidRequest
 from zbroker.metadata.cluster_settings import NODES
 from zbroker.metadata.controller import internal_topics
 from zbroker.metadata.records import DiskTokenRenewed, MetadataRecord, NodeForgotten
-from zbroker.metadata.rollback_protection import FORGOTTEN
+from zbroker.metadata.rollback_protection import ABANDONED, FORGOTTEN
 from zbroker.metadata.state import ClusterState
 from zbroker.topics import is_internal
 
@@ -35,7 +35,9 @@ def forget_node(state: ClusterState, node: str) -> list[MetadataRecord]:
         commands = " and ".join(f"`{_move_command(state, name, node)}`" for name in topics[:3])
         more = f", and so for {len(topics) - 3} more topics" if len(topics) > 3 else ""
         raise InvalidRequest(f"{node} keeps replicas of topics: {commands}{more} first")
-    return [*internal_topics.remove_node(state, node), DiskTokenRenewed(known.disk_id, FORGOTTEN), NodeForgotten(node)]
+    # The metadata's version counts abandoned disks. If it fell, running clients would take no metadata any more.
+    token = ABANDONED if state.disk_tokens.get(known.disk_id) == ABANDONED else FORGOTTEN
+    return [*internal_topics.remove_node(state, node), DiskTokenRenewed(known.disk_id, token), NodeForgotten(node)]
 
 
 def _move_command(state: ClusterState, name: str, node: str) -> str:
