@@ -53,7 +53,8 @@ NOT_OURS = {
         deleteTopicRecords DeliveryGuarantee.AT_LEAST_ONCE DNS EXACTLY_ONCE exactly_once_v2 fromBeginning
         heartbeat.interval.ms partitioner read_committed resetOffsets SASL_PLAINTEXT security.protocol setOffsets
         socket.timeout.ms topic.heartbeat.prefix transactional.id TransactionalIdAuthorizationException
-        UnsupportedVersionException fetch.max.bytes max.partition.fetch.bytes mm2 properties
+        UnsupportedVersionException fetch.max.bytes max.partition.fetch.bytes mm2 properties flink quix
+        send_offsets_to_transaction
         ACCEPT by_duration KafkaShareConsumer read_uncommitted REJECT RELEASE RENEW
     """,
     "monitoring.md": "LimitNOFILE local",
