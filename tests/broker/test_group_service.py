@@ -38,6 +38,7 @@ from zbroker.protocol.messages import (
     Produce,
     Status,
 )
+from zbroker.protocol.peer_messages import GROUP, Marker
 
 
 def find(simulated: SimulatedNode, group: str = "g") -> FindCoordinatorReply:
@@ -433,7 +434,7 @@ def test_a_group_begins_where_its_empty_partition_is_led_in_a_new_epoch(simulate
 def test_an_offset_is_pending_only_if_its_transaction_is_still_open(simulated: SimulatedNode, meanwhile: str) -> None:
     simulated.ask(FindCoordinator(transactional_id="x"))
     groups, questions, confirmed = simulated.broker.groups, [], []
-    groups.check_transaction = lambda *question: questions.append(question[5])
+    groups.check_transaction = lambda *question: questions.append(question[1])
     position = GroupOffset(topic="t", partition=0, offset=9)
     asked = simulated.send(CommitOffsets(group="g", offsets=[position], transaction="x", producer_id=7))
     simulated.run()
@@ -441,7 +442,8 @@ def test_an_offset_is_pending_only_if_its_transaction_is_still_open(simulated: S
         for shard in groups.shards():
             shard.partition.listener.on_append_failed(DiskFull())
     elif meanwhile != "a refusal":
-        groups.apply_marker("g", 7, 2 if meanwhile == "its marker" else 1, True, confirmed.append, simulated.now, 0)
+        marker = Marker(7, 0, True, 5 << 32 | (2 if meanwhile == "its marker" else 1))
+        groups.apply_marker("g", marker, confirmed.append, simulated.now, 0)
     simulated.run()
     (on_answer,) = questions
     on_answer(ProducerFenced() if meanwhile == "a refusal" else 5 << 32 | 2, simulated.now, 0)
@@ -453,8 +455,10 @@ def test_an_offset_is_pending_only_if_its_transaction_is_still_open(simulated: S
     simulated.lose_power()
     groups = simulated.start().groups
     find(simulated)
-    assert groups.pending() == ([] if meanwhile in codes else [("g", 7, -1, 2)])
-    groups.apply_marker("g", 7, 2, True, lambda error: confirmed.append("on disk"), simulated.now, 0)
+    assert groups.pending() == ([] if meanwhile in codes else [((7, -1, ("g", GROUP)), 2)])
+    groups.apply_marker(
+        "g", Marker(7, 0, True, 6 << 32 | 2), lambda error: confirmed.append("on disk"), simulated.now, 0
+    )
     while "on disk" not in confirmed:
         assert simulated.step()
     simulated.lose_power()

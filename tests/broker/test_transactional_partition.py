@@ -24,6 +24,7 @@ from zbroker.protocol.messages import (
     ProduceIf,
     Stats,
 )
+from zbroker.protocol.peer_messages import CheckTransaction, Marker
 
 
 class Node(SimulatedNode):
@@ -45,7 +46,7 @@ class Node(SimulatedNode):
         return self.send(request, body or batch([value], (producer, epoch, sequence)))
 
     def decide(self, answer=1 << 40):
-        self.questions.pop(0)[5](answer, self.now, self.wall)
+        self.questions.pop(0)[1](answer, self.now, self.wall)
 
     def write(self, value, sequence=0, **fields):
         number = self.offer(value, sequence, **fields)
@@ -56,9 +57,7 @@ class Node(SimulatedNode):
 
     def mark(self, decision=1, *, commit=True, producer=7, epoch=1):
         done = []
-        append_marker(
-            self.partition, producer, epoch, decision, commit=commit, now=self.now, wall=self.wall, on_done=done.append
-        )
+        append_marker(self.partition, Marker(producer, epoch, commit, decision), done.append, self.now, self.wall)
         return done
 
     def end(self, decision=1, **fields):
@@ -81,7 +80,7 @@ class Node(SimulatedNode):
 def test_one_question_admits_the_first_batch_and_those_behind_it():
     node = Node()
     numbers = [node.offer(b"a"), node.offer(b"b", 1), node.offer(b"a")]
-    assert [question[:5] for question in node.questions] == [("id-7", 7, 0, (node.topic_id, 0), True)]
+    assert [question[0] for question in node.questions] == [CheckTransaction("id-7", 7, 0, (node.topic_id, 0), True)]
     assert node.produce(b"plain").base_offset == 0
     node.decide()
     assert node.outcomes(*numbers, node.offer(b"c", 2)) == [1, 2, 1, 3]
@@ -171,7 +170,7 @@ def test_held_batches_and_markers_are_refused_when_the_topic_goes():
     node.ask(DeleteTopic(name="t", request_id="delete"))
     node.decide()
     assert node.outcomes(number) == ["unknown_topic"]
-    append_marker(partition, 7, 1, 1, commit=True, now=node.now, wall=node.wall, on_done=done.append)
+    append_marker(partition, Marker(7, 1, True, 1), done.append, node.now, node.wall)
     assert [error.code for error in done] == ["unknown_topic"]
 
 

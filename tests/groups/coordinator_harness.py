@@ -13,6 +13,7 @@ from zbroker.groups.records import Record, decode, encode
 from zbroker.groups.state import GroupsState
 from zbroker.groups.topic_catalog import TopicCatalog
 from zbroker.protocol.messages import CommitOffsets, GroupHeartbeat, GroupHeartbeatReply, GroupOffset
+from zbroker.protocol.peer_messages import Marker
 
 
 class CoordinatorHarness:
@@ -75,7 +76,7 @@ class CoordinatorHarness:
 
     def marker(self, producer_id: int, number: int, *, commit: bool = True) -> None:
         """A transaction ends."""
-        self.coordinator.apply_marker("g", producer_id, number, self.wall, commit=commit)
+        self.coordinator.apply_marker("g", Marker(producer_id, 0, commit, number), self.wall)
         self._take()
 
     def tick(self, ms: int = 100) -> None:

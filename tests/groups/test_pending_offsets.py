@@ -35,7 +35,7 @@ def test_they_count_from_the_marker_on_and_nobody_starts_there_before(harness, c
     assert fetch(harness, 2) == ({2: -1}, [])
     with pytest.raises(NotReady, match="producer 7"):
         fetch(harness, 2, 0)
-    assert pending_offsets.transactions_in(harness.coordinator.state) == [("g", 7, -1, 1)]
+    assert set(pending_offsets.transactions_in(harness.coordinator.state)) == {((7, -1, ("g", -1)), 1)}
     harness.marker(7, 1, commit=commit)
     harness.take_over()
     assert fetch(harness) == (after, [])

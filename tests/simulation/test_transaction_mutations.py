@@ -141,9 +141,9 @@ def keep_the_epoch_at_an_end(patch: Patch) -> None:
 
 
 def append_every_copy_of_a_marker(patch: Patch) -> None:
-    def append(real: Any, partition: Any, producer: int, epoch: int, decision: int, **more: Any) -> None:
-        state = partition.log.producers.transactions.get(producer)
-        real(partition, producer, epoch, max(decision, state.decision + 1 if state else 0), **more)
+    def append(real: Any, partition: Any, marker: Any, *more: Any) -> None:
+        state = partition.log.producers.transactions.get(marker.producer_id)
+        real(partition, marker._replace(decision=max(marker.decision, state.decision + 1 if state else 0)), *more)
 
     wrap(patch, transaction_markers, "append_marker", append)
 
@@ -180,8 +180,8 @@ def send_no_markers_after_a_fail_over(patch: Patch) -> None:
 
 
 def confirm_an_uncommitted_marker(patch: Patch) -> None:
-    def append(real: Any, *args: Any, on_done: Any, **more: Any) -> None:
-        real(*args, on_done=lambda _: None, **more)
+    def append(real: Any, partition: Any, marker: Any, on_done: Any, *more: Any) -> None:
+        real(partition, marker, lambda _: None, *more)
         on_done(None)
 
     wrap(patch, transaction_markers, "append_marker", append)
@@ -246,7 +246,7 @@ def commit_offsets_at_once(patch: Patch) -> None:
 
 
 def commit_the_offsets_of_an_abort(patch: Patch) -> None:
-    wrap(patch, pending_offsets, "end", lambda real, *args, commit: real(*args, commit=True))
+    wrap(patch, pending_offsets, "end", lambda real, group, marker, at: real(group, marker._replace(commit=True), at))
 
 
 def tell_an_offset_that_is_about_to_change(patch: Patch) -> None:

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from simulation.transaction_log import Batch, Run, TransactionLog
 
 from zbroker.broker.partitions.partition import partition_folder
-from zbroker.broker.requests.transaction_markers import NUMBER_MASK
 from zbroker.errors import OffsetOutOfRange
 from zbroker.groups.records import partition_of
 from zbroker.log import file_names
@@ -26,6 +25,7 @@ from zbroker.metadata.quorum import FOLDER
 from zbroker.protocol import frames as wire
 from zbroker.protocol import markers, messages
 from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches
+from zbroker.protocol.peer_messages import NUMBER_MASK
 from zbroker.testing.simulator.clients import read_values
 from zbroker.testing.simulator.cluster import Observer
 from zbroker.testing.simulator.errors import InvariantViolated

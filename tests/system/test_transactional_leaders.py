@@ -108,5 +108,5 @@ def test_an_answer_does_not_outlast_the_leadership():
     scenario.cluster.run_until(lambda: found, 10, "the refusal")
     assert found[0].code == "not_leader"
     scenario.cluster.run_until(lambda: partition.serves, 30, "it leads again, as preferred")
-    questions[0][5](1 << 40, partition.now, 0)
+    questions[0][1](1 << 40, partition.now, 0)
     assert (partition.log.end_offset, partition.memory_quota.used) == (0, 0)

@@ -14,6 +14,7 @@ from zbroker.errors import ZBrokerError
 from zbroker.protocol.batch import Buffer
 from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.protocol.messages import ClusterChange, Push, Reply, User
+from zbroker.protocol.peer_messages import CheckTransaction
 from zbroker.security.rights import ANONYMOUS
 
 KEY_ADVICE = "all nodes need the same `key:`, or none"
@@ -22,6 +23,12 @@ KEY_ADVICE = "all nodes need the same `key:`, or none"
 Response = Reply | ZBrokerError
 """What a request is answered with."""
 Screen = Callable[[Response], Response]
+OnChecked = Callable[[int | ZBrokerError, int, int], None]
+"""Is given the least decision that an open transaction can get, or the client's refusal; and both clocks' time."""
+Check = Callable[[CheckTransaction, OnChecked, int], None]
+"""See `TransactionService.check`."""
+OnMarked = Callable[[ZBrokerError | None], None]
+"""Is told that a marker is committed and flushed, or why it has to be sent again."""
 
 
 class RequestContext(msgspec.Struct, frozen=True):

@@ -54,6 +54,7 @@ from zbroker.protocol.messages import (
     ListGroups,
     ListGroupsReply,
 )
+from zbroker.protocol.peer_messages import Marker
 
 GroupRequest = GroupHeartbeat | CommitOffsets | FetchOffsets | DescribeGroup | DeleteGroup
 
@@ -389,12 +390,11 @@ class GroupCoordinator:
             self.result.write(record)
         self.result.answer(requester, CommitOffsetsReply(refused=refused))
 
-    def apply_marker(self, name: str, producer_id: int, number: int, run_time: int, *, commit: bool) -> None:
+    def apply_marker(self, name: str, marker: Marker, run_time: int) -> None:
         """Ends the offsets that a transaction has pending in a group. Raises the result's `refusal`."""
         if name in self.state.groups:
             self.result.check_writable()
-            group = self.state.groups[name]
-            for record in list(pending_offsets.end(group, producer_id, number, run_time, commit=commit)):
+            for record in list(pending_offsets.end(self.state.groups[name], marker, run_time)):
                 self.result.write(record)
 
     def fetch_offsets(self, requester: Requester, request: FetchOffsets) -> None:

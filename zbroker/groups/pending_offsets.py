@@ -10,7 +10,6 @@ Never decides who may commit: `offsets` does.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -19,15 +18,7 @@ from zbroker.groups.records import OffsetKey, OffsetRecord, OffsetValue, Pending
 from zbroker.groups.state import Group, GroupsState, TopicIdPartition, by_topic_id
 from zbroker.groups.topic_catalog import TopicCatalog
 from zbroker.protocol.messages import CommitOffsets, TopicPartitions
-
-
-class PendingTransaction(NamedTuple):
-    """A transaction that has offsets pending in a group."""
-
-    group: str
-    producer_id: int
-    producer_epoch: int
-    number: int
+from zbroker.protocol.peer_messages import GROUP, Marker, Unfinished
 
 
 def hold(group: Group | None, records: Iterable[Record], request: CommitOffsets, number: int) -> Iterator[Record]:
@@ -67,18 +58,18 @@ def _is_late(request: CommitOffsets, value: OffsetValue | PendingValue | None) -
     return value is not None and request.member_id == value.member and 0 <= request.commit_number <= value.commit_number
 
 
-def end(group: Group, producer_id: int, number: int, run_time: int, *, commit: bool) -> Iterator[Record]:
+def end(group: Group, marker: Marker, run_time: int) -> Iterator[Record]:
     """The records of a marker. There are none for a copy of it, since nothing is pending under its number any more."""
     for partition, pending in sorted(group.pending.items()):
-        own = pending.get(producer_id)
-        if own is None or own.number != number:
+        own = pending.get(marker.producer_id)
+        if own is None or own.number != marker.number:
             continue
         key = OffsetKey(group.name, *partition)
-        if commit:
+        if marker.commit:
             yield OffsetRecord(key, None if own.position is None else replace(own.position, run_time=run_time))
             earlier = sorted(other for other, value in pending.items() if value.order < own.order)
             yield from (PendingRecord(PendingKey(*key, other), None) for other in earlier)
-        yield PendingRecord(PendingKey(*key, producer_id), None)
+        yield PendingRecord(PendingKey(*key, marker.producer_id), None)
 
 
 def check_stable(group: Group, partitions: Iterable[TopicIdPartition]) -> None:
@@ -100,13 +91,9 @@ def partitions_of(group: Group, catalog: TopicCatalog) -> list[TopicPartitions]:
     ]
 
 
-def transactions_in(state: GroupsState) -> list[PendingTransaction]:
-    """The transactions with a pending offset."""
-    return sorted(
-        {
-            PendingTransaction(group.name, producer_id, value.producer_epoch, value.number)
-            for group in state.groups.values()
-            for pending in group.pending.values()
-            for producer_id, value in pending.items()
-        }
-    )
+def transactions_in(state: GroupsState) -> Iterator[tuple[Unfinished, int]]:
+    """The transaction of each pending offset, and its number."""
+    for group in state.groups.values():
+        for pending in group.pending.values():
+            for producer_id, value in pending.items():
+                yield Unfinished(producer_id, value.producer_epoch, (group.name, GROUP)), value.number

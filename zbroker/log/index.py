@@ -19,13 +19,13 @@ import msgspec
 
 from zbroker.log import durable_file
 from zbroker.protocol.batch import CONTROL, HEADER_SIZE, BatchHeader
-from zbroker.protocol.markers import Marker, read_marker
+from zbroker.protocol.markers import StoredMarker, read_marker
 
 MAGIC = b"ZBIX"
 NEAR_OFFSETS = 1024
 """A marker is near if its transaction began in its segment, fewer offsets before it. Stored indexes rely on this."""
 _BODY = struct.Struct("<qqqqI")
-_decode_markers = msgspec.msgpack.Decoder(list[tuple[int, Marker]]).decode
+_decode_markers = msgspec.msgpack.Decoder(list[tuple[int, StoredMarker]]).decode
 
 
 class Index:
@@ -49,7 +49,7 @@ class Index:
         self.offsets = array("q")
         self.positions = array("q")
         self.timestamps = array("q")
-        self.markers: list[tuple[int, Marker]] = []
+        self.markers: list[tuple[int, StoredMarker]] = []
         self._interval = interval
         self._next = 0
 

@@ -16,7 +16,7 @@ from zbroker.log.index import NEAR_OFFSETS
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, scan
 from zbroker.log.storage import Files
 from zbroker.protocol.batch import BatchHeader
-from zbroker.protocol.markers import Marker, read_marker
+from zbroker.protocol.markers import StoredMarker, read_marker
 
 _offset = attrgetter("offset")
 
@@ -34,35 +34,35 @@ class Outcomes:
     """
 
     def __init__(
-        self, files: Files, folder: str, segments: list[Segment], interval: int, known: Iterable[Marker] = ()
+        self, files: Files, folder: str, segments: list[Segment], interval: int, known: Iterable[StoredMarker] = ()
     ) -> None:
         self._files, self._folder, self._segments, self._interval = files, folder, segments, interval
-        self.looked_up: list[Marker] = []
+        self.looked_up: list[StoredMarker] = []
         self.damaged: list[tuple[int, int]] = []
-        self._markers: dict[int, list[Marker]] = {}
-        self._indexed: dict[int, list[tuple[int, Marker]]] = {}
+        self._markers: dict[int, list[StoredMarker]] = {}
+        self._indexed: dict[int, list[tuple[int, StoredMarker]]] = {}
         self._scan: Iterator[tuple[int, BatchHeader] | DamagedRange] = iter(())
         self._scanned_segment = -1
         self._cursor = ScanCursor(0)
         self._learn(known)
 
-    def find_marker(self, header: BatchHeader, position: int) -> Marker | None:
+    def find_marker(self, header: BatchHeader, position: int) -> StoredMarker | None:
         """The marker of the batch at a position of its segment; None where it is damaged, or not written yet."""
         if (marker := self._known(header)) is not None:
             return marker
         at = bisect_right(self._segments, header.base_offset, key=attrgetter("base_offset")) - 1
         return self._look_ahead(self._segments[at], header, position) or self._look_up(self._segments[at:], header)
 
-    def _learn(self, markers: Iterable[Marker]) -> None:
+    def _learn(self, markers: Iterable[StoredMarker]) -> None:
         for marker in markers:
             insort(self._markers.setdefault(marker.producer_id, []), marker, key=_offset)
 
-    def _known(self, header: BatchHeader) -> Marker | None:
+    def _known(self, header: BatchHeader) -> StoredMarker | None:
         markers = self._markers.get(header.producer_id, [])
         del markers[: bisect_right(markers, header.base_offset, key=_offset)]
         return markers[0] if markers and markers[0].ends(header) else None
 
-    def _look_ahead(self, segment: Segment, header: BatchHeader, position: int) -> Marker | None:
+    def _look_ahead(self, segment: Segment, header: BatchHeader, position: int) -> StoredMarker | None:
         """Looks among the next headers. One scan serves all batches of a segment."""
         if self._scanned_segment != segment.base_offset:
             self._scanned_segment, self._cursor = segment.base_offset, ScanCursor(header.base_offset)
@@ -77,7 +77,7 @@ class Outcomes:
                     return marker
         return None
 
-    def _look_up(self, segments: list[Segment], header: BatchHeader) -> Marker | None:
+    def _look_up(self, segments: list[Segment], header: BatchHeader) -> StoredMarker | None:
         """Looks in the indexes, from that of the batch's segment on, and notes what the next batches will need."""
         for segment in segments:
             begun_below = header.next_offset if segment is segments[0] else segments[0].end_offset
@@ -93,7 +93,7 @@ class Outcomes:
                 return found
         return None
 
-    def _far_markers(self, segment: Segment) -> list[tuple[int, Marker]]:
+    def _far_markers(self, segment: Segment) -> list[tuple[int, StoredMarker]]:
         base, index = segment.base_offset, segment.index
         if base not in self._indexed:
             if index is None and self._files.size(self._path(segment)) >= 0:

@@ -29,7 +29,8 @@ from zbroker.protocol.batch import (
     read_header,
 )
 from zbroker.protocol.compacted_batch import iter_records
-from zbroker.protocol.markers import Isolation, Marker, blank, plain_batch, plain_header
+from zbroker.protocol.markers import StoredMarker, blank, plain_batch, plain_header
+from zbroker.protocol.messages import Isolation
 
 _LOOKAHEAD = 4096
 VIEW_MIN = 64 << 10
@@ -71,7 +72,7 @@ class ReadResult(msgspec.Struct):
     position: int
     index: Index | None = None
     has_transactions: bool = False
-    markers: list[Marker] | None = None
+    markers: list[StoredMarker] | None = None
     undecided: DataDamaged | None = None
     damaged: tuple[tuple[int, int], ...] = ()
 
@@ -88,7 +89,7 @@ class Read(StorageRequest):
     generation: int
     isolation: Isolation | None
     segments: list[Segment]
-    markers: tuple[Marker, ...]
+    markers: tuple[StoredMarker, ...]
     refusal: ZBrokerError | None = None
 
     def run(self, files: Files) -> ReadResult:

@@ -18,7 +18,8 @@ from zbroker.log.read_requests import FindFirstBatches, FindOffset, Read, ReadRe
 from zbroker.log.segment import Segment
 from zbroker.log.storage import Completion
 from zbroker.log.write_requests import ImmediateResult
-from zbroker.protocol.markers import Isolation, Marker
+from zbroker.protocol.markers import StoredMarker
+from zbroker.protocol.messages import Isolation
 
 INDEXES_LOADED = 8
 POSITIONS_REMEMBERED = 64
@@ -41,7 +42,7 @@ class LogReader:
         self.deleting_below = 0
         self._positions: dict[int, tuple[int, int]] = {}
         self._indexed_segments: dict[int, Segment] = {}
-        self._markers: tuple[Marker, ...] = ()
+        self._markers: tuple[StoredMarker, ...] = ()
         self._ranges_in_use: dict[int, tuple[int, int]] = {}
         self._blocked_range = (0, 0)
         self._blocked_reads: list[Callable[[], None]] = []

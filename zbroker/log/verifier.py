@@ -22,7 +22,7 @@ from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.segment import DamagedRange, ScanCursor, read_leniently, scan
 from zbroker.log.storage import Files
 from zbroker.protocol.batch import BatchHeader, payload_intact
-from zbroker.protocol.markers import Marker, read_marker
+from zbroker.protocol.markers import StoredMarker, read_marker
 
 
 class ScannedBatch(msgspec.Struct):
@@ -88,8 +88,8 @@ class StoredMarkers:
         self._files, self._folder = files, folder
 
     @cached_property
-    def _by_producer(self) -> dict[int, list[Marker]]:
-        markers: dict[int, list[Marker]] = {}
+    def _by_producer(self) -> dict[int, list[StoredMarker]]:
+        markers: dict[int, list[StoredMarker]] = {}
         for _, path in state.segment_paths(self._files, self._folder):
             for found in _scan_headers(self._files, path):
                 if not isinstance(found, DamagedRange) and found[1].is_marker:

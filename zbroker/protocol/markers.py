@@ -14,8 +14,6 @@ A marker ends only the batches from that offset on. So if one is lost to damage,
 
 from __future__ import annotations
 
-from typing import Literal
-
 import msgspec
 
 from zbroker.protocol.batch import (
@@ -31,12 +29,11 @@ from zbroker.protocol.batch import (
     stamp,
 )
 
-Isolation = Literal["committed", "uncommitted"]
 COMMIT = 0x0100
 """Attribute of a marker: the transaction is committed."""
 
 
-class Marker(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class StoredMarker(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A marker in a log. Its `first_offset` is its own offset where the transaction has no batch there."""
 
     offset: int
@@ -59,10 +56,10 @@ def encode_marker(
     )  # fmt: skip
 
 
-def read_marker(header: BatchHeader) -> Marker:
+def read_marker(header: BatchHeader) -> StoredMarker:
     """The marker that has this header."""
     first = header.base_offset if header.base_timestamp < 0 else header.base_timestamp
-    return Marker(header.base_offset, header.producer_id, first, bool(header.attributes & COMMIT))
+    return StoredMarker(header.base_offset, header.producer_id, first, bool(header.attributes & COMMIT))
 
 
 def plain_header(header: BatchHeader) -> BatchHeader:

@@ -528,6 +528,8 @@ class QueueReadReply(PeerMessage, tag="queue_read_reply"):
 Target = tuple[str, Annotated[int, Meta(ge=-1, le=2**31 - 1)]]
 """What a transaction writes to: a topic id and a partition, or the name of a group and `GROUP`."""
 GROUP = -1
+NUMBER_MASK = 0xFFFF_FFFF
+"""The bits of a decision that are its transaction's number."""
 
 
 class Marker(NamedTuple):
@@ -542,6 +544,11 @@ class Marker(NamedTuple):
     producer_epoch: Epoch
     commit: bool
     decision: Limit
+
+    @property
+    def number(self) -> int:
+        """Which of its producer's transactions it ends."""
+        return self.decision & NUMBER_MASK
 
 
 class WriteMarkers(PeerMessage, tag="write_markers"):

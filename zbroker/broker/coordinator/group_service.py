@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from zbroker.broker.backlog import ITEM_US
 from zbroker.broker.cluster.controller_channel import ControllerChannel
-from zbroker.broker.coordinator.group_shard import CheckTransaction, GroupShard, OnMarkerApplied
+from zbroker.broker.coordinator.group_shard import GroupShard
 from zbroker.broker.coordinator.service import CoordinatorService, Requester
-from zbroker.broker.interfaces import BrokerSettings, ReportEvent, RequestContext
+from zbroker.broker.interfaces import BrokerSettings, Check, OnMarked, ReportEvent, RequestContext
 from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.partitions.replica_manager import ReplicaManager
 from zbroker.broker.request_channel import RequestChannel
@@ -32,6 +32,7 @@ from zbroker.protocol.messages import (
     ListGroups,
     ListGroupsReply,
 )
+from zbroker.protocol.peer_messages import Marker, Unfinished
 
 LAGS_MAX = 10_000
 """Positions for which lag is computed."""
@@ -54,7 +55,7 @@ class GroupService(CoordinatorService[GroupShard]):
         check_transaction: set by the broker.
     """
 
-    check_transaction: CheckTransaction
+    check_transaction: Check
 
     def __init__(
         self,
@@ -100,17 +101,15 @@ class GroupService(CoordinatorService[GroupShard]):
         if isinstance(request, CommitOffsets):
             self.commits += len(request.offsets)
 
-    def apply_marker(
-        self, group: str, producer_id: int, number: int, commit: bool, done: OnMarkerApplied, now: int, wall: int
-    ) -> None:
+    def apply_marker(self, group: str, marker: Marker, done: OnMarked, now: int, wall: int) -> None:
         """Ends the offsets that a transaction has pending in a group. `done` is told once that is on disk."""
         try:
-            self._find_shard(group, now).apply_marker(group, producer_id, number, commit, done, now=now, wall=wall)
+            self._find_shard(group, now).apply_marker(group, marker, done, now, wall)
         except ZBrokerError as error:
             done(error)
 
-    def pending(self) -> list[pending_offsets.PendingTransaction]:
-        """The transactions that have offsets pending in the groups that are coordinated here."""
+    def pending(self) -> list[tuple[Unfinished, int]]:
+        """The transactions that have offsets pending in the groups that are coordinated here, and their numbers."""
         led = (shard.state for shard in self.shards() if shard.coordinator is not None)
         return [each for state in led for each in pending_offsets.transactions_in(state)]
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 
 from zbroker.broker.coordinator.replicated_state import Decisions, ReplicatedState
 from zbroker.broker.coordinator.service import Requester
-from zbroker.broker.interfaces import ReportEvent, Response
+from zbroker.broker.interfaces import Check, OnMarked, ReportEvent, Response
 from zbroker.broker.partitions.partition import Partition
 from zbroker.errors import NotReady, ZBrokerError
 from zbroker.groups.coordinator import GroupCoordinator, GroupRequest
@@ -20,14 +20,9 @@ from zbroker.groups.topic_catalog import TopicCatalog
 from zbroker.protocol.batch import EncodedRecord
 from zbroker.protocol.features import ADDED, level_of
 from zbroker.protocol.messages import CommitOffsets, CommitOffsetsReply, ListGroups
+from zbroker.protocol.peer_messages import GROUP, NUMBER_MASK, CheckTransaction, Marker
 
 EXPIRE_OFFSETS_MS = 60_000
-
-CheckTransaction = Callable[
-    [str, int, int, tuple[str, int], bool, Callable[[int | ZBrokerError, int, int], None], int], None
-]
-"""See `TransactionService.check`."""
-OnMarkerApplied = Callable[[ZBrokerError | None], None]
 
 
 class GroupShard:
@@ -44,7 +39,7 @@ class GroupShard:
         *,
         catalog: Callable[[], TopicCatalog],
         feature_level: Callable[[], int],
-        check_transaction: CheckTransaction,
+        check_transaction: Check,
         respond: Callable[[Requester, Response], None],
         park: Callable[[Requester], None],
         on_loaded: Callable[[int], None],
@@ -103,7 +98,7 @@ class GroupShard:
             try:
                 if isinstance(decision, ZBrokerError):
                     raise decision
-                number = decision & 0xFFFFFFFF
+                number = decision & NUMBER_MASK
                 if (request.group, request.producer_id, number) in markers:
                     raise NotReady(f"the transaction of {request.transaction!r} has just ended")
                 if self._feature_level() < ADDED["PendingRecord"]:
@@ -115,20 +110,18 @@ class GroupShard:
         self._replicated.check_loaded()
         self._questions[requester] = set()
         producer = request.transaction, request.producer_id, request.producer_epoch
-        self._check_transaction(*producer, (request.group, -1), request.adds, on_answer, now)
+        self._check_transaction(CheckTransaction(*producer, (request.group, GROUP), request.adds), on_answer, now)
 
-    def apply_marker(
-        self, group: str, producer_id: int, number: int, commit: bool, done: OnMarkerApplied, *, now: int, wall: int
-    ) -> None:
+    def apply_marker(self, group: str, marker: Marker, done: OnMarked, now: int, wall: int) -> None:
         """Ends a transaction's pending offsets, and calls `done` once that is committed. Raises as `handle` does."""
         coordinator = self._begin_decision(now)
         for markers in self._questions.values():
-            markers.add((group, producer_id, number))
-        coordinator.apply_marker(group, producer_id, number, self.partition.cluster_clock.stamp_at(now), commit=commit)
+            markers.add((group, marker.producer_id, marker.number))
+        coordinator.apply_marker(group, marker, self.partition.cluster_clock.stamp_at(now))
         coordinator.result.answer(done, CommitOffsetsReply())
         self._replicated.propose(self._take_decisions(coordinator), wall)
 
-    def _answer(self, requester: Requester | OnMarkerApplied, response: Response) -> None:
+    def _answer(self, requester: Requester | OnMarked, response: Response) -> None:
         if isinstance(requester, Requester):
             self._respond(requester, response)
         else:

@@ -17,7 +17,7 @@ from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.cluster.peer_connections import PeerConnections
 from zbroker.broker.cluster.producer_ids import ProducerIds
 from zbroker.broker.coordinator.service import CoordinatorService
-from zbroker.broker.interfaces import BrokerSettings, ReportEvent, RequestContext
+from zbroker.broker.interfaces import BrokerSettings, OnChecked, ReportEvent, RequestContext
 from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.partitions.replica_manager import ReplicaManager
 from zbroker.broker.request_channel import RequestChannel
@@ -196,22 +196,12 @@ class TransactionService(CoordinatorService["TransactionShard"]):
 
     # This node's questions ---
 
-    def check(
-        self,
-        transactional_id: str,
-        producer_id: int,
-        producer_epoch: int,
-        target: Target,
-        adds: bool,
-        on_answer: Callable[[int | ZBrokerError, int, int], None],
-        now: int,
-    ) -> None:
-        """Asks whether a first batch or a pending offset belongs to an open transaction.
+    def check(self, question: CheckTransaction, on_answer: OnChecked, now: int) -> None:
+        """Asks whether a first batch or a pending offset belongs to an open transaction, and calls back once.
 
-        Args:
-            on_answer: called once with the time (monotonic, then since the epoch), and before that with the client's
-                refusal, or the least decision that the transaction can get: such a marker voids the answer.
+        A marker with the decision of the answer, or a higher one, voids it.
         """
+        transactional_id = question.transactional_id
 
         def answered(answer: int | ZBrokerError, now: int) -> None:
             if isinstance(answer, ZBrokerError) and answer.retriable:  # the client must not look for another leader
@@ -222,14 +212,13 @@ class TransactionService(CoordinatorService["TransactionShard"]):
                 on_answer(answer, later := max(now, backlog.now), self._wall(later))
 
             # One commit may answer a thousand questions, and each lets a batch in.
-            backlog.call(b"questions of %d" % producer_id, tell, BATCH_US)
+            backlog.call(b"questions of %d" % question.producer_id, tell, BATCH_US)
 
         def caught_up(error: ZBrokerError | None) -> None:
             topic, later = self._quorum.cluster_state.topic_by_name(TRANSACTIONS_TOPIC), max(now, self._now)
             if topic is None:
                 answered(error or UnknownTransaction(f"no producer has started with {transactional_id!r}"), later)
             else:
-                question = CheckTransaction(transactional_id, producer_id, producer_epoch, target, adds)
                 self.ask(partition_of(transactional_id, len(topic.partitions)), question, answered, later)
 
         if TRANSACTIONS_TOPIC in self._quorum.cluster_state.topic_ids:

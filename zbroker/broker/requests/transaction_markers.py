@@ -15,6 +15,7 @@ from zbroker.broker.backlog import Backlog, Job
 from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.cluster.peer_connections import PeerConnections
 from zbroker.broker.coordinator.group_service import GroupService
+from zbroker.broker.interfaces import OnMarked
 from zbroker.broker.partitions.replica_manager import ReplicaManager
 from zbroker.broker.requests.transactional_produce import append_marker
 from zbroker.errors import NotLeader, ZBrokerError
@@ -30,8 +31,6 @@ REPEAT_FOR_MS = 30_000
 """How long a marker is repeated on a coordinator's word: far less than `ProducerStates.ENDED_MS`."""
 MARKER_US = 150
 """About what it costs to append one."""
-NUMBER_MASK = 0xFFFF_FFFF
-"""The bits of a decision that are its transaction's number."""
 
 
 class _Delivery(msgspec.Struct):
@@ -144,13 +143,10 @@ class TransactionMarkers:
 
         self._backlog.add(b"markers of %d" % marker.producer_id, job(), now, self._wall(now))
 
-    def _write_one(
-        self, marker: Marker, target: Target, on_done: Callable[[ZBrokerError | None], None], now: int
-    ) -> None:
-        (producer_id, epoch, commit, decision), wall = marker, self._wall(now)
+    def _write_one(self, marker: Marker, target: Target, on_done: OnMarked, now: int) -> None:
         if target[1] == GROUP:
-            self._groups.apply_marker(target[0], producer_id, decision & NUMBER_MASK, commit, on_done, now, wall)
+            self._groups.apply_marker(target[0], marker, on_done, now, self._wall(now))
         elif (partition := self._replica_manager.find(*target)) is None:
             on_done(NotLeader("the partition is not kept here", leader=None))
         else:
-            append_marker(partition, producer_id, epoch, decision, commit=commit, now=now, wall=wall, on_done=on_done)
+            append_marker(partition, marker, on_done, now, self._wall(now))

@@ -14,7 +14,7 @@ from zbroker.broker.coordinator.group_service import GroupService
 from zbroker.broker.coordinator.transaction_service import TransactionService
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.broker.partitions.replica_manager import ReplicaManager
-from zbroker.broker.requests.transaction_markers import NUMBER_MASK, TransactionMarkers
+from zbroker.broker.requests.transaction_markers import TransactionMarkers
 from zbroker.errors import ZBrokerError
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.protocol.peer_messages import GROUP, FindOutcomes, Marker, Unfinished
@@ -34,7 +34,7 @@ class _Open(NamedTuple):
 
     def is_ended_by(self, marker: Marker) -> bool:
         if self.unfinished.target[1] == GROUP:
-            return marker.decision & NUMBER_MASK == self.decision
+            return marker.number == self.decision
         return marker.decision >= self.decision
 
 
@@ -85,8 +85,8 @@ class TransactionSweep:
                 for producer_id, state in partition.log.producers.open_transactions().items():
                     unfinished = Unfinished(producer_id, state.epoch, (partition.topic_id, partition.number))
                     found[_Open(unfinished, state.decision + 1)] = partition.name
-        for group, producer_id, epoch, number in self._groups.pending():
-            found[_Open(Unfinished(producer_id, epoch, (group, GROUP)), number)] = f"group {group!r}"
+        for unfinished, number in self._groups.pending():
+            found[_Open(unfinished, number)] = f"group {unfinished.target[0]!r}"
         return found
 
     def _end(self, old: list[_Open], known: dict[int, Marker | None], now: int, *, all_answered: bool) -> None:

@@ -9,10 +9,8 @@ replica, whatever `fsync` says.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from zbroker.broker.coordinator.transaction_service import TransactionService
-from zbroker.broker.interfaces import Respond, Response
+from zbroker.broker.interfaces import OnMarked, Respond, Response
 from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.partitions.purgatory import HeldBatch
 from zbroker.broker.requests.produce_handler import check_room
@@ -21,6 +19,7 @@ from zbroker.log.os_errors import full_error
 from zbroker.protocol.batch import TRANSACTIONAL, BatchHeader, Buffer, read_header, stamped, validate_batch
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import DescribeProducersReply, Produce, ProduceReply, ProducerInfo
+from zbroker.protocol.peer_messages import CheckTransaction, Marker
 
 MARKER_MS = 5000
 """How long a marker's sender waits for the commit before it is told to send it again."""
@@ -52,7 +51,8 @@ def produce_in_transaction(
             purgatory.complete(key, error)
 
     if len(queue) == 1:
-        transactions.check(*key, (partition.topic_id, partition.number), request.adds, on_answer, partition.now)
+        question = CheckTransaction(*key, (partition.topic_id, partition.number), request.adds)
+        transactions.check(question, on_answer, partition.now)
 
 
 def _refusal(
@@ -68,22 +68,13 @@ def _refusal(
     return None
 
 
-def append_marker(
-    partition: Partition,
-    producer_id: int,
-    producer_epoch: int,
-    decision: int,
-    *,
-    commit: bool,
-    now: int,
-    wall: int,
-    on_done: Callable[[ZBrokerError | None], None],
-) -> None:
+def append_marker(partition: Partition, marker: Marker, on_done: OnMarked, now: int, wall: int) -> None:
     """Appends a marker, unless the log has it or a later one. Calls back once that is committed, or with an error."""
 
     def on_committed(response: Response, body: Buffer | None = None) -> None:  # noqa: ARG001
         on_done(response if isinstance(response, ZBrokerError) else None)
 
+    producer_id, producer_epoch, commit, decision = marker
     try:
         partition.wake(now)
         log, epoch = partition.log, partition.check_writable().epoch
@@ -101,8 +92,8 @@ def append_marker(
         if state is not None and state.is_open and state.epoch + 1 < producer_epoch:
             commit = False
             partition.reporter.on_transaction_lost(producer_id)
-        marker = log.producers.make_marker(producer_id, producer_epoch, decision, commit=commit)
-        batch, header = stamped(marker, log.end_offset, wall, partition.run_time(), epoch, TRANSACTIONAL)
+        unstamped = log.producers.make_marker(producer_id, producer_epoch, decision, commit=commit)
+        batch, header = stamped(unstamped, log.end_offset, wall, partition.run_time(), epoch, TRANSACTIONAL)
         partition.append_stamped([batch], [header])
     partition.produce_purgatory.add(on_committed, ProduceReply(), log.end_offset, now + MARKER_MS, commit=True)
     partition.acknowledge()
