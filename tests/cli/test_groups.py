@@ -73,6 +73,8 @@ def test_a_group_that_is_too_far_behind_is_said_with_what_to_do() -> None:
     assert describe_lag(found, 3833) == ""
     why = "is 3,833 records behind, more than 1,000: it has no members, so start its workers"
     assert describe_lag(found, 1000) == why
+    held = msgspec.structs.replace(found, members=("one",), offsets=(GroupOffset("t", 2, 4, 9, 5, held_back_at=4),))
+    assert "held back by the transaction that is open at offset 4 of t/2" in describe_lag(held, 1)
     lost = GroupOffset("t", 7, 4, None, None)
     found = msgspec.structs.replace(found, offsets=(*found.offsets, lost))
     assert describe_lag(found, 5000).startswith("has an unknown lag in t/7")

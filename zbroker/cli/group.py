@@ -37,6 +37,7 @@ from zbroker.cli.terminal import (
     watch,
 )
 from zbroker.client.catch_up import CatchUpEstimate, estimate_catch_up
+from zbroker.client.held_back import open_transaction
 
 if TYPE_CHECKING:
     from zbroker import Admin
@@ -134,12 +135,20 @@ def describe_lag(found: GroupDescription, max_lag: int) -> str:
     unknown = [one for one in found.offsets if one.offset is not None and one.lag is None]
     if found.lag > max_lag:
         why = f"is {format_count(found.lag, 'record')} behind, more than {max_lag:,}"
-        return why if found.members else f"{why}: it has no members, so start its workers"
+        if not found.members:
+            return f"{why}: it has no members, so start its workers"
+        return f"{why}: it is held back by {cause}" if (cause := _held_back_by(found)) else why
     if unknown:
         first, others = unknown[0], len(unknown) - 1
         more = f" and {others} more" if others else ""
         return f"has an unknown lag in {first.topic}/{first.partition}{more}: no leader answers"
     return ""
+
+
+def _held_back_by(found: GroupDescription) -> str:
+    """Names an open transaction in the group's partitions, if there is one."""
+    held = [(one.topic, one.partition, one.held_back_at) for one in found.offsets if one.held_back_at is not None]
+    return open_transaction(*held[0]) if held else ""
 
 
 def _print_group(found: GroupDescription, estimates: dict[tuple[str, int], CatchUpEstimate]) -> None:
@@ -152,6 +161,8 @@ def _print_group(found: GroupDescription, estimates: dict[tuple[str, int], Catch
         ("coordinator", found.coordinator),
         ("in all", behind if found.offsets else "nothing read yet"),
     ]
+    if cause := _held_back_by(found):
+        facts.append(("held back", f"by {cause}"))
     for line in align_facts(facts):
         click.echo(line)
     if found.members:

@@ -222,6 +222,7 @@ _OPTIONAL_COLUMNS: dict[str, Callable[[PartitionDescription], str]] = {
     "election": lambda part: "unclean" if part.unclean else "",
     "may have lost": lambda part: _lost_from(part),
     "waits for": lambda part: ",".join(awaited_replicas(part)),
+    "open transaction": lambda part: "" if part.held_back_at is None else f"from {part.held_back_at}",
 }
 """Columns that are left out if they would be empty for every partition."""
 

@@ -31,13 +31,23 @@ def list_transactions(admin: Admin, idle: bool, as_json: bool) -> None:
 
     On a terminal this is a table, in a pipe only the transactional ids, one per line.
     """
+    # A list has no partitions, and whoever was sent here knows only the topic that is held back.
+    listed = admin.transactions(idle=idle)
+    described = [one if one.state == "idle" else admin.describe_transaction(one.name) for one in listed]
     print_list(
-        admin.transactions(idle=idle),
+        [one for one in described if idle or one.state != "idle"],
         as_json,
-        ["id", "state", "age", "timeout"],
-        lambda one: [one.name, one.state, format_known(one.age, format_duration, "-"), format_duration(one.timeout)],
+        ["id", "state", "age", "timeout", "topics"],
+        lambda one: [
+            one.name,
+            one.state,
+            format_known(one.age, format_duration, "-"),
+            format_duration(one.timeout),
+            ", ".join(sorted({topic for topic, _ in one.partitions})) or "-",
+        ],
         numbers=("age", "timeout"),
-        empty="there are no transactional ids" if idle else "no transaction is open; --all lists idle ids too",
+        empty=("there are no transactional ids" if idle else "no transaction is open; --all lists idle ids too")
+        + ". With keys, you see only the ids on which you have a right",
     )
 
 

@@ -181,6 +181,8 @@ class PartitionDescription(msgspec.Struct, frozen=True):
     """While there is no leader: the nodes that had the records on a disk that they no longer use."""
     lost_from: int | None = None
     """Committed records from this offset on may be missing since an unclean election; None if none are."""
+    held_back_at: int | None = None
+    """Where the oldest open transaction begins, behind which readers wait; None if none is open."""
 
     @property
     def missing(self) -> tuple[str, ...]:
@@ -248,6 +250,8 @@ class GroupOffset(msgspec.Struct, frozen=True):
     time: int | None = None
     """The time of the commit, in milliseconds since the epoch."""
     note: str = ""
+    held_back_at: int | None = None
+    """Where the partition's oldest open transaction begins; None if none is open."""
 
 
 class GroupDescription(msgspec.Struct, frozen=True):

@@ -321,8 +321,8 @@ def test_asyncio_and_cancellation(place):
 def test_an_operator_finds_and_aborts_a_transaction(place, monkeypatch):
     monkeypatch.setattr(logging.getLogger("zbroker"), "handlers", [])  # a command puts its own there
 
-    def run(*arguments, status=0):
-        done = CliRunner().invoke(cli, ["transaction", *arguments, "--servers", place.servers, "--timeout", str(WAIT)])
+    def run(*arguments, status=0, of="transaction"):
+        done = CliRunner().invoke(cli, [of, *arguments, "--servers", place.servers, "--timeout", str(WAIT)])
         assert done.exit_code == status, done.output
         return done
 
@@ -330,12 +330,17 @@ def test_an_operator_finds_and_aborts_a_transaction(place, monkeypatch):
         with pytest.raises(TransactionAborted, match="by an operator"), producer.transaction() as tx:
             tx.send(place.name, b"1").result(WAIT)
             assert place.name in run("list").stdout.split()
+            assert [[place.name, 0]] in [one["partitions"] for one in json.loads(run("list", "--json").stdout)]
+            assert "from 0" in run("describe", place.name, of="topic").stdout
+            place.admin.reset_group(place.name, "earliest", topics=[place.name])
+            assert f"open at offset 0 of {place.name}/0" in run("describe", place.name, of="group").stdout
             assert f"{place.name}/0" in run("describe", place.name).stdout
             assert [one.open_from for one in place.admin.producers(place.name, 0)] == [0]
             assert [place.admin.offsets(place.name, isolation=one) for one in (None, "committed")] == [{0: 1}, {0: 0}]
             assert json.loads(run("abort", place.name, "--json").stdout)["partitions"] == [[place.name, 0]]
         place.write(producer, b"2")
     assert place.read() == [b"2"]
+    assert "held back" not in run("describe", place.name, of="group").stdout
     assert "no open transaction" in run("abort", place.name, status=1).stderr
     assert "no transactional id" in run("describe", "nobody", status=1).stderr
     listed = {one["name"]: one for one in json.loads(run("list", "--all", "--json").stdout)}

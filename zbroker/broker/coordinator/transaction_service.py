@@ -150,7 +150,7 @@ class TransactionService(CoordinatorService["TransactionShard"]):
         name, longest = request.transactional_id, self._settings.max_transaction_timeout
         if isinstance(request, messages.InitProducerId) and not 0 < request.transaction_timeout <= longest:
             raise InvalidRequest(
-                f"found a transaction timeout of {format_duration(request.transaction_timeout)}, expected 1ms to "
+                f"found a transaction timeout of {request.transaction_timeout / 1000:.10g} seconds, expected 1ms to "
                 f"{format_duration(longest)} (cluster: max_transaction_timeout)",
                 limit=longest,
             )

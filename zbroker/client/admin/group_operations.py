@@ -86,7 +86,7 @@ def group_description(
             GroupOffset(
                 *place, offset, high_watermark, lag, member=owners.get(place),
                 time=None if one is None or one.commit_time < 0 else one.commit_time,
-                note="" if one is None else one.metadata,
+                note="" if one is None else one.metadata, held_back_at=None if part is None else part.held_back_at,
             )
         )  # fmt: skip
     return GroupDescription(

@@ -379,6 +379,7 @@ def describe(topic: messages.Topic, stats: dict[int, messages.PartitionStats]) -
                 "high_watermark": found.high_watermark, "flushed_offset": found.flushed_offset,
                 "size": found.size, "segments": found.segments, "records_rate": found.records_rate,
                 "bytes_rate": found.bytes_rate, "damaged": tuple(map(tuple, found.damaged)),
+                "held_back_at": found.last_stable_offset if found.last_stable_offset >= 0 else None,
             }  # fmt: skip
         partitions.append(
             PartitionDescription(

@@ -118,7 +118,7 @@ class Producer(BaseClient):
         for name, seconds in (timeouts | {"transaction_timeout": transaction_timeout}).items():
             require(
                 _is_number(seconds) and 0 < seconds <= TIMEOUT_MAX,
-                f"{name} is more than 0 seconds and at most {TIMEOUT_MAX}, not {seconds!r}",
+                f"{name} is a number of seconds, more than 0 and at most {TIMEOUT_MAX}, not {seconds!r}",
             )
         require(
             _is_number(linger_ms) and 0 <= linger_ms < delivery_timeout * 1000,
