@@ -259,6 +259,16 @@ def test_a_callback_commits_nothing_that_is_in_hand(state: SubscriptionState) ->
 # What was never committed ---
 
 
+def test_offsets_without_records_need_no_commit(state: SubscriptionState) -> None:
+    for tp in (P0, P1):
+        hand_out(state, tp, 5, 4, taken=4)
+        state.finish_batch()
+        state.advance(tp, OffsetAndEpoch(10))
+        state.advance(tp, OffsetAndEpoch(14))
+    state.remove([P0, P1], {P0: 8, P1: 9})
+    assert state.uncommitted() == state.unsettled() == [P0]
+
+
 def test_a_partition_that_went_uncommitted_is_named_until_the_application_goes_on(
     state: SubscriptionState,
 ) -> None:

@@ -11,6 +11,7 @@ import json
 import logging
 import traceback
 from concurrent.futures import ThreadPoolExecutor
+from math import inf
 
 import pytest
 from click.testing import CliRunner
@@ -22,6 +23,7 @@ from zbroker import (
     AsyncProducer,
     Consumer,
     InvalidRequest,
+    MemberFenced,
     Producer,
     ProducerFenced,
     SerializationError,
@@ -57,10 +59,18 @@ class Place:
     def producer(self, kind=Producer, **options):
         return kind(self.servers, transactional_id=self.name, **options)
 
-    def consumer(self, *values, kind=Consumer, auto_commit=False):
+    def consumer(self, *values, kind=Consumer, auto_commit=False, **options):
         with Producer(self.servers) as plain:
             plain.send_many(self.input, values)
-        return kind(self.servers, self.input, group=self.name, start="earliest", auto_commit=auto_commit)
+        return kind(self.servers, self.input, group=self.name, start="earliest", auto_commit=auto_commit, **options)
+
+    def copy(self, producer, consumer, records, error=None):
+        with contextlib.suppress(ValueError, TransactionAborted), producer.transaction() as tx:
+            tx.send_many(self.name, [record.value for record in records])
+            tx.commit_offsets(consumer)
+            if error is not None:
+                raise error
+        return tx.outcome
 
     def read(self):
         with Consumer(self.servers, self.name, start="earliest", until_end=True) as consumer:
@@ -276,6 +286,73 @@ def test_a_loop_neither_skips_nor_repeats_the_input_of_an_abort(place, bad, fail
                 break
         assert consumer.committed() == {(place.input, 0): 4}
     assert place.read() == values
+
+
+def expel(consumer):
+    """As if the application had made no call for longer than `max_poll_interval`."""
+    consumer._subscription.idle_since = -inf
+    consumer._connection.wake()
+    wait_for(lambda: not consumer.assignment(), WAIT)
+
+
+@pytest.mark.parametrize("polls_again", [False, True])
+def test_records_of_a_lost_partition_never_commit_without_their_offsets(place, polls_again):
+    with place.producer() as producer, place.consumer(b"1") as consumer:
+        records = consumer.poll(WAIT)
+        assert place.copy(producer, consumer, records, ValueError) == "aborted"
+        if polls_again:
+            records = consumer.poll(WAIT)
+        expel(consumer)
+        assert [place.copy(producer, consumer, records) for _ in range(3)] == ["aborted"] * 3
+        assert place.copy(producer, consumer, consumer.poll(WAIT)) == "committed"
+    assert place.read() == [b"1"]
+
+
+def test_a_block_that_outlives_its_membership_is_aborted(place):
+    with place.producer() as producer, place.consumer(b"1") as consumer:
+        records = consumer.poll(WAIT)
+        expel(consumer)
+        with pytest.raises(MemberFenced):
+            consumer.poll(0)
+        assert place.copy(producer, consumer, records + consumer.poll(WAIT)) == "aborted"
+        assert place.copy(producer, consumer, consumer.poll(WAIT)) == "committed"
+    assert place.read() == [b"1"]
+
+
+def test_a_partition_that_goes_after_its_commit_aborts_nothing(place):
+    with place.producer() as producer, place.consumer(b"1") as consumer:
+        assert place.copy(producer, consumer, consumer.poll(WAIT)) == "committed"
+        expel(consumer)
+        with pytest.raises(MemberFenced):
+            consumer.commit()
+        assert place.copy(producer, consumer, []) == "committed"
+
+
+def test_going_back_to_an_offset_that_has_expired_goes_on_at_the_earliest_record(place):
+    with place.producer() as producer:
+        with place.consumer(b"1", b"2", b"3") as consumer:
+            assert place.copy(producer, consumer, consumer.poll(WAIT, 1)) == "committed"
+        place.admin.delete_records(place.input, 0, 2)
+        with place.consumer() as consumer:
+            assert place.copy(producer, consumer, consumer.poll(WAIT), ValueError) == "aborted"
+            assert place.copy(producer, consumer, consumer.poll(WAIT)) == "committed"
+    assert place.read() == [b"1", b"3"]
+
+
+def test_a_topic_that_is_created_anew_takes_whole_transactions(place):
+    def recreate():
+        place.admin.delete_topic(place.name)
+        place.admin.create_topic(place.name)
+
+    with place.producer() as producer:
+        with contextlib.suppress(TransactionAborted), producer.transaction() as tx:
+            tx.send(place.name, b"1").result(WAIT)
+            recreate()
+            tx.send(place.name, b"2")
+        assert place.read() == {"committed": [b"2"], "aborted": []}[tx.outcome]
+        recreate()
+        place.write(producer, b"3")
+    assert place.read() == [b"3"]
 
 
 def test_asyncio_and_cancellation(place):

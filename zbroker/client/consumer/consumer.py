@@ -210,10 +210,8 @@ class BaseConsumer(BaseClient):
             try:
                 self._caller = self._owner = me
                 found = await self._wait_for(take, timeout)
-                if (
-                    self._woken or self._sought_since_abort is not None
-                ):  # just now: an iteration ends before its next record
-                    self._subscription.interrupted = True
+                if self._woken or self._sought_since_abort is not None:
+                    self._subscription.interrupted = True  # just now: an iteration ends before its next record
             finally:
                 if not is_nested:
                     self._caller = None
@@ -275,7 +273,6 @@ class BaseConsumer(BaseClient):
         subscription.next_call()
         if group is not None:
             group.join()
-        if group is not None:
             await group.run_callbacks()
 
     def _has_ended(self) -> bool:
@@ -443,7 +440,7 @@ class BaseConsumer(BaseClient):
     async def _rewind(self, sought: set[TopicPartition]) -> None:
         for tp, offset in self._subscription.rewind_targets(await self._committed()).items():
             if tp not in sought:
-                self._change_position(tp, partial(self._subscription.seek, tp, offset, monotonic()))
+                self._change_position(tp, partial(self._subscription.seek, tp, offset, monotonic(), rewinds=True))
         if self._sought_since_abort is sought:
             self._sought_since_abort, self._reading_since = None, monotonic()
 

@@ -108,9 +108,11 @@ class GroupCalls:
             positions = subscription.to_commit(in_hand=not self.in_callback)
         else:
             positions = self._parse_offsets(offsets)
-        covers_all = transaction is not None or (offsets is None and not self.in_callback)
-        uncommitted = subscription.uncommitted() if covers_all else []
-        subscription.mark_processed(positions)
+        if transaction is not None:
+            uncommitted = subscription.unsettled()
+        else:
+            uncommitted = subscription.uncommitted() if offsets is None and not self.in_callback else []
+        subscription.mark_processed(positions, transaction)
         if positions:
             deadline = monotonic() + (self._request_timeout if timeout is None else timeout)
             error = await self._ask_thread(

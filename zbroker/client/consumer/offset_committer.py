@@ -53,8 +53,13 @@ class OffsetAndEpoch(NamedTuple):
     epoch: int = -1
 
 
-Transaction = tuple[str, int, int]
-"""The transactional id, the producer's id and its epoch."""
+class Transaction(NamedTuple):
+    """The transaction that offsets are put into. `has_failed`: whether it is aborted, or may be."""
+
+    transactional_id: str
+    producer_id: int
+    producer_epoch: int
+    has_failed: Callable[[], bool]
 
 
 class OffsetCommit(msgspec.Struct, eq=False):
@@ -90,7 +95,7 @@ class OffsetCommitter:
         random: Callable[[], float],
     ) -> None:
         self.committed: dict[TopicPartition, int] = {}
-        """Offsets that are known to be committed, of the partitions that are held."""
+        """Offsets that are known to be committed, or to be in a transaction, of the partitions that are held."""
         self._membership = membership
         self._coordinator = coordinator
         self._network = network
@@ -185,7 +190,7 @@ class OffsetCommitter:
         assert commit.request is not None
         if isinstance(commit.request.last_error, StaleMemberEpoch):
             commit.member_epoch = -1
-        transaction, producer_id, producer_epoch = commit.transaction or ("", -1, -1)
+        transaction, producer_id, producer_epoch, _ = commit.transaction or ("", -1, -1, None)
         return messages.CommitOffsets(
             transaction=transaction, producer_id=producer_id, producer_epoch=producer_epoch, adds=bool(transaction),
             group=self._membership.settings.group, member_id=commit.member_id,

@@ -43,7 +43,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from zbroker.client.consumer.consumer_settings import StartPosition
-from zbroker.client.consumer.offset_committer import OffsetAndEpoch
+from zbroker.client.consumer.offset_committer import OffsetAndEpoch, Transaction
 from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import ZBrokerError
 
@@ -78,6 +78,10 @@ class TopicPartitionState(msgspec.Struct, eq=False):
     position_exists: bool = True
     """Whether the log has the position, as far as is known."""
     processed: OffsetAndEpoch | None = None
+    transaction: Transaction | None = None
+    """The one that its last commit was put into."""
+    gap: range = range(0)
+    """Positions with no record between them: the last ones that it went through."""
 
     @property
     def epoch(self) -> int:
@@ -220,6 +224,8 @@ class SubscriptionState:
         """Partitions that went to other members before all their handed-out records were committed."""
         self._uncommitted_reported = False
         """Whether the application has heard of these."""
+        self._unsettled: dict[TopicPartition, Transaction | None] = {}
+        """The same for transactions, until the next rewind; and those whose commit depends on a transaction."""
         self._last_progress: tuple[BatchInHand | None, int] = (None, 0)
         """How far an iteration had come at the last look."""
 
@@ -321,10 +327,13 @@ class SubscriptionState:
         partition = self._partitions.get(tp)
         if partition is None or not partition.handed_out:
             return
-        position = self._position(partition)
-        if (None if position is None else position.offset) != committed.get(tp):
-            self._uncommitted[tp] = None
+        position, done = self._position(partition), committed.get(tp, -1)
+        offset = -1 if position is None else position.offset
+        if offset != done and not (offset in partition.gap and done in partition.gap):
+            self._uncommitted[tp] = self._unsettled[tp] = None
             self._uncommitted_reported = False
+        elif partition.transaction is not None:
+            self._unsettled[tp] = partition.transaction
 
     # The application's thread: calls ---
 
@@ -469,6 +478,8 @@ class SubscriptionState:
         with self._lock:
             partition = self.get(tp)
             if partition is not None:
+                first = (partition.position or position).offset
+                partition.gap = range(partition.gap.start if first in partition.gap else first, position.offset + 1)
                 partition.advance(position)
                 if tp not in self.in_hand:  # then all before it is processed
                     partition.processed = position
@@ -498,16 +509,21 @@ class SubscriptionState:
 
     # The application's thread: positions ---
 
-    def seek(self, tp: TopicPartition, start: StartPosition, now: float) -> bool:
-        """A partition is read from there; False where it is not this consumer's."""
+    def seek(self, tp: TopicPartition, start: StartPosition, now: float, *, rewinds: bool = False) -> bool:
+        """A partition is read from there; False where it is not this consumer's.
+
+        Args:
+            rewinds: whether it begins anew, as if it was assigned just now with that offset committed.
+        """
         with self._lock:
             partition = self.get_owned(tp)
             if partition is None:
                 return False
             self._forget_fetched(partition)
             partition.fetch_position = FetchPosition(
-                start, paused=partition.fetch_position.paused, from_seek=True, sought_at=now
+                start, paused=partition.fetch_position.paused, from_seek=not rewinds, sought_at=now
             )
+            partition.handed_out &= not rewinds
             partition.position_exists = False
             partition.position = None
             if isinstance(start, int):
@@ -586,7 +602,9 @@ class SubscriptionState:
                     found[tp] = position
             return found
 
-    def mark_processed(self, positions: Mapping[TopicPartition, OffsetAndEpoch]) -> None:
+    def mark_processed(
+        self, positions: Mapping[TopicPartition, OffsetAndEpoch], transaction: Transaction | None = None
+    ) -> None:
         """The application says itself how far partitions are processed."""
         with self._lock:
             batch = self.batch
@@ -595,12 +613,13 @@ class SubscriptionState:
             for tp, position in positions.items():
                 partition = self.get_owned(tp)
                 if partition is not None:
-                    partition.processed = position
+                    partition.processed, partition.transaction = position, transaction
 
     def rewind_targets(self, committed: Mapping[tuple[str, int], int]) -> dict[TopicPartition, int]:
         """Where the partitions that have handed out records begin again. Those that went to others are settled."""
         with self._lock:
             self._uncommitted.clear()
+            self._unsettled.clear()
             return {
                 tp: committed.get(tp, one.lowest_position)
                 for tp, one in self._partitions.items()
@@ -612,3 +631,8 @@ class SubscriptionState:
         with self._lock:
             self._uncommitted_reported = bool(self._uncommitted)
             return sorted(self._uncommitted)
+
+    def unsettled(self) -> list[TopicPartition]:
+        """As `uncommitted`, for a transaction: it may hold their results, whatever the application has heard."""
+        with self._lock:
+            return sorted(tp for tp, one in self._unsettled.items() if one is None or one.has_failed())

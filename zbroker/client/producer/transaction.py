@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 from zbroker.client.base_client import EXIT_TIMEOUT, require
+from zbroker.client.consumer import offset_committer
 from zbroker.client.latch import check_not_client_thread, check_timeout
 from zbroker.client.producer.delivery import Delivery, DeliveryGroup
 from zbroker.client.producer.transaction_manager import TransactionManager, TransactionState
@@ -232,7 +233,8 @@ class BaseTransaction:
                 self._is_echo = True
                 raise TransactionAborted("its consumer has to go back to the records of an earlier one", reason="input")
             ids = manager.transactional_id, manager.producer_id, manager.producer_epoch
-            state.has_offsets = await consumer._commit(offsets, None, ids) or had_offsets
+            into = offset_committer.Transaction(*ids, has_failed=lambda: state.error is not None)
+            state.has_offsets = await consumer._commit(offsets, None, into) or had_offsets
         except InvalidRequest:
             raise
         except ZBrokerError as error:
