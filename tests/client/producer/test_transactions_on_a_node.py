@@ -11,7 +11,6 @@ import json
 import logging
 import traceback
 from concurrent.futures import ThreadPoolExecutor
-from math import inf
 
 import pytest
 from click.testing import CliRunner
@@ -288,9 +287,22 @@ def test_a_loop_neither_skips_nor_repeats_the_input_of_an_abort(place, bad, fail
     assert place.read() == values
 
 
+@pytest.mark.parametrize("iterates", [False, True])
+def test_repeating_a_later_block_does_not_skip_the_input_of_one_that_never_named_its_consumer(place, iterates):
+    with place.producer() as producer, place.consumer(b"1", b"2") as consumer:
+        records = iter(consumer) if iterates else iter(lambda: consumer.poll(WAIT, 1)[0], None)
+        next(records)
+        with contextlib.suppress(ValueError), producer.transaction():
+            raise ValueError
+        second = [next(records)]
+        assert [place.copy(producer, consumer, second) for _ in range(2)] == ["aborted"] * 2
+        assert place.copy(producer, consumer, [next(records), next(records)]) == "committed"
+    assert place.read() == [b"1", b"2"]
+
+
 def expel(consumer):
     """As if the application had made no call for longer than `max_poll_interval`."""
-    consumer._subscription.idle_since = -inf
+    consumer._subscription.idle_since -= 10**6
     consumer._connection.wake()
     wait_for(lambda: not consumer.assignment(), WAIT)
 

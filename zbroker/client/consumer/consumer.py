@@ -12,7 +12,6 @@ import secrets
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from math import inf
 from time import monotonic
 from types import TracebackType
 from typing import Any, TypeVar
@@ -67,6 +66,9 @@ class BaseConsumer(BaseClient):
     """See above; `Consumer` describes the arguments."""
 
     _new_waiter: Callable[[], Waiter]
+
+    _owner: object = None
+    """The thread, or task, that made the last call. Other threads read it, even before `__init__` has ended."""
 
     def __init__(
         self,
@@ -160,12 +162,10 @@ class BaseConsumer(BaseClient):
             )  # fmt: skip
         self._caller: object = None
         """The thread, or task, that is in a call."""
-        self._owner: object = None
-        """The thread, or task, that made the last call."""
         self._woken = False
         self._closing = False
-        self._reading_since = inf
-        """When the first call began, or when the consumer last went back for an aborted transaction."""
+        self._went_on_after: dict[str, bool] = {}
+        """Ids whose failed transactions may have had records of this consumer, and whether it has made a call since."""
         self._sought_since_abort: set[TopicPartition] | None = None
         """The partitions that do not go back. None unless the next call is to go back."""
         self._end_wait: Callable[[], None] | None = None
@@ -261,7 +261,6 @@ class BaseConsumer(BaseClient):
         self._connection.start()
         if not fetcher.begun:
             first_poll_at = monotonic()  # what is committed from now on is new
-            self._reading_since = min(self._reading_since, first_poll_at)
             self._connection.post(lambda now: fetcher.begin(now, first_poll_at))
         # What is posted is noted behind it: where Ctrl-C comes between, the next call posts it again.
         if self._collector.raised:
@@ -270,6 +269,8 @@ class BaseConsumer(BaseClient):
             self._collector.raised = set()
         if group is not None and self._sought_since_abort is not None:
             await self._rewind(self._sought_since_abort)
+        if self._went_on_after:
+            self._went_on_after |= dict.fromkeys(self._went_on_after.copy(), True)
         subscription.next_call()
         if group is not None:
             group.join()
@@ -432,9 +433,14 @@ class BaseConsumer(BaseClient):
         self._collector.take_positions()
         return await self._group.commit(offsets, timeout, transaction)
 
+    def _on_failed_transaction(self, transactional_id: str) -> None:
+        if self._owner is not None and self._group is not None:
+            self._went_on_after.setdefault(transactional_id, False)
+            self._subscription.interrupted = True  # so that the next record of an iteration is a call, too
+
     def _rewind_later(self) -> None:
         """A transaction was aborted: the next call goes back to the committed offsets. For any thread."""
-        self._sought_since_abort, self._reading_since = set(), monotonic()
+        self._sought_since_abort = set()
         self._subscription.interrupted = True
 
     async def _rewind(self, sought: set[TopicPartition]) -> None:
@@ -442,7 +448,7 @@ class BaseConsumer(BaseClient):
             if tp not in sought:
                 self._change_position(tp, partial(self._subscription.seek, tp, offset, monotonic(), rewinds=True))
         if self._sought_since_abort is sought:
-            self._sought_since_abort, self._reading_since = None, monotonic()
+            self._went_on_after, self._sought_since_abort = {}, None
 
     async def _committed(self) -> dict[tuple[str, int], int]:
         """See `Consumer.committed`."""

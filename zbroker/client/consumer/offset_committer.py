@@ -190,7 +190,7 @@ class OffsetCommitter:
         assert commit.request is not None
         if isinstance(commit.request.last_error, StaleMemberEpoch):
             commit.member_epoch = -1
-        transaction, producer_id, producer_epoch, _ = commit.transaction or ("", -1, -1, None)
+        transaction, producer_id, producer_epoch = commit.transaction[:3] if commit.transaction else ("", -1, -1)
         return messages.CommitOffsets(
             transaction=transaction, producer_id=producer_id, producer_epoch=producer_epoch, adds=bool(transaction),
             group=self._membership.settings.group, member_id=commit.member_id,

@@ -9,13 +9,12 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterable
 from functools import partial
-from math import inf
 from threading import get_ident
 from time import monotonic
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
-from zbroker.client.base_client import EXIT_TIMEOUT, require
+from zbroker.client.base_client import EXIT_TIMEOUT, announce_failed_transaction, require
 from zbroker.client.consumer import offset_committer
 from zbroker.client.latch import check_not_client_thread, check_timeout
 from zbroker.client.producer.delivery import Delivery, DeliveryGroup
@@ -45,8 +44,6 @@ class Transactions:
         """The threads, or tasks, that are in a block."""
         self.consumers: weakref.WeakSet[BaseConsumer] = weakref.WeakSet()
         """Those whose offsets any transaction was given."""
-        self.failed_at = -inf
-        """When a block has last ended without a commit."""
 
     async def wait(self, is_over: Callable[[], object], timeout: float | None) -> bool:
         """Waits for the client's thread; True if it was in time."""
@@ -163,7 +160,7 @@ class BaseTransaction:
             self._close(error)
         if self.outcome != "committed":
             if not self._is_echo:
-                shared.failed_at = monotonic()
+                announce_failed_transaction(shared.manager.transactional_id)
             # The block may have ended before it named its consumer. Of several, `_commit_offsets` finds the right one.
             for consumer in self._consumers or (list(shared.consumers) if len(shared.consumers) == 1 else ()):
                 consumer._rewind_later()
@@ -229,9 +226,10 @@ class BaseTransaction:
         had_offsets, state.has_offsets = state.has_offsets, True
         state.hurry()  # the records travel meanwhile
         try:
-            if consumer._reading_since < shared.failed_at:
+            if consumer._went_on_after.get(manager.transactional_id):
                 self._is_echo = True
                 raise TransactionAborted("its consumer has to go back to the records of an earlier one", reason="input")
+            consumer._went_on_after.pop(manager.transactional_id, None)  # the block is repeated
             ids = manager.transactional_id, manager.producer_id, manager.producer_epoch
             into = offset_committer.Transaction(*ids, has_failed=lambda: state.error is not None)
             state.has_offsets = await consumer._commit(offsets, None, into) or had_offsets
