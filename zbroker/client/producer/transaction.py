@@ -173,14 +173,16 @@ class BaseTransaction:
         fate = "may be committed or not" if is_unknown else "is aborted"
         if manager.fenced is not None:
             return ProducerFenced(
-                f"a newer producer has taken the transactional_id {name!r}, and this transaction {fate}. Close this "
-                "producer; those that are meant to run side by side need ids of their own", outcome_unknown=is_unknown,
+                f"a newer producer has taken the transactional_id {name!r}, or the cluster has lost its last "
+                f"transactions, and this one {fate}. Close this producer; those that are meant to run side by side "
+                "need ids of their own", outcome_unknown=is_unknown,
             )  # fmt: skip
         if is_unknown:
             return type(cause)(f"the transaction of {name!r} {fate}: {cause}", outcome_unknown=True, **cause.details)
         reason = cause.details.get("reason") if isinstance(cause, TransactionAborted) else cause.code
         advice = ". Keep transactions shorter, or raise transaction_timeout" if reason == "timeout" else ""
-        return TransactionAborted(f"the transaction of {name!r} {fate}: {cause}{advice}", reason=reason)
+        what = "" if reason in ("timeout", "operator") else f"the transaction of {name!r} {fate}: "  # or the cause does
+        return TransactionAborted(f"{what}{cause}{advice}", reason=reason)
 
     def _begin_call(self, caller: object) -> None:
         """Keeps the transaction from ending until `_end_call`, so that nothing slips into the next one."""
@@ -219,7 +221,8 @@ class BaseTransaction:
         state, shared, manager = self._state, self._shared, self._shared.manager
         require(
             hasattr(consumer, "_commit") and consumer._waiter.wait is shared.waiter.wait,
-            f"a Producer takes the offsets of a Consumer, and an AsyncProducer of an AsyncConsumer, not {consumer!r}",
+            "commit_offsets(consumer, offsets=None) takes the offsets of a Consumer (with asyncio: an AsyncConsumer), "
+            f"not of a {type(consumer).__name__}",
         )
         self._consumers.append(consumer)
         shared.consumers.add(consumer)
