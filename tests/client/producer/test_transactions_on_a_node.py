@@ -162,7 +162,7 @@ def test_misuse_is_refused_and_harms_nothing(place):
         with producer.transaction(), pytest.raises(InvalidRequest, match="not open"):
             tx.send(place.name, b"4")
         with place.consumer(auto_commit=True) as consumer:
-            for wrong, sentence in ((consumer, "auto_commit=False"), ("group", "takes the offsets of a Consumer")):
+            for wrong, sentence in ((consumer, "auto_commit=False"), ("group", "of a Consumer.* not of a str$")):
                 with pytest.raises(InvalidRequest, match=sentence), producer.transaction() as tx:
                     tx.commit_offsets(wrong)
     with place.producer(transaction_timeout=100_000) as producer:
@@ -416,7 +416,7 @@ def test_an_operator_finds_and_aborts_a_transaction(place, monkeypatch):
         return done
 
     with place.producer() as producer:
-        with pytest.raises(TransactionAborted, match="by an operator"), producer.transaction() as tx:
+        with pytest.raises(TransactionAborted, match=r"^[^:]* by an operator$"), producer.transaction() as tx:
             tx.send(place.name, b"1").result(WAIT)
             assert place.name in run("list").stdout.split()
             assert [[place.name, 0]] in [one["partitions"] for one in json.loads(run("list", "--json").stdout)]
