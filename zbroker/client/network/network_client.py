@@ -89,6 +89,8 @@ class NetworkClient:
         self.in_flight_counts: dict[Address, int] = {}
         self.connected: dict[Address, HelloReply] = {}
         """The hello of each node that is connected."""
+        self.refusing: set[Address] = set()
+        """Nodes that have refused a request on their present connection. One that starts refuses its hello too."""
         self.hellos: dict[Address, HelloReply] = {}
         """The last hello of each node that has ever answered."""
         self.first_asked_at: dict[Address, float] = {}
@@ -174,6 +176,8 @@ class NetworkClient:
         if address not in self.hellos:
             self.hellos[address] = HelloReply()
             self.first_asked_at.pop(address, None)
+        if type(reply) is ErrorReply:
+            self.refusing.add(address)
         request = self.requests.get(reply.id)
         if request is None or request.address != address:
             return
@@ -233,6 +237,7 @@ class NetworkClient:
         return effects
 
     def _fail_requests(self, address: Address, error: Callable[[], ZBrokerError], now: float) -> None:
+        self.refusing.discard(address)
         for request in [call for call in self.requests.values() if call.address == address]:
             if self._remove(request.id) is not None:
                 request.on_complete(request, error(), None, now)

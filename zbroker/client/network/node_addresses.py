@@ -164,7 +164,8 @@ class NodeAddresses:
                 at_once or self._described_at - entry.unreachable_since >= UNREACHABLE_GRACE
             )
             if lasts and entry.node.alive and self.address_of(advertised) == address:
-                if address in self._network.connected and self._has_answered(address, entry.node):
+                is_there = address in self._network.connected or address in self._network.refusing
+                if is_there and self._has_answered(address, entry.node):
                     entry.unreachable_since = None
                     continue
                 return ServersUnreachable(
