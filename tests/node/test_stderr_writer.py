@@ -30,12 +30,12 @@ def test_a_reader_that_stops_costs_lines_and_is_told_how_many(pipe: tuple[int, i
         said.write(LINE)  # a pipe holds 64 KiB, and nobody reads
     assert not said.drain(0.01)
     read, told = b"", 0
-    while told < said.lost_total:
+    while read.count(LINE) + told < 2 * QUEUE_MAX:  # the thread may have made room in between
         read += os.read(reading, 1 << 20)
         told = sum(map(int, re.findall(rb"(\d+) lines are missing here", read)))
     lines = read.splitlines(keepends=True)
-    assert lines.count(LINE) + told == 2 * QUEUE_MAX
-    assert b"missing" in lines[-1]
+    assert (lines.count(LINE), told) == (2 * QUEUE_MAX - said.lost_total, said.lost_total)
+    assert told > 0
     assert said.drain()
 
 
