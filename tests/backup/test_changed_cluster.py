@@ -142,6 +142,17 @@ def test_a_log_that_ends_before_its_backup_is_another_history(cluster: Cluster, 
     assert values(saved) == [batch(offset) for offset in range(2)]
 
 
+def test_a_log_that_loses_its_end_while_it_is_read_is_reported(cluster: Cluster, saved: Path, monkeypatch) -> None:
+    def read(*args: Any, **options: Any) -> FetchedBatches:
+        chunk, cluster.end = Cluster.read(cluster, *args, **options), 2
+        return chunk
+
+    monkeypatch.setattr(cluster, "read", read)
+    monkeypatch.setattr(cluster, "timeout", 0, raising=False)
+    assert "waits for offset 5 of t/0, which now ends at 2" in run(cluster, saved).problems[0]
+    assert values(saved) == [batch(0), batch(1)]
+
+
 def test_an_old_copy_stays_until_the_new_one_is_whole(cluster: Cluster, saved: Path) -> None:
     run(cluster, saved)
     cluster.errors[0, 5] = [Diverged(epoch=1, end=3), Diverged(epoch=1, end=3)]

@@ -164,15 +164,17 @@ class PartitionCopier:
                 moved_at = time.monotonic()
             elif chunk.high_watermark < min(target, end):
                 self._wait(open_transaction(topic.name, copy.partition, chunk.high_watermark), moved_at)
+            elif end < target:  # a new leader does not know its end yet, or a loss was accepted
+                self._wait(f"offset {target} of {topic.name}/{copy.partition}, which now ends at {end}", moved_at)
             self._append(copy, chunk)
         copy.behind = False
         copy.read_at, copy.read_in_epoch, copy.tombstones = begun, -1, 0
 
-    def _wait(self, transaction: str, since: float) -> None:
+    def _wait(self, what: str, since: float) -> None:
         """Pauses, or gives up. One transaction may hold back all partitions, so only the first gets the whole time."""
         if time.monotonic() - since >= (HELD_BACK_PAUSE if self.has_given_up else self._client.timeout):
             self.has_given_up = True
-            raise NotReady(f"it waits for {transaction}; run the backup again, or give a longer --timeout")
+            raise NotReady(f"it waits for {what}; run the backup again, or give a longer --timeout")
         time.sleep(HELD_BACK_PAUSE)
 
     def _read(self, topic: messages.Topic, copy: SavedPartition) -> FetchedBatches | None:
