@@ -69,8 +69,11 @@ class Damage:
         if not folders:
             return
         folder = self._rng.choice(folders)
-        machine.kill()
         copy = machine.disk_logs.of(folder)
+        others = (each.disk_logs.by_folder.get(folder, copy) for each in self._cluster.machines.values())
+        if any(other.written < copy.written for other in others):
+            return  # a replica that was cut off a moment ago still counts as in sync
+        machine.kill()
         copy.is_suspect = copy.is_damaged_on_purpose = True
         act(machine, folder)
         self._schedule.start_later(machine, most=1.0)

@@ -67,6 +67,8 @@ class GroupObserver(Observer):
         """The process that answered each commit, and the topic's id."""
         self._refused: dict[CommitAttempt, str] = {}
         """Commits that failed, by the answer of a node or of the member's own client."""
+        self._newest: dict[str, int] = {}
+        """The number of each member's newest commit that has reached a node."""
         self._commits: dict[tuple[str, int, bytes, int], CommitOffsets] = {}
         self._fetches: dict[tuple[str, int, bytes, int], tuple[str, dict[Place, int]]] = {}
 
@@ -81,6 +83,7 @@ class GroupObserver(Observer):
         key = (process.name, process.incarnation, route, request.id)
         if isinstance(request, CommitOffsets) and not request.transaction:
             self._commits[key] = request
+            self._newest[request.member_id] = max(self._newest.get(request.member_id, -1), request.commit_number)
         elif isinstance(request, FetchOffsets):
             known = {place: at for place, at in self.promised.items() if place[0] == request.group}
             self._fetches[key] = (request.group, known)
@@ -120,6 +123,8 @@ class GroupObserver(Observer):
         for each in request.offsets if request.commit_number >= 0 else ():
             place = TopicPartition(each.topic, each.partition)
             attempt = request.member_id, request.commit_number, place
+            if place in left_out and request.commit_number < self._newest[request.member_id]:
+                continue  # a late copy: a member sends one commit at a time, so nobody waits for this answer
             answers = self._refused if place in left_out else self._carried_out
             answers[attempt] = process.name
             self._topics[attempt] = process, each.topic_id
