@@ -221,7 +221,7 @@ def test_a_seek_after_an_abort_passes_over_a_record(servers, admin, topic, empty
             async for record in consumer:
                 seen.append(record.offset)
                 if len(seen) in (2, 4):
-                    consumer._rewind_later()
+                    consumer._on_failed_transaction("", rewinds=True)
                 if len(seen) == 4:
                     consumer.seek(topic, 0, 2)
                 if len(seen) == 5:

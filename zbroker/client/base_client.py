@@ -104,9 +104,6 @@ class BaseClient:
             else:
                 warn(f"unclosed {self!r}", ResourceWarning, source=self, stacklevel=2)
 
-    def _on_failed_transaction(self, transactional_id: str) -> None:
-        """A transaction of a producer in this process has not ended as committed. For any thread."""
-
     def _unregister(self) -> None:
         """The client is being closed: neither the garbage collector nor the interpreter's exit needs to end it."""
         _open_clients.discard(self)
@@ -129,11 +126,10 @@ class BaseClient:
 _open_clients: weakref.WeakSet[BaseClient] = weakref.WeakSet()
 
 
-def announce_failed_transaction(transactional_id: str) -> None:
-    """Tells all open clients, since a block may fail before it has named its consumer."""
-    for reference in _open_clients.data.copy():  # type: ignore[attr-defined]  # other threads may add to the set
-        if (client := reference()) is not None:
-            client._on_failed_transaction(transactional_id)
+def open_clients() -> list[BaseClient]:
+    """The clients of this process that are not closed. Other threads may add to them meanwhile."""
+    references = _open_clients.data.copy()  # type: ignore[attr-defined]
+    return [client for reference in references if (client := reference()) is not None]
 
 
 def wait_for_orphans(timeout: float | None) -> bool:

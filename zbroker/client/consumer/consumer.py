@@ -165,7 +165,10 @@ class BaseConsumer(BaseClient):
         self._woken = False
         self._closing = False
         self._went_on_after: dict[str, bool] = {}
-        """Ids whose failed transactions may have had records of this consumer, and whether it has made a call since."""
+        """Ids whose failed transactions may have had records of this consumer, and whether it has made a call since.
+
+        The empty id stands for all producers.
+        """
         self._sought_since_abort: set[TopicPartition] | None = None
         """The partitions that do not go back. None unless the next call is to go back."""
         self._end_wait: Callable[[], None] | None = None
@@ -249,6 +252,8 @@ class BaseConsumer(BaseClient):
             self._check_running()
             if self._group is not None:
                 await self._group.run_callbacks()
+                if self._went_on_after or self._sought_since_abort is not None:
+                    await self._after_aborts()
         self._woken = False
         return None
 
@@ -267,14 +272,14 @@ class BaseConsumer(BaseClient):
             raised = self._collector.raised.copy()
             self._connection.post(lambda now: fetcher.resume_after_errors(now, raised))
             self._collector.raised = set()
-        if group is not None and self._sought_since_abort is not None:
-            await self._rewind(self._sought_since_abort)
-        if self._went_on_after:
-            self._went_on_after |= dict.fromkeys(self._went_on_after.copy(), True)
+        if self._went_on_after or self._sought_since_abort is not None:
+            await self._after_aborts()
         subscription.next_call()
         if group is not None:
             group.join()
             await group.run_callbacks()
+            if self._went_on_after or self._sought_since_abort is not None:  # a callback's block has failed
+                await self._after_aborts()
 
     def _has_ended(self) -> bool:
         """With `until_end`: whether all records were handed out, with none held back."""
@@ -433,17 +438,21 @@ class BaseConsumer(BaseClient):
         self._collector.take_positions()
         return await self._group.commit(offsets, timeout, transaction)
 
-    def _on_failed_transaction(self, transactional_id: str) -> None:
-        if self._owner is not None and self._group is not None:
-            self._went_on_after.setdefault(transactional_id, False)
-            self._subscription.interrupted = True  # so that the next record of an iteration is a call, too
+    def _has_uncommitted(self) -> bool:
+        return self._owner is not None and self._group is not None and self._group.has_uncommitted()
 
-    def _rewind_later(self) -> None:
-        """A transaction was aborted: the next call goes back to the committed offsets. For any thread."""
-        self._sought_since_abort = set()
-        self._subscription.interrupted = True
+    def _on_failed_transaction(self, transactional_id: str, *, rewinds: bool) -> None:
+        """It may have had records of this consumer. With `rewinds`, the next call goes back. For any thread."""
+        self._went_on_after.setdefault(transactional_id, False)
+        if rewinds:
+            self._sought_since_abort = set()
+        self._subscription.interrupted = True  # so that the next record of an iteration is a call, too
 
-    async def _rewind(self, sought: set[TopicPartition]) -> None:
+    async def _after_aborts(self) -> None:
+        """Before more is handed out: goes back to the committed offsets, or notes that it has not."""
+        if (sought := self._sought_since_abort) is None:
+            self._went_on_after |= dict.fromkeys(self._went_on_after.copy(), True)
+            return
         for tp, offset in self._subscription.rewind_targets(await self._committed()).items():
             if tp not in sought:
                 self._change_position(tp, partial(self._subscription.seek, tp, offset, monotonic(), rewinds=True))

@@ -18,7 +18,7 @@ from zbroker.client.consumer.subscription import RebalanceEvent
 from zbroker.client.network.connection import Connection
 from zbroker.client.records import Record, TopicPartition
 from zbroker.client.waiter import Waiter
-from zbroker.errors import InvalidRequest, NotOwned, UnknownGroup, ZBrokerError, clone_error
+from zbroker.errors import InvalidRequest, NotOwned, TransactionAborted, UnknownGroup, ZBrokerError, clone_error
 
 THREAD_CHECK_INTERVAL = 0.25
 """Seconds after which it is looked whether the client's thread, which owes an answer, still runs."""
@@ -106,6 +106,11 @@ class GroupCalls:
             await self.run_callbacks()
         if offsets is None:
             positions = subscription.to_commit(in_hand=not self.in_callback)
+            if transaction is not None and self.in_callback and subscription.is_beyond(positions):
+                raise TransactionAborted(
+                    "its consumer closes with records in hand, whose results it may have or not: commit before "
+                    "close(), or name the offsets", reason="input",
+                )  # fmt: skip
         else:
             positions = self._parse_offsets(offsets)
         if transaction is not None:
@@ -127,6 +132,13 @@ class GroupCalls:
                 partitions=[list(one) for one in uncommitted],
             )
         return bool(positions)
+
+    def has_uncommitted(self) -> bool:
+        """Whether it has handed out records that the application is still to commit. For any thread."""
+        coordinator = self._coordinator
+        return not coordinator.settings.auto_commit and self._subscription.has_uncommitted(
+            coordinator.committer.committed
+        )
 
     def _parse_offsets(self, offsets: Any) -> dict[TopicPartition, OffsetAndEpoch]:
         if isinstance(offsets, Record):

@@ -323,13 +323,16 @@ class SubscriptionState:
         before, self._last_progress = self._last_progress, progress
         return batch is not None and batch.in_iteration and before != progress
 
+    def _is_ahead(self, partition: TopicPartitionState, done: int) -> bool:
+        position = self._position(partition)
+        offset = -1 if position is None else position.offset
+        return offset != done and not (offset in partition.gap and done in partition.gap)
+
     def _note_uncommitted(self, tp: TopicPartition, committed: Mapping[TopicPartition, int]) -> None:
         partition = self._partitions.get(tp)
         if partition is None or not partition.handed_out:
             return
-        position, done = self._position(partition), committed.get(tp, -1)
-        offset = -1 if position is None else position.offset
-        if offset != done and not (offset in partition.gap and done in partition.gap):
+        if self._is_ahead(partition, committed.get(tp, -1)):
             self._uncommitted[tp] = self._unsettled[tp] = None
             self._uncommitted_reported = False
         elif partition.transaction is not None:
@@ -601,6 +604,20 @@ class SubscriptionState:
                 if position is not None and self._partitions[tp].position_exists:
                     found[tp] = position
             return found
+
+    def is_beyond(self, positions: Mapping[TopicPartition, OffsetAndEpoch]) -> bool:
+        """Whether a commit of these would leave out some of what a commit of everything covers."""
+        at = self.to_commit(in_hand=True)
+        return any(tp not in positions or positions[tp].offset < one.offset for tp, one in at.items())
+
+    def has_uncommitted(self, committed: Mapping[TopicPartition, int]) -> bool:
+        """Whether records were handed out that no commit covers, or only one in a transaction that has failed."""
+        with self._lock:
+            return any(
+                self._is_ahead(one, committed.get(tp, -1)) or (one.transaction and one.transaction.has_failed())
+                for tp, one in self._partitions.items()
+                if one.handed_out
+            )
 
     def mark_processed(
         self, positions: Mapping[TopicPartition, OffsetAndEpoch], transaction: Transaction | None = None

@@ -14,7 +14,7 @@ from time import monotonic
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
-from zbroker.client.base_client import EXIT_TIMEOUT, announce_failed_transaction, require
+from zbroker.client.base_client import EXIT_TIMEOUT, open_clients, require
 from zbroker.client.consumer import offset_committer
 from zbroker.client.latch import check_not_client_thread, check_timeout
 from zbroker.client.producer.delivery import Delivery, DeliveryGroup
@@ -42,8 +42,8 @@ class Transactions:
         self.stall_reason = stall_reason
         self.callers: set[object] = set()
         """The threads, or tasks, that are in a block."""
-        self.consumers: weakref.WeakSet[BaseConsumer] = weakref.WeakSet()
-        """Those whose offsets any transaction was given."""
+        self.consumers: weakref.WeakKeyDictionary[BaseConsumer, list[Any]] = weakref.WeakKeyDictionary()
+        """Those that any block has named, each with the `offsets` arguments of the last one that could commit."""
 
     async def wait(self, is_over: Callable[[], object], timeout: float | None) -> bool:
         """Waits for the client's thread; True if it was in time."""
@@ -100,9 +100,10 @@ class BaseTransaction:
         self._state = TransactionState(shared.manager.hurry)
         self._caller: object = None
         self._is_open = False
-        self._consumers: list[BaseConsumer] = []
+        self._consumers: dict[BaseConsumer, Any] = {}
+        """Those that it has named, each with its positions at that moment; None with explicit offsets."""
         self._is_echo = False
-        """Whether it is aborted only because of an earlier abort."""
+        """Whether its offsets would skip the input of an earlier abort. It goes on, to name all its consumers."""
 
     @property
     def outcome(self) -> Literal["open", "committed", "aborted", "unknown"]:
@@ -130,6 +131,13 @@ class BaseTransaction:
     async def _exit(self, error: BaseException | None) -> None:
         state, shared = self._state, self._shared
         try:
+            for consumer, positions in list(self._consumers.items()):
+                if error is None and state.error is None and positions is not None:
+                    require(
+                        not (consumer._subscription.is_beyond(positions) and consumer._has_uncommitted()),
+                        "the transaction is aborted, because its consumer has handed out records after commit_offsets, "
+                        "and their results could be written twice: call commit_offsets after the block's last poll",
+                    )
             self._close(error)
             if error is None or isinstance(error, Exception):  # nobody waits after Ctrl-C or a cancellation
                 await shared.settle(state, self._timeout)
@@ -147,7 +155,10 @@ class BaseTransaction:
         """Commits, or aborts because of an error, unless that is decided. Safe to repeat after Ctrl-C."""
         self._is_open = False
         self._state.calls.discard(self._caller)  # Ctrl-C may have left it there
-        if error is None or self._state.wants_commit:
+        if error is None and self._is_echo:
+            sentence = "its consumer has to go back to the records of an earlier one: forget the records, and poll"
+            self._state.abort(TransactionAborted(sentence, reason="input"))
+        elif error is None or self._state.wants_commit:
             self._state.commit()
         else:
             self._state.abort(_aborted_by(error))
@@ -159,11 +170,23 @@ class BaseTransaction:
         if self._is_open or not self._state.done:
             self._close(error)
         if self.outcome != "committed":
-            if not self._is_echo:
-                announce_failed_transaction(shared.manager.transactional_id)
-            # The block may have ended before it named its consumer. Of several, `_commit_offsets` finds the right one.
-            for consumer in self._consumers or (list(shared.consumers) if len(shared.consumers) == 1 else ()):
-                consumer._rewind_later()
+            for consumer in list(self._consumers):
+                consumer._on_failed_transaction(shared.manager.transactional_id, rewinds=True)
+            if error is not None or not self._is_echo:  # else two consumers would abort each other's blocks for ever
+                self._warn_unnamed()
+
+    def _warn_unnamed(self) -> None:
+        """The block may have failed before it named a consumer, so none may commit behind what it has in hand.
+
+        Only one that is surely the block's goes back at once: another's program still has its records.
+        """
+        shared = self._shared
+        clients: list[Any] = open_clients()
+        consumers = [one for one in clients if hasattr(one, "_commit") and one._has_uncommitted()]
+        own = [] if self._consumers else [one for one in consumers if one._owner == self._caller]
+        for one in consumers:
+            name = "" if one in own else shared.manager.transactional_id  # the caller may use several producers
+            one._on_failed_transaction(name, rewinds=own == [one] and one in shared.consumers)
 
     def _error(self) -> ZBrokerError:
         """Why the transaction is not committed, or not for certain."""
@@ -224,18 +247,28 @@ class BaseTransaction:
             "commit_offsets(consumer, offsets=None) takes the offsets of a Consumer (with asyncio: an AsyncConsumer), "
             f"not of a {type(consumer).__name__}",
         )
-        self._consumers.append(consumer)
-        shared.consumers.add(consumer)
+        is_first = consumer not in self._consumers
+        if consumer._group is not None:
+            self._consumers[consumer] = None
+        named, batch = shared.consumers.setdefault(consumer, []), consumer._subscription.batch
+        # Other explicit offsets are those of a poll's next records. In an iteration, each record is a call.
+        is_repeat = offsets is None or offsets in named or (batch is not None and batch.in_iteration)
+        for name in (manager.transactional_id, ""):
+            if name in consumer._went_on_after and (consumer._went_on_after[name] or not is_repeat):
+                self._is_echo = True
+        if self._is_echo:
+            return
+        named[:] = [*(() if is_first else named), dict(offsets) if isinstance(offsets, dict) else offsets]
+        for name in (manager.transactional_id, ""):
+            consumer._went_on_after.pop(name, None)
         had_offsets, state.has_offsets = state.has_offsets, True
         state.hurry()  # the records travel meanwhile
         try:
-            if consumer._went_on_after.get(manager.transactional_id):
-                self._is_echo = True
-                raise TransactionAborted("its consumer has to go back to the records of an earlier one", reason="input")
-            consumer._went_on_after.pop(manager.transactional_id, None)  # the block is repeated
             ids = manager.transactional_id, manager.producer_id, manager.producer_epoch
             into = offset_committer.Transaction(*ids, has_failed=lambda: state.error is not None)
             state.has_offsets = await consumer._commit(offsets, None, into) or had_offsets
+            if offsets is None:
+                self._consumers[consumer] = consumer._subscription.to_commit(in_hand=True)
         except InvalidRequest:
             raise
         except ZBrokerError as error:
