@@ -328,7 +328,8 @@ class TransactionObserver(Observer):
         is_committed = request.isolation == "committed" or (request.isolation is None and not is_latest)
         end = reply.high_watermark if is_committed else max(reply.high_watermark, reply.replicated_end)
         is_right = reply.offset == end if is_latest else reply.offset <= end
-        if request.at == "time" and reply.timestamp >= 0:
+        may_be_deleted = 0 < reply.log_start_offset == reply.offset  # what was found went while the answer waited
+        if request.at == "time" and reply.timestamp >= 0 and not may_be_deleted:
             self.checks["transaction-reads searches"] += 1
             is_right = is_right and bool(log.records(reply.offset, reply.offset + 1, committed=is_committed))
         if not is_right:
