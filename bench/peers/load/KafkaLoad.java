@@ -93,6 +93,7 @@ public class KafkaLoad {
         int size = Words.number("records", 0);
         Properties p = new Properties();
         p.put("transactional.id", topic);
+        p.put("retry.backoff.ms", 1); // it is told to repeat while the last transaction's markers are under way
         try (KafkaProducer<byte[], byte[]> producer = producer(p)) {
             producer.initTransactions();
             AtomicLong sent = new AtomicLong();

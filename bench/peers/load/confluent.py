@@ -87,7 +87,7 @@ def produce(args: LoadArgs) -> dict[str, Any]:
 def transact(args: LoadArgs) -> dict[str, Any]:
     """Commits transactions of so many records, one after the other."""
     values, laps = itertools.cycle(load.ring(args)), load.Laps(args)
-    sender = Sender(args, **{"transactional.id": args.topic})
+    sender = Sender(args, **{"transactional.id": args.topic, "retry.backoff.ms": 1})
     sender.client.init_transactions()
 
     def once() -> None:
