@@ -392,6 +392,11 @@ class ZmqListener:
             return self._unread_total
         return self._update_unread(client)
 
+    @property
+    def speaking_clients(self) -> int:
+        """How many connections have sent a request. Cheaper than `client_count`."""
+        return len(self._last_request_at)
+
     def client_count(self) -> int:
         """How many clients are connected."""
         return 0 if self._connection_counter is None else self._connection_counter.count()
