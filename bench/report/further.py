@@ -1,4 +1,4 @@
-"""The figures of the commands beside `python -m bench`. Each has a file of its own, measured on the same commit."""
+"""The figures of the commands beside `python -m bench`. Each has a file of its own."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from bench.streams.trial import ENGINES
 METRICS = {
     "gateway": ("produce: records/s", "fetch: records/s"),
     "keys": ("records/s", "p50 ms", "p99 ms"),
+    "transactions": ("commits/s",),
     "streams": ("records/s", "p50 ms", "p99 ms"),
 }
 """What is published of each file."""
@@ -18,21 +19,23 @@ OWN = ("zbroker", "gateway")
 SYSTEMS = {**TITLES, **{name: engine.title for name, engine in ENGINES.items()}, "gateway": "zbroker's gateway"}
 
 
-def read(path: Path, published: Results) -> Results:
-    """A file's results; ends the program unless they are whole, and of the published commit."""
+def read(path: Path) -> Results:
+    """A file's results; ends the program unless they are whole, and of a commit."""
     results = Results.read(path)
-    if results.head["commit"] != published.head["commit"]:
-        raise SystemExit(f"{path} is of another commit than the other figures. Measure it anew.")
+    if not results.head["commit"]:
+        raise SystemExit(f"{path} was measured with uncommitted changes. Measure it anew.")
     if results.failed or results.head["runs"] < RUNS_MIN:
         raise SystemExit(f"{path} cannot be published: a measurement failed, or has fewer than {RUNS_MIN} runs.")
     return results
 
 
-def conditions(results: Results) -> str:
-    """The command, and what ran beside zbroker."""
+def conditions(results: Results, published: Results) -> str:
+    """The command, the commit, and what ran beside zbroker."""
     command, versions = results.head["command"].partition(" --json")[0], results.head["versions"]
     peers = "; ".join(f"{SYSTEMS[name]} {text}" for name, text in versions.items() if name not in OWN)
-    return f"From `{command}`, on the same commit and machine{f', beside {peers}' * bool(peers)}.\n"
+    commit, cpu = results.head["commit"], results.head["machine"]["cpu"]
+    where = "the same commit and machine" if commit == published.head["commit"] else f"commit `{commit}` ({cpu})"
+    return f"From `{command}`, on {where}{f', beside {peers}' * bool(peers)}.\n"
 
 
 def lines(results: Results, metrics: tuple[str, ...]) -> list[list[str]]:

@@ -138,9 +138,9 @@ def clients(results: Results) -> str:
 
 def further_figures(name: str, published: Results) -> str:
     """The figures of one of the further commands."""
-    results = further.read(RESULTS / f"{name}.json", published)
+    results = further.read(RESULTS / f"{name}.json")
     header, *rows = further.lines(results, further.METRICS[name])
-    return further.conditions(results) + "\n" + table(header, rows)
+    return further.conditions(results, published) + "\n" + table(header, rows)
 
 
 def queues(path: Path) -> str:

@@ -87,17 +87,24 @@ def test_the_fleet_is_in_table_and_picture_and_a_busy_generator_is_owned_up_to(r
 @pytest.mark.parametrize(
     ("spoil", "reason"),
     [
-        (lambda results: results.head.update(commit="another"), "another commit"),
+        (lambda results: results.head.update(commit=None), "uncommitted"),
         (lambda results: results.head.update(runs=2), "fewer than 3 runs"),
         (lambda results: results.fail("kafka", "gateway", "", "a record was lost"), "failed"),
     ],
 )
-def test_further_figures_are_whole_and_of_the_same_commit(results, tmp_path, spoil, reason) -> None:
-    other = further.read(pages.RESULTS / "gateway.json", results)
+def test_further_figures_are_whole_and_of_a_commit(tmp_path, spoil, reason) -> None:
+    other = further.read(pages.RESULTS / "gateway.json")
     spoil(other)
     other.write(tmp_path / "spoilt.json")
     with pytest.raises(SystemExit, match=reason):
-        further.read(tmp_path / "spoilt.json", results)
+        further.read(tmp_path / "spoilt.json")
+
+
+def test_further_figures_of_another_commit_name_it(results) -> None:
+    other = further.read(pages.RESULTS / "gateway.json")
+    assert "on the same commit" in further.conditions(other, results)
+    other.head["commit"] = "abc1234"
+    assert "on commit `abc1234`" in further.conditions(other, results)
 
 
 @pytest.mark.parametrize("theme", chart.THEMES)
