@@ -54,6 +54,8 @@ class Counting(contextlib.ExitStack):
         return self.enter_context(running(self._folder / f"out{self._starts}", *self._commands[number], *arguments))
 
     def kill_worker(self, turn):
+        for _ in range(5):  # results have just come, so a transaction has just ended
+            self._count(feed=6)
         number = turn % len(self._workers)
         self._workers[number].kill()
         self._workers[number].wait()
@@ -107,9 +109,14 @@ def test_every_number_is_counted_once(tmp_path, engine):
                 cluster.restart(node.name)
                 counting.wait_for_progress()
                 cluster.wait_until_healed()
-            counting.wait_for_the_rest()
-            committed = read_with_librdkafka(counting.bootstrap, "read_committed")
-            written = read_with_librdkafka(counting.bootstrap, "read_uncommitted")
+            for turn in range(8):  # until a kill has hit a transaction with results
+                counting.wait_for_the_rest()
+                committed = read_with_librdkafka(counting.bootstrap, "read_committed")
+                written = read_with_librdkafka(counting.bootstrap, "read_uncommitted")
+                if len(written) > len(committed):
+                    break
+                counting.kill_worker(turn)
+                counting.wait_for_progress()
         assert not [node.name for node in cluster.nodes.values() if "Traceback" in node.log.read_text()]
 
     print(f"{engine}: {counting.sent} numbers, {len(written) - len(committed)} aborted results")

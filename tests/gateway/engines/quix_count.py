@@ -21,7 +21,7 @@ app = Application(
     processing_guarantee="exactly-once",
     commit_interval=0.5,
     producer_extra_config={"transaction.timeout.ms": 30_000},  # a killed worker's transaction stays open so long
-    consumer_extra_config={"session.timeout.ms": 10_000},
+    consumer_extra_config={"session.timeout.ms": 20_000},  # it has to outlast a takeover of the group
 )
 numbers = app.dataframe(app.topic("numbers", value_deserializer="json"))
 counts = numbers.group_by(lambda number: str(number % 10), name="digit").apply(count, stateful=True)
