@@ -14,7 +14,6 @@ from zbroker.client.network.network_client import Transmit
 from zbroker.kafka import gateway, wire
 from zbroker.kafka.apis import fetch, offsets
 from zbroker.kafka.classic_group import Join
-from zbroker.kafka.classic_group import Member as ClassicMember
 from zbroker.kafka.client.cluster_client import ClusterClient
 from zbroker.kafka.client.request_loop import Call, RequestLoop
 from zbroker.kafka.connection import Connection
@@ -135,8 +134,10 @@ def test_offsets_are_refused_if_a_rebalance_ends_before_they_are_pending(node, r
         session = gateway.Session(gateway_of(node), "")
         with closing(session.client):
             held, ask = await session.gateway.classic.acquire(topic, session.client), session.client.ask
-            join = Join(protocol_type="consumer", protocols={}, session_timeout=300, rebalance_timeout=300)
-            held.group.members["m"] = ClassicMember("m", join, monotonic())
+            join = Join(protocol_type="c", protocols={"x": b""}, session_timeout=300, rebalance_timeout=300, version=3)
+            held.group.join(join, "m", list, monotonic())
+            held.group.on_tick(monotonic() + 1)
+            held.group.sync(held.group.members["m"], {}, list, monotonic())
 
             async def ask_during_a_rebalance(message):
                 held.group.generation += isinstance(message, messages.CommitOffsets)
@@ -145,7 +146,7 @@ def test_offsets_are_refused_if_a_rebalance_ends_before_they_are_pending(node, r
             replies = []
             for session.client.ask in (ask, ask_during_a_rebalance):
                 replies.append(
-                    await send_offsets(session, writer, topic, group_id=topic, member_id="m", generation_id=0)
+                    await send_offsets(session, writer, topic, group_id=topic, member_id="m", generation_id=1)
                 )
             await session.gateway.classic.close(WAIT)
             return [reply["topics"][0]["partitions"][0]["error_code"] for reply in replies]
