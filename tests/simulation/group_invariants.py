@@ -14,7 +14,7 @@ import msgspec
 from zbroker.broker.interfaces import RequestContext
 from zbroker.client.consumer.offset_committer import OffsetCommit
 from zbroker.client.records import TopicPartition
-from zbroker.errors import UnknownTopic, ZBrokerError
+from zbroker.errors import ZBrokerError
 from zbroker.groups.state import Group, GroupsState
 from zbroker.protocol import frames as wire
 from zbroker.protocol.messages import (
@@ -95,10 +95,7 @@ class GroupObserver(Observer):
             request = self._commits.pop(key, None)
             if request is not None:
                 self._promise(request, message.refused)
-                known = [
-                    each for each in message.refused if not self._is_gone(process, each.topic_id)
-                ]  # a topic that is deleted takes its positions along
-                self._note_answer(process, request, known)
+                self._note_answer(process, request, message.refused)
         elif isinstance(message, ErrorReply):
             request = self._commits.pop(key, None)
             if request is not None and message.hint == "give_up" and not message.outcome_unknown:
@@ -125,6 +122,8 @@ class GroupObserver(Observer):
             attempt = request.member_id, request.commit_number, place
             if place in left_out and request.commit_number < self._newest[request.member_id]:
                 continue  # a late copy: a member sends one commit at a time, so nobody waits for this answer
+            if place in left_out and self._is_gone(process, each.topic_id):
+                continue  # a topic that is deleted takes its positions along
             answers = self._refused if place in left_out else self._carried_out
             answers[attempt] = process.name
             self._topics[attempt] = process, each.topic_id
@@ -139,7 +138,7 @@ class GroupObserver(Observer):
         for place in places:
             attempt = commit.member_id, commit.number, place
             topic = self._topics.get(attempt)
-            if isinstance(error, UnknownTopic) and topic is not None and self._is_gone(*topic):
+            if topic is not None and self._is_gone(*topic):
                 continue  # a topic that is deleted takes its positions along
             self._refused[attempt] = f"the member's client ({type(error).__name__})"
             self._check_refusal(attempt)

@@ -14,6 +14,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from itertools import pairwise
+from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
@@ -194,7 +195,7 @@ def plant(tmp_path: Path) -> Iterator[Plant]:
 def check(plant: Plant) -> None:
     """Compares the journals with what the queue says at the end."""
     runs: defaultdict[int, list[Run]] = defaultdict(list)
-    said: defaultdict[str, set[tuple[int, int]]] = defaultdict(set)
+    said: defaultdict[str, dict[tuple[int, int], float]] = defaultdict(dict)
     failures: Counter[Worker] = Counter()
     for worker in plant.workers:
         lines = worker.lines()
@@ -203,16 +204,18 @@ def check(plant: Plant) -> None:
             if kind == "began":
                 runs[int(words[0])].append(Run(int(words[1]), float(at), worker))
             elif kind not in ("stalled", "unconfirmed"):
-                said[kind].add((int(words[0]), int(words[1])))
+                said[kind][int(words[0]), int(words[1])] = float(at)
 
     repeats: Counter[Worker] = Counter()
     for number, attempts in runs.items():
         for run, again in pairwise(sorted(attempts, key=lambda run: run.attempt)):
             assert run.attempt < again.attempt <= ATTEMPTS, f"job {number} had the attempts {attempts}"
             if (number, run.attempt) not in said["retry"]:
-                is_finished = (number, run.attempt) in said["ack"] and (number, run.attempt) in said["confirmed"]
-                assert not is_finished, f"job {number} came after its confirmed ack"
                 repeats[run.worker] += 1
+            if (number, run.attempt) in said["ack"]:
+                # A worker that thaws has its late ack confirmed too, if another one has repeated the job by then.
+                confirmed = said["confirmed"].get((number, run.attempt), inf)
+                assert again.began < confirmed, f"job {number} came after its ack, confirmed at {confirmed}: {attempts}"
     for worker, count in repeats.items():
         # A failure costs the jobs in hand, and those whose outcomes were on their way.
         assert count <= 3 * HAND * failures[worker], (

@@ -5,8 +5,9 @@ than the one that the member knows, or is not the member's. Others commit only w
 topics that are being restored, which no member has: the positions are restored with them. A transaction
 that names no member may always commit, as in Kafka.
 
-A repeated commit is recognised by its member and number. It is never refused, even if the member has lost the partition
-or was removed since. A member that is refused leaves its records to others, and those start at the committed offset.
+A repeated commit is recognised by its member and number, until two other members have committed the partition. It is
+not refused, even if the member has lost the partition or was removed since. A member that is refused leaves its records
+to others, and those start at the committed offset.
 
 Positions go with their topic (its id), and with the group: that is forgotten once it has not been in use for the
 retention. It is in use while it has members or pending offsets, and whenever offsets are committed, also by a reset,
