@@ -95,8 +95,8 @@ class TransactionShard:
         if is_tick:
             with suppress(ZBrokerError):
                 coordinator.on_tick()
-        # Markers go first: the producer's next transaction waits for them.
-        answers[:0] = [(partial(self._release, coordinator, name), None) for name in coordinator.decided]
+        # Answers go first: a producer takes longer to fill its next batch than the markers take.
+        answers += [(partial(self._release, coordinator, name), None) for name in coordinator.decided]
         coordinator.decided = []
         return coordinator.take_records(), answers
 
