@@ -124,18 +124,11 @@ class QueueWorkload:
 
         for _ in range(rng.randint(1, 3)):
             self._start_worker()
-        self._repeat(self._send_jobs, PAUSE)
-        self._repeat(self._operate, (200 * MS, 2500 * MS))
+        repeat = partial(cluster.timeline.repeat, self.rng, lambda: self._active)
+        repeat(self._send_jobs, PAUSE)
+        repeat(self._operate, (200 * MS, 2500 * MS))
         if wild:
-            self._repeat(self._change_workers, (100 * MS, 2500 * MS))
-
-    def _repeat(self, action: Callable[[], None], pause: tuple[int, int]) -> None:
-        def act() -> None:
-            if self._active:
-                action()
-                self._repeat(action, pause)
-
-        self.cluster.timeline.after(self.rng.randint(*pause), act)
+            repeat(self._change_workers, (100 * MS, 2500 * MS))
 
     # Jobs ---
 

@@ -122,25 +122,18 @@ class TransactionWorkload:
         self._inspector.start(self._inspect())
 
         self._supervise()
-        self._repeat(self._supervise, (200 * MS, 400 * MS))
-        self._repeat(self._send_plain, (50 * MS, 400 * MS))
-        self._repeat(self._aim, (500 * MS, 6 * SECOND))
+        repeat = partial(cluster.timeline.repeat, self.rng, lambda: self._active)
+        repeat(self._supervise, (200 * MS, 400 * MS))
+        repeat(self._send_plain, (50 * MS, 400 * MS))
+        repeat(self._aim, (500 * MS, 6 * SECOND))
         if wild:
-            self._repeat(self._change_apps, (200 * MS, 3 * SECOND))
+            repeat(self._change_apps, (200 * MS, 3 * SECOND))
             self._operator = Program("auditor of transactions", cluster)
             self._operator.start(self._operate())
 
     def close(self) -> None:
         """Puts the limits back."""
         self._limits.close()
-
-    def _repeat(self, action: Callable[[], None], pause: tuple[int, int]) -> None:
-        def act() -> None:
-            if self._active:
-                action()
-                self._repeat(action, pause)
-
-        self.cluster.timeline.after(self.rng.randint(*pause), act)
 
     def _places(self, topics: tuple[str, ...]) -> list[Place]:
         found = filter(None, map(self._invariants.metadata.topic_by_name, topics))

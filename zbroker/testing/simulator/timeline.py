@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from hashlib import blake2b
 from heapq import heappop, heappush
+from random import Random
 
 MS = 1000
 SECOND = 1_000_000
@@ -40,6 +41,18 @@ class Timeline:
     def after(self, delay: int, action: Callable[[], object]) -> None:
         """Schedules an action after so many microseconds."""
         self.at(self.now + delay, action)
+
+    def repeat(
+        self, rng: Random, goes_on: Callable[[], bool], action: Callable[[], object], pause: tuple[int, int]
+    ) -> None:
+        """Runs an action after each random pause of this range, for as long as `goes_on` says."""
+
+        def act() -> None:
+            if goes_on():
+                action()
+                self.repeat(rng, goes_on, action, pause)
+
+        self.after(rng.randint(*pause), act)
 
     def step(self, until: int) -> bool:
         """Runs the next action. Where none is due by `until`, time advances to it, and the answer is False."""
