@@ -1,5 +1,7 @@
 """Kafka's configs and transactions in a cluster that still has a node of the second release."""
 
+import re
+
 import pytest
 from gateway.kafka_clients import RawClient, create, own_configs, set_configs
 from released.releases import SECOND
@@ -23,14 +25,19 @@ def test_configs_hold_beside_an_old_node_and_read_back_once_it_is_upgraded(insta
             assert set_configs(raw, "orders", {"compression.type": "lz4"}) == 0
             assert set_configs(raw, "orders", {"retention.ms": "5"}, validate_only=True) == 0
             assert own_configs(raw, "orders") == {"max.message.bytes": "8323072"}
-            refusal = raw.ask("FindCoordinator", 3, key_type=1, key="billing")
+            assert raw.ask("FindCoordinator", 3, key_type=1, key="billing").error_code == 0
+            refusal = raw.ask("InitProducerId", transactional_id="billing", transaction_timeout_ms=1000)
             assert refusal.error_code == Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-            assert "node2" in refusal.error_message
+            wait_for(lambda: re.search("'billing' is refused: .*node2", cluster.nodes["node1"].said()), 60)
             assert raw.ask("ListTransactions").error_code == 0
         assert "cannot keep max.message.bytes, cleanup.policy as set" in cluster.nodes["node1"].said()
         cluster.stop("node2")
         cluster.bring_back("node2", TODAY)
         with RawClient(cluster.nodes["node1"].kafka) as raw:
             wait_for(lambda: set_configs(raw, "orders", configs) == 0 and own_configs(raw, "orders") == configs, 60)
+            assert raw.ask("FindCoordinator", 3, key_type=1, key="billing").error_code == 0
+            (found,) = raw.ask("DescribeTransactions", transactional_ids=["billing"]).transaction_states
+            assert found.error_code == Code.TRANSACTIONAL_ID_NOT_FOUND
+        assert cluster.admin.cluster().feature_level < 5, "a question has ended the way back"
     finally:
         cluster.close()

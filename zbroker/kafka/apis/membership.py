@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from time import monotonic
 
-from zbroker.errors import UnknownGroup
+from zbroker.errors import UnknownGroup, UnknownTopic
 from zbroker.kafka.brokers import Broker
 from zbroker.kafka.classic_coordinator import HeldGroup
 from zbroker.kafka.classic_group import Join, Respond
@@ -19,6 +19,7 @@ from zbroker.kafka.pacing import paced
 from zbroker.kafka.subscriptions import SESSION_TIMEOUT
 from zbroker.kafka.wire import Fields, Message
 from zbroker.protocol import messages
+from zbroker.topics import TRANSACTIONS_TOPIC
 
 GROUP, TRANSACTION = 0, 1
 """Types of coordinators."""
@@ -80,7 +81,10 @@ async def _coordinator(session: Session, kind: int, name: str) -> Broker:
     A producer of librdkafka that is told a dead broker, or none, may never ask again. So a live one is named.
     """
     if kind == TRANSACTION:
-        await session.client.ask(messages.FindCoordinator(transactional_id=transactional_id(name)))
+        question = messages.FindCoordinator(transactional_id=transactional_id(name))
+        (topic,) = (await session.client.ask(messages.Metadata(topics=[TRANSACTIONS_TOPIC]))).topics
+        if topic.error != UnknownTopic.code:  # else the question would raise the feature level, and tools ask it too
+            await session.client.ask(question)
         return session.gateway.monitor.brokers.own
     if kind != GROUP:
         raise KafkaError(Code.INVALID_REQUEST, "only groups and transactions have coordinators that clients can ask")
