@@ -266,7 +266,7 @@ def test_offsets_without_records_need_no_commit(state: SubscriptionState) -> Non
         state.advance(tp, OffsetAndEpoch(10))
         state.advance(tp, OffsetAndEpoch(14))
     state.remove([P0, P1], {P0: 8, P1: 9})
-    assert state.uncommitted() == state.unsettled() == [P0]
+    assert state.uncommitted() == state.unsettled({}) == [P0]
 
 
 def test_a_partition_that_went_uncommitted_is_named_until_the_application_goes_on(

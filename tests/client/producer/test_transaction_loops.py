@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import random
 from concurrent.futures import ThreadPoolExecutor
@@ -9,7 +10,17 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from client.producer.test_transactions_on_a_node import WAIT, Place, expel
 
-from zbroker import Admin, InvalidRequest, MemberFenced, Producer, TransactionAborted
+from zbroker import (
+    Admin,
+    AsyncConsumer,
+    AsyncProducer,
+    InvalidRequest,
+    MemberFenced,
+    Producer,
+    SerializationError,
+    TransactionAborted,
+    WaitTimedOut,
+)
 from zbroker.testing.nodes import running_node, wait_for
 
 
@@ -196,3 +207,57 @@ def test_a_block_in_the_callback_of_close_does_not_commit_results_without_their_
     held = program.poll(consumer, 2)
     consumer.close()
     assert (program.blocks, program.place.read()) == (1, [])
+
+
+@pytest.mark.parametrize("to", ["back", "forward", "latest"])
+def test_a_seek_does_not_take_a_partition_out_of_the_commit(program, to):
+    consumer = program.consumer()
+    first, second = program.poll(consumer, 2)
+    consumer.seek(first.topic, 0, {"back": second.offset, "forward": second.offset + 1}.get(to, to))
+    assert program.block([first] if to == "back" else [first, second], consumer)
+    offset = consumer.committed()[first.topic, 0]
+    assert offset == second.offset if to == "back" else offset > second.offset
+
+
+def test_records_of_a_partition_that_is_just_being_given_back_do_not_commit(program):
+    consumer = program.consumer()
+    records = program.poll(consumer, 2)
+    consumer._subscription.revoke(partitions := consumer.assignment())
+    consumer._subscription.release(partitions)  # as a poll does; the client's thread removes them a moment later
+    assert not program.block(records, consumer)
+
+
+def test_a_task_that_waits_for_its_turn_does_not_commit_past_a_failed_block(program):
+    async def copy(producer, consumer, record):
+        async with producer.transaction() as tx:
+            await tx.commit_offsets(consumer, record)
+            if record.value == b"0":
+                with contextlib.suppress(SerializationError):
+                    await tx.send(place.name, object())
+                await producer.flush()
+                await asyncio.sleep(0.05)  # a slow handler, whose transaction is over
+
+    async def main():
+        async with place.producer(AsyncProducer) as producer, place.consumer(b"0", b"1", kind=AsyncConsumer) as one:
+            records = [(await one.poll(WAIT, 1))[0] for _ in range(2)]
+            errors = await asyncio.gather(*(copy(producer, one, record) for record in records), return_exceptions=True)
+            assert [type(error) for error in errors] == [TransactionAborted] * 2
+            assert (await one.poll(WAIT))[0].value == b"0"
+
+    place = Place(*program.node)
+    asyncio.run(main())
+
+
+def test_repeating_a_block_whose_outcome_was_unknown_does_not_double_its_results(program):
+    consumer = program.consumer(until_end=True)
+    records = program.poll(consumer, 2)
+    with contextlib.ExitStack() as later, pytest.raises(WaitTimedOut):  # noqa: PT012, SIM117
+        with program.producer.transaction() as tx:
+            tx.send_many(program.place.name, [record.value for record in records])
+            tx.commit_offsets(consumer)
+            tx._timeout = 0
+            later.enter_context(program.place.frozen())
+    assert not program.block(records, consumer)
+    assert tx.outcome == "committed"
+    program.done |= {record.value for record in records}
+    program.finish(batches(program, consumer))

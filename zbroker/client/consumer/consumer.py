@@ -165,7 +165,7 @@ class BaseConsumer(BaseClient):
         self._woken = False
         self._closing = False
         self._went_on_after: dict[str, bool] = {}
-        """Ids whose failed transactions may have had records of this consumer, and whether it has made a call since.
+        """Ids whose failed transactions may have had records of this consumer, and whether it is too late to repeat.
 
         The empty id stands for all producers.
         """

@@ -111,10 +111,12 @@ class GroupCalls:
                     "its consumer closes with records in hand, whose results it may have or not: commit before "
                     "close(), or name the offsets", reason="input",
                 )  # fmt: skip
+            if transaction is not None:  # it may hold results of these, which must not count without offsets
+                positions |= subscription.unconfirmed()
         else:
             positions = self._parse_offsets(offsets)
         if transaction is not None:
-            uncommitted = subscription.unsettled()
+            uncommitted = subscription.unsettled(self._coordinator.committer.committed)
         else:
             uncommitted = subscription.uncommitted() if offsets is None and not self.in_callback else []
         subscription.mark_processed(positions, transaction)

@@ -77,6 +77,8 @@ class TopicPartitionState(msgspec.Struct, eq=False):
     """Whether a record of it was handed out."""
     position_exists: bool = True
     """Whether the log has the position, as far as is known."""
+    sought_from: OffsetAndEpoch | None = None
+    """The last position that was known before a seek."""
     processed: OffsetAndEpoch | None = None
     transaction: Transaction | None = None
     """The one that its last commit was put into."""
@@ -528,6 +530,7 @@ class SubscriptionState:
             )
             partition.handed_out &= not rewinds
             partition.position_exists = False
+            partition.sought_from = partition.position or partition.sought_from
             partition.position = None
             if isinstance(start, int):
                 partition.set_position(OffsetAndEpoch(start))
@@ -605,6 +608,16 @@ class SubscriptionState:
                     found[tp] = position
             return found
 
+    def unconfirmed(self) -> dict[TopicPartition, OffsetAndEpoch]:
+        """The partitions that `to_commit` leaves out after a seek, though they have handed out records."""
+        with self._lock:
+            return {
+                tp: position
+                for tp, one in self._partitions.items()
+                if one.handed_out and not one.position_exists and one.stage != "released"
+                if (position := one.position or one.sought_from) is not None
+            }
+
     def is_beyond(self, positions: Mapping[TopicPartition, OffsetAndEpoch]) -> bool:
         """Whether a commit of these would leave out some of what a commit of everything covers."""
         at = self.to_commit(in_hand=True)
@@ -649,7 +662,10 @@ class SubscriptionState:
             self._uncommitted_reported = bool(self._uncommitted)
             return sorted(self._uncommitted)
 
-    def unsettled(self) -> list[TopicPartition]:
+    def unsettled(self, committed: Mapping[TopicPartition, int]) -> list[TopicPartition]:
         """As `uncommitted`, for a transaction: it may hold their results, whatever the application has heard."""
         with self._lock:
+            for tp, partition in self._partitions.items():
+                if partition.stage == "released":  # no commit covers it, and `remove` may be still to come
+                    self._note_uncommitted(tp, committed)
             return sorted(tp for tp, one in self._unsettled.items() if one is None or one.has_failed())

@@ -40,10 +40,14 @@ class Transactions:
         self.manager = manager
         self.waiter = waiter
         self.stall_reason = stall_reason
-        self.callers: set[object] = set()
-        """The threads, or tasks, that are in a block."""
+        self.callers: dict[object, TransactionState] = {}
+        """The threads, or tasks, that are in a block or wait for their turn."""
         self.consumers: weakref.WeakKeyDictionary[BaseConsumer, list[Any]] = weakref.WeakKeyDictionary()
         """Those that any block has named, each with the `offsets` arguments of the last one that could commit."""
+
+    def has_turn(self, state: TransactionState) -> bool:
+        """Whether a block may begin. One that has failed must be left first: only then do its consumers know."""
+        return self.manager.is_open(state) and not any(one.error for one in self.callers.copy().values())
 
     async def wait(self, is_over: Callable[[], object], timeout: float | None) -> bool:
         """Waits for the client's thread; True if it was in time."""
@@ -117,9 +121,9 @@ class BaseTransaction:
         require(self._caller is None, "a transaction is used once: call producer.transaction() again")
         try:
             self._caller = caller
-            shared.callers.add(caller)
+            shared.callers[caller] = state
             shared.manager.begin(state)
-            if not await shared.wait(lambda: state.done or shared.manager.is_open(state), self._timeout):
+            if not await shared.wait(lambda: state.done or shared.has_turn(state), self._timeout):
                 raise shared.timed_out("could not begin", self._timeout, unknown=False)
             if state.error is not None:
                 raise self._error() if shared.manager.fenced else clone_error(state.error)
@@ -166,14 +170,19 @@ class BaseTransaction:
     def _leave(self, error: BaseException | None) -> None:
         """Gives up the turn. Unless the transaction is committed, its consumers hand out their records again."""
         shared = self._shared
-        shared.callers.discard(self._caller)
-        if self._is_open or not self._state.done:
-            self._close(error)
-        if self.outcome != "committed":
-            for consumer in list(self._consumers):
-                consumer._on_failed_transaction(shared.manager.transactional_id, rewinds=True)
-            if error is not None or not self._is_echo:  # else two consumers would abort each other's blocks for ever
-                self._warn_unnamed()
+        try:
+            if self._is_open or not self._state.done:
+                self._close(error)
+            if (outcome := self.outcome) != "committed":
+                for consumer in list(self._consumers):
+                    if outcome == "unknown":  # a repetition could double its results
+                        consumer._went_on_after[shared.manager.transactional_id] = True
+                    consumer._on_failed_transaction(shared.manager.transactional_id, rewinds=True)
+                if error is not None or not self._is_echo:  # else two consumers abort each other's blocks for ever
+                    self._warn_unnamed()
+        finally:
+            shared.callers.pop(self._caller, None)
+            shared.manager.notify()
 
     def _warn_unnamed(self) -> None:
         """The block may have failed before it named a consumer, so none may commit behind what it has in hand.
