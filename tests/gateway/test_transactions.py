@@ -252,6 +252,17 @@ def test_kafka_python_and_aiokafka_write_and_read_transactions(node, topic):
     assert [each.value for each in found] == [b"a", b"b"]
 
 
+@pytest.mark.slow
+def test_librdkafka_is_woken_although_it_adds_a_partition_after_its_offsets(raw, topic):
+    producer = {"transactional_id": topic, **RawTransaction(raw, topic, topic, protocol=1).producer}
+    added = {**producer, "topics": [{"name": topic, "partitions": [0]}]}
+    raw.send("AddOffsetsToTxn", 0, group_id=topic, **producer)
+    raw.send("AddPartitionsToTxn", 0, **{f"v3and_below_{name}": value for name, value in added.items()})
+    assert raw.receive().error_code == 0
+    assert raw.receive().results_by_topic_v3and_below[0].results_by_partition[0].partition_error_code == 0
+    assert raw.read_frame() == b""
+
+
 def test_the_newer_protocol_is_announced(node):
     with contextlib.closing(kafka.KafkaAdminClient(**pythonic(node.kafka, node.key))) as client:
         assert client.describe_features()["transaction.version"]["finalized"] == (2, 2)

@@ -232,8 +232,11 @@ class Connection(asyncio.Protocol):
         if self.session.login is not None and self.session.login.error is not None:
             raise CloseConnection(_KEY_REFUSED)
         self.session.client_id = str(reader.take(max(0, id_size))[:CLIENT_ID_MAX], "utf-8", "replace")
+        # librdkafka adds partitions on a timer of its own, also while it is stuck on its way to the group.
+        stays_expected = self.session.is_expected and APIS[key].name == "AddPartitionsToTxn"
         self.session.version, self.session.is_expected, self._handling = version, False, size
         await self._handle(key, version, correlation_id, reader)
+        self.session.is_expected |= stays_expected
         self._handling = 0
         if self.session.closing:
             raise CloseConnection(self.session.closing)
