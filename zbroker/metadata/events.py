@@ -6,8 +6,10 @@ ones. No decision depends on them.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from itertools import takewhile
+from operator import attrgetter
 
 from zbroker.metadata import records
 from zbroker.metadata.records import IsrChanged, LeaderChanged, MetadataRecord
@@ -129,19 +131,19 @@ def _merge(history: list[ClusterEvent], kind: str, count: int, offset: int, time
     return ClusterEvent(offset, time, kind, "", sentence, count, replaces)
 
 
-def _class_of(event: ClusterEvent) -> int:
-    return 0 if event.kind in _COUNTED else 1 if event.kind.startswith("topic_") else 2
+def _class_of(kind: str) -> int:
+    return 0 if kind in _COUNTED else 1 if kind.startswith("topic_") else 2
 
 
 def _trim(history: list[ClusterEvent]) -> tuple[ClusterEvent, ...]:
-    if len(history) <= EVENTS_MAX:
-        return tuple(history)
-    room, kept = [EVENTS_MAX] * 3, []
-    for event in reversed(history):
-        if room[which := _class_of(event)]:
-            room[which] -= 1
-            kept.append(event)
-    return tuple(reversed(kept))
+    """Drops the oldest events of each class that has too many. It counts kinds, since every new topic pays for it."""
+    excess = [-EVENTS_MAX] * 3
+    for kind, count in Counter(map(attrgetter("kind"), history)).items():
+        excess[_class_of(kind)] += count
+    for which, count in enumerate(excess):
+        for _ in range(count):
+            del history[next(at for at, event in enumerate(history) if _class_of(event.kind) == which)]
+    return tuple(history)
 
 
 def _count(number: int, noun: str) -> str:
