@@ -1,7 +1,7 @@
 """Creating topics: seconds from the first request until the system says that all of them have a leader.
 
 Kafka takes all topics in one request, and makes their files afterwards. zbroker gets them in one call of
-`Admin.create_topics`. NATS takes a request for each.
+`Admin.create_topics`. NATS takes a request for each, 100 at a time.
 """
 
 from __future__ import annotations
@@ -16,9 +16,10 @@ TOPICS = 1000
 
 def measure(environment: Environment, client: Client) -> Figures:
     """The driver makes them, with the system's Python client."""
-    start = time.monotonic()
-    with environment.topic(topics=TOPICS):
-        return {"create s": time.monotonic() - start}
+    with environment.topic():  # so that the client has started
+        start = time.monotonic()
+        with environment.topic(topics=TOPICS):
+            return {"create s": time.monotonic() - start}
 
 
 def cases(plan: Plan) -> list[Case]:

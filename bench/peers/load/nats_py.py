@@ -237,10 +237,15 @@ class Admin:
     def __init__(self, args: LoadArgs) -> None:
         self._told = args
 
-    async def _each(self, names: list[str], what: Any) -> Any:
-        link = await connect(self._told, connect_timeout=2)
+    async def _each(self, names: list[str], what: Any, at_once: int = 1) -> Any:
+        link, slots = await connect(self._told, connect_timeout=2), asyncio.Semaphore(at_once)
+
+        async def one(name: str) -> Any:
+            async with slots:
+                return await what(link, name)
+
         try:
-            return [await what(link, name) for name in names]
+            return await asyncio.gather(*map(one, names))
         finally:
             with contextlib.suppress(Exception):
                 await link.close()
@@ -257,7 +262,7 @@ class Admin:
             if "error" in json.loads(answer.data):
                 raise RuntimeError(answer.data.decode())
 
-        asyncio.run(self._each(topics, one))
+        asyncio.run(self._each(topics, one, at_once=100))  # as many as zbroker's `create_topics` has under way
         return True
 
     def leaders(self, topics: list[str], replicas: int) -> list[str]:
