@@ -286,7 +286,7 @@ class Invariants(Observer):
                 f"longest-log: {state.leader} leads {path} in epoch {state.epoch} with {extents[state.leader]}, and "
                 f"{most} has {extents[most]} (epoch, end)"
             )
-        ledger.on_unclean_election(state.epoch, list(found.batches), found.written, state.lost_from)
+        ledger.on_unclean_election(state.epoch, found, state.lost_from)
         if self.transactions is not None:
             self.transactions.on_unclean_election(ledger, is_accepted=given_up)
 
@@ -412,7 +412,7 @@ class Invariants(Observer):
             end = min(ledger.end, own.written)  # of its own last batches a majority of others may know more
         else:
             end = ledger.end
-        first = own.comparable_from
+        first = max(own.comparable_from, ledger.comparable_from)
         later = (each.base for each in ledger.batches_between(first, end) if each.epoch > leader.epoch)
         end = next(later, end)
         had, has = ledger.batches_between(first, end), own.batches_between(first, end)
