@@ -21,7 +21,6 @@ class CommittedLog:
         given_up: a person is to accept a loss; to be set by who asks for that.
         recovered: epoch of the last unclean election: what leaders of older ones say is of the past.
         lost_from: what was committed from here on may have been lost in such an election; None where there was none.
-        comparable_from: below it, the log that such an election has kept was compacted or deleted already.
     """
 
     def __init__(self, folder: str) -> None:
@@ -36,13 +35,14 @@ class CommittedLog:
         self.given_up = False
         self.recovered = -1
         self.lost_from: int | None = None
-        self.comparable_from = 0
 
     def on_unclean_election(self, epoch: int, kept: DiskLog, lost_from: int) -> None:
         """After an unclean election, the new leader's log is what counts as committed."""
         self.recovered = epoch
         self.holders = {}
-        self.batches, self.end, self.comparable_from = list(kept.batches), kept.written, kept.comparable_from
+        whole_from = min(kept.comparable_from, self.end)  # other replicas may still have what it has compacted
+        self.batches = self.batches_between(0, whole_from) + kept.batches_between(whole_from, kept.written)
+        self.end = kept.written
         self.lost_from = lost_from if self.lost_from is None else min(self.lost_from, lost_from)
 
     def batches_between(self, first: int, end: int) -> list[StoredBatch]:

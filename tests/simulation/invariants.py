@@ -412,7 +412,7 @@ class Invariants(Observer):
             end = min(ledger.end, own.written)  # of its own last batches a majority of others may know more
         else:
             end = ledger.end
-        first = max(own.comparable_from, ledger.comparable_from)
+        first = own.comparable_from
         later = (each.base for each in ledger.batches_between(first, end) if each.epoch > leader.epoch)
         end = next(later, end)
         had, has = ledger.batches_between(first, end), own.batches_between(first, end)
