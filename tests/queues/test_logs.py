@@ -127,6 +127,18 @@ def test_a_cursor_goes_back_with_its_log_and_a_late_ack_finishes_no_other_record
     assert world.counts() == {"waiting": 3}
 
 
+def test_an_ack_whose_answer_was_lost_can_be_repeated_after_the_cursor_went_back():
+    world = World()
+    world.produce(b"kept")
+    world.produce(b"cut")
+    kept, cut = world["a"].take(2)
+    world["a"].work(ack=[kept, cut])
+    world.log.truncate(1)
+    world.new_leader()
+    assert world.counts() == {}
+    assert world["a"].work(ack=[kept, cut]).lost == [cut.receipt]
+
+
 def test_a_leader_whose_older_epoch_goes_on_longer_has_all_its_records_delivered():
     world = World()
     world.produce(b"0")

@@ -144,9 +144,11 @@ class Workers:
         source = self._sources.get(tag)
         if source is None or source.cursor is None or offset in source.leases:
             return False
-        if offset >= source.cursor.offset or serial < source.cursor.valid_from:
-            return False  # another record may have this offset
+        if offset >= source.cursor.offset:
+            return False
         if source.entry(offset) is not None:
+            if serial < source.cursor.valid_from:
+                return False  # another record may have this offset
             source.finish(offset)
             self._ledger.outcomes["ack"] += 1
         return True
