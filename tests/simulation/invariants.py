@@ -267,7 +267,7 @@ class Invariants(Observer):
         self._count("longest-log recoveries")
         ledger = self.committed_log(path)
         found = cluster.machines[state.leader].disk_logs.of(path)
-        extents = {state.leader: _extent(found)}
+        extents = {state.leader: _extent(found, ledger)}
         given_up = ledger.given_up or last is None
         ledger.given_up = False
         asked = {} if given_up else {**(last or {})}
@@ -278,7 +278,7 @@ class Invariants(Observer):
             machine = cluster.machines[name]
             copy = machine.disk_logs.by_folder.get(path)
             if machine.disk_id == disk and copy is not None:
-                extents[name] = _extent(copy)
+                extents[name] = _extent(copy, ledger)
         self.unclean_elections.append(UncleanElection(path, state.leader, state.epoch, extents))
         most = max(extents, key=lambda name: extents[name])
         if extents[most] > extents[state.leader]:
@@ -612,9 +612,10 @@ def _difference(a: Sequence[StoredBatch], b: Sequence[StoredBatch]) -> str:
     return f"{next(longer, None)} and nothing"
 
 
-def _extent(copy: DiskLog) -> tuple[int, int]:
+def _extent(copy: DiskLog, ledger: CommittedLog) -> tuple[int, int]:
     """The epoch of a log's last batch before a hole, and the offset after that batch."""
-    epoch, end = -1, copy.start
+    deleted = ledger.batches_between(0, copy.start)
+    epoch, end = deleted[-1].epoch if deleted else -1, copy.start
     for batch in copy.batches:
         if batch.base > max(end, copy.compacted_below):  # what compaction has removed is no hole
             break
