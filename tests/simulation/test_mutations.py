@@ -372,7 +372,7 @@ MISTAKES: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
 """Each with a profile that meets it, and the seed to begin with: one that noticed when it was looked for."""
 RARE: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
     (lead_on_after_a_restart, DEPOSED, 0),
-    (ignore_pending, "mixed", 20),
+    (ignore_pending, "mixed", 165),
     (take_torn_writes_for_damage, "disk", 20),
 ]
 """Those that matter in one seed of twenty or less: tests of their own layer notice them each time."""
