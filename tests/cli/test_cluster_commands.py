@@ -288,7 +288,7 @@ def test_draining(cluster: ScriptedCluster) -> None:
 
 def test_forgetting(cluster: ScriptedCluster) -> None:
     assert said(cluster, "cluster", "forget-node", "node4").startswith("removed node4")
-    assert said(cluster, "cluster", "finish-upgrade") == "the cluster is at feature level 6"
+    assert said(cluster, "cluster", "finish-upgrade") == f"the cluster is at feature level {FEATURE_LEVEL}"
     assert [one.node for one in cluster.changes] == ["node4"]
 
 
