@@ -16,7 +16,7 @@ from bench.harness.session import Case, Environment, Figures, Plan
 from bench.harness.steps import JVM_LAPS, RATE, still_rising
 from bench.harness.worker import Worker
 from bench.peers import fleet
-from bench.peers.base import Client, Deployment, Unsupported, cpu_seconds, resident
+from bench.peers.base import Client, Deployment, RunningServers, Unsupported, cpu_seconds, resident
 
 CPU, MEMORY, GENERATOR = "CPU µs", "MiB", "generator cores"
 SHARE = 0.4
@@ -38,7 +38,9 @@ VARIANTS: dict[str, dict[str, int]] = {
     "a topic each": {"topics": 200},
     CROWD: {"devices": 2000},
 }
-NAMES = (*CLUSTERS, *VARIANTS)
+TOPIC_EACH = {"a topic each, fsync always": "fsync always", "a topic each, three nodes": "three nodes"}
+"""Further clusters for a fleet in which each device has its own topic."""
+NAMES = (*CLUSTERS, *VARIANTS, *TOPIC_EACH)
 
 
 def warm_up(environment: Environment, worker: Worker, name: str) -> None:
@@ -55,6 +57,16 @@ def warm_up(environment: Environment, worker: Worker, name: str) -> None:
     seen.add(name)
 
 
+def leaders(running: RunningServers, topic: str, topics: int) -> str:
+    """Returns the address of each topic's leader, separated by commas."""
+    if running.deployment.nodes == 1:
+        return running.addresses[0]
+    names = [topic]
+    if topics > 1:
+        names = [f"{topic}-{number}" for number in range(topics)]
+    return ",".join(running.addresses[running.leader(name)] for name in names)
+
+
 def case(name: str, deployment: Deployment, devices: int = 200, topics: int = 1, **told: Any) -> Case:
     """One fleet on one kind of cluster."""
 
@@ -64,8 +76,7 @@ def case(name: str, deployment: Deployment, devices: int = 200, topics: int = 1,
         fleet.build()
         running = environment.servers
         with environment.topic(topics=topics) as topic:
-            leader = running.addresses[running.leader(topic) if deployment.nodes > 1 else 0]
-            args = {"servers": leader, "topic": topic, "topics": topics, "devices": devices, **told}
+            args = {"servers": leaders(running, topic, topics), "topic": topic, "topics": topics, "devices": devices, **told}
             with environment.worker(client, "fleet", **args) as worker:
                 warm_up(environment, worker.ready(), name)
                 before = sum(map(cpu_seconds, running.pids))
@@ -91,6 +102,7 @@ def case(name: str, deployment: Deployment, devices: int = 200, topics: int = 1,
 
 
 def cases(plan: Plan) -> list[Case]:
-    """Four kinds of cluster, and five other fleets."""
+    """Returns four kinds of cluster, five other fleets, and a topic for each device in two more clusters."""
     found = [case(name, deployment) for name, deployment in CLUSTERS.items()]
-    return found + [case(name, USUAL, **told) for name, told in VARIANTS.items()]
+    found += [case(name, USUAL, **told) for name, told in VARIANTS.items()]
+    return found + [case(name, CLUSTERS[cluster], topics=200) for name, cluster in TOPIC_EACH.items()]

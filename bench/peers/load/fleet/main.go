@@ -327,7 +327,7 @@ func cpuTime() float64 {
 }
 
 // Connects the devices, a few at a time: more would overflow a server's backlog.
-func connectDevices(w wire, address string) (devices []*device) {
+func connectDevices(w wire, leaders []string) (devices []*device) {
 	var started sync.WaitGroup
 	turns, topics := make(chan bool, 16), map[string]*offsets{}
 	for n := 0; n < number("devices"); n++ {
@@ -339,6 +339,7 @@ func connectDevices(w wire, address string) (devices []*device) {
 			topics[d.topic] = &offsets{}
 		}
 		d.offsets, devices = topics[d.topic], append(devices, d)
+		address := leaders[n%len(leaders)]
 		started.Add(1)
 		turns <- true
 		go func() {
@@ -358,7 +359,8 @@ func main() {
 	}
 	idempotent = number("idempotent") == 1
 	wires := map[string]wire{"zbroker": zbroker{}, "kafka": kafka{}, "nats": nats{}, "rabbitmq": rabbitmq{}, "redis": redis{}}
-	w, address := wires[words["wire"]], words["servers"]
+	w := wires[words["wire"]]
+	leaders := strings.Split(words["servers"], ",") // one address for each topic, or one for all
 	poller, err := syscall.EpollCreate1(0)
 	check(err)
 	const clockMonotonic = 1
@@ -367,10 +369,10 @@ func main() {
 	f.value = bytes.Repeat([]byte("21.5 "), valueSize/5)
 	f.watch(f.timer, timerEvent)
 	if number("live") == 1 {
-		f.consumer = w.subscribe(address, words["topic"])
+		f.consumer = w.subscribe(leaders[0], words["topic"])
 		f.watch(f.consumer.fd, consumerEvent)
 	}
-	f.devices = connectDevices(w, address)
+	f.devices = connectDevices(w, leaders)
 	for _, d := range f.devices {
 		f.watch(d.fd, d.number)
 	}
