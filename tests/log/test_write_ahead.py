@@ -42,7 +42,10 @@ def test_the_files_are_the_same_as_without_it() -> None:
         for world in (usual, fast):
             batch, header = world.make(size=700, time=number * 7, epoch=number // 110, producer=(1, 0, number))
             is_written = world is fast and world.log.write_ahead(batch, header)
-            world.log.append(batch, header, is_written=is_written)
+            if is_written:
+                world.log.append_written(header)
+            else:
+                world.log.append(batch, header)
             taken += is_written
             world.run()
             world.tick(20)

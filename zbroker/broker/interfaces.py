@@ -55,6 +55,19 @@ class RequestContext(msgspec.Struct, frozen=True):
         return bool(self.envelope)
 
 
+class WaitingProducer(msgspec.Struct):
+    """A request that waits until the offsets from `base_offset` to below `next_offset` are safe.
+
+    Attributes:
+        deadline: when it is answered in any case; monotonic ms.
+    """
+
+    to: RequestContext
+    base_offset: int
+    next_offset: int
+    deadline: int
+
+
 class ClientTransport(Protocol):
     """How a broker reaches its clients. No call blocks; what cannot be sent is dropped and counted."""
 

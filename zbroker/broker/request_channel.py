@@ -7,14 +7,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
 from zbroker.broker.backlog import Backlog
 from zbroker.broker.first_release import FirstReleaseClients
-from zbroker.broker.interfaces import BrokerSettings, ClientTransport, RequestContext, Response
+from zbroker.broker.interfaces import BrokerSettings, ClientTransport, RequestContext, Response, WaitingProducer
 from zbroker.errors import Overloaded, ZBrokerError
 from zbroker.metadata.state import ClusterState
 from zbroker.protocol.batch import Buffer
 from zbroker.protocol.frames import to_error_reply
-from zbroker.protocol.messages import ErrorReply
+from zbroker.protocol.messages import ErrorReply, ProduceReply
 
 ALWAYS_TAKEN = 10
 """Unanswered requests that a client may have however many the others have. The number of clients is limited too."""
@@ -65,6 +67,21 @@ class RequestChannel:
         """Answers a request that is in flight."""
         self.release(to)
         self.send(to, response, body)
+
+    def reply_to_producers(self, producers: list[WaitingProducer], response: Response) -> None:
+        """Answers producers that have waited together: with an error, or each with its offset in a `ProduceReply`."""
+        if type(response) is not ProduceReply:
+            for producer in producers:
+                self.reply(producer.to, response)
+            return
+        for producer in producers:
+            to = producer.to
+            self.release(to)
+            reply = replace(response, id=to.id, base_offset=producer.base_offset)
+            if to.screen is None and not self.releases.first:
+                self._transport.reply(to, reply)
+            else:
+                self.send(to, reply)
 
     def send(self, to: RequestContext, response: Response, body: Buffer | None = None) -> None:
         """Answers a request that is not in flight: one that was never counted, or is held."""

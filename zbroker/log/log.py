@@ -218,30 +218,44 @@ class Log:
     def write_ahead(self, batch: Buffer, header: BatchHeader) -> bool:
         """The fast path for a lone record: writes a batch at once, if `append` would submit that write and no more.
 
-        The log's state does not change. If this returns True, the caller calls `append` with `is_written` before it
-        returns to the reactor. It may pass the batch on in between, which saves the time of the log's bookkeeping.
+        The log's state does not change. If this returns True, the caller calls `append_written` before it returns to
+        the reactor. It may pass the batch on in between, which saves the time of the log's bookkeeping.
         """
-        tail, settings, size = self.tail, self.settings, len(batch)
-        is_quick = settings.fsync != "always" and size <= INLINE_MAX and not header.stamp_attributes & TRANSACTIONAL
-        if not (is_quick and self._is_at_rest() and self._needs_only_its_bytes(header)):
+        tail = self.tail
+        size = len(batch)
+        # The batch is small, and needs no flush.
+        if size > INLINE_MAX or self.settings.fsync == "always" or header.stamp_attributes & TRANSACTIONAL:
             return False
-        if tail.segment is None or tail.must_roll(size, header.run_time, settings):
+        # The log is at rest.
+        if tail.current is not None or tail.writes or not self._takes_batches:
             return False
+        # No epoch, checkpoint or flush mark has to be saved with the batch.
+        if header.base_offset != self.end_offset or header.leader_epoch != self.last_epoch or self._epochs_unsaved:
+            return False
+        if header.flush_mark or self.flushed_offset != self._marked_flushed_offset:
+            return False
+        if not self.checkpointer.is_marked_in_use or not tail.has_room(size, header.run_time, self.settings):
+            return False
+        assert tail.segment is not None
         return self._storage.write_now(self.folder, tail.segment.base_offset, tail.size, batch)
 
-    def _is_at_rest(self) -> bool:
-        """Whether the log takes batches, and no write waits or is under way."""
-        return self._takes_batches and self.tail.current is None and not self.tail.writes
+    def append_written(self, header: BatchHeader) -> None:
+        """Appends the batch that `write_ahead` has just written, as `append` and the write's completion would.
 
-    def _needs_only_its_bytes(self, header: BatchHeader) -> bool:
-        """Whether a batch can go to the disk as it is, with no epoch or checkpoint to be saved before it."""
-        continues_epoch = header.base_offset == self.end_offset and header.leader_epoch == self.last_epoch
-        keeps_flush_mark = not header.flush_mark and self.flushed_offset == self._marked_flushed_offset
-        return continues_epoch and keeps_flush_mark and not self._epochs_unsaved and self.checkpointer.is_marked_in_use
+        The caller passes the new `written_offset` on, and then calls `on_tick`.
+        """
+        assert header.run_time >= self.last_run_time, (header, self.last_run_time)
+        write = self.tail.append_written(header)
+        assert write.segment is not None
+        self.producers.append(header)
+        self.checkpointer.defers_flush = False
+        self.end_offset = write.end_offset
+        self.last_run_time = header.run_time
+        self.pending_bytes += write.size
+        self._written_epochs = write.epoch_count
+        self._apply_write(write, write.segment, flushed=False)
 
-    def append(
-        self, batch: Buffer, header: BatchHeader, *, defer_flush: bool = False, is_written: bool = False
-    ) -> None:
+    def append(self, batch: Buffer, header: BatchHeader, *, defer_flush: bool = False) -> None:
         """Appends a stamped batch, whose bytes may not change from now on.
 
         Args:
@@ -250,8 +264,6 @@ class Log:
                 log that the batch is copied from. Leader epoch and run time do not fall.
             defer_flush: nobody waits for this batch to be flushed, so it may be flushed later, with many others, even
                 under `fsync: always`.
-            is_written: `write_ahead` has just written the batch, so no completion follows. The caller passes the new
-                `written_offset` on, and then calls `on_tick`.
         """
         size, run_time, settings = len(batch), header.run_time, self.settings
         assert self.state == "open", self.state
@@ -269,12 +281,7 @@ class Log:
         self.end_offset = header.base_offset + header.span
         self.last_run_time = run_time
         self.pending_bytes += size
-        if is_written:
-            write = self.tail.take_only_write()
-            assert write.segment is not None
-            self._written_epochs = write.epoch_count
-            self._apply_write(write, write.segment, flushed=False)
-        elif self.tail.current is None:
+        if self.tail.current is None:
             self._write_next()
 
     def append_all(self, batches: list[Buffer], headers: list[BatchHeader]) -> None:
@@ -502,9 +509,8 @@ class Log:
             cleaner.proceed()
         if self._maintenance is not None:
             return
-        is_still = tail.current is None and (not tail.writes or self.full) and not cleaner.is_busy
         if self._truncation is not None:
-            if is_still:
+            if self._is_still:
                 self._maintain(self._truncation())
         elif self.retention.moves:
             self._start_maintenance("move")
@@ -512,9 +518,9 @@ class Log:
             if self.reader.block_range(*swap_range):
                 self._start_maintenance("swap")
         elif self.state == "closing":
-            if is_still and self.checkpointer.is_marked_in_use:
+            if self._is_still and self.checkpointer.is_marked_in_use:
                 self._start_maintenance("close")
-            elif is_still:  # nothing has changed since the checkpoint on disk
+            elif self._is_still:  # nothing has changed since the checkpoint on disk
                 self._maintain(ImmediateResult(owner=self.folder, lane="write", event=LogClosed()))
         elif self.full:
             if self._now - self._probed_at >= PROBE_INTERVAL_MS:
@@ -524,6 +530,11 @@ class Log:
             purpose = self.checkpointer.next_purpose(self._now, is_writing=tail.current is not None)
             if purpose is not None:
                 self._start_maintenance(purpose)
+
+    @property
+    def _is_still(self) -> bool:
+        """Whether no write or compaction is under way, and no write can begin."""
+        return self.tail.current is None and (not self.tail.writes or self.full) and not self.cleaner.is_busy
 
     # Maintenance: flushes, checkpoints, the log start ---
 

@@ -124,6 +124,26 @@ class LogTail:
         write.max_timestamp = segment.index.max_timestamp
         self.size += size
 
+    def append_written(self, header: BatchHeader) -> PendingWrite:
+        """Adds a batch that it `has_room` for and that is in the file already. Returns the write that this was."""
+        segment = self.segment
+        assert segment is not None
+        index = segment.index
+        assert index is not None
+        position = self.size
+        index.add_all((header,), position)
+        self.size = index.covered
+        return PendingWrite(
+            segment,
+            self.epoch_count,
+            header.base_offset + header.span,
+            position,
+            size=self.size - position,
+            batch_count=1,
+            last_run_time=header.run_time,
+            max_timestamp=index.max_timestamp,
+        )
+
     def must_roll(self, size: int, run_time: int, settings: LogSettings) -> bool:
         """Whether the active segment is too large or too old for a batch of this size and run time."""
         if self.segment is None or not self.size:
@@ -131,13 +151,6 @@ class LogTail:
         age = settings.segment_age
         is_old = age is not None and run_time - self.segment.first_run_time > age
         return is_old or self.size + size > settings.segment_size
-
-    def take_only_write(self) -> PendingWrite:
-        """Removes the one write that waits."""
-        (write,) = self.writes
-        self.writes.clear()
-        self.open_write = None
-        return write
 
     def roll(self, end_offset: int, index_interval: int) -> Segment:
         """Begins a new segment at the log's end. Its first write creates the file."""

@@ -329,9 +329,10 @@ class Follower:
         log = self.log
         if len(batches) > 1:
             log.append_all(batches, headers)
-        else:  # a lone batch with no other news may be written at once
-            is_written = message.log_start <= log.start_offset and log.write_ahead(batches[0], headers[0])
-            log.append(batches[0], headers[0], is_written=is_written)
+        elif message.log_start <= log.start_offset and log.write_ahead(batches[0], headers[0]):
+            log.append_written(headers[0])  # a lone batch with no other news was written at once
+        else:
+            log.append(batches[0], headers[0])
 
     def _append_each(self, message: AppendEntries, batches: list[Buffer], headers: list[BatchHeader]) -> bool:
         """Appends the batches that the log lacks, and the epochs among them. False if one does not continue it."""

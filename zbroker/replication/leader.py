@@ -181,9 +181,12 @@ class Leader:
     # Appending ---
 
     def append(self, batch: Buffer, header: BatchHeader, *, is_written: bool = False) -> None:
-        """Appends a stamped batch as `Log.append` does, and sends it to the followers."""
+        """Appends a stamped batch, and sends it to the followers. `is_written`: `Log.write_ahead` has written it."""
         end = self.log.end_offset  # before the batch's own offset, where there is a gap
-        self.log.append(batch, header, is_written=is_written)
+        if is_written:
+            self.log.append_written(header)
+        else:
+            self.log.append(batch, header)
         self.uncommitted.append((end, self.log.end_offset, batch))
         for follower in self.followers.values():
             self._send_pending(follower)
@@ -601,6 +604,9 @@ class Leader:
             eligible: nodes that are registered and not fenced, under the incarnations of `set_followers`.
         """
         if self.settings.by_majority:
+            return None
+        if not self.followers and len(self.isr) == 1:
+            self.awaited = ()
             return None
         outside = [follower for node, follower in self.followers.items() if node in eligible and node not in self.isr]
         self.awaited = [follower.node for follower in outside if self._keeps_up(follower, now)]

@@ -17,7 +17,7 @@ def append(replica: Replica, publisher: PushPublisher, batch: Buffer, header: Ba
     is_written = write_now and log.write_ahead(batch, header)
     if is_written and leader.commit_ahead(header):
         publisher.publish(replica, (batch,))
-        log.append(batch, header, is_written=True)
+        log.append_written(header)
         return True
     leader.append(batch, header, is_written=is_written)
     return False

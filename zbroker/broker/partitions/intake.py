@@ -1,15 +1,17 @@
 """The batches that one partition takes in one turn of the node's loop.
 
-Each is stamped as it comes, and all are appended in one step, so they share one write, one message to each follower and
-one commit. An intake ends within the call that began it: nothing else happens to its partition meanwhile.
+Each is stamped as it comes, and all are appended in one step. So they share one write, one message to each follower,
+one commit, and one entry in the purgatory. An intake ends within the call that began it: nothing else happens to its
+partition meanwhile.
 """
 
 from __future__ import annotations
 
-from zbroker.broker.interfaces import Respond
+from zbroker.broker.interfaces import RequestContext, WaitingProducer
 from zbroker.broker.partitions.partition import Partition
-from zbroker.protocol.batch import APPEND_TIME, BatchHeader, Buffer, stamped
-from zbroker.protocol.frames import Frame
+from zbroker.broker.partitions.purgatory import DelayedProduce
+from zbroker.broker.request_channel import RequestChannel
+from zbroker.protocol.batch import APPEND_TIME, BatchHeader, Buffer
 from zbroker.protocol.messages import Acks, ProduceReply
 
 INTAKE_MAX = 64 << 10
@@ -22,66 +24,89 @@ class Intake:
     Attributes:
         needs_keys: the topic is compacted.
         producers: the idempotent ones among their producers. The log knows nothing yet of their newest sequences.
+        next_offset, append_time, run_time, epoch, attributes: what the next batch is stamped with.
     """
 
     __slots__ = (
-        "_attributes",
+        "_awaiting_commit",
+        "_awaiting_write",
         "_batches",
         "_headers",
-        "_run_time",
         "_size",
-        "_span",
-        "_wall",
+        "append_time",
+        "attributes",
+        "epoch",
         "leader",
         "needs_keys",
+        "next_offset",
         "partition",
         "producers",
+        "request_channel",
+        "run_time",
     )
 
-    def __init__(self, partition: Partition, wall: int, stamp_attributes: int = 0) -> None:
+    def __init__(
+        self, partition: Partition, request_channel: RequestChannel, wall: int, stamp_attributes: int = 0
+    ) -> None:
         """Raises as `Partition.check_writable` and `check_not_restoring` do."""
         self.leader = partition.check_writable()
         partition.check_not_restoring()
         self.partition = partition
+        self.request_channel = request_channel
         self.needs_keys = partition.settings.compacts
+        self.next_offset = partition.log.end_offset
+        self.append_time = wall
+        self.run_time = partition.run_time()
+        self.epoch = self.leader.epoch
+        self.attributes = stamp_attributes
+        if partition.settings.timestamp == "append":
+            self.attributes |= APPEND_TIME
+        self._empty()
+
+    def _empty(self) -> None:
         self.producers: set[int] = set()
         self._batches: list[Buffer] = []
         self._headers: list[BatchHeader] = []
-        self._size = self._span = 0
-        self._wall = wall
-        self._run_time = partition.run_time()
-        self._attributes = stamp_attributes | (APPEND_TIME if partition.settings.timestamp == "append" else 0)
+        self._awaiting_commit: list[WaitingProducer] = []
+        self._awaiting_write: list[WaitingProducer] = []
+        self._size = 0
 
-    def stamp(self, batch: Frame) -> tuple[Buffer, BatchHeader]:
-        """A batch as it would be the next one, and its header. That changes nothing here."""
-        offset = self.partition.log.end_offset + self._span
-        return stamped(batch, offset, self._wall, self._run_time, self.leader.epoch, self._attributes)
-
-    def add(self, batch: Buffer, header: BatchHeader, acks: Acks, deadline: int, respond: Respond) -> None:
-        """Takes the batch that was stamped last. Its producer is answered once it is as safe as `acks` asks."""
-        partition, offset = self.partition, header.base_offset
+    def add(self, batch: Buffer, header: BatchHeader, acks: Acks, deadline: int, to: RequestContext) -> None:
+        """Takes a batch that is stamped as the next one. Its producer is answered once it is as safe as `acks` asks."""
         self._batches.append(batch)
         self._headers.append(header)
-        self._span += header.span
-        self._size += (size := len(batch))
-        partition.memory_quota.used += size
+        base_offset = self.next_offset
+        self.next_offset = base_offset + header.span
+        size = len(batch)
+        self._size += size
+        self.partition.memory_quota.used += size
         if header.producer_id >= 0:
             self.producers.add(header.producer_id)
-        if acks != "none":
-            reply = ProduceReply(
-                partition=partition.number, base_offset=offset, append_time=self._wall, leader_epoch=header.leader_epoch
-            )
-            partition.produce_purgatory.add(respond, reply, offset + header.span, deadline, commit=acks == "all")
+        if acks == "all":
+            self._awaiting_commit.append(WaitingProducer(to, base_offset, self.next_offset, deadline))
+        elif acks == "leader":
+            self._awaiting_write.append(WaitingProducer(to, base_offset, self.next_offset, deadline))
         if self._size >= INTAKE_MAX:
             self.append()
 
     def append(self) -> None:
-        """Appends the batches that have come so far."""
-        batches, headers, partition = self._batches, self._headers, self.partition
-        if not batches:
+        """Appends the batches that have come so far. More may follow."""
+        self.end()
+        self._empty()
+        self.next_offset = self.partition.log.end_offset
+
+    def end(self) -> None:
+        """Appends the batches that have come so far. No more may follow."""
+        if not self._batches:
             return
+        partition = self.partition
+        if self._awaiting_commit:
+            partition.produce_purgatory.awaiting_commit.append(self._delayed(self._awaiting_commit))
+        if self._awaiting_write:
+            partition.produce_purgatory.awaiting_write.append(self._delayed(self._awaiting_write))
         partition.memory_quota.used -= self._size  # the partition counts them from here on
-        self._batches, self._headers = [], []
-        self._size = self._span = 0
-        self.producers.clear()
-        partition.append_stamped(batches, headers, write_now=True)
+        partition.append_stamped(self._batches, self._headers, write_now=True)
+
+    def _delayed(self, producers: list[WaitingProducer]) -> DelayedProduce:
+        reply = ProduceReply(partition=self.partition.number, append_time=self.append_time, leader_epoch=self.epoch)
+        return DelayedProduce(producers, producers[-1].next_offset, reply, self.request_channel.reply_to_producers)

@@ -25,6 +25,7 @@ any       log Failed                                 failed    waiting requests:
 from __future__ import annotations
 
 from collections.abc import Callable
+from operator import itemgetter
 from typing import Literal, Protocol
 
 from zbroker.broker.cluster.controller_channel import READ_INDEX_MS
@@ -489,15 +490,13 @@ class Partition:
     def acknowledge(self) -> None:
         """Answers every producer whose batch is as safe as it asked."""
         log = self.log
-        self.produce_purgatory.complete(
-            written=log.written_offset, flushed=log.flushed_offset, committed=self._committed,
-            commits_are_flushed=self.settings.fsync == "always",
-        )  # fmt: skip
+        commits_are_flushed = self.settings.fsync == "always"
+        self.produce_purgatory.complete(log.written_offset, log.flushed_offset, self._committed, commits_are_flushed)
 
     def _on_committed(self, leader: Leader, stable: int) -> None:
         """The high watermark or the last stable offset moved: pushes what is new, and resumes fetches."""
         self._committed = leader.high_watermark
-        batches = [batch for _, batch in leader.take_committed_batches()]
+        batches = list(map(itemgetter(1), leader.take_committed_batches()))
         if batches or self.log.producers.transactions:
             self._count_uncommitted(-sum(map(len, batches)))
             if not self.restoring:
@@ -595,8 +594,7 @@ class Partition:
         if leader is not None:
             if leader.high_watermark > self._committed or (has_moved and self.serves):
                 self._on_committed(leader, stable)
-            if self.produce_purgatory:
-                self.acknowledge()
+            self.acknowledge()
             if self._linearizable_reads:
                 self._linearizable_reads.advance(leader, self.now)
         if self.listener is not None:
@@ -636,7 +634,7 @@ class Partition:
             self._missed_ticks = True
             stop_by = self._stop_deadline if self.state == "stopping" else None
             dues = (self.log.next_due, self.fetch_purgatory.due, self.produce_purgatory.due, stop_by)
-            self.due = min((due for due in dues if due is not None), default=None)
+            self.due = min([due for due in dues if due is not None], default=None)
 
     def _expire_requests(self, leader: Leader, now: int) -> None:
         """Answers the requests whose time is up: a fetch without a record, a producer with an unknown outcome."""

@@ -8,83 +8,113 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from itertools import chain, filterfalse
+from operator import itemgetter
 
 import msgspec
 
-from zbroker.broker.interfaces import Respond
+from zbroker.broker.interfaces import RequestContext, Respond, Response, WaitingProducer
 from zbroker.broker.quotas import MemoryQuota
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.messages import ProduceReply, RestoreRecordsReply
 
+AnswerProducers = Callable[[list[WaitingProducer], Response], None]
+_NO_CLIENT = RequestContext(b"", (), 0)
 
-class _DelayedProduce(msgspec.Struct, eq=False):
-    """A producer that waits until all below `offset` is safe."""
 
-    respond: Respond
-    reply: ProduceReply | RestoreRecordsReply
+class DelayedProduce(msgspec.Struct, eq=False):
+    """Producers that are answered together, once all below `offset` is safe. They are in the order of their offsets."""
+
+    producers: list[WaitingProducer]
     offset: int
-    deadline: int
+    reply: ProduceReply | RestoreRecordsReply
+    answer: AnswerProducers
+
+    def take(self, applies: Callable[[WaitingProducer], bool]) -> list[WaitingProducer]:
+        """Removes and returns some of the producers. The others wait only for their own batches from now on."""
+        taken = list(filter(applies, self.producers))
+        if taken:
+            self.producers = list(filterfalse(applies, self.producers))
+            self.offset = max((producer.next_offset for producer in self.producers), default=0)
+        return taken
 
 
 class ProducePurgatory:
-    """Producers that wait for a commit (acks all) or for a write (acks leader)."""
+    """Producers that wait for a commit (acks all) or for a write (acks leader). A turn's producers are one entry."""
+
+    __slots__ = ("awaiting_commit", "awaiting_write")
 
     def __init__(self) -> None:
-        self._awaiting_commit: deque[_DelayedProduce] = deque()
-        self._awaiting_write: deque[_DelayedProduce] = deque()
+        self.awaiting_commit: deque[DelayedProduce] = deque()
+        self.awaiting_write: deque[DelayedProduce] = deque()
 
     def __bool__(self) -> bool:
-        return bool(self._awaiting_commit or self._awaiting_write)
+        return bool(self.awaiting_commit or self.awaiting_write)
 
     @property
     def due(self) -> int | None:
         """The first deadline; None where no producer waits."""
-        return min((each.deadline for each in (*self._awaiting_commit, *self._awaiting_write)), default=None)
+        if not self:
+            return None
+        entries = chain(self.awaiting_commit, self.awaiting_write)
+        return min(producer.deadline for entry in entries for producer in entry.producers)
 
-    def add(
-        self, respond: Respond, reply: ProduceReply | RestoreRecordsReply, offset: int, deadline: int, *, commit: bool
-    ) -> None:
-        """A producer waits until all below the offset is committed, or (not `commit`) written."""
-        delayed = self._awaiting_commit if commit else self._awaiting_write
-        delayed.append(_DelayedProduce(respond, reply, offset, deadline))
+    def add(self, respond: Respond, reply: ProduceReply | RestoreRecordsReply, offset: int, deadline: int) -> None:
+        """Has a single request wait until all below the offset is committed."""
+        producers = [WaitingProducer(_NO_CLIENT, offset, offset, deadline)]
+        self.awaiting_commit.append(DelayedProduce(producers, offset, reply, lambda _, response: respond(response)))
 
-    def complete(self, *, written: int, flushed: int, committed: int, commits_are_flushed: bool) -> None:
+    def complete(self, written: int, flushed: int, committed: int, commits_are_flushed: bool) -> None:
         """Answers every producer whose batch is as safe as it asked.
 
         Args:
             written, flushed, committed: all below each is so.
             commits_are_flushed: what is committed is flushed, on every in-sync replica.
         """
-        for delayed, safe in ((self._awaiting_write, written), (self._awaiting_commit, committed)):
-            while delayed and delayed[0].offset <= safe:
-                producer = delayed.popleft()
-                if flushed >= producer.offset or (commits_are_flushed and delayed is self._awaiting_commit):
-                    producer.reply.durability = "flushed"
-                producer.respond(producer.reply)
+        if self.awaiting_write:
+            _complete(self.awaiting_write, written, flushed)
+        _complete(self.awaiting_commit, committed, committed if commits_are_flushed else flushed)
 
     def refuse_from(self, offset: int, error: ZBrokerError) -> None:
-        """Nothing at the offset or later was kept."""
-        self._refuse_where(lambda producer: producer.offset > offset, error)
+        """Refuses the producers of batches at the offset or later, which were not kept."""
+        self._refuse_where(lambda producer: producer.next_offset > offset, error)
 
     def refuse_expired(self, now: int, error: ZBrokerError) -> None:
         """Refuses the producers whose time is up."""
         self._refuse_where(lambda producer: producer.deadline <= now, error)
 
     def refuse_commits(self, error: ZBrokerError) -> None:
-        """Nothing more is committed for now: refuses the producers that wait for a commit."""
-        delayed, self._awaiting_commit = self._awaiting_commit, deque()
-        for producer in delayed:
-            producer.respond(error)
+        """Refuses the producers that wait for a commit, since nothing more is committed for now."""
+        _refuse_where(self.awaiting_commit, lambda _: True, error)
 
     def refuse_all(self, error: ZBrokerError) -> None:
         """Refuses every producer."""
         self._refuse_where(lambda _: True, error)
 
-    def _refuse_where(self, applies: Callable[[_DelayedProduce], bool], error: ZBrokerError) -> None:
-        for delayed in (self._awaiting_commit, self._awaiting_write):
-            for producer in [each for each in delayed if applies(each)]:
-                delayed.remove(producer)
-                producer.respond(error)
+    def _refuse_where(self, applies: Callable[[WaitingProducer], bool], error: ZBrokerError) -> None:
+        _refuse_where(self.awaiting_commit, applies, error)
+        _refuse_where(self.awaiting_write, applies, error)
+
+
+def _complete(entries: deque[DelayedProduce], safe: int, flushed: int) -> None:
+    while entries and entries[0].offset <= safe:
+        entry = entries.popleft()
+        if flushed >= entry.offset:
+            entry.reply.durability = "flushed"
+        entry.answer(entry.producers, entry.reply)
+
+
+def _refuse_where(
+    entries: deque[DelayedProduce], applies: Callable[[WaitingProducer], bool], error: ZBrokerError
+) -> None:
+    # An answer may add or complete entries, so all are taken apart before the first answer is given.
+    refusals = [(entry.answer, entry.take(applies)) for entry in entries]
+    kept = [entry for entry in entries if entry.producers]
+    entries.clear()
+    entries.extend(kept)
+    for answer, producers in refusals:
+        if producers:
+            answer(producers, error)
 
 
 class HeldBatch(msgspec.Struct):
@@ -147,7 +177,7 @@ class FetchPurgatory:
     @property
     def due(self) -> int | None:
         """The first deadline; None where no fetch waits."""
-        return min((deadline for deadline, _, _, _ in self._delayed), default=None)
+        return min(map(itemgetter(0), self._delayed), default=None)
 
     def add(self, offset: int, deadline: int, uncommitted: bool, resume: Callable[[ZBrokerError | None], None]) -> None:
         """A fetch waits for the record at an offset."""
@@ -160,7 +190,7 @@ class FetchPurgatory:
 
     def expire(self, now: int) -> None:
         """Resumes the fetches whose time is up."""
-        if any(deadline <= now for deadline, _, _, _ in self._delayed):
+        if self._delayed and any(deadline <= now for deadline, _, _, _ in self._delayed):
             self._resume_where(lambda deadline, *_: deadline <= now)
 
     def resume_all(self, error: ZBrokerError | None = None) -> None:

@@ -117,4 +117,4 @@ class WatermarkHistory:
         self._times = array("q", [times[at] for at in kept])
         self._offsets = array("q", [self._offsets[at] for at in kept])
         self._thin_at = now + THINNING_PAUSE_US
-        self._thin_beyond = len(kept) + max(NEW_MARKS_MIN, len(kept) // 4)
+        self._thin_beyond = len(kept) + max(NEW_MARKS_MIN, len(kept) // 2)

@@ -9,13 +9,16 @@ nobody can read to the log's end, and the producer is told to repeat.
 
 from __future__ import annotations
 
+from functools import partial
+
 import msgspec
 
-from zbroker.broker.backlog import Backlog, Job
-from zbroker.broker.interfaces import Respond, Response
+from zbroker.broker.backlog import Job
+from zbroker.broker.interfaces import RequestContext, Respond, Response
 from zbroker.broker.partitions.intake import Intake
 from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.partitions.recent_keys import RecentKeys
+from zbroker.broker.request_channel import RequestChannel
 from zbroker.broker.requests.produce_handler import check_keys, produce, unpacking_cost
 from zbroker.errors import Conflict, NotReady, ZBrokerError
 from zbroker.protocol.batch import Buffer, read_header, validate_batch
@@ -24,28 +27,28 @@ from zbroker.protocol.messages import ProduceIf, ProduceIfReply, ProduceReply
 
 
 def produce_if(
-    partition: Partition, request: ProduceIf, batch: Frame, deadline: int, backlog: Backlog, respond: Respond
+    partition: Partition, request: ProduceIf, batch: Frame, deadline: int, channel: RequestChannel, to: RequestContext
 ) -> Job:
     """The steps of one request. No other intake is open during a step, so the log has every batch that came before."""
 
-    def on_produced(response: Response, body: Buffer | None = None) -> None:
+    def as_own_reply(response: Response) -> Response:
         if isinstance(response, ProduceReply):
             response = ProduceIfReply(**msgspec.structs.asdict(response))
-        respond(response, body)
+        return response if to.screen is None else to.screen(response)
 
     if compacts := partition.settings.compacts:
         yield from check_keys(partition, batch, partition.settings.max_batch)
     yield unpacking_cost(batch)
-    intake = Intake(partition, backlog.wall)
+    intake = Intake(partition, channel, channel.backlog.wall)
     producers = partition.log.producers
     if producers.transactions and producers.open_transactions() and _is_new(partition, batch):
         raise NotReady(f"a transaction is open in {partition.name}; try again when it has ended")
     if _condition_holds(partition, request, batch, intake.leader.epoch) or not _is_new(partition, batch):
-        produce(intake, batch, "all", deadline, on_produced, compacts)
-        intake.append()
+        produce(intake, batch, "all", deadline, msgspec.structs.replace(to, screen=as_own_reply), compacts)
+        intake.end()
     else:
         validate_batch(batch, max_length=partition.settings.max_batch)  # a damaged duplicate may look new
-        _refuse_once_committed(partition, request, deadline, respond)
+        _refuse_once_committed(partition, request, deadline, partial(channel.reply, to))
 
 
 def _condition_holds(partition: Partition, request: ProduceIf, batch: Frame, leader_epoch: int) -> bool:
@@ -86,5 +89,5 @@ def _refuse_once_committed(partition: Partition, request: ProduceIf, deadline: i
         else:
             partition.refuse_as_leader(respond, conflict)
 
-    partition.produce_purgatory.add(on_committed, ProduceReply(), end, deadline, commit=True)
+    partition.produce_purgatory.add(on_committed, ProduceReply(), end, deadline)
     partition.acknowledge()

@@ -6,8 +6,10 @@ now or later, or raises the error to answer with. Those that return a `Job` do s
 
 from __future__ import annotations
 
+from functools import partial
+
 from zbroker.broker.backlog import BATCH_US, BYTES_A_US, ITEM_US, Job
-from zbroker.broker.interfaces import Respond
+from zbroker.broker.interfaces import RequestContext, Respond
 from zbroker.broker.partitions.intake import Intake
 from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.requests.fetch_handler import check_end_known
@@ -24,7 +26,7 @@ from zbroker.errors import (
 )
 from zbroker.log.events import LogStartMoved
 from zbroker.log.os_errors import full_error
-from zbroker.protocol.batch import HEADER_SIZE, BatchHeader, check_batch, payload_intact, read_header, validate_batch
+from zbroker.protocol.batch import HEADER_SIZE, BatchHeader, check_batch, payload_intact, read_header, stamped, validate_batch
 from zbroker.protocol.compacted_batch import CHUNK_RECORDS, iter_key_checks, require_keys
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import Acks, DeleteRecordsReply, ProduceReply, RestoreRecordsReply
@@ -37,7 +39,7 @@ def produce(
     batch: Frame,
     acks: Acks,
     deadline: int,
-    respond: Respond,
+    to: RequestContext,
     has_keys: bool = False,
     max_length: int = 0,
     any_sequence: bool = False,
@@ -55,7 +57,10 @@ def produce(
     check_room(partition, len(batch))
     if acks == "all" and len(intake.leader.isr) < settings.min_insync:
         raise partition.not_enough_replicas_error()
-    own, header = intake.stamp(batch)  # before the checks, so that the header is read only once
+    # Stamped before the checks, so that the header is read only once.
+    own, header = stamped(
+        batch, intake.next_offset, intake.append_time, intake.run_time, intake.epoch, intake.attributes
+    )
     try:
         check_batch(own, header, max_length or settings.max_batch)
         if intake.needs_keys and not has_keys:
@@ -66,12 +71,12 @@ def produce(
         if not _is_in_log(partition, batch):
             raise
     check_timestamp_max(header.max_timestamp)
-    if header.producer_id < 0 or _is_next_in_sequence(intake, header, acks, deadline, respond, any_sequence):
-        intake.add(own, header, acks, deadline, respond)
+    if header.producer_id < 0 or _is_next_in_sequence(intake, header, acks, deadline, to, any_sequence):
+        intake.add(own, header, acks, deadline, to)
 
 
 def _is_next_in_sequence(
-    intake: Intake, header: BatchHeader, acks: Acks, deadline: int, respond: Respond, any_sequence: bool
+    intake: Intake, header: BatchHeader, acks: Acks, deadline: int, to: RequestContext, any_sequence: bool
 ) -> bool:
     """Whether an idempotent batch is to be appended. If not, its answer is seen to."""
     if acks != "all":
@@ -85,7 +90,7 @@ def _is_next_in_sequence(
             _check_not_open(partition, header.producer_id)
     except ZBrokerError as error:
         # To a producer it means that an earlier batch is not there, and it may send that once more.
-        partition.refuse_as_leader(respond, error)
+        partition.refuse_as_leader(partial(intake.request_channel.reply, to), error)
         return False
     if duplicate is None:
         return True
@@ -96,7 +101,8 @@ def _is_next_in_sequence(
         leader_epoch=duplicate.leader_epoch,
         duplicate=True,
     )
-    partition.produce_purgatory.add(respond, reply, duplicate.base_offset + header.span, deadline, commit=True)
+    respond = partial(intake.request_channel.reply, to)
+    partition.produce_purgatory.add(respond, reply, duplicate.base_offset + header.span, deadline)
     partition.acknowledge()
     return False
 
@@ -187,7 +193,7 @@ def restore(partition: Partition, chunk: Frame, *, previous_end_offset: int, dea
         )  # fmt: skip
         partition.append_stamped([batch], [header])
     reply = RestoreRecordsReply(partition=partition.number, end_offset=log.end_offset)
-    partition.produce_purgatory.add(respond, reply, log.end_offset, deadline, commit=True)
+    partition.produce_purgatory.add(respond, reply, log.end_offset, deadline)
     partition.acknowledge()
 
 

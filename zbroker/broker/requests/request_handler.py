@@ -249,7 +249,31 @@ class RequestHandler:
         """The requests that have arrived, each with its client, and that client's public key if it has one."""
         self._is_in_turn = True
         for client, frames, key in requests:
-            self._take(client, frames, now, wall, key)
+            number = 0
+            try:  # whatever a request holds, at most one reply comes of it
+                envelope, head, bodies = wire.split_request(frames)
+                if client not in self._releases.current:
+                    self._releases.forget_closed(self._clients.addresses())
+                    head, bodies = self._releases.translate_request(client, head, bodies)
+                try:
+                    request = wire.decode_request(head)
+                except ZBrokerError:
+                    number = wire.correlation_id(head)
+                    raise
+                number = request.id
+                to: RequestContext | None = RequestContext(client, envelope, number)
+                if to and self._settings.cluster_keys:
+                    to = self._authorize(to, key, request, bodies, now)
+                if to is None:
+                    continue
+                if client not in self._clients.known:
+                    self._clients.on_first_request(client, to.principal.name, request)
+                if type(request) is Produce:
+                    self._handle_produce(to, request, bodies, now, wall)
+                else:
+                    self._handle(to, request, bodies, now, wall)
+            except ZBrokerError as error:
+                self._request_channel.send(RequestContext(client, wire.envelope_of(frames), number), error)
         self._is_in_turn = False
         self._end_intakes()
 
@@ -257,34 +281,12 @@ class RequestHandler:
         """A turn of one request."""
         self.on_turn(((client, frames, key),), now, wall)
 
-    def _take(self, client: bytes, frames: Sequence[Frame], now: int, wall: int, key: str) -> None:
-        """Whatever a request holds, at most one reply comes of it."""
-        number = 0
-        try:
-            envelope, head, bodies = wire.split_request(frames)
-            if client not in self._releases.current:
-                self._releases.forget_closed(self._clients.addresses())
-                head, bodies = self._releases.translate_request(client, head, bodies)
-            try:
-                request = wire.decode_request(head)
-            except ZBrokerError:
-                number = wire.correlation_id(head)
-                raise
-            number = request.id
-            to: RequestContext | None = RequestContext(client, envelope, number)
-            if to and self._settings.cluster_keys:
-                if bodies and wire.has_foreign_body(request, bodies[0]):
-                    raise CorruptBatch("the frame behind the head is not the one that was sent with it (body_crc)")
-                to = self._authorize(to, key, request, now)
-            if to:
-                if client not in self._clients.known:
-                    self._clients.on_first_request(client, to.principal.name, request)
-                self._handle(to, request, bodies, now, wall)
-        except ZBrokerError as error:
-            self._request_channel.send(RequestContext(client, wire.envelope_of(frames), number), error)
-
-    def _authorize(self, to: RequestContext, key: str, request: messages.Request, now: int) -> RequestContext | None:
-        """The context with its user, or None if the request is refused."""
+    def _authorize(
+        self, to: RequestContext, key: str, request: messages.Request, bodies: Sequence[Frame], now: int
+    ) -> RequestContext | None:
+        """Returns the context with its user, or None if the request is refused."""
+        if bodies and wire.has_foreign_body(request, bodies[0]):
+            raise CorruptBatch("the frame behind the head is not the one that was sent with it (body_crc)")
         authorizer, right = self._authorizer, self.apis[type(request)].right
 
         def refuse(_: ZBrokerError | None) -> None:
@@ -307,9 +309,6 @@ class RequestHandler:
     def _handle(
         self, to: RequestContext, request: messages.Request, bodies: Sequence[Frame], now: int, wall: int
     ) -> None:
-        if type(request) is Produce:
-            self._handle_produce(to, request, bodies, now, wall)
-            return
         self._end_intakes()
         handle = self.apis[type(request)].handle
         assert handle is not None
@@ -467,8 +466,8 @@ class RequestHandler:
             self._produce_alone(to, request, partition, batch, now + request.timeout, wall, has_keys=False)
             return
         try:
-            respond, limit = partial(self._reply, to), request.kafka_size and self._batch_limit(request, partition)
-            produce(intake, batch, request.acks, now + request.timeout, respond, False, limit, request.any_sequence)
+            limit = request.kafka_size and self._batch_limit(request, partition)
+            produce(intake, batch, request.acks, now + request.timeout, to, False, limit, request.any_sequence)
         finally:
             if not self._is_in_turn:  # it has waited for its user's rate
                 self._end_intakes()
@@ -480,7 +479,7 @@ class RequestHandler:
         intake = self._intakes.get(partition)
         if intake is None:
             check_not_internal(partition.topic)
-            intake = self._intakes[partition] = Intake(partition, wall)
+            intake = self._intakes[partition] = Intake(partition, self._request_channel, wall)
         self._named_intakes[request.topic, request.topic_id, request.partition] = intake
         return intake
 
@@ -488,7 +487,7 @@ class RequestHandler:
         if intakes := self._intakes:
             self._intakes, self._named_intakes = {}, {}
             for intake in intakes.values():
-                intake.append()
+                intake.end()
 
     def _produce_in_steps(
         self, to: RequestContext, request: Produce, partition: Partition, batch: Frame, deadline: int
@@ -504,12 +503,14 @@ class RequestHandler:
         has_keys: bool,
     ) -> None:  # fmt: skip
         """Gives a batch an intake of its own: now, or when its transaction's coordinator has answered."""
-        respond, limit, came = partial(self._reply, to), self._batch_limit(request, partition), partition.now
+        limit = self._batch_limit(request, partition)
+        came = partition.now
+        attributes = TRANSACTIONAL if request.transaction else 0
 
         def append() -> None:
-            intake = Intake(partition, wall + partition.now - came, TRANSACTIONAL if request.transaction else 0)
-            produce(intake, batch, request.acks, deadline, respond, has_keys, limit, request.any_sequence)
-            intake.append()
+            intake = Intake(partition, self._request_channel, wall + partition.now - came, attributes)
+            produce(intake, batch, request.acks, deadline, to, has_keys, limit, request.any_sequence)
+            intake.end()
             self._clients.on_write(to.client, partition.topic, partition.now)
 
         if request.transaction:
@@ -552,8 +553,7 @@ class RequestHandler:
         self._end_intakes()  # it may have waited for its user's rate, until the middle of a turn
         partition = self._find_partition(request, now)
         check_not_internal(partition.topic)
-        respond = partial(self._reply, to)
-        steps = produce_if(partition, request, batch, now + request.timeout, self._backlog, respond)
+        steps = produce_if(partition, request, batch, now + request.timeout, self._request_channel, to)
         self._add_job(to, partition, len(batch), steps, now, wall, wants_reply=True)
         self._clients.on_write(to.client, partition.topic, now)
 
@@ -602,17 +602,16 @@ class RequestHandler:
             UnknownTopic, TopicChanged, UnknownPartition, NotLeader: with a sentence that says what is there.
         """
         number = request.partition
-        partitions = self._replica_manager.partitions.get(request.topic_id or "")
+        topic_id = request.topic_id
+        if topic_id is None:
+            topic_id = self._quorum.cluster_state.topic_ids.get(request.topic or "", "")
+        partitions = self._replica_manager.partitions.get(topic_id)
         if partitions is not None:
             partition = partitions.get(number)
             if partition is not None and request.topic in (partition.topic, None):
                 partition.wake(now)
                 return partition
         topic = find_topic(self._quorum.cluster_state, request.topic, request.topic_id)
-        partition = self._replica_manager.find(topic.topic_id, number)
-        if partition is not None:
-            partition.wake(now)
-            return partition
         if number >= len(topic.partitions):
             raise UnknownPartition(
                 f"the topic has partitions 0 to {len(topic.partitions) - 1}, not {number}",

@@ -95,7 +95,7 @@ def append_marker(partition: Partition, marker: Marker, on_done: OnMarked, now: 
         unstamped = log.producers.make_marker(producer_id, producer_epoch, decision, commit=commit)
         batch, header = stamped(unstamped, log.end_offset, wall, partition.run_time(), epoch, TRANSACTIONAL)
         partition.append_stamped([batch], [header])
-    partition.produce_purgatory.add(on_committed, ProduceReply(), log.end_offset, now + MARKER_MS, commit=True)
+    partition.produce_purgatory.add(on_committed, ProduceReply(), log.end_offset, now + MARKER_MS)
     partition.acknowledge()
 
 

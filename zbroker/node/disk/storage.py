@@ -11,7 +11,8 @@ longer if it happens again soon. A request that fails on the reactor is repeated
 a full disk needs a flush.
 
 A log's first small write of a turn needs no request at all (`write_now`). Its later ones wait for the turn's end, so
-that batches which arrive together are written together.
+that batches which arrive together are written together. If the small writes of a turn have to go to a thread, they go
+together: one thread writes to all those logs, and wakes the reactor once.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class ThreadedStorage:
         self._pipe_reader, self._pipe_writer = os.pipe()
         os.set_blocking(self._pipe_reader, False)
         os.set_blocking(self._pipe_writer, False)
-        self._lanes: dict[Lane, SimpleQueue[StorageRequest | None]] = {lane: SimpleQueue() for lane in THREADS}
+        self._lanes: dict[Lane, SimpleQueue[list[StorageRequest] | None]] = {lane: SimpleQueue() for lane in THREADS}
         self._threads: dict[Lane, list[threading.Thread]] = {lane: [] for lane in THREADS}
         for lane, count in THREADS.items():
             for _ in range(count):
@@ -75,10 +76,10 @@ class ThreadedStorage:
 
     def submit(self, request: StorageRequest) -> None:
         """Queues a request. Never blocks."""
-        if not self._on_threads and request.may_run_inline and self._clock() >= self._inline_paused_until:
+        if request.may_run_inline:
             self._inline.append(request)
         else:
-            self._hand_to_thread(request)
+            self._hand_to_thread([request])
 
     def write_now(self, folder: str, base: int, position: int, batch: Buffer) -> bool:
         """See `Storage`."""
@@ -109,20 +110,29 @@ class ThreadedStorage:
         if not self._inline:
             return done
         began = self._clock()
-        while self._inline:
-            request = self._inline.popleft()
-            if self._on_threads or self._clock() - began > INLINE_MAX_S:
-                self._hand_to_thread(request)
-                continue
-            try:
-                request.run_inline(self._files)
-            except OSError:
-                self._hand_to_thread(request)
-            else:
-                done.append(Completion(request))
-        if (ended := self._clock()) - began > INLINE_MAX_S:
-            self._pause_inline(began, ended)
+        if began >= self._inline_paused_until:
+            while self._inline and not self._on_threads and self._clock() - began <= INLINE_MAX_S:
+                request = self._inline.popleft()
+                try:
+                    request.run_inline(self._files)
+                except OSError:
+                    self._hand_to_thread([request])
+                else:
+                    done.append(Completion(request))
+            if (ended := self._clock()) - began > INLINE_MAX_S:
+                self._pause_inline(began, ended)
+        if self._inline:
+            self._hand_over_inline()
         return done
+
+    def _hand_over_inline(self) -> None:
+        """Hands the queued quick requests to one thread of each of their lanes."""
+        by_lane: dict[Lane, list[StorageRequest]] = {}
+        for request in self._inline:
+            by_lane.setdefault(request.lane, []).append(request)
+        self._inline.clear()
+        for requests in by_lane.values():
+            self._hand_to_thread(requests)
 
     def completions(self) -> deque[Completion]:
         """The threads' oldest completions, in order. Call this when `fileno()` is readable."""
@@ -153,12 +163,14 @@ class ThreadedStorage:
         os.close(self._pipe_reader)
         os.close(self._pipe_writer)
 
-    def _hand_to_thread(self, request: StorageRequest) -> None:
-        """Queues a request for the threads of its lane, and starts another thread if too many wait."""
-        lane = request.lane
-        self._on_threads += lane != "read"
-        queue, threads = self._lanes[lane], len(self._threads[lane])
-        queue.put(request)
+    def _hand_to_thread(self, requests: list[StorageRequest]) -> None:
+        """Queues requests of one lane for one of its threads, and starts another thread if too many wait."""
+        lane = requests[0].lane
+        if lane != "read":
+            self._on_threads += len(requests)
+        queue = self._lanes[lane]
+        threads = len(self._threads[lane])
+        queue.put(requests)
         if threads < THREADS_MAX.get(lane, 0) and queue.qsize() > QUEUED_A_THREAD * threads:
             with contextlib.suppress(RuntimeError):  # the system allows no more threads: the present ones do the work
                 self._start_thread(lane)
@@ -182,8 +194,8 @@ class ThreadedStorage:
 
     def _run_thread(self, lane: Lane) -> None:
         queue = self._lanes[lane]
-        while (request := queue.get()) is not None:
-            self._completions.append(execute(self._files, request))
+        while (requests := queue.get()) is not None:
+            self._completions.extend([execute(self._files, request) for request in requests])
             self._signal()
 
     def _signal(self) -> None:
