@@ -157,6 +157,27 @@ def test_a_full_disk_refuses_the_whole_write_and_its_sequences_can_be_sent_again
     assert [value for _, value in node.read()] == [b"kept", *20 * [b"again"]]
 
 
+def test_a_full_disk_refuses_only_those_of_a_turn_whose_batches_it_did_not_take() -> None:
+    """The turn's batches take two writes, since the segment is rolled between them."""
+    node = started(segment_size="32KiB")
+    turn(node, record(0, bytes(25_000)))
+    fill_up(node.disk, 9000)
+    assert outcomes(turn(node, *(record(n, bytes(3000)) for n in range(5)))) == [1, 2, *3 * ["disk_full"]]
+    assert len(node.read()) == 3
+
+
+def test_each_producer_of_a_turn_has_its_own_deadline() -> None:
+    node = started()
+    timeouts = [50, 30_000, 50, 30_000, 50]
+    heads = [Produce(id=1000 + number, topic="t", timeout=timeout) for number, timeout in enumerate(timeouts)]
+    arrived = [(b"c", [wire.encode(head), batch([b"x"])], node.key) for head in heads]
+    node.broker.requests.on_turn(arrived, node.now, node.wall)
+    node.tick(100)
+    node.run()
+    assert outcomes([node.answer(head.id) for head in heads]) == ["timed_out", 1, "timed_out", 3, "timed_out"]
+    assert not node.broker.request_channel.in_flight
+
+
 def test_the_limit_on_memory_counts_what_the_turn_has_taken() -> None:
     node = started({"memory_max": 2 * 3 * len(batch([bytes(1000)]))})
     assert outcomes(turn(node, *(record(n, bytes(1000)) for n in range(5)))) == [0, 1, 2, "overloaded", "overloaded"]

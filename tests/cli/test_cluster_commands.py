@@ -25,6 +25,7 @@ from zbroker.cli.topic import pending_partitions
 from zbroker.client.admin.operations import describe
 from zbroker.client.records import ClusterDescription, NodeDescription
 from zbroker.protocol import messages
+from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.protocol.messages import Finding
 
 

@@ -115,6 +115,18 @@ def test_queued_inline_requests_go_to_a_thread_once_one_uses_the_disk(disk: Disk
     assert work in [completion.request for completion in disk.elsewhere(2)]
 
 
+def test_the_small_writes_of_a_turn_go_to_one_thread_and_complete_together(disk: Disk) -> None:
+    gate = threading.Event()
+    disk.work("flush", small=False, until=gate)
+    works = [disk.work() for _ in range(50)]
+    assert disk.here() == []
+    assert select.select([disk.storage], [], [], 10)[0]
+    done = disk.storage.completions()
+    gate.set()
+    assert [completion.request for completion in done] == works
+    assert len({completion.result for completion in done}) == 1
+
+
 def test_a_failed_inline_request_is_repeated_by_a_thread(disk: Disk) -> None:
     work = disk.work(fails=True)
     assert disk.here() == []

@@ -108,7 +108,13 @@ class EventLog(Invariants):
         """See `Observer`."""
         super().on_peer_message(process, node, lane, content)
         message = peers.decode(bytes(content[1]))
-        if isinstance(message, peers.ForwardedRequest):
+        if isinstance(message, peers.Bundle):
+            for append, batches in peers.unbundle(message, content[2:]):
+                self._add_message(process.name, node, append, batches)
+        elif isinstance(message, peers.BundleReply):
+            for reply in message.replies:
+                self._add_message(process.name, node, reply)
+        elif isinstance(message, peers.ForwardedRequest):
             self._add_message(process.name, node, message.request)
         elif not isinstance(message, peers.AppendEntries | peers.AppendEntriesReply) or message.topic_id:
             self._add_message(process.name, node, message, content[2:])

@@ -85,7 +85,8 @@ class TransactionScenario(Scenario):
 
         def sift(sender: str, receiver: str, lane: str, content: Any, size: int = 100) -> None:
             message = peer_messages.decode(bytes(content[1])) if lane in ("control", "data") else None
-            if isinstance(message, kind) and where(message):
+            parts = message.appends if isinstance(message, peer_messages.Bundle) else [message]
+            if any(isinstance(part, kind) and where(part) for part in parts):
                 held.append((sender, receiver, lane, content))
             else:
                 send(sender, receiver, lane, content, size)

@@ -23,6 +23,7 @@ BASE_LEVEL = 2
 QUEUES_LEVEL = 4
 QUEUE_CHANGES_LEVEL = 6
 """From this level on, `__queues` may have records of the kinds `discard` and `leases`."""
+BUNDLES_LEVEL = 7
 
 ADDED: dict[str, int] = {
     "User.rate": 3,
@@ -73,6 +74,8 @@ ADDED: dict[str, int] = {
     "QueueState.removals": 6,
     "JobListing.discarded": 6,
     "ForwardedRequest.spares_reserve": 6,
+    "Bundle": 7,
+    "BundleReply": 7,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 

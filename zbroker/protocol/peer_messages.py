@@ -1,10 +1,11 @@
 """Every message between nodes, as a typed struct: elections, replication, requests to the controller.
 
 A message is `[envelope][head][batch]…`. The envelope names sender and receiver, the head is a MessagePack map with an
-`op`. Only `append_entries` and `queue_read_reply` have batches, and `install_snapshot` has a part of the snapshot in
-their place.
+`op`. Only `append_entries`, `bundle` and `queue_read_reply` have batches, and `install_snapshot` has a part of the
+snapshot in their place.
 
-Snapshots, queues' reads and `append_entries` of data partitions travel on the data lane, all else on the control lane.
+Snapshots, queues' reads, bundles and `append_entries` of data partitions travel on the data lane, all else on the
+control lane.
 
 The metadata partition has an empty topic id. Numbers outside their range are refused here, so that the code behind need
 not check them again.
@@ -12,7 +13,7 @@ not check them again.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
@@ -331,6 +332,44 @@ class AppendEntriesReply(PeerMessage, tag="append_entries_reply", kw_only=True):
     read_round: Offset = 0
 
 
+BUNDLE_MAX = 64
+"""The most appends, or replies, in one message."""
+
+
+class Bundle(PeerMessage, tag="bundle"):
+    """Appends of several data partitions in one message. One frame follows, with the batches of all appends in turn.
+
+    Attributes:
+        sizes: for each append, the bytes of its batches.
+    """
+
+    appends: Annotated[list[AppendEntries], Meta(max_length=BUNDLE_MAX)]
+    sizes: Annotated[list[Offset], Meta(max_length=BUNDLE_MAX)]
+
+
+class BundleReply(PeerMessage, tag="bundle_reply"):
+    """Replies to appends of several data partitions in one message, whether or not the appends came in a bundle."""
+
+    replies: Annotated[list[AppendEntriesReply], Meta(max_length=BUNDLE_MAX)]
+
+
+def unbundle(bundle: Bundle, frames: Sequence[Frame]) -> list[tuple[AppendEntries, list[Frame]]]:
+    """Returns each append of a bundle with its batches.
+
+    Raises:
+        MalformedMessage: the sizes do not fit the appends or the frame.
+    """
+    if len(frames) != 1 or len(bundle.sizes) != len(bundle.appends) or sum(bundle.sizes) != len(frames[0]):
+        raise MalformedMessage("the sizes in a bundle do not fit its appends and its frame")
+    data = bytes(frames[0])
+    parts: list[tuple[AppendEntries, list[Frame]]] = []
+    position = 0
+    for append, size in zip(bundle.appends, bundle.sizes, strict=True):
+        parts.append((append, [data[position : position + size]] if size else []))
+        position += size
+    return parts
+
+
 # To the controller and back ---
 
 
@@ -632,7 +671,7 @@ Peer = (
     Handshake | NameInUse | BootstrapCluster | ConnectionsRefused | QueueFloors | FloorsWanted
     | VoteRequest | VoteReply | TimeoutNow | InstallSnapshot | InstallSnapshotReply
     | QueueRead | QueueReadReply | WriteMarkers | MarkersWritten | AskCoordinator | CoordinatorAnswer
-    | AppendEntries | AppendEntriesReply | ForwardedRequest | ForwardedReply
+    | AppendEntries | AppendEntriesReply | Bundle | BundleReply | ForwardedRequest | ForwardedReply
 )  # fmt: skip
 """Every message between nodes."""
 

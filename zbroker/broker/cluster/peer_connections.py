@@ -65,7 +65,7 @@ SILENT_MS = 2500
 TICK_MAX_MS = 500
 """How much silence counts between two ticks: in a longer pause this node itself did not run."""
 
-_ALWAYS_DATA = (InstallSnapshot, peer_messages.QueueRead, peer_messages.QueueReadReply)
+_ALWAYS_DATA = (InstallSnapshot, peer_messages.Bundle, peer_messages.QueueRead, peer_messages.QueueReadReply)
 
 Received = tuple[str, int, Peer, Sequence[Frame]]
 

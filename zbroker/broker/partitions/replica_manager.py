@@ -14,6 +14,7 @@ import msgspec
 from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.cluster.peer_connections import PeerConnections
 from zbroker.broker.interfaces import BrokerSettings, ClientTransport, ReportEvent
+from zbroker.broker.partitions.bundler import Bundler
 from zbroker.broker.partitions.cleaner_scheduler import CleanerScheduler
 from zbroker.broker.partitions.isr_manager import IsrManager
 from zbroker.broker.partitions.pacer import Pacer
@@ -21,7 +22,7 @@ from zbroker.broker.partitions.partition import TOPICS_FOLDER, Partition, partit
 from zbroker.broker.partitions.retention_floors import RetentionFloors
 from zbroker.broker.partitions.tick_scheduler import TickScheduler
 from zbroker.broker.quotas import FetchQuota, MemoryQuota
-from zbroker.errors import ZBrokerError
+from zbroker.errors import MalformedMessage, ZBrokerError
 from zbroker.log import flushed_ends
 from zbroker.log.checkpoint_scheduler import CheckpointScheduler
 from zbroker.log.flushed_ends import SaveFlushedEnds
@@ -33,7 +34,7 @@ from zbroker.metadata.controller import unclean_recovery
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.metadata.state import ClusterState, PartitionState, TopicState
 from zbroker.protocol.frames import Frame
-from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply
+from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply, Bundle, BundleReply, unbundle
 from zbroker.replication.catch_up_throttle import CatchUpThrottle
 from zbroker.replication.replica import LeaderAndIsr
 from zbroker.topics import GROUPS_TOPIC, QUEUES_TOPIC, TRANSACTIONS_TOPIC
@@ -61,6 +62,7 @@ class ReplicaManager:
         retries: those to open now that could not be opened when they should, since files of an earlier one were being
             deleted.
         leaderless: those without a leader in the metadata applied here.
+        bundler: sends the partitions' messages to other nodes; within `with bundler:`, many in one.
         checkpoints: the checkpoints of the partitions' logs and of the metadata log.
     """
 
@@ -117,6 +119,7 @@ class ReplicaManager:
         self._settings = settings
         self._quorum = quorum
         self._peers = peers
+        self.bundler = Bundler(peers.send, lambda: quorum.cluster_state.feature_level)
         self._storage = storage
         self._transport = transport
         self._clock = clock
@@ -213,11 +216,12 @@ class ReplicaManager:
                 self._on_life_changed(partition)
 
     def _open(self, topic: TopicState, number: int, now: int) -> Partition:
-        settings, send = self._settings, self._peers.send
+        settings = self._settings
         partition = Partition(
             node=settings.node, topic_id=topic.topic_id, topic=topic.name, number=number,
             settings=topic.settings, session_timeout=settings.session_timeout,
-            storage=self._storage, transport=self._transport, send=send, answer=send,
+            storage=self._storage, transport=self._transport,
+            send=self.bundler.send_append, answer=self.bundler.send_reply,
             catch_up_throttles=self._catch_up_throttle, report=self._report, memory_quota=self.memory_quota,
             cluster_clock=self._quorum.cluster_clock, clock=self._clock, on_woken=self._scheduler.wake,
             when_caught_up=self._controller_channel.when_caught_up,
@@ -276,7 +280,7 @@ class ReplicaManager:
                 topic_id=message.topic_id, partition=message.partition, epoch=message.epoch,
                 session=message.session, status="not_ready",
             )  # fmt: skip
-            self._peers.send(sender, answer)
+            self.bundler.send_reply(sender, answer)
         elif partition.state == "open":
             partition.wake(now)
             written = partition.log.written_offset
@@ -292,6 +296,23 @@ class ReplicaManager:
             throttle = self._catch_up_throttles.get(sender)
             if throttle is not None:
                 throttle.wake_waiting()
+
+    def on_bundle(self, sender: str, bundle: Bundle, frames: Sequence[Frame], now: int) -> None:
+        """Takes a leader's appends to several partitions."""
+        try:
+            appends = unbundle(bundle, frames)
+        except MalformedMessage:
+            self._peers.dropped["malformed"] += 1
+            return
+        with self.bundler:
+            for message, batches in appends:
+                self.on_append_entries(sender, message, batches, now)
+
+    def on_bundle_reply(self, sender: str, incarnation: int, bundle: BundleReply, now: int) -> None:
+        """Takes a follower's replies for several partitions."""
+        with self.bundler:
+            for reply in bundle.replies:
+                self.on_append_entries_reply(sender, incarnation, reply, now)
 
     # Events and time ---
 

@@ -26,7 +26,15 @@ from zbroker.errors import (
 )
 from zbroker.log.events import LogStartMoved
 from zbroker.log.os_errors import full_error
-from zbroker.protocol.batch import HEADER_SIZE, BatchHeader, check_batch, payload_intact, read_header, stamped, validate_batch
+from zbroker.protocol.batch import (
+    HEADER_SIZE,
+    BatchHeader,
+    check_batch,
+    payload_intact,
+    read_header,
+    stamped,
+    validate_batch,
+)
 from zbroker.protocol.compacted_batch import CHUNK_RECORDS, iter_key_checks, require_keys
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import Acks, DeleteRecordsReply, ProduceReply, RestoreRecordsReply

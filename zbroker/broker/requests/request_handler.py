@@ -484,9 +484,16 @@ class RequestHandler:
         return intake
 
     def _end_intakes(self) -> None:
-        if intakes := self._intakes:
-            self._intakes, self._named_intakes = {}, {}
-            for intake in intakes.values():
+        if not self._intakes:
+            return
+        intakes = list(self._intakes.values())
+        self._intakes = {}
+        self._named_intakes = {}
+        if len(intakes) == 1:
+            intakes[0].end()
+            return
+        with self._replica_manager.bundler:
+            for intake in intakes:
                 intake.end()
 
     def _produce_in_steps(
