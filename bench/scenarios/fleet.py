@@ -40,7 +40,8 @@ VARIANTS: dict[str, dict[str, int]] = {
 }
 TOPIC_EACH = {"a topic each, fsync always": "fsync always", "a topic each, three nodes": "three nodes"}
 """Further clusters for a fleet in which each device has its own topic."""
-NAMES = (*CLUSTERS, *VARIANTS, *TOPIC_EACH)
+NAMES = (*CLUSTERS, *VARIANTS)
+"""The cases that are published."""
 
 
 def warm_up(environment: Environment, worker: Worker, name: str) -> None:
@@ -76,7 +77,8 @@ def case(name: str, deployment: Deployment, devices: int = 200, topics: int = 1,
         fleet.build()
         running = environment.servers
         with environment.topic(topics=topics) as topic:
-            args = {"servers": leaders(running, topic, topics), "topic": topic, "topics": topics, "devices": devices, **told}
+            servers = leaders(running, topic, topics)
+            args = {"servers": servers, "topic": topic, "topics": topics, "devices": devices, **told}
             with environment.worker(client, "fleet", **args) as worker:
                 warm_up(environment, worker.ready(), name)
                 before = sum(map(cpu_seconds, running.pids))
