@@ -171,6 +171,9 @@ class Connection(asyncio.Protocol):
                 await self._until(lambda: not self._pipeline)
                 raise EOFError
         self._buffered -= size
+        if size and len(first := self._chunks[0]) > size:
+            self._chunks[0] = first[size:]
+            return first[:size]
         pieces = []
         while size:
             chunk = self._chunks.popleft()
@@ -216,7 +219,8 @@ class Connection(asyncio.Protocol):
         if self._buffered and monotonic() > self._turn_ends:
             await asyncio.sleep(0)
             self._turn_ends = monotonic() + TURN
-        await self._until(self._has_room)
+        if not self._has_room():
+            await self._until(self._has_room)
         start = await self._read(wire.INT32.size)
         size = wire.INT32.unpack(start)[0]
         if start[:2] == _TLS_HELLO:

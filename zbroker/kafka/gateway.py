@@ -20,6 +20,7 @@ from zbroker.kafka.client.cluster_client import READERS_MAX, ClusterClient
 from zbroker.kafka.client.logins import Logins
 from zbroker.kafka.log import totals, warn
 from zbroker.kafka.monitor import Monitor
+from zbroker.kafka.read_ahead import ReadAheads
 from zbroker.kafka.sequences import Sequences
 from zbroker.kafka.share_session import ShareSession
 from zbroker.kafka.subscriptions import Subscriptions
@@ -45,6 +46,7 @@ class Turns:
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
+        self._waiting = 0
         self._spent = 0.0
         self._thread = ThreadPoolExecutor(1, "zbroker-kafka-long")
 
@@ -52,15 +54,24 @@ class Turns:
         """Calls a function, in the order of these calls; short ones overtake long ones, which have to be pure."""
         if is_long:
             return await asyncio.get_running_loop().run_in_executor(self._thread, work)
-        async with self._lock:
-            started_at = monotonic()
-            try:
-                return work()
-            finally:  # a request may be malformed at its very end
-                self._spent += monotonic() - started_at
+        if self._spent <= LONG_TURN and not self._waiting:
+            return self._timed(work)
+        self._waiting += 1
+        try:
+            async with self._lock:
                 if self._spent > LONG_TURN:
-                    self._spent = 0.0
                     await asyncio.sleep(0)
+                    self._spent = 0.0
+                return self._timed(work)
+        finally:
+            self._waiting -= 1
+
+    def _timed(self, work: Callable[[], T]) -> T:
+        started_at = monotonic()
+        try:
+            return work()
+        finally:  # a request may be malformed at its very end
+            self._spent += monotonic() - started_at
 
 
 class Gateway:
@@ -84,6 +95,7 @@ class Gateway:
         self.classic = ClassicCoordinator(settings.node or f"{socket.gethostname()}/{settings.listen}")
         self.subscriptions = Subscriptions()
         self.sequences = Sequences()
+        self.read_aheads = ReadAheads()
         self.memory = self.fetched = 0
         self.readers = asyncio.Semaphore(READERS_MAX)
         self.turns, self.decoding = Turns(), Turns()

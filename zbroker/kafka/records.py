@@ -31,6 +31,10 @@ ANY_TIME = range(TIMESTAMP_MAX + 1)
 SHORT_BYTES = 64 << 10
 """Of records, uncompressed, that are transcoded within a turn of the event loop."""
 
+_OFFSETS = struct.Struct(">q15xi")
+"""Of a header: the base offset and the last offset's delta."""
+_TIME_AND_COUNT = struct.Struct(">27xq22xi")
+"""Of a header: the base timestamp and the record count."""
 _PADDING = bytes(32)
 """aiokafka checks the bounds of only a varint's first byte, so it may read a few bytes beyond hostile records."""
 _COMMIT_RECORD = struct.pack(">hh", 0, 1), bytes(6)
@@ -281,13 +285,13 @@ def _new_builder() -> Any:
 
 def _finish(builder: Any, offset: int, span: int, max_timestamp: int, attributes: int, codec: int) -> bytearray:
     batch: bytearray = builder.build()
-    built = KafkaHeader._make(HEADER.unpack_from(batch))
-    if codec and built.record_count:
+    base_timestamp, record_count = _TIME_AND_COUNT.unpack_from(batch)
+    if codec and record_count:
         batch[HEADER.size :] = codecs.compress(codec, memoryview(batch)[HEADER.size :])
         attributes |= codec
     HEADER.pack_into(
         batch, 0, offset, len(batch) - LENGTH_END, -1, MAGIC, 0, attributes, span - 1,
-        built.base_timestamp, max_timestamp, -1, -1, -1, built.record_count,
+        base_timestamp, max_timestamp, -1, -1, -1, record_count,
     )  # fmt: skip
     return _sealed(batch)
 
@@ -303,8 +307,8 @@ def gap(start: int, end: int) -> bytearray:
 
 def next_offset(batch: Buffer) -> int:
     """The offset behind a Kafka batch."""
-    header = KafkaHeader._make(HEADER.unpack_from(batch))
-    return header.base_offset + header.last_offset_delta + 1
+    base_offset, last_offset_delta = _OFFSETS.unpack_from(batch)
+    return int(base_offset + last_offset_delta + 1)
 
 
 def _sealed(batch: bytearray) -> bytearray:

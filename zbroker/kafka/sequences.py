@@ -101,7 +101,11 @@ class Sequences:
 
     def _position(self, writer: Writer) -> _Position:
         """Only that of the last epoch is kept, since a transactional producer has a new one for each transaction."""
-        key, fresh = writer[:4], _Position(writer[-1])
+        key = writer[:4]
+        known = self._writers.get(key)
+        if known is not None and known.epoch == writer[-1] and known.used_at == self._now:
+            return known  # it was moved to the end in this tick already
+        fresh = _Position(writer[-1])
         position = self._writers.pop(key, fresh)
         position = self._writers[key] = fresh if position.epoch < fresh.epoch else position
         position.used_at = self._now

@@ -33,7 +33,7 @@ TLS_BUFFER = 32 << 10
 TICK = 0.5
 STOP_TIMEOUT = 0.5
 SWITCH_INTERVAL = 0.001
-"""Seconds that transcoding may keep the clients' threads waiting."""
+"""Seconds that transcoding may keep the event loop waiting."""
 GC_THRESHOLD = 50_000
 """Each record is a few objects for a moment. At Python's default, collections would take longer than transcoding."""
 
@@ -140,6 +140,7 @@ class _Server:
             for client in (gateway.client, *gateway.logins.clients.values()):
                 client.tails.on_tick(now)
             gateway.sequences.on_tick(now)
+            gateway.read_aheads.on_tick(now)
             heap.on_tick()
             await asyncio.sleep(TICK)
         raise gateway.client.error

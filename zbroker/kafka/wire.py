@@ -66,6 +66,10 @@ class Reader:
         return self._data[self._at :]
 
     def varint(self) -> int:
+        at = self._at
+        if at < len(self._data) and (byte := self._data[at]) < 0x80:
+            self._at = at + 1
+            return byte
         value = 0
         for shift in (0, 7, 14, 21, 28):
             byte = self.take(1)[0]
@@ -87,6 +91,14 @@ class Reader:
             return str(self.take(size), "utf-8")
         except UnicodeDecodeError:
             raise Malformed("a string is not UTF-8") from None
+
+    def number(self, layout: struct.Struct) -> Any:
+        try:
+            (value,) = layout.unpack_from(self._data, self._at)
+        except struct.error:
+            raise Malformed(f"a number at byte {self._at} is cut short") from None
+        self._at += layout.size
+        return value
 
     def skip_tags(self) -> None:
         if tags := self.varint():
@@ -267,8 +279,8 @@ def _write_tags(parts: list[Buffer], tagged: list[tuple[int, str, Any, Any]], va
 
 
 def _number(layout: struct.Struct) -> Codec:
-    unpack, pack, size = layout.unpack, layout.pack, layout.size
-    return Codec(lambda reader: unpack(reader.take(size))[0], lambda parts, value: parts.append(pack(value)))
+    pack = layout.pack
+    return Codec(lambda reader: reader.number(layout), lambda parts, value: parts.append(pack(value)))
 
 
 def _array(element: Codec) -> tuple[Callable[[Reader, int], Any], Callable[[list[Buffer], Any], int]]:

@@ -160,6 +160,9 @@ class AdminRequests(LoopHandler):
 
     def step(self, now: float) -> float | None:
         """Sends what is due; returns when to call again."""
+        is_idle = not (self._requests or self._held or self.metadata.unknown_topics)
+        if is_idle and len(self._coordinators) <= self._groups_kept:
+            return None
         for held in list(self._held):
             if now >= held.send_at or held.request.after_version != self.metadata.version:
                 self._held.remove(held)

@@ -300,20 +300,13 @@ class Connection:
                     finishing = self._woken = True  # it has only begun to: there is something to send
 
     def _step(self, sockets: ClientSockets, now: float) -> float:
-        """Lets the core decide, and carries out its effects. Returns when the next step is due."""
-        handler, network, commands = self.handler, self.handler.network, self._commands
+        """Calls what was posted, and lets the core decide. Returns when the next step is due."""
+        commands = self._commands
         while commands:
             commands.popleft()(now)
-        network.expire_requests(now)
-        step_at, refresh_at = handler.step(now), handler.metadata.step(now)
-        if network.effects and sockets.apply_effects(now):
+        wake_at = sockets.step(now)
+        if sockets.sent_oneway:
             self._woken = True
-        if sockets.check_subs_at and now >= sockets.check_subs_at:
-            sockets.reopen_silent_subs(now)
-        wake_at = sockets.check_subs_at or math.inf
-        for due in (step_at, refresh_at, network.next_deadline()):
-            if due is not None and due < wake_at:
-                wake_at = due
         return wake_at
 
     @staticmethod

@@ -20,6 +20,7 @@ Querying a socket keeps the GIL, so it is queried rather than read in vain.
 from __future__ import annotations
 
 import contextlib
+import math
 import struct
 import sys
 import threading
@@ -121,6 +122,12 @@ class ClientSockets:
         """When to call `reopen_silent_subs`; 0 while there is no SUB."""
         self.refusal: KeyRefused | None = None
         """Why the client cannot go on with its key, or without one."""
+        self.sent_oneway = False
+        """Whether the core may send more at once, since a `oneway` request has left in the last step."""
+        self.on_opened: Callable[[int], object] = lambda _descriptor: None
+        """Called when a descriptor is added to `descriptors`."""
+        self.on_closing: Callable[[int], object] = lambda _descriptor: None
+        """Called when a descriptor is removed from `descriptors`, before its socket is closed."""
         self._handshakes = Handshakes(key)
         self._has_warned = False
         handler.network.has_key = key is not None
@@ -131,7 +138,6 @@ class ClientSockets:
         self._sub_rcvhwm = sub_rcvhwm
         self._context = zmq.Context()
         self._servers: dict[Address, ServerSockets] = {}
-        self._sent_oneway = False
 
     def close(self, linger: int) -> None:
         """Closes all sockets; `linger`: milliseconds that they have to send what is queued."""
@@ -319,9 +325,26 @@ class ClientSockets:
 
     # Effects ---
 
-    def apply_effects(self, now: float) -> bool:
-        """Carries out the core's effects. True if the core may send more at once, since a `oneway` request has left."""
-        self._sent_oneway = False
+    def step(self, now: float) -> float:
+        """Lets the core decide, and carries out its effects. Returns when the next step is due."""
+        handler = self._handler
+        network = handler.network
+        network.expire_requests(now)
+        step_at = handler.step(now)
+        refresh_at = handler.metadata.step(now)
+        self.sent_oneway = False
+        if network.effects:
+            self.apply_effects(now)
+        if self.check_subs_at and now >= self.check_subs_at:
+            self.reopen_silent_subs(now)
+        wake_at = self.check_subs_at or math.inf
+        for due in (step_at, refresh_at, network.next_deadline()):
+            if due is not None and due < wake_at:
+                wake_at = due
+        return wake_at
+
+    def apply_effects(self, now: float) -> None:
+        """Carries out the core's effects."""
         network = self._handler.network
         while network.effects:
             for effect in network.take_effects():
@@ -332,7 +355,6 @@ class ClientSockets:
                     self._on_failure(self._server(effect.address))
                 else:
                     self._subscribe(effect, now)
-        return self._sent_oneway
 
     def send_frames(self, address: Address, head: bytes, body: Body) -> SendOutcome:
         """Sends a request from another thread, while the client's thread sleeps."""
@@ -375,7 +397,7 @@ class ClientSockets:
             outbox.popleft()
             if effect.oneway:
                 self._handler.network.on_sent(effect.oneway, now)
-                self._sent_oneway = True
+                self.sent_oneway = True
         server.blocked = False
 
     def _open_dealer(self, server: ServerSockets) -> None:
@@ -431,6 +453,7 @@ class ClientSockets:
         self._readers[descriptor] = (sock, server)
         self.descriptors.append((descriptor, POLLIN))
         self.used[sock] = None
+        self.on_opened(descriptor)
 
     def _unregister(self, sock: zmq.Socket[bytes]) -> None:
         self.used.pop(sock, None)
@@ -438,6 +461,7 @@ class ClientSockets:
         if descriptor is not None:
             del self._readers[descriptor]
             self.descriptors.remove((descriptor, POLLIN))
+            self.on_closing(descriptor)
 
     # Subscriptions ---
 

@@ -1,4 +1,4 @@
-"""Fetch. It reads what there is, from `tails` or from the leaders, and then waits for pushes.
+"""Fetch. It reads what there is, from `tails`, from `read_ahead` or from the leaders, and then waits for pushes.
 
 Compaction leaves gaps, and batches without records. kafka-go panics at two such batches in a row. It goes back to
 offset 1 if it gets nothing but one of them before its own deadline. So a fetch reads on behind a gap and waits for
@@ -17,10 +17,11 @@ from zbroker.errors import CorruptBatch, ZBrokerError
 from zbroker.kafka import codecs, records
 from zbroker.kafka.client.cluster_client import Outcome
 from zbroker.kafka.client.request_loop import Allowance
-from zbroker.kafka.client.tails import Tail, end_of
+from zbroker.kafka.client.tails import Tail, TailBatch, end_of
 from zbroker.kafka.errors import REFUSALS, Code, KafkaError, Refusal, code_of
-from zbroker.kafka.gateway import Session
+from zbroker.kafka.gateway import Session, Turns
 from zbroker.kafka.pacing import paced
+from zbroker.kafka.read_ahead import ReadAhead, Reader
 from zbroker.kafka.wire import Fields, Message
 from zbroker.protocol import messages
 from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches
@@ -53,6 +54,10 @@ def isolation_of(request: Message) -> messages.Isolation:
     return "committed" if request.isolation_level else "uncommitted"
 
 
+async def _transcode_kept(turns: Turns, codec: int, batch: TailBatch) -> None:
+    await turns.run(partial(batch.transcode, codec), is_long=batch.header.uncompressed_size > records.SHORT_BYTES)
+
+
 class _Part:
     """One partition of a fetch. `offset` and `max_bytes` say what may still be added, and `end` up to where."""
 
@@ -62,6 +67,8 @@ class _Part:
         self.offset: int = wanted.fetch_offset
         self.batches_end = self.offset
         self.max_bytes: int = wanted.partition_max_bytes
+        self.limit = self.max_bytes
+        self.ahead: ReadAhead | None = None
         self.batches: list[Buffer] = []
         self.code = Code.NONE
         self.gap: list[Buffer] = []
@@ -117,6 +124,7 @@ class _Fetch:
                 part.topic_id = self._client.find(part.name, unknown, part.number).topic_id
                 if part.offset < 0:
                     raise KafkaError(Code.OFFSET_OUT_OF_RANGE)
+                part.ahead = self._session.gateway.read_aheads.find(self._reader(part), part.offset)
             except REFUSALS as error:
                 self._fail(part, error)
 
@@ -134,6 +142,7 @@ class _Fetch:
         self._session.gateway.counts["fetched_bytes_total"][""] += self._size
         by_topic: dict[str, list[Fields]] = {}
         async for part in paced(self._parts):
+            self._read_ahead(part)
             by_topic.setdefault(part.name, []).append(part.response(self._request.isolation_level))
         return {"responses": [{"topic": name, "partitions": parts} for name, parts in by_topic.items()]}
 
@@ -176,6 +185,23 @@ class _Fetch:
                     stable = log.last_stable_offset
                     part.last_stable_offset = stable if stable >= 0 else log.high_watermark
 
+    def _reader(self, part: _Part) -> Reader:
+        return Reader(self._session.id, part.name, part.topic_id, part.number, self._isolation)
+
+    def _read_ahead(self, part: _Part) -> None:
+        """Prepares the next response. Its batches come first there, so they have to leave room for other partitions."""
+        gateway = self._session.gateway
+        has_spare_room = not self._is_full and max(self._size, part.limit) <= self._max_bytes // 2
+        is_behind = part.batches and part.offset < part.end
+        if not (is_behind and has_spare_room and self._uses_tails) or gateway.is_short_of_memory:
+            if part.ahead is not None:
+                gateway.read_aheads.drop(self._reader(part))
+        elif part.ahead is not None:
+            part.ahead.advance(part.offset, part.limit)
+        else:
+            transcode = partial(_transcode_kept, gateway.turns, self._codec)
+            gateway.read_aheads.expect(self._reader(part), part.offset, self._client, transcode)
+
     def _tail(self, part: _Part) -> Tail | None:
         return self._client.tails.by_id.get((part.topic_id, part.number))
 
@@ -186,13 +212,17 @@ class _Fetch:
         return await self._session.gateway.turns.run(work, is_long=header.uncompressed_size > records.SHORT_BYTES)
 
     async def _read_tail(self, part: _Part) -> bool:
-        """Reads what was pushed. Returns False if the leader has to be asked."""
-        if not self._uses_tails or (tail := self._tail(part)) is None:
+        """Reads what was read ahead or pushed. Returns False if the leader has to be asked."""
+        if not self._uses_tails:
+            return False
+        tail = await part.ahead.tail_at(part.offset) if part.ahead else None
+        tail = tail or self._tail(part)
+        if tail is None:
             return False
         try:
             while pending := tail.not_transcoded(part.offset, self._room(part)):
-                for pushed in pending:
-                    await self._transcode(partial(pushed.transcode, self._codec), pushed.header)
+                for kept in pending:
+                    await _transcode_kept(self._session.gateway.turns, self._codec, kept)
         except ZBrokerError:
             return False
         if (found := tail.read(part.offset, self._room(part), self._codec, monotonic(), self._isolation)) is None:

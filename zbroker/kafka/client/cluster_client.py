@@ -10,9 +10,9 @@ from time import monotonic
 from typing import Any
 
 from zbroker.client.admin.right_probes import PROBE_PASSED, manage_probe, read_probes, refused_topics
-from zbroker.client.network.connection import Connection
 from zbroker.client.network.network_client import Body, ReplyOrError
 from zbroker.errors import (
+    ClientClosed,
     Forbidden,
     InvalidTopic,
     UnknownPartition,
@@ -21,6 +21,7 @@ from zbroker.errors import (
     clone_error,
     error_from_code,
 )
+from zbroker.kafka.client.loop_connection import LoopConnection
 from zbroker.kafka.client.request_loop import Allowance, Call, Completed, Event, Partition, Pushed, RequestLoop
 from zbroker.kafka.client.tails import Tails
 from zbroker.kafka.pacing import paced
@@ -65,8 +66,8 @@ class ClusterClient:
         self.producing = self.working = 0
         self.tails = Tails(self._subscribe)
         self._loop = asyncio.get_running_loop()
-        self._core = RequestLoop(servers, self._deliver)
-        self._connection = Connection(self._core, "zbroker-kafka", sub_rcvhwm=PUSHES_QUEUED_MAX, key=key)
+        self._core = RequestLoop(servers, self._on_events)
+        self._connection = LoopConnection(self._core, "zbroker-kafka", sub_rcvhwm=PUSHES_QUEUED_MAX, key=key)
         self._outbox: list[Call] = []
         self._pending: set[asyncio.Future[Outcome]] = set()
         self._refreshing = asyncio.Lock()
@@ -74,7 +75,6 @@ class ClusterClient:
         self._frame_max = 0
         self._checking: asyncio.Task[None] | None = None
         self._has_key = key is not None
-        self._connection.start()
 
     @property
     def topic_defaults(self) -> dict[str, str]:
@@ -84,12 +84,12 @@ class ClusterClient:
     @property
     def batch_max(self) -> int:
         """The largest batch that fits into a frame, at all nodes to which this client is connected."""
-        frames = [hello.max_frame_bytes for hello in list(self._core.network.connected.values())]
+        frames = [hello.max_frame_bytes for hello in self._core.network.connected.values()]
         return min(filter(None, frames), default=self._frame_max or FRAME_DEFAULT) - HEAD_MAX
 
     def close(self) -> None:
         """Ends the client without waiting. Its calls fail."""
-        self._connection.abort("the gateway has closed this connection to the cluster")
+        self._connection.end(ClientClosed("the gateway has closed this connection to the cluster"))
 
     def send(
         self,
@@ -105,7 +105,7 @@ class ClusterClient:
             future.set_result((clone_error(self.error), None))
             return future
         if not self._outbox:
-            self._loop.call_soon(self._flush)
+            self._connection.post(self._flush)
         self._outbox.append(Call(message, target, body, timeout, future, allowance))
         self._pending.add(future)
         return future
@@ -189,16 +189,14 @@ class ClusterClient:
         """One topic. Raises `ZBrokerError`."""
         return self.find(name, await self.look_up([name]))
 
-    def _flush(self) -> None:
-        calls, self._outbox, self.used_at = self._outbox, [], monotonic()
-        self._connection.post(partial(self._core.submit, calls))
+    def _flush(self, now: float) -> None:
+        calls = self._outbox
+        self._outbox = []
+        self.used_at = now
+        self._core.submit(calls, now)
 
     def _subscribe(self, partition: Partition, wanted: bool) -> None:
         self._connection.post(partial(self._core.subscribe, partition, wanted))
-
-    def _deliver(self, events: list[Event]) -> None:
-        with contextlib.suppress(RuntimeError):  # the gateway has stopped
-            self._loop.call_soon_threadsafe(self._on_events, events)
 
     def _on_events(self, events: list[Event]) -> None:
         for event in events:

@@ -1,4 +1,4 @@
-"""The core of the gateway's client, on that client's thread: takes calls to nodes, and hands back what arrives.
+"""The core of the gateway's client: takes calls to nodes, and hands back what arrives.
 
 Batches and fetches go to their partition's leader once, in order, as far as the node takes more requests. Kafka's
 clients repeat them, and only they know how. Every other call is an `AdminRequest`. A `work` is tried once too, since
@@ -156,7 +156,7 @@ class RequestLoop(LoopHandler):
             self.metadata.refresh_urgently(now)
         call = self._in_flight.pop(request)
         if call.allowance is not None and isinstance(outcome, messages.FetchReply):
-            body = call.allowance.admit(outcome, body)  # on this thread, because the event loop may be far behind
+            body = call.allowance.admit(outcome, body)  # at once, because the fetch may get its turn much later
         self._events.append(Completed(call.token, outcome, body))
 
     def _on_metadata(self, now: float) -> None:

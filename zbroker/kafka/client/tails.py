@@ -30,7 +30,9 @@ def end_of(said: Push | FetchReply, isolation: Isolation) -> int:
     return said.replicated_end if said.replicated_end >= 0 and isolation == "uncommitted" else said.high_watermark
 
 
-class _Batch(msgspec.Struct):
+class TailBatch(msgspec.Struct):
+    """A batch as it is stored, and later as Kafka's."""
+
     header: BatchHeader
     data: Buffer
     is_transcoded: bool = False
@@ -46,10 +48,10 @@ class Tail:
 
     def __init__(self, topic: str, now: float) -> None:
         self.topic = topic
-        self.last = Push(high_watermark=-1)
+        self.last: Push | FetchReply = Push(high_watermark=-1)
         self.heard_at = now - FRESH
         self.used_at = now
-        self.batches: dict[int, _Batch] = {}
+        self.batches: dict[int, TailBatch] = {}
         self.waiters: set[Callable[[], None]] = set()
 
     def read(
@@ -70,11 +72,11 @@ class Tail:
             found.append(batch.data)
         return found
 
-    def not_transcoded(self, offset: int, max_bytes: int) -> list[_Batch]:
+    def not_transcoded(self, offset: int, max_bytes: int) -> list[TailBatch]:
         """The batches that `read` would have to transcode. A caller who does that first can take turns with others."""
         return [batch for batch in self._from(offset, max_bytes) if not batch.is_transcoded]
 
-    def _from(self, offset: int, max_bytes: int) -> Iterator[_Batch]:
+    def _from(self, offset: int, max_bytes: int) -> Iterator[TailBatch]:
         first = offset
         while (batch := self.batches.get(offset)) is not None:
             max_bytes -= batch.header.uncompressed_size
@@ -131,7 +133,7 @@ class Tails:
         except (ZBrokerError, StopIteration):
             return  # it will be fetched
         size = header.uncompressed_size + BATCH_OVERHEAD
-        tail.batches[header.base_offset] = _Batch(header, body)
+        tail.batches[header.base_offset] = TailBatch(header, body)
         self._cached.append((now, tail, header.base_offset, size))
         self._size += size
         self._evict(now)
