@@ -76,12 +76,21 @@ def count_machines(machines: Machines, nodes: Iterable[str]) -> int:
     return len({machines.get(node, node) for node in nodes})
 
 
+def nodes_by_machine(machines: Machines, nodes: Iterable[str]) -> list[list[str]]:
+    """Returns the nodes of each machine, in their order.
+
+    >>> nodes_by_machine({"c": "a"}, "abc")
+    [['a', 'c'], ['b']]
+    """
+    groups: dict[str, list[str]] = {}
+    for node in nodes:
+        groups.setdefault(machines.get(node, node), []).append(node)
+    return list(groups.values())
+
+
 def one_per_machine(machines: Machines, nodes: Iterable[str]) -> list[str]:
     """Returns the first of the nodes on each machine, in their order."""
-    first_nodes: dict[str, str] = {}
-    for node in nodes:
-        first_nodes.setdefault(machines.get(node, node), node)
-    return list(first_nodes.values())
+    return [group[0] for group in nodes_by_machine(machines, nodes)]
 
 
 def spare_machines(machines: Machines, nodes: Iterable[str], needed: int) -> int:

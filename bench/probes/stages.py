@@ -77,7 +77,7 @@ def probe(kind: str) -> Callable[[], Any]:
         from zbroker.node.disk.files import RealFiles
         from zbroker.node.listeners.zeromq import ZmqListener
 
-        note("received", RequestHandler, "on_message", lambda _, __, frames, *___: len(frames) > 1)
+        note("received", RequestHandler, "_handle_produce", lambda *_: True)
         note("writing", RealFiles, "write", lambda _, path, *__: path.endswith(".log"))
         note("replicating", PeerConnections, "send", lambda _, __, ___, batches=(): batches)
         note("replicated", Broker, "on_peer_message", lambda _, frames, *__: len(frames) > 2)

@@ -10,7 +10,7 @@ import functools
 from collections.abc import Collection
 from typing import NamedTuple
 
-from zbroker.machines import Machines, spare_machines
+from zbroker.machines import Machines, nodes_by_machine, spare_machines
 from zbroker.metadata.state import ClusterState, PartitionState, TopicState
 
 
@@ -87,10 +87,7 @@ def _of_partitions(state: ClusterState, machines: Machines) -> FaultTolerance | 
 
 def _sharing(state: ClusterState, machines: Machines, nodes: Collection[str]) -> str:
     """Returns the end of a reason, which names the most nodes that share a machine; empty if no nodes do."""
-    groups: dict[str, list[str]] = {}
-    for node in sorted(nodes):
-        groups.setdefault(machines.get(node, node), []).append(node)
-    most = max(groups.values(), key=len, default=[])
+    most = max(nodes_by_machine(machines, sorted(nodes)), key=len, default=[])
     return f"; {_list(most)} share the machine {state.nodes[most[0]].host}" if len(most) > 1 else ""
 
 
