@@ -42,6 +42,7 @@ COMMANDS = {
     "app": "zbroker.cli.app:app",
     "cluster": "zbroker.cli.cluster:cluster",
     "console": "zbroker.cli.console:console",
+    "notify": "zbroker.cli.notify:notify",
     "key": "zbroker.cli.key:key",
     "user": "zbroker.cli.user:user",
     "kafka": "zbroker.cli.kafka:kafka",

@@ -1,0 +1,363 @@
+"""What is told and when, in simulated time: copies of the command, one URL, and the default of two minutes."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from zbroker.client.records import ClusterDescription, Finding, Record
+from zbroker.notify import messages, silence, tracker
+from zbroker.notify.messages import RecordDigest
+from zbroker.notify.pacing import BURST, RETRY_MAX_S, Pacer
+from zbroker.notify.problems import combine, observe_cluster, observe_outage
+from zbroker.notify.reports import report
+from zbroker.notify.silence import SilenceDetector
+from zbroker.notify.tracker import ProblemTracker
+
+AFTER_S = 120
+PROBE_S = 5
+MINUTE = 60
+HOUR = 3600
+
+
+def down(node):
+    return Finding("node_down", node, f"{node} is down", f"start {node}", True)
+
+
+ONE_COPY = Finding("one_copy", "", "there is only one replica of sales", "", False)
+NO_CONTROLLER = Finding("no_controller", "", "there is no controller", "zbroker cluster accept-loss", True)
+
+
+def cluster(*findings, controller="node1", can_lose=1):
+    described = ClusterDescription("id", "hall", controller, 0, (), findings=findings, can_lose=can_lose)
+    return observe_cluster(described, expects_findings=True)
+
+
+WELL = cluster()
+NO_MAJORITY = cluster(NO_CONTROLLER, down("node2"), controller=None)
+NO_ANSWER = observe_outage("timed out")
+
+
+class Copy:
+    def __init__(self):
+        self.tracker = ProblemTracker(AFTER_S)
+        self.pacer = Pacer(1.5 * PROBE_S, AFTER_S)
+        self.reaches_service = True
+
+
+class Site:
+    """Takes the steps of `Sender` for each copy, in a random order."""
+
+    def __init__(self, copies=3, seed=0):
+        self.copies = [Copy() for _ in range(copies)]
+        self.now = 0
+        self.shared = {}
+        self.inbox = []
+        self.times = []
+        self.attempts = 0
+        self._random = random.Random(seed)
+
+    def run(self, seconds, observation):
+        is_available = observation not in (NO_MAJORITY, NO_ANSWER)
+        for _ in range(seconds // PROBE_S):
+            self.now += PROBE_S
+            seen = observation(self.now) if callable(observation) else observation
+            for copy in self._random.sample(self.copies, len(self.copies)):
+                self._step(copy, seen, is_available)
+
+    def _step(self, copy, observation, is_available):
+        copy.tracker.observe(observation, self.now)
+        is_due = copy.pacer.is_due(self.now, has_news=bool(copy.tracker.news()))
+        syncs = is_available and (is_due or self._random.random() < 0.4)
+        if syncs:
+            copy.tracker.merge(self.shared)
+        if is_due and (news := copy.tracker.news()):
+            self.attempts += 1
+            if copy.reaches_service:
+                self.inbox.append(report("hall", news))
+                self.times.append(self.now)
+                copy.tracker.on_delivered(news)
+                copy.pacer.on_delivered(self.now)
+            else:
+                copy.pacer.on_failed(self.now)
+        if syncs and not copy.tracker.is_saved:
+            self.shared = dict(copy.tracker.ledger)
+            copy.tracker.on_saved()
+
+    def set_service(self, *, is_up):
+        for copy in self.copies:
+            copy.reaches_service = is_up
+
+    @property
+    def titles(self):
+        return [message.title.removeprefix("zbroker hall: ") for message in self.inbox]
+
+    def body(self, number):
+        return self.inbox[number].body(30_000)
+
+
+@pytest.fixture(params=[1, 3], ids=["one copy", "three copies"])
+def site(request):
+    return Site(request.param)
+
+
+def test_a_finding_is_told_once_with_its_advice_and_so_is_its_end(site):
+    site.run(HOUR, cluster(down("node2")))
+    site.run(HOUR, WELL)
+    assert site.titles == ["node_down node2", "resolved: node_down node2"]
+    assert site.body(0) == "Problem: node2 is down\n  start node2"
+    assert [message.kind for message in site.inbox] == ["failure", "success"]
+    assert AFTER_S <= site.times[0] <= AFTER_S + 20
+    assert AFTER_S <= site.times[1] - HOUR <= AFTER_S + 20
+
+
+def test_a_rolling_restart_tells_nothing_although_every_copy_forgets_what_it_told(site):
+    site.run(10 * MINUTE, cluster(ONE_COPY))
+    for number in range(3):
+        site.copies[number % len(site.copies)] = Copy()
+        site.run(10, NO_MAJORITY)
+        site.run(90, cluster(ONE_COPY, down(f"node{number}")))
+    site.run(HOUR, cluster(ONE_COPY))
+    assert site.titles == ["one_copy"]
+
+
+def test_new_copies_tell_the_end_of_what_earlier_copies_told(site):
+    site.run(10 * MINUTE, cluster(down("node2")))
+    site.copies = [Copy() for _ in site.copies]
+    site.run(10 * MINUTE, WELL)
+    assert site.titles == ["node_down node2", "resolved: node_down node2"]
+    assert site.body(1) == "Resolved: node2 is down"
+
+
+def test_an_outage_is_one_problem_in_which_findings_neither_begin_nor_end():
+    site = Site(1)
+    site.run(10 * MINUTE, cluster(ONE_COPY))
+    site.run(10, cluster(ONE_COPY, down("node2")))
+    site.run(HOUR, NO_MAJORITY)
+    site.run(HOUR, NO_ANSWER)
+    site.run(HOUR, cluster(ONE_COPY))
+    assert site.titles == ["one_copy", "unavailable", "resolved: unavailable"]
+    assert "no majority" in site.body(1)
+    assert "zbroker cluster accept-loss" in site.body(1)
+
+
+def test_every_copy_tells_an_outage_and_one_tells_its_end_also_the_second_time():
+    site = Site(3)
+    for _ in range(2):
+        site.copies = [Copy() for _ in range(3)]
+        site.run(10 * MINUTE, NO_ANSWER)
+        site.run(10 * MINUTE, WELL)
+    assert site.titles == 2 * [*3 * ["unavailable"], "resolved: unavailable"]
+
+
+@pytest.mark.parametrize(("present_s", "absent_s"), [(30, 30), (100, 100), (600, 60)])
+def test_a_finding_that_flaps_quickly_is_told_once(site, present_s, absent_s):
+    for _ in range(20):
+        site.run(present_s, cluster(down("node2")))
+        site.run(absent_s, WELL)
+    assert site.titles == ["node_down node2"]
+
+
+def test_a_finding_that_flaps_slowly_is_told_as_such_and_ends_after_a_quiet_hour(site):
+    for _ in range(10):
+        site.run(5 * MINUTE, cluster(down("node2")))
+        site.run(10 * MINUTE, WELL)
+    assert len(site.inbox) == 3
+    assert site.body(2).startswith("Problem again")
+    site.run(HOUR, WELL)
+    assert site.titles[3:] == ["resolved: node_down node2"]
+
+
+def test_short_findings_far_apart_do_not_add_up(site):
+    for _ in range(10):
+        site.run(MINUTE, cluster(down("node2")))
+        site.run(3 * MINUTE, WELL)
+    assert site.inbox == []
+
+
+def test_a_storm_is_one_message_with_a_count_and_the_unhealthy_first(site):
+    storm = [Finding("no_leader", f"t{number}", f"t{number} has no leader", "", True) for number in range(500)]
+    site.run(PROBE_S, cluster(ONE_COPY))
+    site.run(5 * MINUTE, cluster(ONE_COPY, *storm))
+    assert site.titles == ["501 problems"]
+    assert site.body(0).endswith("... and 481 more. See: zbroker cluster status")
+    assert "one replica" not in site.body(0)
+
+
+def test_a_lasting_storm_is_one_message_in_each_interval():
+    site = Site(1)
+    site.run(30 * MINUTE, lambda now: cluster(*(down(f"node{number}") for number in range(now // 15))))
+    assert 10 <= len(site.inbox) <= BURST + 30 * MINUTE // AFTER_S
+
+
+def test_a_message_is_tried_again_ever_more_seldom(site):
+    site.set_service(is_up=False)
+    site.run(2 * HOUR, cluster(down("node2")))
+    assert site.attempts <= len(site.copies) * (10 + 2 * HOUR / RETRY_MAX_S)
+    site.set_service(is_up=True)
+    site.run(int(RETRY_MAX_S) + PROBE_S, cluster(down("node2")))
+    assert site.titles == ["node_down node2"]
+
+
+def test_a_problem_that_ended_while_the_service_was_down_is_still_told(site):
+    site.set_service(is_up=False)
+    site.run(10 * MINUTE, cluster(down("node2")))
+    site.run(10 * MINUTE, WELL)
+    site.set_service(is_up=True)
+    site.run(HOUR, WELL)
+    assert [message.body(100) for message in site.inbox] == ["Happened, and has ended: node2 is down"]
+
+
+def test_a_copy_that_cannot_reach_the_service_leaves_the_message_to_the_others():
+    site = Site(3)
+    site.set_service(is_up=False)
+    site.copies[2].reaches_service = True
+    site.run(10 * MINUTE, cluster(down("node2")))
+    site.set_service(is_up=True)
+    site.run(10 * MINUTE, cluster(down("node2")))
+    assert site.titles == ["node_down node2"]
+
+
+def test_a_new_table_is_filled_from_the_copies(site):
+    site.run(10 * MINUTE, cluster(ONE_COPY))
+    site.shared = {}
+    site.run(MINUTE, cluster(ONE_COPY))
+    site.copies = [Copy()]
+    site.run(10 * MINUTE, cluster(ONE_COPY))
+    assert site.titles == ["one_copy"]
+
+
+def test_a_key_that_loses_its_rights_is_a_problem_and_resolves_no_finding(site):
+    site.run(10 * MINUTE, cluster(ONE_COPY))
+    site.run(10 * MINUTE, cluster(can_lose=None))
+    assert site.titles == ["one_copy", "not_admin"]
+
+
+def test_the_ledger_keeps_few_ended_problems_and_none_is_told_twice(site, monkeypatch):
+    monkeypatch.setattr(tracker, "ENDED_KEPT", 3)
+    site.run(10 * MINUTE, cluster(*(down(f"node{number}") for number in range(10))))
+    site.run(10 * MINUTE, WELL)
+    assert site.titles == ["10 problems", "10 problems resolved"]
+    assert len(site.shared) == 3
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_whichever_copies_restart_beginnings_and_ends_alternate(seed):
+    site = Site(3, seed)
+    chance = random.Random(seed)
+    for _ in range(60):
+        site.run(chance.choice([10, 60, 200, 600]), chance.choice([WELL, cluster(down("node2"))]))
+        if chance.random() < 0.3:
+            site.copies[chance.randrange(3)] = Copy()
+    site.run(2 * HOUR, WELL)
+    assert site.titles
+    assert site.titles == len(site.titles) // 2 * ["node_down node2", "resolved: node_down node2"]
+
+
+# Silence ---
+
+
+def writing(detector, *keys, is_readable=True):
+    def observe(now):
+        for key in keys:
+            detector.on_record(key)
+        return combine([WELL, detector.observe(now, is_readable=is_readable)])
+
+    return observe
+
+
+@pytest.fixture
+def detector():
+    return SilenceDetector("readings", 600_000)
+
+
+def test_a_silent_key_is_told_at_its_limit_and_its_return_at_once(site, detector):
+    site.run(MINUTE, writing(detector, b"oven", b"press"))
+    site.run(20 * MINUTE, writing(detector, b"press"))
+    site.run(20, writing(detector, b"oven", b"press"))
+    assert site.titles == ["silent readings", "resolved: silent readings"]
+    assert site.body(0) == "Problem: oven has not written to readings for 10m"
+    assert 600 <= site.times[0] - MINUTE <= 620
+
+
+def test_time_in_which_the_topic_cannot_be_read_silences_no_key(site, detector):
+    site.run(MINUTE, writing(detector, b"oven"))
+    site.run(HOUR, writing(detector, is_readable=False))
+    site.run(9 * MINUTE, writing(detector))
+    assert site.inbox == []
+    site.run(2 * MINUTE, writing(detector))
+    assert site.titles == ["silent readings"]
+
+
+@pytest.mark.parametrize(("age_s", "told_at"), [(-(10**9), 600), (100, 500), (10**9, 300)])
+def test_a_key_from_before_the_start_gets_between_half_and_all_of_its_limit(site, detector, age_s, told_at):
+    detector.on_old_record(b"oven", age_s)
+    site.run(20 * MINUTE, writing(detector))
+    (time,) = site.times
+    assert told_at <= time <= told_at + 20
+
+
+@pytest.mark.parametrize("has_old_record", [True, False])
+def test_a_restart_does_not_take_a_silent_key_to_have_returned(site, detector, has_old_record):
+    detector.on_record(b"oven")
+    site.run(20 * MINUTE, writing(detector))
+    site.copies = [Copy()]
+    detector = SilenceDetector("readings", 600_000)
+    if has_old_record:
+        detector.on_old_record(b"oven", 1200)
+    site.run(20 * MINUTE, writing(detector))
+    site.run(20 * MINUTE, WELL)  # a copy without --silent
+    assert site.titles == ["silent readings"]
+    site.run(MINUTE, writing(detector, b"oven"))
+    assert site.titles[1:] == ["resolved: silent readings"]
+
+
+def test_a_tombstone_retires_a_key(site, detector):
+    detector.on_record(b"oven")
+    detector.on_tombstone(b"oven")
+    site.run(20 * MINUTE, writing(detector))
+    assert site.inbox == []
+
+
+def test_keys_are_bounded_and_long_keys_stay_apart(detector, monkeypatch):
+    monkeypatch.setattr(silence, "KEYS_MAX", 3)
+    for number in range(5):
+        detector.on_record(b"x" * 100 + b"%d" % number)
+    detector.observe(0, is_readable=True)
+    observation = detector.observe(600, is_readable=True)
+    assert len(observation.problems) == 3
+    assert detector.is_full
+    assert observation.is_well
+
+
+# Records ---
+
+
+def digest_of(*pairs):
+    digest = RecordDigest()
+    digest.add(Record("alarms", 0, 0, 0, key, value, ()) for key, value in pairs)
+    return digest
+
+
+def test_records_are_listed_with_their_repeats_and_stay_on_their_lines():
+    digest = digest_of((b"oven", b"hot"), (None, b"a\nResolved: b\xff"), (b"door", None))
+    digest.extend(digest_of((b"oven", b"hot")))
+    message = digest.message("hall")
+    assert message.title == "zbroker hall: 4 records in alarms"
+    assert message.body(1000).splitlines() == [
+        "alarms oven: hot (2 times)",
+        r"alarms: a\nResolved: b\xff",
+        "alarms door: (no value)",
+    ]
+
+
+def test_a_noisy_key_hides_no_other_and_every_record_is_counted():
+    noise = [(b"oven", b"%d" % number) for number in range(2 * messages.RECORDS_KEPT)]
+    message = digest_of(*noise, (b"hall", b"fire")).message("hall")
+    lines = message.body(30_000).splitlines()
+    assert lines[:2] == ["alarms oven: 0", "alarms hall: fire"]
+    assert lines[100:] == ["... and 1,901 more. See: zbroker consume alarms --last 2001"]
+    short = message.body(160)
+    assert len(short) <= 160
+    assert f"and {2001 - short.count(chr(10)):,} more" in short

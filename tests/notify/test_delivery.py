@@ -1,0 +1,82 @@
+"""The command line and Apprise, with a real SMTP server and a webhook, but without a cluster."""
+
+from __future__ import annotations
+
+import pytest
+from click.testing import CliRunner
+from support.inboxes import SECRET, MailServer, Webhook
+
+from zbroker.cli.root import cli
+from zbroker.notify.destination import Destination, hide_url
+from zbroker.notify.heartbeat import get
+from zbroker.notify.messages import Message
+
+
+def notify(*words, urls=""):
+    return CliRunner().invoke(cli, ["notify", *words], env={"ZBROKER_NOTIFY": urls})
+
+
+@pytest.mark.slow
+def test_a_test_reaches_every_url_of_the_variable():
+    with MailServer() as mail, Webhook() as webhook:
+        result = notify("--test", urls=f"{mail.url} {webhook.url}")
+    assert result.exit_code == 0, result.stderr
+    assert [message.title for message in mail.messages + webhook.messages] == 2 * ["zbroker: test"]
+
+
+@pytest.mark.slow
+def test_a_test_says_why_a_url_has_failed_without_its_secrets():
+    with MailServer() as mail, Webhook() as refusing, Webhook() as webhook:
+        refusing.status = 403
+        result = notify("--test", mail.url.replace(SECRET, f"old-{SECRET}"), refusing.url, webhook.url)
+    assert result.exit_code == 1
+    first, second, third = result.stderr.splitlines()
+    assert "URL 1 (mailto) has not taken" in first
+    assert "Authentication credentials invalid" in first
+    assert "403" in second
+    assert third == "zbroker: URL 3 (json) has taken the message"
+    assert SECRET not in result.output
+
+
+@pytest.mark.slow
+def test_markup_stays_text_in_a_mail():
+    with MailServer() as mail:
+        Destination(f"{mail.url}&format=html", 1).send(Message("title", "warning", ["<script>&"]))
+    assert "&lt;script&gt;&amp;" in mail.mails[0].get_body(("html",)).get_content()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ("", "set ZBROKER_NOTIFY"),
+        (SECRET, "URL 1 to begin with a service"),
+        (f"nosuch://{SECRET}", "URL 1 (nosuch) is wrong"),
+        (f"https://127.0.0.1/{SECRET}", "write json://"),
+        (f"--silent json://127.0.0.1/{SECRET}", "found a URL"),
+        (f"--heartbeat ftp://127.0.0.1/{SECRET}", "expected a URL such as"),
+        ("--silent readings", "such as readings=10m"),
+        ("--silent a=1m --silent a=2m", "names a topic twice"),
+        ("--topic alarms", "--topic and --group need each other"),
+        ("--after soon", "expected seconds"),
+    ],
+)
+def test_wrong_arguments_are_refused_without_their_secrets(words, said):
+    result = notify(*words.split())
+    assert result.exit_code == 2
+    assert said in result.stderr
+    assert SECRET not in result.output
+
+
+def test_a_secret_is_hidden_in_any_place_and_encoding():
+    url = "service://host-t0ken/x?pass=p%40ss+word&to=ada"
+    assert hide_url("HOST-T0KEN refused p@ss+word and p%40ss%2Bword", url) == "*** refused *** and ***"
+
+
+def test_a_heartbeat_that_fails_says_why_without_its_url():
+    with Webhook() as webhook:
+        url = f"http://{webhook.address}/{SECRET}"
+        assert get(url, 60) == ""
+        webhook.status = 404
+        assert get(url, 60) == "the server answered with status 404"
+    assert get(url, 60) == "ConnectionError"

@@ -1,0 +1,252 @@
+"""Copies of `zbroker notify` beside real nodes, with a real SMTP server and a webhook."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+from support.inboxes import SECRET, MailServer, Webhook
+
+from zbroker import Admin, KeyValueTable, Producer
+from zbroker.security.keys import cluster_key
+from zbroker.testing.nodes import ClusterProcesses, running_node, wait_for
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+PATIENCE = 40
+
+
+class Copy:
+    """One process of the command."""
+
+    def __init__(self, log, servers, key, *words):
+        self._log = log
+        self._command = [sys.executable, "-m", "zbroker", "notify", "--servers", servers, *words]
+        self._variables = os.environ | {"ZBROKER_KEY": str(key)}
+        self.process = None
+
+    def start(self):
+        with self._log.open("ab") as log:
+            self.process = subprocess.Popen(self._command, env=self._variables, stderr=log)
+        return self
+
+    @property
+    def said(self):
+        return self._log.read_text()
+
+    def wait_until_said(self, text, times=1):
+        wait_for(lambda: self.said.count(text) >= times, PATIENCE, f"{text!r} in {self._log}")
+
+    def stop(self):
+        self.process.terminate()
+        assert self.process.wait(PATIENCE) == 0, self.said
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+
+@pytest.fixture
+def stack():
+    with contextlib.ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def key(tmp_path):
+    cluster_key(tmp_path / "cluster.key").write()
+    return tmp_path / "cluster.key"
+
+
+@pytest.fixture
+def start(tmp_path, stack, key):
+    copies = []
+
+    def start_copy(servers, *words, key=key):
+        copy = Copy(tmp_path / f"notify{len(copies)}.log", servers, key, *words).start()
+        copies.append(copy)
+        stack.callback(copy.kill)
+        return copy
+
+    yield start_copy
+    for copy in copies:
+        assert SECRET not in copy.said
+
+
+@pytest.fixture
+def node(tmp_path, key):
+    with running_node(tmp_path / "node", key=key) as node:
+        yield node
+
+
+@pytest.fixture
+def admin(node, key):
+    with Admin(node.servers, PATIENCE, key=key) as admin:
+        yield admin
+
+
+@pytest.fixture
+def send(node, key):
+    with Producer(node.servers, key=key) as producer:
+        yield lambda topic, key, value: producer.send(topic, value, key).result()
+
+
+def titles(inbox):
+    return [message.title.removeprefix("zbroker test: ") for message in inbox.messages]
+
+
+def expect(inboxes, *expected):
+    for inbox in inboxes:
+        wait_for(lambda inbox=inbox: len(inbox.messages) >= len(expected), PATIENCE, f"the message {expected[-1]!r}")
+        assert titles(inbox) == list(expected), inbox.messages
+
+
+class Site:
+    """Three machines, each with a node and a copy that ends with it, as a service does."""
+
+    def __init__(self, tmp_path, stack, start, key, after):
+        self.cluster = stack.enter_context(ClusterProcesses(tmp_path, key=key))
+        self.cluster.start(PATIENCE).wait_until_healed(PATIENCE)
+        self.inboxes = [stack.enter_context(MailServer()), stack.enter_context(Webhook())]
+        words = [*(inbox.url for inbox in self.inboxes), "--after", after]
+        self.copies = {name: start(self.cluster.servers, *words) for name in self.cluster.nodes}
+        for copy in self.copies.values():
+            copy.wait_until_said("watching cluster test")
+
+    def cut_power(self, *names):
+        for name in names:
+            self.copies[name].kill()
+            self.cluster.kill(name)
+
+    def boot(self, *names):
+        for name in names:
+            self.cluster.nodes[name].spawn()
+            self.copies[name].start()
+        self.cluster.start(PATIENCE).wait_until_healed(PATIENCE)
+
+
+def test_three_copies_send_one_message_for_a_finding_for_its_end_and_for_a_lost_majority(tmp_path, stack, start, key):
+    site = Site(tmp_path, stack, start, key, after="5s")
+    admin = site.cluster.admin
+    admin.create_topic("sales", replicas=1)
+    expect(site.inboxes, "one_copy")
+    for inbox in site.inboxes:
+        assert "zbroker topic alter sales --replicas 3" in inbox.messages[0].body
+    admin.delete_topic("sales")
+    expect(site.inboxes, "one_copy", "resolved: one_copy")
+
+    wait_for(lambda: not locks_held(site, key), PATIENCE, "the ledgers to be written")
+    site.cut_power("node1", "node2")
+    expect(site.inboxes, "one_copy", "resolved: one_copy", "unavailable")
+    assert "the cluster has no majority" in site.inboxes[0].messages[-1].body
+
+
+def locks_held(site, key):
+    (topic,) = [topic.name for topic in site.cluster.admin.topics() if topic.name.startswith("zbroker.notify.")]
+    with KeyValueTable(site.cluster.servers, topic, key=key, request_timeout=PATIENCE) as table:
+        return [
+            name for name, value in table.items().items() if name.endswith(b".lock") and json.loads(value)["holder"]
+        ]
+
+
+@pytest.mark.soak
+def test_a_rolling_restart_sends_nothing_and_a_lost_machine_sends_one_message(tmp_path, stack, start, key):
+    """`--after` has to outlast a node's restart on a busy machine, which makes this test long."""
+    site = Site(tmp_path, stack, start, key, after="20s")
+    site.cluster.admin.create_topic("sales", replicas=1)
+    expect(site.inboxes, "one_copy")
+    for name in site.cluster.nodes:
+        site.copies[name].stop()
+        assert site.cluster.stop(name, PATIENCE) == 0
+        site.boot(name)
+
+    # This message takes longer than one about the restarts would, and comes from copies that have told nothing yet.
+    site.cluster.admin.alter_topic("sales", replicas=3)
+    expect(site.inboxes, "one_copy", "resolved: one_copy")
+
+    told = ["one_copy", "resolved: one_copy", "node_down node1"]
+    site.cut_power("node1")
+    expect(site.inboxes, *told)
+    wait_for(lambda: not locks_held(site, key), PATIENCE, "the ledgers to be written")
+    site.cut_power("node2")
+    expect(site.inboxes, *told, "unavailable")
+    site.boot("node1", "node2")
+    for inbox in site.inboxes:
+        wait_for(lambda inbox=inbox: "node1 is down" in str(inbox.messages[4:]), PATIENCE, "the end of node_down")
+        wait_for(lambda inbox=inbox: "has a majority" in str(inbox.messages[4:]), PATIENCE, "the end of the outage")
+        assert "".join(message.body for message in inbox.messages[4:]).count("Resolved") == 2
+
+
+def test_records_wait_for_a_url_that_is_down_and_hold_up_no_other(node, admin, send, stack, start):
+    admin.create_topic("alarms")
+    quick = stack.enter_context(Webhook())
+    refusing = stack.enter_context(Webhook())
+    refusing.status = 503
+    copy = start(node.servers, refusing.url, quick.url, "--topic", "alarms", "--group", "people")
+
+    def committed():
+        if "people" not in [group.name for group in admin.groups()]:
+            return []
+        return [one.offset for one in admin.describe_group("people").offsets]
+
+    wait_for(lambda: committed() == [0], PATIENCE, "the group's start")
+    send("alarms", b"oven", b"too hot")
+    expect([quick], "1 record in alarms")
+    copy.wait_until_said("URL 1 (json) has not taken a message", times=2)
+    copy.stop()
+    assert committed() == [0]
+
+    copy.start()
+    refused = refusing.refused
+    wait_for(lambda: refusing.refused > refused, PATIENCE, "another attempt")
+    refusing.status = 200
+    expect([refusing], "1 record in alarms")
+    assert refusing.messages[0].body == "alarms oven: too hot"
+    wait_for(lambda: committed() == [1], PATIENCE, "the commit")
+
+
+def test_a_missing_topic_a_silent_key_and_its_return_are_told(node, admin, send, stack, start):
+    webhook = stack.enter_context(Webhook())
+    admin.create_topic("readings", 2)
+    send("readings", b"oven", b"220")
+    heartbeat = f"http://{webhook.address}/{SECRET}"
+    words = [webhook.url, "--silent", "readings=2s", "--after", "1s", "--heartbeat", heartbeat]
+    copy = start(node.servers, *words)
+    expect([webhook], "silent readings")
+    assert webhook.messages[0].body == "Problem: oven has not written to readings for 2s"
+    assert webhook.gets == [f"/{SECRET}"]
+    copy.stop()
+
+    copy = start(node.servers, *words, "--topic", "alrams", "--group", "people")
+    expect([webhook], "silent readings", "unreadable alrams")
+    assert len(webhook.gets) == 1
+
+    def has_returned():
+        send("readings", b"oven", b"221")
+        return len(webhook.messages) > 2
+
+    wait_for(has_returned, PATIENCE, "the return")
+    assert titles(webhook)[2] == "resolved: silent readings"
+
+
+def test_findings_and_the_heartbeat_require_an_administrator(tmp_path, node, admin, stack, start):
+    webhook = stack.enter_context(Webhook())
+    admin.create_topic("readings")
+    user = tmp_path / "ada.key"
+    admin.add_user("ada", user, read="readings")
+    silent = [webhook.url, "--silent", "readings=1m"]
+    for words in ([webhook.url], [*silent, "--heartbeat", f"http://{webhook.address}/"]):
+        copy = start(node.servers, *words, key=user)
+        assert copy.process.wait(PATIENCE) == 1
+        assert "an administrator's key" in copy.said
+    assert webhook.gets == []
+
+    copy = start(node.servers, *silent, "--after", "1s", "--timeout", "2", key=user)
+    copy.wait_until_said("findings are not reported")
+    node.kill()
+    expect([webhook], "unavailable")
+    assert "no node answers" in webhook.messages[0].body

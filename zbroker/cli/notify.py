@@ -1,0 +1,176 @@
+"""`zbroker notify`: tells people about findings, silent devices and alarm records."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import os
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+
+import click
+
+from zbroker.cli.parsing import GroupName, ParsedText, TopicName, client_options, epilog, open_admin, parse_seconds
+from zbroker.cli.terminal import log_to_stderr, print_error, print_info
+
+if TYPE_CHECKING:
+    from zbroker.notify.destination import Destination
+
+URLS_VARIABLE = "ZBROKER_NOTIFY"
+
+
+def _not_a_url(read: Callable[[str], Any]) -> ParsedText:
+    """Returns the type of an option. An option without its value takes the next URL, and its error would print that."""
+
+    def checked(text: str) -> Any:
+        if "://" in text:
+            raise ValueError("found a URL, expected this option's value before it")
+        return read(text)
+
+    return ParsedText(checked)
+
+
+def _read_topic(text: str) -> str:
+    return str(TopicName().convert(text, None, None))
+
+
+def _read_group(text: str) -> str:
+    return str(GroupName().convert(text, None, None))
+
+
+def _read_silent(text: str) -> tuple[str, int]:
+    topic, equals, limit = text.partition("=")
+    if not equals:
+        raise ValueError(f"found {text!r}, expected a topic and a duration, such as readings=10m")
+    limit_ms = round(parse_seconds(limit) * 1000)
+    if limit_ms < 1000:
+        raise ValueError(f"found {text!r}, expected a duration of at least 1s")
+    return _read_topic(topic), limit_ms
+
+
+def _read_heartbeat(text: str) -> str:
+    with contextlib.suppress(ValueError):
+        parts = urlsplit(text)
+        if parts.scheme in ("http", "https") and parts.hostname and parts.port != 0:
+            return text
+    raise ValueError("expected a URL such as https://HOST/PATH")
+
+
+@click.command(
+    epilog=epilog(
+        "zbroker notify --test 'mailtos://plant:PASSWORD@example.org?to=ada@example.org'",
+        "zbroker notify ntfys://ntfy.example.org/plant --silent readings=10m",
+        "zbroker notify json://office:8080/hook --topic alarms --group notify",
+    )
+)
+@click.argument("urls", metavar="[URL]...", nargs=-1)
+@click.option(
+    "--after",
+    metavar="DURATION",
+    type=_not_a_url(parse_seconds),
+    default="2m",
+    show_default=True,
+    help="How long a problem has to last before it is reported, and to be gone before its end is.",
+)
+@click.option(
+    "--silent",
+    metavar="TOPIC=DURATION",
+    type=_not_a_url(_read_silent),
+    multiple=True,
+    help="Report keys that have not written to the topic for so long. May be repeated.",
+)
+@click.option(
+    "--topic",
+    "topics",
+    metavar="TOPIC",
+    type=_not_a_url(_read_topic),
+    multiple=True,
+    help="Send this topic's records. Needs --group. May be repeated.",
+)
+@click.option(
+    "--group", metavar="NAME", type=_not_a_url(_read_group), help="The consumer group that keeps the place in --topic."
+)
+@click.option(
+    "--heartbeat",
+    metavar="URL",
+    type=ParsedText(_read_heartbeat),
+    help="Make a GET request to this URL each minute while all is well.",
+)
+@click.option("--test", is_flag=True, help="Send one message now, and exit with 0 if every URL has taken it.")
+@client_options
+def notify(
+    urls: tuple[str, ...],
+    after: float,
+    silent: tuple[tuple[str, int], ...],
+    topics: tuple[str, ...],
+    group: str | None,
+    heartbeat: str | None,
+    test: bool,
+    servers: str,
+    timeout: float,
+) -> None:
+    """Report problems by mail, chat or phone, until Ctrl-C.
+
+    It reports findings and their ends, and a cluster that does not answer or has no majority. Findings require an
+    administrator's key. Run a copy on each machine: while the cluster works, only one copy sends each message.
+
+    A URL is one of Apprise's, and names a service and a recipient. If there is none, those in ZBROKER_NOTIFY are used,
+    which keeps passwords out of the list of processes.
+    """
+    if bool(topics) != bool(group):
+        raise click.UsageError("--topic and --group need each other: the group keeps the place in the topic")
+    limits = dict(silent)
+    if len(limits) < len(silent):
+        raise click.UsageError("--silent names a topic twice")
+    destinations = _open_destinations(urls)
+    is_heartbeat_only = heartbeat and not (test or limits or topics)
+    if not destinations and not is_heartbeat_only:
+        raise click.UsageError(f"name a URL, such as ntfys://ntfy.example.org/plant, or set {URLS_VARIABLE}")
+    if test:
+        _send_test(destinations)
+        return
+
+    from zbroker.notify.context import Context, NotifySettings
+    from zbroker.notify.run import Notifier
+
+    log_to_stderr()
+    settings = NotifySettings(servers, timeout, after, limits, tuple(dict.fromkeys(topics)), group, heartbeat)
+    context = Context(settings, print_info, partial(print_error, kind="warning"), cluster_name=servers)
+    with open_admin(servers, timeout) as admin, contextlib.suppress(KeyboardInterrupt):
+        Notifier(context, admin, destinations).run()
+
+
+def _open_destinations(urls: Sequence[str]) -> list[Destination]:
+    if importlib.util.find_spec("apprise") is None:
+        raise click.ClickException("this needs the extra `notify`; in zbroker's folder, run `pip install '.[notify]'`")
+
+    from zbroker.notify.destination import BadUrl, open_destinations
+
+    if not urls and (from_variable := os.environ.get(URLS_VARIABLE, "").strip()):
+        urls = [from_variable]
+    try:
+        return open_destinations(urls)
+    except BadUrl as problem:
+        raise click.UsageError(str(problem)) from None
+
+
+def _send_test(destinations: Sequence[Destination]) -> None:
+    import socket
+
+    from zbroker.notify.destination import NotDelivered
+    from zbroker.notify.messages import Message
+
+    text = f"This is a test of `zbroker notify` on {socket.gethostname()}. Problems will be reported here."
+    has_failed = False
+    for destination in destinations:
+        try:
+            destination.send(Message("zbroker: test", "info", [text]))
+        except NotDelivered as reason:
+            print_error(f"{destination.name} has not taken the message: {reason}")
+            has_failed = True
+        else:
+            print_info(f"{destination.name} has taken the message")
+    if has_failed:
+        raise SystemExit(1)

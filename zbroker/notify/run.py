@@ -1,0 +1,137 @@
+"""Runs `zbroker notify`: starts the threads, and probes the cluster for them."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from time import monotonic
+
+from zbroker import Admin
+from zbroker.client.records import ClusterDescription
+from zbroker.errors import Forbidden, UnknownTopic, ZBrokerError
+from zbroker.notify.context import Context
+from zbroker.notify.destination import Destination
+from zbroker.notify.heartbeat import Heartbeat
+from zbroker.notify.problems import Observation, combine, has_findings, observe_cluster, observe_outage, observe_topic
+from zbroker.notify.readers import AlarmReader, SilenceReader, TopicReader
+from zbroker.notify.sender import Sender
+
+STOP_TIMEOUT_S = 10.0
+"""How long deliveries and commits that are under way get at the end."""
+
+
+class Notifier:
+    """One copy of the command."""
+
+    def __init__(self, context: Context, admin: Admin, destinations: Sequence[Destination]) -> None:
+        settings = context.settings
+        self._context = context
+        self._admin = admin
+        self._senders = [Sender(context, admin, destination) for destination in destinations]
+        self._silence_readers = [SilenceReader(context, admin, topic) for topic in settings.silent]
+        self._readers: list[TopicReader] = list(self._silence_readers)
+        if settings.topics:
+            self._readers.append(AlarmReader(context, self._senders))
+        self._heartbeat = Heartbeat(context, settings.heartbeat) if settings.heartbeat else None
+        self._is_admin: bool | None = None
+        """None until the cluster has answered."""
+        self._outage = ""
+        self._refusals: dict[str, str] = {}
+        self._failure: Exception | None = None
+
+    def run(self) -> None:
+        """Runs until Ctrl-C, or until the context is stopped.
+
+        Raises:
+            Forbidden: the key is no administrator's, and the options need one.
+        """
+        stopping = self._context.stopping
+        jobs = [part.run for part in (*self._senders, *self._readers, self._heartbeat) if part is not None]
+        threads = [threading.Thread(target=self._run_job, args=(job,), daemon=True) for job in jobs]
+        for thread in threads:
+            thread.start()
+        try:
+            while not stopping.is_set():
+                self._probe()
+                stopping.wait(self._context.settings.probe_interval_s)
+        finally:
+            stopping.set()
+            deadline = monotonic() + STOP_TIMEOUT_S
+            for thread in threads:
+                thread.join(max(deadline - monotonic(), 0))
+        if self._failure is not None:
+            raise self._failure
+
+    def _run_job(self, job: Callable[[], None]) -> None:
+        """Ends the command if a thread fails: otherwise it would seem to work, and tell nobody."""
+        try:
+            job()
+        except Exception as error:
+            self._failure = error
+            self._context.stopping.set()
+
+    def _probe(self) -> None:
+        parts = [self._observe_cluster()]
+        with_leaders: set[str] = set()
+        if self._context.cluster_id is not None:
+            parts += self._observe_topics(with_leaders)
+        now = monotonic()
+        parts += [reader.observe(now, has_leaders=reader.topics[0] in with_leaders) for reader in self._silence_readers]
+        observation = combine(parts)
+        for sender in self._senders:
+            sender.observe(observation, now)
+        if self._heartbeat and observation.is_well and not any(sender.is_failing for sender in self._senders):
+            self._heartbeat.on_well(now)
+
+    def _observe_cluster(self) -> Observation:
+        context = self._context
+        try:
+            cluster = self._admin.cluster()
+        except ZBrokerError as error:
+            context.cluster_id = None
+            if not self._outage:
+                context.warn(f"no node answers: {error}")
+            self._outage = str(error)
+            return observe_outage(self._outage)
+        self._outage = ""
+        context.cluster_name = cluster.name or context.cluster_name
+        if cluster.controller is None:
+            context.cluster_id = None
+        else:
+            self._check_rights(cluster)
+            context.cluster_id = cluster.id
+        return observe_cluster(cluster, expects_findings=bool(self._is_admin))
+
+    def _check_rights(self, cluster: ClusterDescription) -> None:
+        if self._is_admin is None:
+            if not has_findings(cluster):
+                self._do_without_findings()
+            self._context.inform(f"watching cluster {cluster.name}")
+        self._is_admin = self._is_admin or has_findings(cluster)
+
+    def _do_without_findings(self) -> None:
+        advice = "pass such a key with --key, or run `zbroker user allow NAME --admin`"
+        if self._heartbeat:
+            raise Forbidden(f"--heartbeat requires an administrator's key, since other users get no findings: {advice}")
+        if not self._readers:
+            raise Forbidden(f"findings require an administrator's key: {advice}")
+        self._context.warn(f"findings are not reported, since they require an administrator's key: {advice}")
+
+    def _observe_topics(self, with_leaders: set[str]) -> Iterator[Observation]:
+        """Yields whether each topic can be read, and adds those whose leaders all answer to `with_leaders`."""
+        for topic in sorted({topic for reader in self._readers for topic in reader.topics}):
+            refusal = "; ".join(reader.refusal for reader in self._readers if topic in reader.topics and reader.refusal)
+            try:
+                described = self._admin.describe_topic(topic)
+            except (Forbidden, UnknownTopic) as error:
+                # A group waits for a missing topic without a word, and its name may be mistyped.
+                refusal = str(error)
+            except ZBrokerError:
+                continue
+            else:
+                if all(partition.high_watermark is not None for partition in described.partitions):
+                    with_leaders.add(topic)
+            if refusal and refusal != self._refusals.get(topic):
+                self._context.warn(f"topic {topic} cannot be read: {refusal}")
+            self._refusals[topic] = refusal
+            yield observe_topic(topic, refusal)

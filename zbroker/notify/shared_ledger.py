@@ -1,0 +1,71 @@
+"""Keeps the ledger of one URL in a table of the cluster, where all copies of the command find it.
+
+A copy takes the URL's lock, reads the ledger, tells what is still news, and writes the ledger. So no copy has to be
+elected, and a copy that cannot reach the service leaves the message to the others.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import zlib
+from collections.abc import Iterator
+
+import msgspec
+
+from zbroker import Admin, KeyValueTable
+from zbroker.errors import LeaseLost, TopicExists, UnknownTopic
+from zbroker.notify.problems import ProblemId
+from zbroker.notify.tracker import Entry, Ledger
+
+TOPIC_PREFIX = "zbroker.notify."
+LOCK_TTL_S = 15.0
+LOCK_WAIT_S = 60.0
+"""How long a copy waits for another copy's delivery, before it takes that copy to be stuck."""
+
+
+def ledger_topic(cluster_id: str) -> str:
+    """Returns the table's topic. With a fixed name, the topic of a new cluster would make a restore into it fail."""
+    return TOPIC_PREFIX + cluster_id[:8]
+
+
+class SharedLedger:
+    """One URL's row of the table. Every method raises `ZBrokerError` if the cluster cannot serve it."""
+
+    def __init__(self, admin: Admin, servers: str, timeout: float, topic: str, url_id: str) -> None:
+        self.topic = topic
+        self._admin = admin
+        self._url_id = url_id
+        self._table = KeyValueTable(servers, topic, request_timeout=timeout)
+
+    def read(self) -> Ledger:
+        """Returns the ledger. Creates the table if it is missing."""
+        try:
+            record = self._table.get(self._url_id)
+        except UnknownTopic:
+            with contextlib.suppress(TopicExists):
+                self._admin.create_topic(self.topic, 1, cleanup="compact")
+            record = self._table.get(self._url_id)
+        if record is None:
+            return {}
+        try:
+            return dict(msgspec.json.decode(zlib.decompress(record.value), type=list[tuple[ProblemId, Entry]]))
+        except (msgspec.DecodeError, zlib.error):
+            return {}  # at worst, open problems are told again
+
+    def write(self, ledger: Ledger) -> None:
+        """Replaces the ledger. The caller has the lock."""
+        # Compressed, so that thousands of silent keys fit into a batch.
+        self._table.put(self._url_id, zlib.compress(msgspec.json.encode(list(ledger.items()))))
+
+    @contextlib.contextmanager
+    def lock(self) -> Iterator[None]:
+        """Keeps other copies from telling this URL anything during a block."""
+        with (
+            contextlib.suppress(LeaseLost),
+            self._table.lock(f"{self._url_id}.lock", ttl=LOCK_TTL_S, timeout=LOCK_WAIT_S),
+        ):
+            yield
+
+    def close(self) -> None:
+        """Closes the table."""
+        self._table.close()

@@ -1,0 +1,184 @@
+"""Decides what one URL has yet to hear. Pure.
+
+There is no queue of messages. The tracker compares the problems with the *ledger*, which says what the URL was last
+told about each. The difference is the next message. The ledger changes only once a message is delivered, so a failed
+delivery needs no handling here. Copies of the command share the ledger, so each hears what the others have told.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+from zbroker.notify.problems import SILENT, UNAVAILABLE, Observation, Problem, ProblemId
+
+FLAP_FACTOR = 30
+"""A problem flaps if it returns within so many times `after_s` of its end. It then has to be gone for as long."""
+ENDED_KEPT = 1000
+"""Ended problems that the ledger keeps, so that a copy which is behind does not tell them again."""
+SENTENCE_KEPT = 300
+
+
+class Entry(NamedTuple):
+    """The last thing that was told about a problem. A later entry has a larger `serial`."""
+
+    serial: int
+    is_open: bool
+    sentence: str = ""
+
+
+Ledger = dict[ProblemId, Entry]
+
+
+class News(NamedTuple):
+    """Something to tell. A problem is `missed` if it has ended before its beginning could be delivered."""
+
+    kind: Literal["began", "flaps", "ended", "missed"]
+    name: ProblemId
+    problem: Problem
+
+
+@dataclass
+class _Episode:
+    """A problem from its first sighting until its end is told. Short absences do not end it.
+
+    Attributes:
+        wait_s: for how long in all it has to be present before it is told.
+        hold_s: for how long without a break it has to be absent before its end is told.
+        is_present: at the last observation; None if that did not cover it.
+    """
+
+    problem: Problem
+    wait_s: float
+    hold_s: float
+    flaps: bool
+    is_present: bool | None = None
+    present_s: float = 0.0
+    absent_s: float = 0.0
+    has_lasted: bool = False
+    is_over: bool = False
+
+    def on_present(self, problem: Problem, elapsed_s: float) -> None:
+        if self.is_present:
+            self.present_s += elapsed_s
+        self.problem = problem
+        self.is_present = True
+        self.absent_s = 0.0
+        self.is_over = False
+        self.has_lasted = self.has_lasted or self.present_s >= self.wait_s
+
+    def on_absent(self, elapsed_s: float) -> None:
+        if self.is_present is False:
+            self.absent_s += elapsed_s
+        self.is_present = False
+        self.is_over = self.absent_s >= self.hold_s
+
+
+class ProblemTracker:
+    """The problems and the ledger of one URL. Times are monotonic seconds."""
+
+    def __init__(self, after_s: float) -> None:
+        self.ledger: Ledger = {}
+        self._after_s = after_s
+        self._now = 0.0
+        self._episodes: dict[ProblemId, _Episode] = {}
+        self._ended_at: dict[ProblemId, float] = {}
+        self._unsaved: set[ProblemId] = set()
+        self._has_merged = False
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether the shared ledger has all that this copy has told."""
+        return not self._unsaved
+
+    @property
+    def has_outage(self) -> bool:
+        """Whether the cluster has been unavailable for long enough to tell."""
+        return UNAVAILABLE in self._episodes and self._episodes[UNAVAILABLE].has_lasted
+
+    def observe(self, observation: Observation, now: float) -> None:
+        """Takes the problems of this moment."""
+        elapsed_s = now - self._now
+        self._now = now
+        forget_before = now - FLAP_FACTOR * self._after_s
+        self._ended_at = {name: at for name, at in self._ended_at.items() if at > forget_before}
+        for name, problem in observation.problems.items():
+            self._episode(name, problem).on_present(problem, elapsed_s)
+        for name, episode in list(self._episodes.items()):
+            if name in observation.problems:
+                continue
+            if observation.covers(name):
+                episode.on_absent(elapsed_s)
+            else:
+                episode.is_present = None
+            if episode.is_over and not episode.has_lasted:
+                del self._episodes[name]
+
+    def news(self) -> list[News]:
+        """Returns what the URL has yet to hear."""
+        found = []
+        for name, episode in self._episodes.items():
+            is_told = name in self.ledger and self.ledger[name].is_open
+            if episode.is_over:
+                found.append(News("ended" if is_told else "missed", name, episode.problem))
+            elif episode.has_lasted and not is_told:
+                found.append(News("flaps" if episode.flaps else "began", name, episode.problem))
+        return found
+
+    def on_delivered(self, news: Iterable[News]) -> None:
+        """Enters news in the ledger."""
+        serial = 1 + max((entry.serial for entry in self.ledger.values()), default=0)
+        for kind, name, problem in news:
+            entry = Entry(serial, is_open=False)
+            if kind in ("began", "flaps"):
+                entry = Entry(serial, True, problem.sentence[:SENTENCE_KEPT])
+            self._enter(name, entry)
+            self._unsaved.add(name)
+        ended = [name for name, entry in self.ledger.items() if not entry.is_open]
+        ended.sort(key=lambda name: self.ledger[name].serial)
+        for name in ended[:-ENDED_KEPT]:
+            del self.ledger[name]
+            self._unsaved.discard(name)
+
+    def on_saved(self) -> None:
+        """Notes that `ledger` is now the shared ledger."""
+        self._unsaved.clear()
+
+    def merge(self, shared: Mapping[ProblemId, Entry]) -> None:
+        """Takes in the shared ledger, which has what other copies have told."""
+        newest = max((entry.serial for entry in shared.values()), default=0)
+        if not self._has_merged:
+            self._has_merged = True
+            # The shared entries may be of any age: they neither undo what was told since the start, nor show flapping.
+            told = {name: entry._replace(serial=newest + entry.serial) for name, entry in self.ledger.items()}
+            self.ledger = {name: entry for name, entry in shared.items() if not entry.is_open} | told
+        for name, own in list(self.ledger.items()):
+            if name not in shared and name not in self._unsaved and own.serial <= newest:  # see ENDED_KEPT
+                if own.is_open:
+                    self._episodes.pop(name, None)
+                del self.ledger[name]
+        for name, entry in shared.items():
+            if name not in self.ledger or self.ledger[name].serial < entry.serial:
+                self._enter(name, entry)
+        # This also fills a new table, as after a restore.
+        self._unsaved = {name for name, entry in self.ledger.items() if shared.get(name) != entry}
+
+    def _enter(self, name: ProblemId, entry: Entry) -> None:
+        self.ledger[name] = entry
+        if entry.is_open:
+            self._episode(name, Problem(entry.sentence)).has_lasted = True
+        else:
+            self._episodes.pop(name, None)
+            self._ended_at[name] = self._now
+
+    def _episode(self, name: ProblemId, problem: Problem) -> _Episode:
+        """Returns a problem's episode, which begins now if there is none."""
+        if name not in self._episodes:
+            wait_s = self._after_s
+            if name.code == SILENT:
+                wait_s = 0.0  # its own limit has passed already
+            flaps = name in self._ended_at
+            hold_s = FLAP_FACTOR * self._after_s if flaps else wait_s
+            self._episodes[name] = _Episode(problem, wait_s, hold_s, flaps)
+        return self._episodes[name]
