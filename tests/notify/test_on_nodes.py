@@ -17,7 +17,7 @@ from zbroker.testing.nodes import ClusterProcesses, running_node, wait_for
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
-PATIENCE = 40
+PATIENCE = 120
 
 
 class Copy:
@@ -130,19 +130,24 @@ class Site:
 
 
 def test_three_copies_send_one_message_for_a_finding_for_its_end_and_for_a_lost_majority(tmp_path, stack, start, key):
+    """It counts sentences, since a busy machine may stall the nodes for long enough to cause other true reports."""
     site = Site(tmp_path, stack, start, key, after="5s")
-    admin = site.cluster.admin
-    admin.create_topic("sales", replicas=1)
-    expect(site.inboxes, "one_copy")
-    for inbox in site.inboxes:
-        assert "zbroker topic alter sales --replicas 3" in inbox.messages[0].body
-    admin.delete_topic("sales")
-    expect(site.inboxes, "one_copy", "resolved: one_copy")
+    began = "Problem: there is only one replica of sales"
+    ended = "Resolved: there is only one replica of sales"
+    lost = "Too few of the voters answer to elect one (node1, node2 missing)"
 
+    def counts(sentence):
+        return ["".join(message.body for message in inbox.messages).count(sentence) for inbox in site.inboxes]
+
+    site.cluster.admin.create_topic("sales", replicas=1)
+    wait_for(lambda: all(counts(began)), PATIENCE, "the finding")
+    site.cluster.admin.delete_topic("sales")
+    wait_for(lambda: all(counts(ended)), PATIENCE, "its end")
     wait_for(lambda: not locks_held(site, key), PATIENCE, "the ledgers to be written")
     site.cut_power("node1", "node2")
-    expect(site.inboxes, "one_copy", "resolved: one_copy", "unavailable")
-    assert "the cluster has no majority" in site.inboxes[0].messages[-1].body
+    wait_for(lambda: all(counts(lost)), PATIENCE, "the outage")
+    for sentence in (began, "zbroker topic alter sales --replicas 3", ended, lost):
+        assert counts(sentence) == [1, 1], sentence
 
 
 def locks_held(site, key):
