@@ -143,11 +143,20 @@ def test_three_copies_send_one_message_for_a_finding_for_its_end_and_for_a_lost_
     wait_for(lambda: all(counts(began)), PATIENCE, "the finding")
     site.cluster.admin.delete_topic("sales")
     wait_for(lambda: all(counts(ended)), PATIENCE, "its end")
-    wait_for(lambda: not locks_held(site, key), PATIENCE, "the ledgers to be written")
+    settle(site, key, "node3")
     site.cut_power("node1", "node2")
     wait_for(lambda: all(counts(lost)), PATIENCE, "the outage")
     for sentence in (began, "zbroker topic alter sales --replicas 3", ended, lost):
         assert counts(sentence) == [1, 1], sentence
+
+
+def settle(site, key, survivor):
+    """Returns when a copy has nothing in hand. If it still waited for a lock, an outage would have it repeat news."""
+    wait_for(lambda: not locks_held(site, key), PATIENCE, "the ledgers to be written")
+    copy = site.copies[survivor]
+    starts = copy.said.count("watching cluster")
+    copy.stop()
+    copy.start().wait_until_said("watching cluster", times=starts + 1)
 
 
 def locks_held(site, key):
@@ -176,7 +185,7 @@ def test_a_rolling_restart_sends_nothing_and_a_lost_machine_sends_one_message(tm
     told = ["one_copy", "resolved: one_copy", "node_down node1"]
     site.cut_power("node1")
     expect(site.inboxes, *told)
-    wait_for(lambda: not locks_held(site, key), PATIENCE, "the ledgers to be written")
+    settle(site, key, "node3")
     site.cut_power("node2")
     expect(site.inboxes, *told, "unavailable")
     site.boot("node1", "node2")

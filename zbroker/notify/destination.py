@@ -90,8 +90,10 @@ def open_destinations(texts: Iterable[str]) -> list[Destination]:
     Raises:
         BadUrl
     """
-    urls = dict.fromkeys(url for text in texts for url in parse_urls(text) or [text])
-    return [Destination(url, number) for number, url in enumerate(urls, 1)]
+    urls: list[str] = []
+    for text in texts:
+        urls += parse_urls(text) or [text]  # type: ignore[no-untyped-call]
+    return [Destination(url, number) for number, url in enumerate(dict.fromkeys(urls), 1)]
 
 
 def hide_url(text: str, url: str) -> str:
