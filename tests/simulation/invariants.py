@@ -397,7 +397,7 @@ class Invariants(Observer):
                 f"committed-on-isr: {process.name} has {ledger.folder} committed up to {to} in epoch {leader.epoch}, "
                 f"and {member} of its ISR {leader.isr} (pending {sorted(leader.joining)}) has all below {has}"
             )
-        if copy.epoch < leader.epoch:
+        if copy.epoch < leader.epoch and (copy.has_files or to > 0):
             raise InvariantViolated(
                 f"isr-in-epoch: {process.name} has {ledger.folder} committed up to {to} in epoch {leader.epoch}, and "
                 f"{member} is in epoch {copy.epoch}"

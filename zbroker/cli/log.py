@@ -425,7 +425,8 @@ def find_logs(path: Path) -> list[LogFolder]:
         DataFolderError: there is none.
     """
     if not path.exists():
-        raise DataFolderError(f"there is no {path}; give a .log file, or a folder with logs")
+        hint = " (a partition gets its folder with its first record)" if "topics" in path.parts else ""
+        raise DataFolderError(f"there is no {path}{hint}; give a .log file, or a folder with logs")
     whole = path.absolute()
     names: dict[Path, dict[str, str]] = {}
     if whole.is_file():
@@ -433,7 +434,8 @@ def find_logs(path: Path) -> list[LogFolder]:
             raise DataFolderError(f"{path} is not a segment; expected a name of 20 digits and .log, or a folder")
         found = _log_folder(whole.parent, names)
         return [found._replace(segment=f"{found.folder}/{whole.name}")]
-    folders = [_log_folder(folder, names) for folder in _partition_folders(whole)]
+    found_folders = dict.fromkeys([*_partition_folders(whole), *_listed_folders(whole)])
+    folders = [_log_folder(folder, names) for folder in found_folders]
     if not folders:
         raise DataFolderError(f"there is no log in {path}; give a .log file or a data folder")
     return folders
@@ -444,6 +446,23 @@ def _partition_folders(path: Path) -> Iterator[Path]:
         inner.sort(key=lambda name: (not name.isdigit(), int(name) if name.isdigit() else 0, name))
         if "checkpoint" in names or "epochs" in names or any(map(_is_segment, names)):
             yield Path(folder)
+
+
+def _listed_folders(path: Path) -> list[Path]:
+    """Returns the folders at or below a path that have to exist, by the inventory of their data folder."""
+    from zbroker.log import inventory
+
+    data = _data_folder(path)
+    if data is None:
+        return []
+    listed = (data / folder for folder in inventory.listed_folders(LogFolder(data, "").files))
+    return [folder for folder in listed if folder.is_relative_to(path)]
+
+
+def _data_folder(folder: Path) -> Path | None:
+    """Returns the data folder that a folder is, or is in."""
+    above = [folder, *folder.parents][: LEVELS_UP + 1]
+    return next((each for each in above if (each / "node.json").is_file()), None)
 
 
 def _is_segment(name: str) -> bool:
@@ -458,8 +477,7 @@ def _log_folder(folder: Path, names: dict[Path, dict[str, str]]) -> LogFolder:
     Args:
         names: topics' names by id, for each data folder that was already read.
     """
-    above = [folder, *folder.parents][: LEVELS_UP + 1]
-    data = next((each for each in above if (each / "node.json").is_file()), None)
+    data = _data_folder(folder)
     if data is None or data == folder:
         return LogFolder(folder.parent, folder.name)
     if data not in names:

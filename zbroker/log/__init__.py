@@ -7,7 +7,7 @@ Where to start reading: `log`, and its parts `tail` (batches that are not writte
 checkpoints), `retention`, `reader` and `cleaner`. The work on files is in `write_requests`, `read_requests` and
 `recovery`, with `segment`, `index`, `leader_epochs`, `producer_state`, `checkpoint`, `damage`, `durable_file` and
 `file_names` below them. `outcomes` tells committed batches from aborted ones. `verifier` and `comparison` check logs
-offline. `checkpoint_scheduler` and its file `flushed_ends` are for all logs of a node together.
+offline. `checkpoint_scheduler`, its file `flushed_ends`, and the `inventory` are for all logs of a node together.
 """
 
 from zbroker.log.events import (

@@ -58,6 +58,8 @@ class Checkpointer:
         is_marked_in_use: the checkpoint on disk says that the log is in use, not closed.
         sealed_below: base offset of the last segment that the checkpoint on disk names: it knows all sealed ones below.
         snapshots: offsets of the producer snapshots on disk.
+        is_lazy: the log gets its folder with its first checkpoint, and has to be in the `inventory` from then on.
+        has_files: the log has its folder. Until then it is empty, and its epochs are only in memory.
     """
 
     def __init__(self, log: LogView) -> None:
@@ -68,6 +70,9 @@ class Checkpointer:
         self.checkpoint_id = 0
         self.sealed_below = -1
         self.snapshots: list[int] = []
+        self.is_lazy = False
+        self.has_files = False
+        self._is_listed = False
         self._saved_damage: list[tuple[int, int]] = []
         self._unflushed: dict[int, int] = {}
         self._unflushed_bytes = 0
@@ -84,6 +89,20 @@ class Checkpointer:
         self.snapshots, self._snapshot = sorted(found.snapshots), found.snapshot
         self._snapshot_changes = self._log.producers.changes if found.snapshot >= -1 else -1
         self.is_marked_in_use, self._recorded_offset = found.in_use, found.checkpoint_offset
+        self.has_files = found.has_files
+        self._is_listed = found.is_listed
+        self._list_before_next_write()
+
+    @property
+    def lacks_entry(self) -> bool:
+        """Whether the next checkpoint has to add the log to the `inventory`."""
+        return self.is_lazy and not self._is_listed
+
+    def _list_before_next_write(self) -> None:
+        """Lets a checkpoint add the log's entry, if that is missing. Everything that is written has to be on disk."""
+        if self.lacks_entry:
+            self.is_marked_in_use = False
+            self.is_due = self.has_files
 
     # What is written ---
 
@@ -221,6 +240,8 @@ class Checkpointer:
         """Adds a checkpoint to the request, with `start_offset` as the log start offset."""
         log = self._log
         segments = [segment for segment in log.segments if segment.base_offset not in request.deleted_segments]
+        request.creates_folder = not self.has_files
+        request.adds_entry = self.lacks_entry
         request.snapshots = list(self._unsaved_snapshots)
         changes, newest = log.producers.changes, self._snapshot
         if changes != self._snapshot_changes:
@@ -252,6 +273,8 @@ class Checkpointer:
         checkpoint = request.checkpoint
         assert checkpoint is not None
         self.is_marked_in_use, self._recorded_offset = True, checkpoint.recovery_point
+        self.has_files = True
+        self._is_listed = self._is_listed or request.adds_entry
         self.checkpoint_id = checkpoint.id
         self._saved_damage = checkpoint.damaged
         self.sealed_below = checkpoint.segments[-1].base_offset if checkpoint.segments else -1
@@ -288,7 +311,7 @@ class Checkpointer:
             ),
             checkpointed=self._recorded_offset if self.is_marked_in_use else -1,
             segments=segments, snapshots=list(self.snapshots), entries=list(epochs.entries), epochs_saved=epochs_saved,
-            exact_from=log.producers.rollback_floor, settings=log.settings,
+            exact_from=log.producers.rollback_floor, settings=log.settings, has_files=self.has_files,
         )  # fmt: skip
 
     def on_truncated(self, result: TruncationResult) -> None:
@@ -301,6 +324,8 @@ class Checkpointer:
         self._unflushed.clear()
         self._unflushed_bytes = 0
         self._names_flushed = self._files_created
+        self.has_files = self.has_files or result.cleaner_state is not None
+        self._list_before_next_write()
 
 
 def _written_index(segment: Segment, index: Index) -> Index:

@@ -41,7 +41,7 @@ class AppendFailed(msgspec.Struct):
 
 
 class EpochBegun(msgspec.Struct):
-    """The epoch's entry is on disk."""
+    """The epoch's entry is on disk, unless the log has no files yet."""
 
     epoch: int
 

@@ -45,18 +45,29 @@ def flushed_below(files: Files, folder: str, checkpoint: Checkpoint) -> int:
     """Returns the offset below which a log is known to have been on disk, by its checkpoint and by its entry."""
     if checkpoint.clean or not checkpoint.id:
         return checkpoint.recovery_point
+    entry = _find(files, _encode(FlushedEnd(folder, checkpoint.id, 0))[: _FOLDER_SIZE + 8])
+    if entry is None:
+        return checkpoint.recovery_point
+    return max(checkpoint.recovery_point, entry.offset)
+
+
+def last_known_end(files: Files, folder: str) -> int:
+    """Returns the offset in a log's entry, whichever checkpoint it belongs to; 0 if the log has no entry."""
+    entry = _find(files, _encode(FlushedEnd(folder, 0, 0))[:_FOLDER_SIZE])
+    return 0 if entry is None else entry.offset
+
+
+def _find(files: Files, prefix: bytes) -> FlushedEnd | None:
+    """Returns the entry that begins with these bytes."""
     try:
         data = _read(files)
     except OSError as error:
         if os_errors.is_limit(error):
             raise
-        return checkpoint.recovery_point  # all logs share the file, and none needs it to open
+        return None  # all logs share the file, and none needs it to open
     # Thousands of logs are opened together, so each searches for its slot and does not decode the others.
-    position = data.find(_encode(FlushedEnd(folder, checkpoint.id, 0))[: _FOLDER_SIZE + 8])
-    entry = None if position < 0 else _decode(data, position)
-    if entry is None:
-        return checkpoint.recovery_point
-    return max(checkpoint.recovery_point, entry.offset)
+    position = data.find(prefix)
+    return None if position < 0 else _decode(data, position)
 
 
 class SaveFlushedEnds(StorageRequest):

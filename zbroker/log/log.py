@@ -4,7 +4,8 @@
 maintenance request (a flush, a checkpoint, a truncation) are outstanding. Batches that are appended during a write go
 out together with the next one, and share its flush where the topic has `fsync: always`. The log never reads a clock and
 never waits. A small batch that finds the log at rest may be written just before its append (`write_ahead`).
-A transactional batch is flushed by the request that writes it, whatever `fsync` says.
+A transactional batch is flushed by the request that writes it, whatever `fsync` says. A lazy log (`make_lazy`) has no
+files until its first write.
 
 Callers use the log's parts directly: `log.reader` reads, `log.retention` moves the log start offset, `log.cleaner`
 compacts, `log.producers` tells duplicates, and `log.epochs` says where leader epochs begin. `tail` and `checkpointer`
@@ -152,7 +153,21 @@ class Log:
     def open(self) -> None:
         """Starts recovery; ends in `LogOpened` or `LogFailed`. To open a closed log again takes a new `Log`."""
         self._set_state("opening")
-        self.submit(Recover(owner=self.folder, lane="write", settings=self.settings))
+        self._recover()
+
+    def _recover(self) -> None:
+        self.submit(Recover(owner=self.folder, lane="write", settings=self.settings, is_lazy=self.checkpointer.is_lazy))
+
+    def make_lazy(self) -> None:
+        """Leaves a new log's files to its first write, and puts a log that has files into the `inventory`.
+
+        A log without files keeps its epochs in memory, and saves them before its first batch. A restart may forget
+        them, because no record has them, and a node leads or follows only once it knows all committed epochs.
+        """
+        checkpointer = self.checkpointer
+        checkpointer.is_lazy = True
+        if checkpointer.has_files and checkpointer.lacks_entry:
+            self.request_checkpoint()
 
     def close(self) -> None:
         """Writes and flushes every batch and saves a checkpoint; ends in `LogClosed`."""
@@ -320,7 +335,7 @@ class Log:
             self._assign_epoch(epoch, start)
 
     def begin_epoch(self, epoch: int, *, as_leader: bool = True) -> None:
-        """Begins a leader epoch at the log's end, and saves it even if no record follows; ends in `EpochBegun`.
+        """Begins a leader epoch at the log's end, and saves it if the log has files; ends in `EpochBegun`.
 
         Args:
             as_leader: this replica leads in the epoch. If batches before the epoch are lost to a full disk, it begins
@@ -371,7 +386,7 @@ class Log:
     def _submit_write(self, write: PendingWrite, *, flushes: bool) -> None:
         """Submits a write, with the epochs that have to be on disk before it."""
         epochs = None
-        if self._epochs_unsaved:
+        if self._epochs_unsaved and self.checkpointer.has_files:
             epochs = LeaderEpochs(self.epochs.entries[: write.epoch_count]).encode()
             self._epochs_unsaved = write.epoch_count < len(self.epochs.entries)
         flushed = -1
@@ -475,7 +490,7 @@ class Log:
         self._now = now
         if self._reopen_at is not None and now >= self._reopen_at:
             self._reopen_at = None
-            self.submit(Recover(owner=self.folder, lane="write", settings=self.settings))
+            self._recover()
         self.proceed()
 
     @property

@@ -7,7 +7,9 @@ written, and the node stops.
 
 from __future__ import annotations
 
+import contextlib
 import errno
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from zbroker.errors import DiskFull, LimitReached, ZBrokerError
@@ -74,6 +76,17 @@ def limit_error(path: str, error: OSError) -> ZBrokerError:
     limit = LIMITS[error.errno or 0]
     sentence = f"{limit.problem} ({path}: {error.strerror}); {limit.remedy}"
     return DiskFull(sentence) if error.errno == errno.ENOSPC else LimitReached(sentence)
+
+
+@contextlib.contextmanager
+def raising_limits(path: str) -> Iterator[None]:
+    """Turns a limit of the system into its `limit_error`, and lets other errors pass."""
+    try:
+        yield
+    except OSError as error:
+        if is_limit(error):
+            raise limit_error(path, error) from error
+        raise
 
 
 def describe_failure(error: OSError) -> str:

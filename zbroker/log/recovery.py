@@ -8,7 +8,8 @@ A torn tail is truncated, while damage is kept and skipped by readers. Unreadabl
 batch follows them. Where batches do follow, the hole is a torn write, and the log ends before it, if it is behind the
 checkpoint, had not been flushed, and looks like blocks that never reached the disk (`torn_writes`). Without a usable
 checkpoint nobody knows what had been flushed, and every hole counts as damage. Whatever is missing below the
-checkpoint's recovery point, or below the log's entry in `flushed_ends`, is damage too.
+checkpoint's recovery point, or below the log's entry in `flushed_ends`, is damage too. So is a whole log that is in the
+`inventory`, and has neither a checkpoint nor a segment.
 
 Unused space (`unused_space`) is neither a torn write nor damage, and is trimmed.
 """
@@ -20,7 +21,7 @@ from itertools import pairwise
 import msgspec
 
 from zbroker.log import checkpoint as checkpoints
-from zbroker.log import durable_file, file_names, flushed_ends, leader_epochs, unused_space
+from zbroker.log import durable_file, file_names, flushed_ends, inventory, leader_epochs, unused_space
 from zbroker.log.checkpoint import Checkpoint, describe_segments
 from zbroker.log.cleaner import state as cleaner_state
 from zbroker.log.cleaner.state import CleanerState
@@ -56,6 +57,8 @@ class RecoveredLog(msgspec.Struct):
         epochs_saved: the epoch table on disk is up to date.
         checkpoint_offset: recovery point of the checkpoint on disk, -1 where that does not say that the log is in use.
         torn_bytes: how much was truncated. `scanned_bytes`: how much had to be read.
+        has_files: False for a new log whose folder is left to its first write.
+        is_listed: the log is in the `inventory`.
     """
 
     epochs: LeaderEpochs
@@ -75,6 +78,8 @@ class RecoveredLog(msgspec.Struct):
     torn_bytes: int = 0
     scanned_bytes: int = 0
     cleaner_state: CleanerState = msgspec.field(default_factory=CleanerState)
+    has_files: bool = True
+    is_listed: bool = False
 
 
 class _ScannedSegment(msgspec.Struct):
@@ -96,14 +101,23 @@ class _ScannedSegment(msgspec.Struct):
         return max(self.valid_size, self.unused_from)
 
 
-def recover(files: Files, folder: str, settings: LogSettings) -> RecoveredLog:
+def recover(files: Files, folder: str, settings: LogSettings, *, is_lazy: bool = False) -> RecoveredLog:
     """Recovers the log in a folder, or creates it.
 
+    Args:
+        is_lazy: a new log is not created on disk.
+
     Raises:
+        DiskFull, LimitReached: another try may succeed.
         UnsupportedVersion: a newer version of zbroker wrote it; nothing has been changed.
         StorageFailed: a flush failed.
     """
-    return _Recovery(files, folder, settings).run()
+    is_listed = inventory.is_listed(files, folder)
+    if is_lazy and not is_listed and not files.list(folder):
+        return RecoveredLog(LeaderEpochs(), ProducerStates(settings.producer_expiry), in_use=False, has_files=False)
+    found = _Recovery(files, folder, settings).run(is_listed=is_listed)
+    found.is_listed = is_listed
+    return found
 
 
 class _Recovery:
@@ -129,8 +143,10 @@ class _Recovery:
         self.deleted_segments: list[int] = []
         self.loaded_indexes: dict[tuple[int, int], Index] = {}
 
-    def run(self) -> RecoveredLog:
+    def run(self, *, is_listed: bool) -> RecoveredLog:
         state = self.state
+        if is_listed and self.checkpoint is None and not self.bases:
+            self._record_loss()
         if self.checkpoint is None and not self.bases:
             self._create_log()
         else:
@@ -189,17 +205,23 @@ class _Recovery:
     # Nothing there yet ---
 
     def _create_log(self) -> None:
-        """Creates a new log. Its folder has to be on disk before anything in it can be."""
-        if not self.listing:
-            self.files.make_folder(self.folder)
-            above = self.folder
-            while above:
-                above = file_names.parent(above)
-                self.files.flush_folder(above)
+        """Creates a new log."""
+        inventory.create_folder(self.files, self.folder)
         self.state.in_use = False
         self.leader_epochs.limit_to(0)
         if not self.epochs_known and file_names.LEADER_EPOCHS in self.listing:
             self._save_if_room(file_names.LEADER_EPOCHS, self.leader_epochs.encode())
+
+    def _record_loss(self) -> None:
+        """Saves a checkpoint by which the whole log is damaged: as far as it is known to have reached, or one offset.
+
+        That comes first. After a crash, a segment without a checkpoint would pass for what retention has left.
+        """
+        end = max(flushed_ends.last_known_end(self.files, self.folder), 1)
+        self.checkpoint = Checkpoint(False, 0, end, -1, -1, [], [(0, end)])
+        self.recorded_end = end
+        inventory.create_folder(self.files, self.folder)
+        durable_file.save_or_refuse(self.files, self.folder, file_names.CHECKPOINT, self.checkpoint.encode())
 
     # Below the checkpoint ---
 

@@ -14,7 +14,7 @@ import msgspec
 
 from zbroker.errors import UnsupportedVersion
 from zbroker.log import checkpoint as checkpoints
-from zbroker.log import durable_file, file_names, flushed_ends, leader_epochs, producer_state
+from zbroker.log import durable_file, file_names, flushed_ends, inventory, leader_epochs, producer_state
 from zbroker.log import index as indexes
 from zbroker.log.checkpoint import Checkpoint
 from zbroker.log.cleaner import state
@@ -132,6 +132,8 @@ def scan_segment(files: Files, path: str) -> Iterator[ScannedBatch | DamagedRang
 def verify_folder(files: Files, folder: str) -> VerificationReport:
     """Checks all files in a partition's folder."""
     report = VerificationReport(folder)
+    if inventory.is_lost(files, folder):
+        report.problems.append(f"{folder} has lost its files; if you have them, put them back before the node starts")
     listing = files.list(folder)
     paths = state.segment_paths(files, folder)
     known = _check_checkpoint(files, report)

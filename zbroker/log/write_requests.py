@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Literal
 import msgspec
 
 from zbroker.errors import StorageFailed, ZBrokerError
-from zbroker.log import durable_file, file_names, os_errors, unused_space
+from zbroker.log import durable_file, file_names, inventory, os_errors, unused_space
 from zbroker.log.checkpoint import Checkpoint
 from zbroker.log.cleaner.state import CleanerState
 from zbroker.log.damage import merge_ranges
@@ -41,12 +41,13 @@ class Recover(StorageRequest):
     """Recovers the log in the folder (`zbroker.log.recovery`)."""
 
     settings: LogSettings
+    is_lazy: bool = False
 
     disk_evidence: ClassVar[DiskEvidence] = "work"
 
     def run(self, files: Files) -> RecoveredLog:
         """Returns the log after recovery."""
-        return recover(files, self.owner, self.settings)
+        return recover(files, self.owner, self.settings, is_lazy=self.is_lazy)
 
 
 class Write(StorageRequest):
@@ -171,6 +172,8 @@ class Maintenance(StorageRequest):
         cleaner_state: for a swap: it is saved first, so that recovery finishes a swap that a crash interrupts.
         is_swap_over: after a swap: the file says that none is under way any more.
         trim: for closing: (base offset, size) of the last segment, if its file has unused space.
+        creates_folder: the log has no files yet.
+        adds_entry: the log is added to the `inventory` once the checkpoint is saved.
     """
 
     purpose: Purpose
@@ -188,6 +191,8 @@ class Maintenance(StorageRequest):
     cleaner_state: CleanerState | None = None
     is_swap_over: bool = False
     trim: tuple[int, int] | None = None
+    creates_folder: bool = False
+    adds_entry: bool = False
 
     def run(self, files: Files) -> bool:
         """Returns whether the checkpoint is saved. If a full disk keeps it from being saved, no segment is deleted.
@@ -195,6 +200,8 @@ class Maintenance(StorageRequest):
         Raises:
             DiskFull, LimitReached: nothing has changed.
         """
+        if self.creates_folder:
+            inventory.create_folder(files, self.owner)
         _trim(files, self.owner, self.trim)
         for base, _ in self.flush:
             durable_file.flush_or_refuse(files, self.owner, file_names.path(self.owner, base, file_names.LOG))
@@ -232,6 +239,8 @@ class Maintenance(StorageRequest):
         for index in self.indexes:
             save_index(files, self.owner, index)
         durable_file.save_or_refuse(files, self.owner, file_names.CHECKPOINT, checkpoint.encode())
+        if self.adds_entry:
+            inventory.add(files, self.owner)
 
 
 class TruncationPoint(msgspec.Struct, frozen=True, gc=False):
@@ -285,6 +294,7 @@ class Truncate(StorageRequest):
         segments: copies of the log's segments; the last one that stays has its index, if that is in memory.
         entries: the epoch table; `epochs_saved`: it is on disk.
         exact_from: the log can roll back its producers' state to this offset (`ProducerStates.rollback_floor`).
+        has_files: False if there is nothing to discard but epochs in memory.
     """
 
     token: Any
@@ -299,6 +309,7 @@ class Truncate(StorageRequest):
     epochs_saved: bool
     exact_from: int
     settings: LogSettings
+    has_files: bool = True
 
     disk_evidence: ClassVar[DiskEvidence] = "work"
 
@@ -308,6 +319,8 @@ class Truncate(StorageRequest):
         Raises:
             DiskFull, LimitReached: the checkpoint could not be saved; nothing has been discarded.
         """
+        if not self.has_files:
+            return TruncationResult(0, [], LeaderEpochs(), False, None, -1, [])
         kept, place = self._find(files)
         end = place.end_offset
         only_file = self._is_only_in_last_segment(kept, end)
@@ -467,6 +480,7 @@ class TruncateFully(StorageRequest):
             DiskFull, LimitReached: the cleaner's state could not be saved; nothing has been discarded.
             StorageFailed: a later step failed. The next opening finishes the truncation.
         """
+        inventory.create_folder(files, self.owner)
         begun = msgspec.structs.replace(self.cleaner_state, restart_offset=self.offset)
         durable_file.save_or_refuse(files, self.owner, file_names.CLEANER_STATE, begun.encode())
         try:
@@ -498,6 +512,7 @@ class SaveCleanerState(StorageRequest):
 
     def run(self, files: Files) -> None:
         """Raises `DiskFull` or `LimitReached` where nothing has changed."""
+        inventory.create_folder(files, self.owner)
         durable_file.save_or_refuse(files, self.owner, file_names.CLEANER_STATE, self.state.encode())
 
 
@@ -509,6 +524,10 @@ class ProbeDisk(StorageRequest):
     def run(self, files: Files) -> bool:
         """Returns whether there was room."""
         path = f"{self.owner}/{file_names.PROBE}"
+        try:
+            inventory.create_folder(files, self.owner)
+        except os_errors.LIMIT_ERRORS:
+            return False
         try:
             files.write(path, 0, [bytes(max(self.size, PROBE_SIZE))])
         except OSError as error:
@@ -539,6 +558,8 @@ class DeleteFolder(StorageRequest):
 
     def run(self, files: Files) -> None:
         """Deletes the folder, if it is there."""
+        below = [f"{self.owner}/{name}" for name in files.list(self.owner) if name.isdecimal()]
+        inventory.remove(files, [self.owner, *below])
         aside = self.owner + file_names.DELETED
         files.remove_folder(aside)
         try:

@@ -24,6 +24,8 @@ QUEUES_LEVEL = 4
 QUEUE_CHANGES_LEVEL = 6
 """From this level on, `__queues` may have records of the kinds `discard` and `leases`."""
 BUNDLES_LEVEL = 7
+LAZY_FILES_LEVEL = 7
+"""From this level on, a partition gets its files at its first write, and a data folder has an `inventory`."""
 
 ADDED: dict[str, int] = {
     "User.rate": 3,

@@ -51,6 +51,7 @@ class DiskLog:
         flushed_before: how far it was flushed before the last recovery, which has to find all of that.
         compacted_below: below this offset it may be compacted, and need not equal other replicas.
         epoch: newest leader epoch in the epoch file on the disk.
+        has_files: recovery found files, or epochs or batches were written since. Until then, epochs are in memory.
         is_exact: the files are as this object says. False from a power failure or a failed write to the next recovery.
         is_suspect: flushed records may be missing, after damage or a failed flush.
         is_damaged_on_purpose: a test damaged it, and the node may not have noticed yet.
@@ -71,6 +72,7 @@ class DiskLog:
         "flushed",
         "flushed_before",
         "folder",
+        "has_files",
         "is_damaged_on_purpose",
         "is_exact",
         "is_suspect",
@@ -87,6 +89,7 @@ class DiskLog:
         self.batches: list[StoredBatch] = []
         self.start = self.written = self.flushed = self.flushed_before = self.compacted_below = 0
         self.epoch = -1
+        self.has_files = False
         self.is_exact = False
         self.is_suspect = False
         self.is_damaged_on_purpose = False
@@ -180,6 +183,7 @@ class DiskLogs:
     def _write(self, copy: DiskLog, request: Write) -> list[StoredBatch]:
         if request.epochs is not None:
             copy.epoch = _last_epoch(request.epochs)
+        copy.has_files = copy.has_files or request.epochs is not None or bool(request.buffers)
         added = [batch_identity(read_header(buffer)) for buffer in request.buffers]
         if added:
             # Only a batch that is marked as compacted may leave a gap before it.
@@ -245,6 +249,7 @@ class DiskLogs:
             found.end_offset,
         )
         copy.epoch = found.epochs.last_epoch
+        copy.has_files = found.has_files
         copy.compacted_below = found.cleaner_state.compacted_below
         copy.is_exact = True
         if copy.may_have_holes and not self._is_whole(copy):

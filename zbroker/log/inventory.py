@@ -1,0 +1,91 @@
+"""The folder `inventory`: an empty file for each partition that has files on this node.
+
+From feature level 7 on, a partition gets its folder at its first write. The entry lies outside that folder, and tells a
+log that has lost its files from a log that never had any. The order of the steps keeps a crash from looking like a
+loss:
+
+- An entry is added after the log's first checkpoint is on disk, and before the log's first batch is written.
+- An entry is removed before the log's folder is deleted.
+
+A log that has files but no entry, after a crash between two steps or after an upgrade, adds the entry with a checkpoint
+that is due at once. Runs inside storage requests.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from zbroker.log import durable_file, file_names, os_errors
+from zbroker.log.storage import Files
+
+FOLDER = "inventory"
+"""The folder's path in the data folder."""
+
+
+def entry_path(folder: str) -> str:
+    """Returns the path of a log's entry.
+
+    >>> entry_path("topics/c0ffee/2")
+    'inventory/topics.c0ffee.2'
+    """
+    return f"{FOLDER}/{folder.replace('/', '.')}"
+
+
+def listed_folders(files: Files) -> list[str]:
+    """Returns the folders of all logs that have an entry."""
+    parts = (name.split(".") for name in files.list(FOLDER))
+    return ["/".join(each) for each in parts if len(each) == 3 and all(each) and each[-1].isdecimal()]
+
+
+def is_listed(files: Files, folder: str) -> bool:
+    """Returns whether a log has an entry."""
+    return files.size(entry_path(folder)) >= 0
+
+
+def is_lost(files: Files, folder: str) -> bool:
+    """Returns whether a log has an entry, but neither a checkpoint nor a segment."""
+    if not is_listed(files, folder):
+        return False
+    listing = files.list(folder)
+    return file_names.CHECKPOINT not in listing and not file_names.offsets(listing, file_names.LOG)
+
+
+def create_folder(files: Files, folder: str) -> None:
+    """Creates a log's folder, unless it has files. The folder has to be on disk before anything in it can be.
+
+    Raises:
+        DiskFull, LimitReached: another try may succeed.
+    """
+    with os_errors.raising_limits(folder):
+        if files.list(folder):
+            return
+        files.make_folder(folder)
+        above = folder
+        while above:
+            above = file_names.parent(above)
+            files.flush_folder(above)
+
+
+def add(files: Files, folder: str) -> None:
+    """Adds a log's entry, and flushes it.
+
+    Raises:
+        DiskFull, LimitReached: another try may succeed.
+    """
+    with os_errors.raising_limits(FOLDER):
+        try:
+            files.write(entry_path(folder), 0, [])
+        except FileNotFoundError:
+            files.make_folder(FOLDER)
+            files.flush_folder("")
+            files.write(entry_path(folder), 0, [])
+        files.flush_folder(FOLDER)
+
+
+def remove(files: Files, folders: Iterable[str]) -> None:
+    """Removes the entries of those logs that have one, and flushes that."""
+    listed = [folder for folder in folders if is_listed(files, folder)]
+    for folder in listed:
+        durable_file.remove(files, entry_path(folder))
+    if listed:
+        files.flush_folder(FOLDER)
