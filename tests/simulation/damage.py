@@ -120,6 +120,17 @@ class Damage:
 
         self._harm(act)
 
+    def lose_folder(self) -> None:
+        """A partition's folder is gone."""
+
+        def act(machine: Machine, folder: str) -> None:
+            if machine.disk.list(folder):
+                machine.disk.lose_file(folder)
+                copy = machine.disk_logs.of(folder)
+                copy.has_lost_folder = copy.written > 0
+
+        self._harm(act)
+
     def harm_metadata(self) -> None:
         """Something is wrong with a voter's metadata: it goes on without what is wrong, or is replaced.
 

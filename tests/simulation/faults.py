@@ -34,6 +34,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         moves: partitions are moved, get more and fewer copies, and nodes are drained, on four or five nodes.
         ages: there is a topic that keeps its records for seconds.
         steady: all links between nodes are slow, and a topic has a steady flow of small batches.
+        empty_topics: some topics stay empty for a while, and get their first records around a power cut.
     """
 
     about: str
@@ -43,6 +44,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     moves: bool = False
     ages: bool = False
     steady: bool = False
+    empty_topics: bool = False
     min_insync: int = 1
     fsyncs: tuple[FsyncPolicy, ...] = ("always", "always", "interval", "never")
 
@@ -104,6 +106,21 @@ PROFILES: dict[str, Profile] = {
         pause=(300, 2000),
         fsyncs=("always",),
         min_insync=2,
+    ),
+    "empty": Profile(
+        about="topics get their first records late and around a power cut, while partitions are moved and lost",
+        weights={**PROCESS, **DISK, "isolate": 3, "one_way": 2, "delay": 2, "lose_folder": 8},
+        pause=(300, 2500),
+        moves=True,
+        empty_topics=True,
+    ),
+    "empty-lying": Profile(
+        about="topics get their first records late and around a power cut, while one disk lies",
+        weights={"lying_disk": 10, "kill_leader": 2, "restart": 2, "delay": 2},
+        pause=(300, 2000),
+        fsyncs=("always",),
+        min_insync=2,
+        empty_topics=True,
     ),
     "clocks": Profile(
         about="wall clocks that are months ahead or in 1970, and set right again, while records expire",

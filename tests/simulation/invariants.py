@@ -112,6 +112,10 @@ class Invariants(Observer):
                 f"durability: {process.name} had flushed {copy.folder} up to {copy.flushed_before}, and recovered it "
                 f"up to {copy.written}"
             )
+        if added is copy.batches and copy.has_lost_folder:
+            copy.has_lost_folder = False
+            if not copy.damaged:
+                raise InvariantViolated(f"durability: {process.name} has lost {copy.folder}, and takes it for empty")
         if added is copy.batches and copy.unexplained:
             raise InvariantViolated(
                 f"durability: {process.name} takes {copy.folder} for damaged at {copy.unexplained}, and nobody has "

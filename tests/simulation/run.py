@@ -20,6 +20,7 @@ from itertools import permutations
 import msgspec
 from simulation.disk_faults import STALL_TIMEOUT
 from simulation.disk_replacement import DiskReplacement
+from simulation.empty_topics_workload import EMPTY_TOPICS, EmptyTopicsWorkload
 from simulation.faults import PROFILES, Faults, Profile
 from simulation.final_checks import find_differences
 from simulation.fleet_workload import FLEET_SHARE, FleetWorkload
@@ -164,6 +165,7 @@ class Simulation:
         self._with_queue = by_seed if queues is None else queues
         self.streams: StreamWorkload | None = None
         self._with_streams = streams
+        self._has_empty_topics = self.profile.empty_topics and not streams
         self.transactions: TransactionWorkload | None = None
         if transactions:
             self.invariants.transactions = TransactionObserver(self.invariants)
@@ -229,7 +231,7 @@ class Simulation:
         cluster.form()
         self.admin = SimulatedAdmin("admin", cluster)
         if cluster.keys:
-            named = ("a", "b", EXPIRING, FLOW, *QUEUE_TOPICS, *TRANSACTION_TOPICS)
+            named = ("a", "b", EXPIRING, FLOW, *EMPTY_TOPICS, *QUEUE_TOPICS, *TRANSACTION_TOPICS)
             topics = ("*",) if self._with_streams else named
             self.admin.limit_clients(read=topics, write=topics, manage=("_streams.*",), group=("*",))
         self._make_topic("a", partitions=rng.choice((1, 2, 3)))
@@ -243,6 +245,10 @@ class Simulation:
             self._make_topic("b", partitions=1, fsync=fsync, min_insync=insync, **more)
         if self.profile.ages:
             self._start_expiring_topic()
+        if self._has_empty_topics:
+            for name, partitions in EMPTY_TOPICS.items():
+                self._make_topic(name, partitions=partitions, fsync=rng.choice(self.profile.fsyncs))
+        written = {name: count for name, count in self.topics.items() if name not in EMPTY_TOPICS}
         self.prober = Prober("probe", cluster, self.history)
         self._update_prober()
         if self._with_streams:
@@ -252,19 +258,17 @@ class Simulation:
             self.queue = QueueWorkload(cluster, self.invariants, self.profile, wild=self.name != "calm")
         if self.invariants.transactions is not None:
             self.transactions = TransactionWorkload(
-                cluster, self.invariants, self.faults, self.history, tuple(self.topics), wild=self.name != "calm"
+                cluster, self.invariants, self.faults, self.history, tuple(written), wild=self.name != "calm"
             )
         for number, linger in enumerate((0.005,) if self.queue or self.transactions else (0.005, 0.0)):
-            self.producers.append(
-                SimulatedProducer(f"p{number}", cluster, self.history, dict(self.topics), linger=linger)
-            )
+            self.producers.append(SimulatedProducer(f"p{number}", cluster, self.history, dict(written), linger=linger))
             consumer = SimulatedConsumer(f"c{number}", cluster, self.history, tuple(self.topics))
             consumer.is_slow = rng.choice((0.0, 0.3))
             self.consumers.append(consumer)
             if self.transactions is not None:
                 self.producers[-1].interval = BESIDE_TRANSACTIONS
         if self._with_fleet:
-            self.producers += FleetWorkload(cluster, self.history, self.topics).devices
+            self.producers += FleetWorkload(cluster, self.history, written).devices
         if self._with_group:
             self.group = GroupWorkload(
                 cluster, self.invariants.groups, tuple(self.topics), wild=self.name != "calm",
@@ -288,13 +292,15 @@ class Simulation:
             (topic.name, topic.topic_id, number)
             for topic in self.invariants.metadata.topics.values()
             for number in range(len(topic.partitions))
-            if topic.name in self.topics
+            if topic.name in self.topics and topic.name not in EMPTY_TOPICS
         ]
 
     def _run_with_faults(self) -> None:
         self.cluster.run(0.5)
         self.faults.begin()
         until = self.cluster.now + self.seconds
+        if self._has_empty_topics:
+            self.producers.append(EmptyTopicsWorkload(self.cluster, self.faults, self.history, self.seconds).producer)
         if self.profile.churn:
             self._recreate_topics(until)
         if self.profile.moves:

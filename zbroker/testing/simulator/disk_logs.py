@@ -52,6 +52,7 @@ class DiskLog:
         compacted_below: below this offset it may be compacted, and need not equal other replicas.
         epoch: newest leader epoch in the epoch file on the disk.
         has_files: recovery found files, or epochs or batches were written since. Until then, epochs are in memory.
+        has_lost_folder: a test removed its folder with records in it, and no recovery has been checked since.
         is_exact: the files are as this object says. False from a power failure or a failed write to the next recovery.
         is_suspect: flushed records may be missing, after damage or a failed flush.
         is_damaged_on_purpose: a test damaged it, and the node may not have noticed yet.
@@ -73,6 +74,7 @@ class DiskLog:
         "flushed_before",
         "folder",
         "has_files",
+        "has_lost_folder",
         "is_damaged_on_purpose",
         "is_exact",
         "is_suspect",
@@ -90,6 +92,7 @@ class DiskLog:
         self.start = self.written = self.flushed = self.flushed_before = self.compacted_below = 0
         self.epoch = -1
         self.has_files = False
+        self.has_lost_folder = False
         self.is_exact = False
         self.is_suspect = False
         self.is_damaged_on_purpose = False
