@@ -16,6 +16,7 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Callable, Iterable, Mapping
+from functools import lru_cache
 from typing import Literal
 
 import msgspec
@@ -93,7 +94,13 @@ class TopicSettings(msgspec.Struct, frozen=True):
         >>> TopicSettings().to_strings()["retention"], TopicSettings().to_strings()["segment_size"]
         ('7d', '128MiB')
         """
-        return {name: SETTINGS[name].format(getattr(self, name)) for name in SETTINGS}
+        return dict(_format_settings(self))
+
+
+@lru_cache(maxsize=64)
+def _format_settings(settings: TopicSettings) -> dict[str, int | str]:
+    """Formats settings. Thousands of topics have the same settings, and are described in one answer."""
+    return {name: SETTINGS[name].format(getattr(settings, name)) for name in SETTINGS}
 
 
 class Setting(msgspec.Struct, frozen=True):

@@ -349,6 +349,14 @@ class Log:
         self.checkpointer.defers_flush = False
         self.proceed()
 
+    def begin_first_epoch(self, epoch: int) -> bool:
+        """Begins an epoch without an event, if the log has neither files nor an epoch. Returns whether it did."""
+        if self.checkpointer.has_files or self.last_epoch >= 0:
+            return False
+        self._assign_epoch(epoch, self.end_offset)
+        self._written_epochs = self.tail.epoch_count
+        return True
+
     def _assign_epoch(self, epoch: int, start: int) -> None:
         assert epoch > self.last_epoch, (epoch, self.last_epoch)
         self.epochs.assign(epoch, start)

@@ -6,10 +6,8 @@ ones. No decision depends on them.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from itertools import takewhile
-from operator import attrgetter
 
 from zbroker.metadata import records
 from zbroker.metadata.records import IsrChanged, LeaderChanged, MetadataRecord
@@ -138,8 +136,9 @@ def _class_of(kind: str) -> int:
 def _trim(history: list[ClusterEvent]) -> tuple[ClusterEvent, ...]:
     """Drops the oldest events of each class that has too many. It counts kinds, since every new topic pays for it."""
     excess = [-EVENTS_MAX] * 3
-    for kind, count in Counter(map(attrgetter("kind"), history)).items():
-        excess[_class_of(kind)] += count
+    kinds = [event.kind for event in history]
+    for kind in dict.fromkeys(kinds):
+        excess[_class_of(kind)] += kinds.count(kind)
     for which, count in enumerate(excess):
         for _ in range(count):
             del history[next(at for at, event in enumerate(history) if _class_of(event.kind) == which)]

@@ -68,7 +68,7 @@ from zbroker.metadata.replace_node_hint import REPLACE_NODE
 from zbroker.metadata.rollback_protection import ABANDONED
 from zbroker.metadata.state import ClusterState
 from zbroker.protocol.batch import Buffer, read_header
-from zbroker.protocol.features import level_of
+from zbroker.protocol.features import FEATURE_LEVEL, level_of
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.peer_messages import (
     AppendEntries,
@@ -340,7 +340,8 @@ class MetadataQuorum:
         """
         if not self.is_controller or self.uncommitted_state is None:
             raise NotReady("this node is not the controller; ask again in a moment")
-        assert level_of(records) <= self.uncommitted_state.feature_level, "an older node could not read this"
+        level = self.uncommitted_state.feature_level
+        assert level >= FEATURE_LEVEL or level_of(records) <= level, "an older node could not read this"
         voter_changes = [record for record in records if isinstance(record, VotersChanged)]
         if voter_changes and self._unapplied.voters is not None:
             raise NotReady("the last change of the voters is not committed yet; ask again soon")

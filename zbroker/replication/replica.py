@@ -183,7 +183,7 @@ class Replica:
         self.has_resigned = False
         self._take_role()
 
-    def _take_role(self) -> None:
+    def _take_role(self, *, has_just_opened: bool = False) -> None:
         """Enters the role that the newest appointment gives, unless something has to end first."""
         if self.state in ("opening", "closing", "closed", "failed"):
             return
@@ -198,7 +198,10 @@ class Replica:
             self._resign()
         elif leader_and_isr.leader == self.settings.node:
             self.state = "beginning"
-            self.log.begin_epoch(leader_and_isr.epoch)
+            if has_just_opened and self.log.begin_first_epoch(leader_and_isr.epoch):
+                self._lead()  # a new partition has nothing to save
+            else:
+                self.log.begin_epoch(leader_and_isr.epoch)
         elif self.settings.node in leader_and_isr.replicas:
             self.state = "following"
             leader = leader_and_isr.leader
@@ -393,7 +396,7 @@ class Replica:
         if not log.cleaner.state.is_assumed:
             committed = max(committed, min(log.cleaner.state.compacted_below, log.end_offset))
         self._high_watermark = max(self._high_watermark, committed)
-        self._take_role()
+        self._take_role(has_just_opened=True)
 
     def _epoch_begun(self, event: EpochBegun) -> None:
         if self.state == "beginning" and event.epoch == self.epoch:

@@ -36,7 +36,8 @@ def count_partitions(state: ClusterState) -> Counter[str]:
     """Returns how many partitions each node has."""
     present: Counter[str] = Counter()
     for placement, count in state.placements.items():
-        present.update(dict.fromkeys(placement.present, count))
+        for node in placement.present:
+            present[node] += count
     return present
 
 

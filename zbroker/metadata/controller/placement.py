@@ -9,7 +9,7 @@ followers of its partitions are spread over all other nodes.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
@@ -47,6 +47,11 @@ def place_replicas(
     [['a', 'c'], ['c', 'b']]
     """
     assert replicas <= len(nodes), (replicas, nodes)
+    if len(nodes) == 1:
+        ((name, load),) = nodes.items()
+        load.replicas += partitions
+        load.leaderships += partitions
+        return [[name] for _ in range(partitions)]
     machines = {name: load.machine or name for name, load in nodes.items()}
     placed = [
         _staying(machines, current[number], replicas) if number < len(current) else [] for number in range(partitions)
@@ -60,7 +65,7 @@ def place_replicas(
             chosen.append(_next_leader(nodes))
             nodes[chosen[0]].replicas += 1
             nodes[chosen[0]].leaderships += 1
-    turns: Counter[str] = Counter()
+    turns = dict.fromkeys(nodes, 0)
     for chosen in placed:
         while len(chosen) < replicas:
             chosen.append(_next_follower(nodes, chosen, turns[chosen[0]]))
@@ -83,7 +88,7 @@ def _staying(machines: Mapping[str, str], current: Sequence[str], replicas: int)
 
 def _even_successors(placed: Sequence[list[str]]) -> None:
     """Orders the followers so that a failed node's leaderships go to several nodes: the first follower succeeds it."""
-    successions: Counter[tuple[str, str]] = Counter()
+    successions: defaultdict[tuple[str, str], int] = defaultdict(int)
     for chosen in placed:
         if len(chosen) > 2:
             counts = [successions[chosen[0], node] for node in chosen[1:]]
@@ -93,7 +98,7 @@ def _even_successors(placed: Sequence[list[str]]) -> None:
 
 def _next_leader(nodes: Mapping[str, NodeLoad]) -> str:
     """The node that leads the fewest partitions. Ties go to the rack that leads fewest, then to the fewest replicas."""
-    racks: Counter[str] = Counter()
+    racks: defaultdict[str, int] = defaultdict(int)
     for name, load in nodes.items():
         racks[load.rack or load.machine or name] += load.leaderships
 

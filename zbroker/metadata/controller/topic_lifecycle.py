@@ -8,6 +8,7 @@ committed them.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import lru_cache
 
 from zbroker import topics
 from zbroker.errors import InvalidRequest, TopicChanged, TopicExists, UnknownTopic
@@ -33,6 +34,7 @@ RUN_TIME_INTERVAL_MS = 60_000
 """How often the run time is saved. If the whole cluster stops at once, at most so much run time is lost."""
 RUN_TIME_FIRST_INTERVAL_MS = 1_000
 
+SettingPairs = tuple[tuple[str, int | str], ...]
 PartitionRef = tuple[TopicState, int, PartitionState]
 """A partition with its topic and its number."""
 
@@ -74,8 +76,8 @@ def create_topic(state: ClusterState, request: CreateTopic, topic_id: str) -> li
             return []
         differs = "" if existing == name else f" (as {existing!r}; names may not differ only in case)"
         raise TopicExists(f"topic {name!r} exists{differs}")
-    defaults = topics.parse_settings(state.topic_defaults or {})
-    settings = topics.new_settings(topics.parse_settings(request.settings), defaults, nodes=len(state.nodes))
+    defaults = state.topic_defaults or {}
+    settings = _new_settings(tuple(request.settings.items()), tuple(defaults.items()), len(state.nodes))
     candidates = placement_candidates(state, settings.replicas, settings.min_insync)
     replicas = place_replicas(candidates, settings.partitions, settings.replicas)
     configs = {name: parse_config(name, text) for name, text in request.kafka_configs.items()}
@@ -92,6 +94,13 @@ def create_topic(state: ClusterState, request: CreateTopic, topic_id: str) -> li
         *first_leaders(state, topic_id, 0, replicas),
         *([KafkaConfigsChanged(topic_id, configs)] if configs else []),
     ]
+
+
+@lru_cache(maxsize=16)
+def _new_settings(given: SettingPairs, defaults: SettingPairs, nodes: int) -> topics.TopicSettings:
+    """Returns a new topic's settings. Topics that are created together have the same, and share the object."""
+    parsed_defaults = topics.parse_settings(dict(defaults))
+    return topics.new_settings(topics.parse_settings(dict(given)), parsed_defaults, nodes=nodes)
 
 
 def delete_topic(state: ClusterState, request: DeleteTopic) -> list[TopicDeleted]:
