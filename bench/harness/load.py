@@ -65,6 +65,11 @@ def wait_for_start() -> str:
     return line.strip()
 
 
+def new_topics(args: LoadArgs) -> list[str]:
+    """Returns the topics of `first_records`, which have no record yet."""
+    return [f"{args.topic}-{n}" for n in range(args.topics)]
+
+
 def main(actions: dict[str, Callable[[LoadArgs], dict[str, Any]]]) -> None:
     """Does what the command line says, and prints what came of it."""
     print(json.dumps(actions[sys.argv[1]](LoadArgs(sys.argv[2:]))), flush=True)

@@ -50,6 +50,7 @@ TAIL = Figure("Lone record, 99th percentile", "latency", "p99 ms", MEDIAN.note)
 START = Figure("Start", "startup", "s", "until an empty node acknowledges a record")
 MEMORY = Figure("Idle memory", "startup", "MiB", "one node with one topic")
 TOPICS = Figure("Creating 1,000 topics", "create_topics", "create s", "until all have a leader, one node")
+FIRST_RECORD = Figure("A new topic's first record", "create_topics", "first record ms", "until it is acknowledged")
 FLEET_NOTE = "records a second, each sent alone and awaited"
 FLEET_RATES = {
     name: Figure(f"Fleet, {name}", "fleet", "records/s", FLEET_NOTE, name)
@@ -64,6 +65,9 @@ FLEET = (
     Figure(f"Fleet, {fleet.CROWD}, a node's memory", "fleet", fleet.MEMORY, "", fleet.CROWD),
 )
 FIGURES = (THROUGHPUT, FAILOVER, MEDIAN, TAIL, START, MEMORY, TOPICS, *FLEET)
+"""The figures without which nothing is published."""
+COMPARED = (THROUGHPUT, FAILOVER, MEDIAN, TAIL, START, MEMORY, TOPICS, FIRST_RECORD, *FLEET)
+"""The figures in the tables, as far as the results have them."""
 
 
 def is_lower_bound(results: Results, row: Row) -> bool:

@@ -47,7 +47,7 @@ def times_better(own: Row, other: Row) -> float:
 
 def comparisons(results: Results) -> Iterator[tuple[str, Figure, Row]]:
     """A title and zbroker's row, for each figure and each of zbroker's clients."""
-    for figure in figures.FIGURES:
+    for figure in figures.COMPARED:
         rows = mine(results, figure)
         for row in rows:
             yield figure.title + f", `{row.client}`" * (len(rows) > 1), figure, row

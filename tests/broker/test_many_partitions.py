@@ -129,7 +129,8 @@ def test_a_large_topic_is_opened_and_deleted_in_steps(fresh, calls):
 
 
 @pytest.mark.parametrize("then", ["delete", "stop", "delete and stop"])
-def test_steps_that_wait_leave_nothing_behind(fresh, then):
+def test_steps_that_wait_leave_nothing_behind(fresh, then, monkeypatch):
+    monkeypatch.setattr("zbroker.log.log.Log.make_lazy", lambda _: None)  # so that empty partitions have files
     fresh.send(CreateTopic(name="big", settings={"partitions": 4 * STEPS_A_TICK}))
     fresh.run()
     if "delete" in then:

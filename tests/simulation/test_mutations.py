@@ -23,6 +23,7 @@ from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.partitions.watermark_history import PastWatermark, WatermarkHistory
 from zbroker.client.consumer.fetch_merger import FetchMerger
 from zbroker.client.producer.direct_sender import DirectSender
+from zbroker.log import inventory
 from zbroker.log import recovery as log_recovery
 from zbroker.log.log import Log
 from zbroker.log.producer_state import ProducerStates
@@ -351,6 +352,36 @@ def elect_without_comparing(patch: Patch) -> None:
     patch.setattr(log_comparison, "_extent", lambda _report: (0, 0))
 
 
+def take_a_lost_log_for_empty(patch: Patch) -> None:
+    """Nothing outside a partition's folder says that it has files."""
+    patch.setattr(inventory, "add", lambda _files, _folder: None)
+
+
+def list_a_log_before_it_has_files(patch: Patch) -> None:
+    """A log is in the inventory before its first checkpoint is on disk, so a power cut looks like a loss."""
+    real = inventory.create_folder
+
+    def create_folder(files: Any, folder: str) -> None:
+        if folder.startswith("topics/"):
+            inventory.add(files, folder)
+        real(files, folder)
+
+    patch.setattr(inventory, "create_folder", create_folder)
+
+
+def leave_a_new_folder_unflushed(patch: Patch) -> None:
+    """A first write flushes its files, and not the name of their folder."""
+    real = inventory.create_folder
+
+    def create_folder(files: Any, folder: str) -> None:
+        if folder.startswith("topics/"):
+            files.make_folder(folder)
+        else:
+            real(files, folder)
+
+    patch.setattr(inventory, "create_folder", create_folder)
+
+
 DEPOSED = Profile(about="leaders die and hang", weights={"kill_leader": 5, "freeze": 6, "restart": 3})
 MISTAKES: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
     (forget_votes, "process", 0),
@@ -380,6 +411,9 @@ MISTAKES: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
     (move_the_target_with_each_answer, "steady", 0),
     (trust_a_restarted_replica, "lying", 0),
     (elect_without_comparing, "lying", 0),
+    (take_a_lost_log_for_empty, "empty", 0),
+    (list_a_log_before_it_has_files, "empty", 0),
+    (leave_a_new_folder_unflushed, "empty", 0),
 ]
 """Each with a profile that meets it, and the seed to begin with: one that noticed when it was looked for."""
 RARE: list[tuple[Callable[[Patch], None], str | Profile, int]] = [

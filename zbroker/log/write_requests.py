@@ -198,7 +198,7 @@ class Maintenance(StorageRequest):
         """Returns whether the checkpoint is saved. If a full disk keeps it from being saved, no segment is deleted.
 
         Raises:
-            DiskFull, LimitReached: nothing has changed.
+            DiskFull, LimitReached: no segment has changed.
         """
         if self.creates_folder:
             inventory.create_folder(files, self.owner)
@@ -218,6 +218,8 @@ class Maintenance(StorageRequest):
         try:
             self._save(files, self.checkpoint)
         except os_errors.LIMIT_ERRORS:
+            if self.adds_entry and self.purpose == "mark":
+                raise  # the producer of a first record is told which limit it is
             return False
         for base in self.deleted_segments:
             durable_file.remove(files, file_names.path(self.owner, base, file_names.LOG))

@@ -262,6 +262,21 @@ def first(args: LoadArgs) -> dict[str, Any]:
     return {"end": end[0]}
 
 
+def first_records(args: LoadArgs) -> dict[str, Any]:
+    """Returns the nanoseconds until each new topic's first record is acknowledged, one topic after the other."""
+    sender = Sender(args, **{"linger.ms": 0}, **QUIET)
+    sender.send(args.warm_topic, b"warm")
+    sender.flush()
+    times = []
+    for topic in load.new_topics(args):
+        start = time.monotonic_ns()
+        sender.client.list_topics(topic, timeout=30)  # by itself, the library may look the topic up a second later
+        sender.send(topic, b"first")
+        sender.flush()
+        times.append(time.monotonic_ns() - start)
+    return {"times": times}
+
+
 def crowd(args: LoadArgs) -> dict[str, Any]:
     """Clients that are connected and do nothing, until told to go."""
     clients = []
@@ -312,6 +327,6 @@ if __name__ == "__main__":
             "produce": produce, "consume": consume, "live": live, "latency_produce": latency_produce,
             "latency_consume": latency_consume, "failover": failover, "failover_read": failover_read,
             "first": first, "again": first, "crowd": crowd, "transact": transact,
-            "admin": admin,
+            "first_records": first_records, "admin": admin,
         }
     )  # fmt: skip

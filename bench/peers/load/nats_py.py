@@ -216,6 +216,18 @@ async def first(args: LoadArgs) -> dict[str, Any]:
     return {"end": time.monotonic_ns()}
 
 
+async def first_records(args: LoadArgs) -> dict[str, Any]:
+    """Returns the nanoseconds until each new stream's first record is acknowledged, one stream after the other."""
+    js = (await connect(args)).jetstream(timeout=30)
+    await js.publish(f"{args.warm_topic}.x", b"warm")
+    times = []
+    for topic in load.new_topics(args):
+        start = time.monotonic_ns()
+        await js.publish(f"{topic}.x", b"first")
+        times.append(time.monotonic_ns() - start)
+    return {"times": times}
+
+
 async def _ignore(_error: Exception) -> None:
     pass
 
@@ -303,6 +315,7 @@ if __name__ == "__main__":
                 action.__name__: in_loop(action)
                 for action in (
                     produce, consume, latency_produce, latency_consume, failover, failover_read, first, again, crowd,
+                    first_records,
                 )
             },
         }

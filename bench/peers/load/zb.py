@@ -238,6 +238,18 @@ def first(args: LoadArgs) -> dict[str, Any]:
     return {"end": time.monotonic_ns()}
 
 
+def first_records(args: LoadArgs) -> dict[str, Any]:
+    """Returns the nanoseconds until each new topic's first record is acknowledged, one topic after the other."""
+    times = []
+    with Producer(args.servers, linger_ms=0) as client:
+        client.send(args.warm_topic, b"warm").result(30)
+        for topic in load.new_topics(args):
+            start = time.monotonic_ns()
+            client.send(topic, b"first").result(30)
+            times.append(time.monotonic_ns() - start)
+    return {"times": times}
+
+
 def again(args: LoadArgs) -> dict[str, Any]:
     """An acknowledged record to a topic that is there, as soon as there is a node."""
     load.wait_for_start()
@@ -264,6 +276,6 @@ if __name__ == "__main__":
             "produce": produce, "produce_async": produce, "consume": consume, "consume_async": consume,
             "live": live, "latency_produce": latency_produce, "latency_consume": latency_consume,
             "failover": failover, "failover_read": failover_read, "first": first, "again": again,
-            "crowd": crowd, "transact": transact,
+            "first_records": first_records, "crowd": crowd, "transact": transact,
         }
     )  # fmt: skip

@@ -1,0 +1,138 @@
+"""Partitions get their files at their first write, and a partition that has lost its files is not taken for empty."""
+
+from __future__ import annotations
+
+import shutil
+from functools import partial
+
+import pytest
+from click.testing import CliRunner
+from simulation.scenario import Scenario
+from system.test_lying_disks import LossIsExpected, lose_power
+
+from zbroker import Consumer, Producer
+from zbroker.broker.partitions.partition import TOPICS_FOLDER, partition_folder
+from zbroker.cli.log import show, verify
+from zbroker.errors import DataDamaged
+from zbroker.log import inventory
+from zbroker.protocol.features import FEATURE_LEVEL, LAZY_FILES_LEVEL
+from zbroker.protocol.messages import FinishUpgrade, ReassignPartitions
+from zbroker.testing.nodes import ClusterProcesses, wait_for
+from zbroker.testing.simulator.cluster import SimulatedCluster
+
+
+def nodes_with(scenario, folder):
+    return sorted(name for name, machine in scenario.cluster.machines.items() if machine.disk.list(folder))
+
+
+def move(scenario, nodes):
+    scenario.admin.call(ReassignPartitions(name="t", topic_id=scenario.topic_id, partition=0, nodes=nodes))
+    scenario.cluster.run_until(lambda: scenario.state.replicas == nodes and scenario.in_sync(), 30, "it has moved")
+    scenario.cluster.run(1)
+
+
+@pytest.mark.parametrize("fsync", ["always", "never"])
+def test_a_partition_has_no_files_through_elections_and_power_cuts_until_its_first_record(fsync):
+    scenario = Scenario(fsync=fsync)
+    cluster = scenario.cluster
+    first = scenario.leader
+    first.kill()
+    scenario.another_leads(first)
+    scenario.heal()
+    lose_power(scenario)
+    cluster.start()
+    cluster.run(5)
+    scenario.heal()
+    assert nodes_with(scenario, TOPICS_FOLDER) == []
+    scenario.takes()
+    assert nodes_with(scenario, TOPICS_FOLDER) == nodes_with(scenario, inventory.FOLDER) == ["n1", "n2", "n3"]
+
+
+def test_a_partition_that_is_moved_away_and_back_or_deleted_is_not_lost():
+    scenario = Scenario(replicas=1)
+    home = scenario.leader
+    other = next(name for name in scenario.cluster.names if name != home.name)
+    move(scenario, [other])
+    assert nodes_with(scenario, TOPICS_FOLDER) == []
+    scenario.takes()
+    for node in (home.name, other):
+        move(scenario, [node])
+        assert nodes_with(scenario, inventory.FOLDER) == [node]
+    assert len(scenario.values()) == 1
+    scenario.admin.delete_topic("t")
+    scenario.cluster.run(1)
+    assert nodes_with(scenario, TOPICS_FOLDER) == nodes_with(scenario, inventory.FOLDER) == []
+
+
+def test_a_topic_that_was_deleted_while_a_node_was_down_leaves_no_entry():
+    scenario = Scenario()
+    scenario.takes()
+    away = scenario.followers[0]
+    away.kill()
+    scenario.admin.delete_topic("t")
+    away.start()
+    scenario.serves(away)
+    scenario.cluster.run(1)
+    assert nodes_with(scenario, inventory.FOLDER) == []
+
+
+def test_two_replicas_that_have_lost_their_folders_do_not_outvote_the_third():
+    scenario = Scenario(invariants=LossIsExpected())
+    for _ in range(3):
+        scenario.takes()
+    lose_power(scenario)
+    for machine in (scenario.leader, scenario.followers[0]):
+        machine.disk.lose_file(partition_folder(scenario.topic_id, 0))
+    scenario.cluster.start()
+    scenario.cluster.run(5)
+    scenario.heal()
+    assert len(scenario.values()) == 3
+
+
+def test_a_folder_is_as_older_releases_expect_it_until_the_upgrade_is_finished(monkeypatch):
+    old_cluster = partial(SimulatedCluster, feature_level=LAZY_FILES_LEVEL - 1)
+    monkeypatch.setattr("simulation.scenario.SimulatedCluster", old_cluster)
+    scenario = Scenario()
+    cluster = scenario.cluster
+    cluster.run(1)
+    assert nodes_with(scenario, partition_folder(scenario.topic_id, 0)) == ["n1", "n2", "n3"]
+    cluster.settings = {**cluster.settings, "feature_level": FEATURE_LEVEL}
+    for machine in cluster.machines.values():
+        machine.kill()
+        machine.start()
+        scenario.serves(machine)
+        cluster.run_until(scenario.in_sync, 20, "all in sync")
+    scenario.takes()
+    assert nodes_with(scenario, inventory.FOLDER) == []
+    scenario.admin.call(FinishUpgrade())
+    new_id = scenario.admin.create_topic("new")
+    cluster.run(1)
+    assert nodes_with(scenario, inventory.FOLDER) == ["n1", "n2", "n3"]
+    assert nodes_with(scenario, partition_folder(new_id, 0)) == []
+
+
+def test_a_single_node_and_the_log_commands_report_a_lost_folder(tmp_path):
+    cluster = ClusterProcesses(tmp_path, 1)
+    with cluster:
+        (node,) = cluster.nodes.values()
+        sales, unused = cluster.admin.create_topics(["sales", "unused"])
+        with Producer(cluster.servers) as producer:
+            producer.send("sales", b"first").result(30)
+        node.stop()
+        assert CliRunner().invoke(verify, [str(node.data)]).exit_code == 0
+        shown = CliRunner().invoke(show, [str(node.data / partition_folder(unused.id, 0))])
+        assert "gets its folder with its first record" in str(shown.exception)
+
+        shutil.rmtree(node.data / TOPICS_FOLDER / sales.id)
+        verified = CliRunner().invoke(verify, [str(node.data)])
+        assert isinstance(verified.exception, DataDamaged)
+        assert "sales/0: damaged" in verified.output
+        node.start()
+        wait_for(lambda: any(each.code == "records_damaged" for each in cluster.admin.cluster().findings), 60)
+        with (
+            Consumer(cluster.servers, "sales", start="earliest", until_end=True) as consumer,
+            pytest.raises(DataDamaged),
+        ):
+            list(consumer)
+        with Consumer(cluster.servers, "unused", start="earliest", until_end=True) as consumer:
+            assert list(consumer) == []
