@@ -103,8 +103,8 @@ def _describe_data_folder(folder: Path, node: str) -> str:
                 f"the data folder {folder} is new: there are no records in it. If {node} has records already, `data:` "
                 "must name the folder that they are in"
             )
-        names = read_topic_names(folder)
-        topics = sorted(names.get(topic_id, topic_id) for topic_id in data_folder_info.topic_ids(folder))
+        names = read_topic_names(folder, with_deleted=False)  # a topic without records has no folder
+        topics = sorted(names.get(topic_id, topic_id) for topic_id in {*names, *data_folder_info.topic_ids(folder)})
     except OSError as error:
         raise DataFolderError(
             f"the data folder {folder} cannot be read: {error.strerror}; run this as the user of the node"

@@ -489,11 +489,11 @@ def _log_folder(folder: Path, names: dict[Path, dict[str, str]]) -> LogFolder:
     return LogFolder(data, relative)
 
 
-def read_topic_names(data: Path) -> dict[str, str]:
+def read_topic_names(data: Path, *, with_deleted: bool = True) -> dict[str, str]:
     """Topics' names by id, from the snapshot and the log of a data folder's metadata. Skips what is damaged."""
     from zbroker.log.segment import DamagedRange
     from zbroker.log.verifier import scan_segment
-    from zbroker.metadata.records import TopicCreated, decode
+    from zbroker.metadata.records import TopicCreated, TopicDeleted, decode
     from zbroker.protocol.batch import decode_records
 
     folder = LogFolder(data, METADATA)
@@ -511,6 +511,8 @@ def read_topic_names(data: Path) -> dict[str, str]:
                     record = decode(row[2]) if row is not None else None
                     if isinstance(record, TopicCreated):
                         topics[record.topic_id] = record.name
+                    elif isinstance(record, TopicDeleted) and not with_deleted:
+                        topics.pop(record.topic_id, None)
     return topics
 
 
