@@ -173,6 +173,8 @@ def test_a_partition_that_was_never_written_is_not_called_unclosed(twins: tuple[
     for file in segment(a).parent.iterdir():
         if file.name != "epochs":
             file.unlink()
+    assert "has lost its files" in verify(a).stdout
+    shutil.rmtree(a / "inventory")  # as below feature level 7
     assert "sales/0: ok: empty at offset 0 in 0 batches, 0 segments, 0 B\n" in verify(a).stdout
 
 
