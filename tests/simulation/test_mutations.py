@@ -411,7 +411,7 @@ MISTAKES: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
     (move_the_target_with_each_answer, "steady", 0),
     (trust_a_restarted_replica, "lying", 0),
     (elect_without_comparing, "lying", 0),
-    (take_a_lost_log_for_empty, "empty", 0),
+    (take_a_lost_log_for_empty, Profile(about="folders are lost", weights={"lose_folder": 1}), 0),
     (list_a_log_before_it_has_files, "empty", 0),
     (leave_a_new_folder_unflushed, "empty", 0),
 ]

@@ -10,6 +10,7 @@ from system.test_lying_disks import LossIsExpected, kept_by, lose_power
 from zbroker.broker.partitions.partition import partition_folder
 from zbroker.errors import DataDamaged
 from zbroker.log import file_names
+from zbroker.log.flushed_ends import FlushedEnd, SaveFlushedEnds
 from zbroker.metadata.controller import log_comparison
 from zbroker.protocol.messages import DeleteRecords, Fetch, FetchReply
 
@@ -86,6 +87,19 @@ def test_a_log_that_begins_beyond_the_leaders_end_is_set_aside():
     site.go_dark()
     site.harmed.disk.remove_folder(site.folder)
     site.lead_alone()
+    site.start_all()
+    assert kept_by(site.healthy[0]) == kept != b""
+
+
+def test_records_are_set_aside_if_the_leader_has_lost_its_folder_and_knows_its_end():
+    site = Site(replicas=2, min_insync=1)
+    kept = b"".join(used_bytes(site.healthy[0].disk, path) for path in site.segments())
+    end = FlushedEnd(site.folder, 1, site.end())
+    site.go_dark()
+    SaveFlushedEnds(owner="", lane="flush", ends=[end], flush_folder=True).run(site.harmed.disk)
+    site.harmed.disk.remove_folder(site.folder)
+    site.lead_alone()
+    assert site.end() == end.offset
     site.start_all()
     assert kept_by(site.healthy[0]) == kept != b""
 

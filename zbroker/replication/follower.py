@@ -183,6 +183,8 @@ class Follower:
         log = self.log
         if message.at_log_start and message.base_offset > log.end_offset:
             return max(log.first_offset, message.log_start)  # the leader may have lost its first segments
+        if self._may_differ_before(message):  # this log is begun anew, and the leader may have lost its whole folder
+            return max(log.first_offset, min(message.log_start, message.base_offset))
         return max(log.first_offset, message.base_offset)
 
     def _must_set_aside(self, message: AppendEntries) -> bool:
