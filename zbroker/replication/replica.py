@@ -11,6 +11,7 @@ opening   `AppendFailed`: no room to open          opening   `has_resigned`, if 
 idle      another node leads, and this one is up   following a `Follower` of that epoch
 idle      this node is to lead                     beginning the epoch is begun in the log
 idle      the same, but records are damaged        idle      `has_resigned`, if another in-sync replica is up
+beginning the log has just opened, without files   leading   at once: no epoch has to be saved
 beginning `EpochBegun` of that epoch               leading   a `Leader` of that epoch; followers are probed
 beginning `AppendFailed`: no room for the epoch    beginning `has_resigned`, if another replica is in sync
 beginning a newer epoch, or another leader         idle      that is applied
