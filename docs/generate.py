@@ -44,6 +44,7 @@ SHARED = (
     messages.TopicPartitions, messages.GroupOffset, messages.GroupMember, messages.KafkaMember, messages.GroupListing,
     messages.ClassicGeneration, messages.TransactionInfo, messages.ProducerInfo,
     messages.Ancestor,
+    messages.TopicSchema,
     messages.User,
     messages.Client,
     messages.Slowed,

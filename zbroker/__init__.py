@@ -37,6 +37,8 @@ if TYPE_CHECKING:
         QueueDescription,
         Record,
         RecordMetadata,
+        SchemaCheck,
+        SchemaMisfit,
         TopicDescription,
         TopicPartition,
         TransactionDescription,
@@ -46,7 +48,7 @@ if TYPE_CHECKING:
     from zbroker.client.table.table import KeyValueTable
     from zbroker.client.worker.job import Job, job_headers
     from zbroker.client.worker.worker import QueueWorker
-    from zbroker.protocol.messages import ClusterEvent, User
+    from zbroker.protocol.messages import ClusterEvent, TopicSchema, User
 
     # isort: split
     # generated: error_imports
@@ -72,6 +74,7 @@ if TYPE_CHECKING:
         InvalidBatch,
         InvalidRecord,
         InvalidRequest,
+        InvalidSchema,
         InvalidSetting,
         InvalidTimestamp,
         InvalidTopic,
@@ -150,12 +153,15 @@ _MODULES = {
     "QueueWorker": "client.worker.worker",
     "Record": "client.records",
     "RecordMetadata": "client.records",
+    "SchemaCheck": "client.records",
+    "SchemaMisfit": "client.records",
     "TableLock": "client.table.lock",
     "TopicDescription": "client.records",
     "TopicPartition": "client.records",
     "Transaction": "client.producer.transaction",
     "TransactionDescription": "client.records",
     "UnhealthyPartition": "client.records",
+    "TopicSchema": "protocol.messages",
     "User": "protocol.messages",
     "job_headers": "client.worker.job",
 }
@@ -180,8 +186,8 @@ __all__ = [
     "ClusterOverview", "Consumer",
     "Delivery", "DeliveryGroup", "Finding", "GroupDescription", "GroupOffset", "GroupSummary",
     "JobDescription", "KeyValueTable", "MemberDescription", "NodeDescription", "OffsetChange", "PartitionDescription",
-    "Producer", "QueueDescription", "Record", "RecordMetadata",
-    "TopicDescription", "TopicPartition", "UnhealthyPartition", "User", "__version__",
+    "Producer", "QueueDescription", "Record", "RecordMetadata", "SchemaCheck", "SchemaMisfit",
+    "TopicDescription", "TopicPartition", "TopicSchema", "UnhealthyPartition", "User", "__version__",
 ]  # fmt: skip
 __all__ += ["AsyncQueueWorker", "Job", "QueueWorker", "job_headers"]
 __all__ += ["AsyncTransaction", "ProducerDescription", "Transaction", "TransactionDescription"]
@@ -210,6 +216,7 @@ __all__ += [
     "InvalidBatch",
     "InvalidRecord",
     "InvalidRequest",
+    "InvalidSchema",
     "InvalidSetting",
     "InvalidTimestamp",
     "InvalidTopic",

@@ -149,9 +149,14 @@ class UnsupportedAttribute(ZBrokerError):
 
 
 class InvalidRecord(ZBrokerError):
-    """A batch is malformed inside; details give the offsets `first` to `next` to step over."""
+    """A batch is malformed inside (step over `first` to `next`), or has records that a topic refuses (`reason`)."""
 
     code = "invalid_record"
+
+
+def is_schema_refusal(error: ZBrokerError | None) -> bool:
+    """Returns whether an error says that records do not fit their topic's schema."""
+    return isinstance(error, InvalidRecord) and error.details.get("reason") == "schema"
 
 
 class InvalidTimestamp(ZBrokerError):
@@ -173,6 +178,12 @@ class InvalidTopic(ZBrokerError):
     """The topic's name breaks the naming rules, or the topic is internal."""
 
     code = "invalid_topic"
+
+
+class InvalidSchema(ZBrokerError):
+    """A schema is no JSON Schema or too costly to check, or the topic's recent records do not fit it."""
+
+    code = "invalid_schema"
 
 
 class InvalidSetting(ZBrokerError):

@@ -131,6 +131,10 @@ def check_name(name: str) -> str:
     return name
 
 
+APP_TOPIC_PREFIX = "_streams."
+"""How the names of stream apps' own topics begin."""
+
+
 def is_internal(name: str) -> bool:
     """Whether the topic is internal: users can read it, but not write, alter or delete it."""
     return name.startswith("__")
@@ -138,7 +142,7 @@ def is_internal(name: str) -> bool:
 
 def app_registry(app: str) -> str:
     """Returns the name of the topic that lists a stream app's pipelines. It exists as long as the app does."""
-    return f"_streams.{app}.pipelines"
+    return f"{APP_TOPIC_PREFIX}{app}.pipelines"
 
 
 def matches_pattern(name: str, pattern: str) -> bool:

@@ -22,7 +22,7 @@ LOAD = load_command("zb", sys.executable)
 ACTIONS = frozenset(
     {
         "live", "latency_produce", "latency_consume", "failover", "failover_read", "first",
-        "again", "crowd", "produce_topics", "transact",
+        "again", "crowd", "produce_topics", "transact", "produce_readings",
     }
 )  # fmt: skip
 
@@ -38,7 +38,7 @@ class ZBroker:
     clients: tuple[Client, ...] = (
         devices("zbroker"),
         Client("send", LOAD, ACTIONS | PRODUCE, python=True, args={"client": "send"}),
-        Client("send_many", LOAD, PRODUCE | {"live"}, python=True, args={"client": "send_many"}),
+        Client("send_many", LOAD, PRODUCE | {"live", "produce_readings"}, python=True, args={"client": "send_many"}),
         Client(
             "AsyncProducer.send", LOAD, frozenset({"produce_async"}), python=True,
             args={"client": "AsyncProducer.send"},

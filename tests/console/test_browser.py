@@ -51,3 +51,21 @@ def test_a_visit_shows_live_records_exactly_and_runs_none_of_them(
     person.press("Delete for good")
     person.sees("The group was deleted")
     assert group not in [one.name for one in admin.groups()]
+
+
+def test_a_schema_is_shown_and_names_columns_and_axes(
+    person: Person, console: ConsoleProcess, admin: Admin, producer: Producer, topic: str
+) -> None:
+    page = person.page
+    title = "<img src=x>Oven"
+    admin.set_schema(topic, {"properties": {"celsius": {"type": "number", "title": title, "unit": "°C"}}})
+    producer.send_many(topic, [b'{"celsius": 21.5}', b'{"celsius": 22}']).result(PATIENCE)
+    page.goto(console.link())
+    person.sees("node1", ".node")
+    page.goto(f"{console.url}/topic?name={topic}")
+    person.sees(f"{title} (°C)", ".titles")
+    assert page.locator("main img").count() == 0
+    person.follow("Plot")
+    page.get_by_role("img", name=f"{title} (°C) over time").wait_for()
+    person.follow("Partitions")
+    person.sees('"unit": "°C"', "pre")

@@ -30,6 +30,7 @@ class Flags(TypedDict):
     keys: bool
     queues: bool | None
     transactions: bool
+    schemas: bool
 
 
 @click.command()
@@ -44,6 +45,7 @@ class Flags(TypedDict):
 @click.option("--streams", is_flag=True, help="Run a stream app on each cluster.")
 @click.option("--queues/--no-queues", default=None, help="Whether a queue has workers; by the seed if left out.")
 @click.option("--transactions", is_flag=True, help="Add transactional producers.")
+@click.option("--schemas", is_flag=True, help="Add a topic with a schema, and producers with misfits.")
 @click.option("--keys", is_flag=True, help="Check rights; clients are a user who is no administrator.")
 @click.option("--replay", type=int, metavar="SEED", help="Run one seed again, and show all of it.")
 def main(
@@ -55,6 +57,7 @@ def main(
     streams: bool,
     queues: bool | None,
     transactions: bool,
+    schemas: bool,
     keys: bool,
     replay: int | None,
 ) -> None:
@@ -62,7 +65,7 @@ def main(
     _prepare_process()
     if streams and transactions:
         raise click.UsageError("a stream app runs in place of all other clients: use --streams or --transactions")
-    flags = Flags(streams=streams, keys=keys, queues=queues, transactions=transactions)
+    flags = Flags(streams=streams, keys=keys, queues=queues, transactions=transactions, schemas=schemas)
     if replay is not None:
         sys.exit(_replay(replay, "mixed" if profile == "all" else profile, flags))
     names = list(PROFILES) if profile == "all" else [profile]

@@ -28,6 +28,7 @@ from simulation.group_workload import GroupWorkload
 from simulation.invariants import Invariants
 from simulation.queue_workload import QUEUE_SHARE, QUEUE_TOPICS, QueueWorkload
 from simulation.retention_invariants import RetentionObserver
+from simulation.schema_workload import CHECKED, SchemaWorkload
 from simulation.stream_workload import StreamWorkload
 from simulation.transaction_invariants import TransactionObserver
 from simulation.transaction_workload import TRANSACTION_TOPICS, TransactionWorkload
@@ -122,6 +123,7 @@ class Simulation:
         fleet: bool | None = None,
         queues: bool | None = None,
         transactions: bool = False,
+        schemas: bool = False,
     ) -> None:
         """
         Args:
@@ -133,6 +135,7 @@ class Simulation:
             fleet: whether devices report together, and nodes take many requests in a turn; by the seed.
             queues: whether a queue has workers, in place of the second producer and consumer; by the seed.
             transactions: whether transactional producers write too, in place of the second producer and consumer.
+            schemas: whether further producers write a topic with a schema, and some of their records do not fit.
         """
         rng = self.rng = random.Random(f"{seed} simulation")
         chosen = rng.choices((3, 5, 1), (80, 14, 6))[0]
@@ -166,6 +169,8 @@ class Simulation:
         self.streams: StreamWorkload | None = None
         self._with_streams = streams
         self._has_empty_topics = self.profile.empty_topics and not streams
+        self.schemas: SchemaWorkload | None = None
+        self._with_schemas = schemas
         self.transactions: TransactionWorkload | None = None
         if transactions:
             self.invariants.transactions = TransactionObserver(self.invariants)
@@ -183,6 +188,7 @@ class Simulation:
             problems += [] if self.streams is None else self.streams.finish()
             problems += [] if self.transactions is None else self.transactions.finish()
             problems += [] if self.queue is None else self.queue.finish()
+            problems += [] if self.schemas is None else self.schemas.finish()
             problems += self._check_results()
         except (
             AssertionError,
@@ -213,6 +219,8 @@ class Simulation:
     def _more_checks(self) -> dict[str, int]:
         """Counts of the checks that only some runs make."""
         found = {} if self.invariants.retention is None else self.invariants.retention.checks
+        if self.schemas is not None:
+            found = {**found, "refused misfits": self.schemas.refused}
         if self.queue is not None:
             found = {**found, **self.queue.observer.checks}
         if self.transactions is not None:
@@ -231,7 +239,7 @@ class Simulation:
         cluster.form()
         self.admin = SimulatedAdmin("admin", cluster)
         if cluster.keys:
-            named = ("a", "b", EXPIRING, FLOW, *EMPTY_TOPICS, *QUEUE_TOPICS, *TRANSACTION_TOPICS)
+            named = ("a", "b", EXPIRING, FLOW, CHECKED, *EMPTY_TOPICS, *QUEUE_TOPICS, *TRANSACTION_TOPICS)
             topics = ("*",) if self._with_streams else named
             self.admin.limit_clients(read=topics, write=topics, manage=("_streams.*",), group=("*",))
         self._make_topic("a", partitions=rng.choice((1, 2, 3)))
@@ -251,6 +259,8 @@ class Simulation:
         written = {name: count for name, count in self.topics.items() if name not in EMPTY_TOPICS}
         self.prober = Prober("probe", cluster, self.history)
         self._update_prober()
+        if self._with_schemas:
+            self.schemas = SchemaWorkload(cluster, self.admin, self.history)
         if self._with_streams:
             self.streams = StreamWorkload(cluster, self.admin)
             return

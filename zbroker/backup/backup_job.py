@@ -225,6 +225,9 @@ class BackupJob:
             self._manifest.topics.append(saved)
         saved.settings, saved.kafka_configs = dict(topic.settings), dict(topic.kafka_configs)
         saved.ancestors = ancestors_of(topic)
+        if saved.schema != topic.schema:
+            saved.schema = topic.schema
+            self._manifest.choose_format()
         self.report.topics += 1
         for part in topic.partitions:
             folder = partition_folder(topic.name, topic.topic_id, part.partition)

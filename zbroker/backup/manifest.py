@@ -17,7 +17,7 @@ import msgspec
 
 from zbroker.errors import BackupError, UnsupportedVersion
 from zbroker.protocol.batch import crc32c
-from zbroker.protocol.messages import Ancestor, User
+from zbroker.protocol.messages import Ancestor, TopicSchema, User
 from zbroker.version import __version__, written_by
 
 NAME = "manifest.json"
@@ -25,7 +25,9 @@ UNFINISHED = "manifest.tmp"
 LOCK = "lock"
 LOCK_BY_NAME = "lock.held"
 TOPICS = "topics"
-FORMAT = 2
+FORMAT = 3
+"""That of a backup with schemas. An older tool would restore topics that take anything."""
+FORMAT_WITHOUT_SCHEMAS = 2
 """That of a backup with queues. A tool that knows only format 1 would drop them, and workers would repeat every job."""
 FORMAT_WITHOUT_QUEUES = 1
 
@@ -81,6 +83,7 @@ class SavedTopic(msgspec.Struct):
     deleted: bool = False
     kafka_configs: dict[str, str] = {}
     ancestors: tuple[Ancestor, ...] = ()
+    schema: TopicSchema | None = None
 
 
 class SavedOffset(msgspec.Struct, omit_defaults=True):
@@ -149,8 +152,15 @@ class Manifest(msgspec.Struct):
     origin: str = ""
 
     def set_queues(self, queues: list[SavedQueue]) -> None:
-        """Replaces the queues, and takes the oldest format that can have them."""
-        self.queues, needed = queues, FORMAT if queues else FORMAT_WITHOUT_QUEUES
+        """Replaces the queues."""
+        self.queues = queues
+        self.choose_format()
+
+    def choose_format(self) -> None:
+        """Takes the oldest format that can have the queues and the schemas."""
+        needed = FORMAT_WITHOUT_SCHEMAS if self.queues else FORMAT_WITHOUT_QUEUES
+        if any(topic.schema is not None for topic in self.topics):
+            needed = FORMAT
         if needed != self.format:
             self.format, self.software = needed, __version__
 

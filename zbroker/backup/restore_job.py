@@ -39,6 +39,7 @@ from zbroker.client.topic_patterns import matches
 from zbroker.errors import (
     BackupError,
     InvalidRequest,
+    InvalidSchema,
     InvalidSetting,
     TopicExists,
     UnknownTopic,
@@ -223,6 +224,8 @@ class _RestoreJob:
             made = {plan.saved.topic_id: self._create_topic(plan, manifest) for plan in plans}
             report.notes += _note_missing_ancestors(made)
             self._fill(plans, made, groups, queues, apps)
+            for plan in sorted(plans, key=_opening_order):
+                self._open_topic(plan, made[plan.saved.topic_id], report.notes)
             if users:
                 self._client.restore_users(users)
         return report
@@ -367,7 +370,7 @@ class _RestoreJob:
         queues: QueueRestore,
         apps: AppRestore,
     ) -> None:
-        """Fills and opens the topics that were `made`, which are given by their ids in the backup."""
+        """Fills the topics that were `made`, which are given by their ids in the backup."""
         self._done_size, self._total_size = 0, sum(plan.topic.bytes for plan in plans)
         ids = {one.restored_from: one.topic_id for one in (*self._client.metadata().topics, *made.values())}
         size = min(PIECE, self._client.frame_max())
@@ -381,9 +384,20 @@ class _RestoreJob:
             for part in _split_offsets(offsets, made):
                 self._client.commit(group, part)
         queues.fill(made)
-        for plan in sorted(plans, key=_opening_order):
-            wanted = {"max_batch": plan.topic.settings["max_batch"]}
-            self._client.end_restore(made[plan.saved.topic_id], wanted)
+
+    def _open_topic(self, plan: _Plan, topic: messages.Topic, notes: list[str]) -> None:
+        """Opens a filled topic to all clients, in one step with setting its schema."""
+        wanted = {"max_batch": plan.topic.settings["max_batch"]}
+        if plan.saved.schema is not None:
+            try:
+                self._client.end_restore(topic, wanted, plan.saved.schema)
+                return
+            except (UnsupportedVersion, InvalidSchema) as error:  # an old or absent node must not hold up a restore
+                notes.append(
+                    f"topic {topic.name} is restored without its schema, and takes any value ({error}); "
+                    "the schema is in the backup's manifest.json, and `zbroker schema set` sets it"
+                )
+        self._client.end_restore(topic, wanted)
 
     def _create_topic(self, plan: _Plan, manifest: Manifest) -> messages.Topic:
         """Makes a topic, or finds the one that was begun. Until it is opened, it accepts its largest saved batch."""

@@ -25,9 +25,9 @@ from zbroker.bridge.mqtt_connection import Connection
 from zbroker.bridge.mqtt_spares import Spares
 from zbroker.bridge.settings import parse_mqtt
 from zbroker.bridge.source import Source
-from zbroker.bridge.topic_writer import TopicWriter
+from zbroker.bridge.topic_writer import TopicWriter, is_refusal
 from zbroker.client.admin.partition_history import find_topic
-from zbroker.errors import MessageTooLarge, WaitTimedOut, ZBrokerError
+from zbroker.errors import WaitTimedOut, ZBrokerError, is_schema_refusal
 
 STAND_IN_AFTER_S = 1.0
 """A cluster that runs answers sooner, and then no stand-in is needed."""
@@ -48,7 +48,7 @@ def session_name(cluster_id: str, topic: str, topic_filter: str) -> str:
 def _is_unstored(delivery: Delivery) -> bool:
     """Returns whether a record has failed, other than by a refusal that the writer counts as dropped."""
     error = delivery.exception()
-    return error is not None and not isinstance(error, MessageTooLarge)
+    return error is not None and not is_refusal(error)
 
 
 def _origin_of(message: MQTTMessage) -> Origin:
@@ -317,8 +317,10 @@ class MqttSource(Source):
             while waiting:
                 number, outcome = waiting[0]
                 error = outcome.exception(timeout) if isinstance(outcome, Delivery) else None
-                if error is not None and not isinstance(error, MessageTooLarge):
+                if error is not None and not is_refusal(error):
                     raise error
+                if is_schema_refusal(error) and not self._writer.has_set_aside():
+                    return
                 connection.client.ack(number, 1)
                 waiting.popleft()
                 timeout = 0

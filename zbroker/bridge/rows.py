@@ -20,6 +20,7 @@ from zbroker.client.record_json import NAME_MAX, VALUE, fields_of, flatten, rena
 
 if TYPE_CHECKING:
     from zbroker import Record
+    from zbroker.schemas.fields import ColumnType
 
 Kind = Literal["boolean", "integer", "number", "float", "text", "json", "time", "date", "other"]
 """What a column holds. `number` keeps whole numbers exact and takes fractions, since 20 may be followed by 20.5."""
@@ -37,6 +38,8 @@ DIMENSIONS_MAX = 6
 """PostgreSQL's limit for an array."""
 
 _KINDS: dict[type, Kind] = {bool: "boolean", int: "number", float: "float"}
+_SCHEMA_KINDS: dict[ColumnType, Kind] = {"boolean": "boolean", "integer": "integer", "float": "float", "time": "time"}
+"""The others are text."""
 _HOLDS = {"boolean": "true and false", "integer": "whole numbers of 64 bits"}
 _FRACTION = re.compile(r"[.,]([0-9]+)")
 
@@ -111,6 +114,7 @@ class Columns:
         with_topic: whether rows name their topic.
         flattens: whether the fields of nested objects get columns of their own.
         key: the fields that identify a row, for `--upsert`.
+        types_of: returns the types that a topic's schema has for its fields. It is asked only for a new column.
 
     Attributes:
         missing: the bridge's own columns that the table lacks.
@@ -125,11 +129,13 @@ class Columns:
         with_topic: bool = False,
         flattens: bool = False,
         key: Sequence[str] = (),
+        types_of: Callable[[str], Mapping[str, ColumnType]] = lambda _topic: {},
     ) -> None:
         self._rules = rules
         self._warn = warn
         self._flattens = flattens
         self._key = key
+        self._types_of = types_of
         self._columns = dict(known)
         self._by_folded_name = {fold(name): name for name in known if rules.ignores_case or name == fold(name)}
         own = OWN_COLUMNS.copy()
@@ -204,7 +210,9 @@ class Columns:
         if len(self._columns) + len(row.new_columns) >= rules.width_max:
             raise Misfit(f"the field {field!r} needs a new column, and a table has at most {rules.width_max}")
         kind = _KINDS.get(type(fields[field]), "text")
-        if kind == "text" and fields.keys() == {VALUE}:
+        if declared := self._types_of(row.record.topic).get(field):
+            kind = _SCHEMA_KINDS.get(declared, "text")
+        elif kind == "text" and fields.keys() == {VALUE}:
             # One "online" among readings would make text of all later numbers.
             raise Misfit(
                 f"its value is no JSON object or number, and there is no text column {VALUE}: {_shown(fields[field])}"

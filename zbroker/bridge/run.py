@@ -48,9 +48,12 @@ def _run_into_topic(job: Job, admin: BatchClient) -> None:
     settings = job.settings
     with contextlib.closing(_new_source(job)) as source:
         topic = _listen_until_described(job, source, admin)
+        errors = None
+        if (errors_to := settings.errors_to) is not None:
+            errors = job.persist(lambda: describe_for_writing(admin, errors_to), "cluster")
         admin.close()
         linger_ms = 0 if settings.source.kind == "rep" else 5
-        with contextlib.closing(TopicWriter(job, topic, linger_ms=linger_ms)) as writer:
+        with contextlib.closing(TopicWriter(job, topic, linger_ms=linger_ms, errors=errors)) as writer:
             try:
                 _store_until_stopped(job, source, writer)
             except Stopped:

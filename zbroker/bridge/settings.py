@@ -134,6 +134,8 @@ class BridgeSettings:
             if self.errors_to is not None and self.errors_to == self.source.address:
                 raise OptionError("errors_to", "--errors-to names the topic that the bridge reads; choose another")
             return
+        if self.errors_to == self.sink.address:
+            raise OptionError("errors_to", "--errors-to names the topic that the bridge writes; choose another")
         has_placeholder = "{topic}" in self.sink.address
         if has_placeholder and self.source.kind != "topic":
             raise OptionError("sink", "{topic} stands for the name of a source topic, and the source is none")
@@ -162,7 +164,8 @@ _OPTIONS: dict[str, tuple[tuple[str, ...], str]] = {
     "on_diverged": (("topic", "sql"), "the sinks topic: and sql:"),
     "last_values": (("pub",), "a sink pub:"),
     **dict.fromkeys(("to_servers", "to_key"), (("topic",), "a copy from topic: to topic:")),
-    **dict.fromkeys(("table", "upsert", "flatten", "errors_to"), (("sql",), "a sink sql:")),
+    **dict.fromkeys(("table", "upsert", "flatten"), (("sql",), "a sink sql:")),
+    "errors_to": (("sql", "topic", *SOCKET_SOURCES, "from mqtt"), "the sinks topic: and sql:"),
 }
 """Each option with the kinds of bridge that have it, and those in words."""
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from math import inf
 from time import monotonic
 from typing import Literal
@@ -29,7 +30,10 @@ from zbroker.bridge.sql_layout import rules_of
 from zbroker.bridge.sql_positions import POSITIONS, Positions
 from zbroker.bridge.sql_table import Table
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.topic_patterns import is_pattern
+from zbroker.errors import UnknownTopic
+from zbroker.schemas.fields import ColumnType, column_types
 
 COLUMNS_TRUSTED_S = 1.0
 """Older columns are read again before a record is found not to fit, since the owner may have changed them."""
@@ -161,8 +165,15 @@ class SqlSink(Sink):
             with_topic=is_pattern(settings.source.address),
             flattens=settings.flatten,
             key=self._key,
+            types_of=cache(self._schema_types),
         )
         return self._columns
+
+    def _schema_types(self, topic: str) -> dict[str, ColumnType]:
+        try:
+            return column_types(find_topic(self._admin, topic).schema)
+        except UnknownTopic:  # it was deleted after its records were read
+            return {}
 
     def _columns_are_old(self) -> bool:
         return monotonic() >= self._read_at + COLUMNS_TRUSTED_S

@@ -22,8 +22,9 @@ from zbroker.bridge.copy_circles import CircleGuard, check_name_circle
 from zbroker.bridge.copy_labels import SOURCE_HEADER, inherited_headers, label_prefix
 from zbroker.bridge.copy_positions import CopyPosition
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, Job, PositionsMoved, Sink
+from zbroker.bridge.refused_messages import RefusedMessages
 from zbroker.bridge.resuming import find_open_topic
-from zbroker.bridge.topic_writer import describe_for_writing, open_producer
+from zbroker.bridge.topic_writer import describe_for_writing, open_producer, open_refused_messages
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.lineage import Lineage
@@ -41,6 +42,7 @@ from zbroker.errors import (
     UnknownTopic,
     WaitTimedOut,
     ZBrokerError,
+    is_schema_refusal,
 )
 from zbroker.protocol import messages
 from zbroker.security.keys import find_key
@@ -76,6 +78,7 @@ class TopicSink(Sink):
         self._admin = BatchClient(self._servers, settings.timeout, key=self._key)
         self._open_producer()
         self._is_same_cluster = False
+        self._refused: RefusedMessages | None = None
         self._prepared: set[str] = set()
         """The ids of the source topics whose sink has existed. A new sink would be in the way of its restore."""
         self._routes: dict[tuple[str, int], _Route] = {}
@@ -105,8 +108,19 @@ class TopicSink(Sink):
     def open(self, topics: Sequence[str]) -> None:
         self._is_same_cluster = self._source.cluster().id == self._admin.cluster().id
         self._sink_name(self._job.settings.source.address.replace("*", "NAME"))
+        self._refused = self._refused or self._open_refused_messages()
         for name in topics:
             self._prepare(name)
+
+    def _open_refused_messages(self) -> RefusedMessages:
+        """The topic of `--errors-to` is in the sink's cluster."""
+        settings = self._job.settings
+        errors = None
+        if settings.errors_to is not None:
+            if self._is_same_cluster and matches([settings.source.address], settings.errors_to):
+                raise BridgeError(f"{settings.source} reads {settings.errors_to!r} too; choose another --errors-to")
+            errors = describe_for_writing(self._admin, settings.errors_to)
+        return open_refused_messages(self._job, errors, self._servers, self._key)
 
     def _sink_name(self, source: str) -> str:
         settings = self._job.settings
@@ -259,19 +273,42 @@ class TopicSink(Sink):
             self._send(records[self.in_flight :] if records[0].topic in self._begun else records[self.in_flight : 1])
         with contextlib.suppress(WaitTimedOut):
             self._producer.flush(TICK_S)
+        if not self._set_misfits_aside(records):
+            return 0
         done = 0
         for delivery in self._deliveries:
             if delivery is not None:
                 if not delivery.done():
                     break
                 if (error := delivery.exception()) is not None:
-                    self._on_failure(records[done], error)
+                    if not is_schema_refusal(error):  # else it has only just failed, and the next call sets it aside
+                        self._on_failure(records[done], error)
                     break
             done += 1
         self._note_arrivals(records[:done])
         del self._deliveries[:done]
         self.in_flight -= done
         return done
+
+    def _set_misfits_aside(self, records: Sequence[Record]) -> bool:
+        """Leaves out the records that the sink's schema has refused. Returns whether they are dropped or stored."""
+        assert self._refused is not None
+        for index, delivery in enumerate(self._deliveries[: len(records)]):
+            if delivery is None:
+                continue
+            if not delivery.done():
+                break
+            error = delivery.exception()
+            if error is None:
+                continue
+            if not is_schema_refusal(error):
+                break
+            record = records[index]
+            place = {"topic": record.topic, "partition": record.partition, "offset": record.offset}
+            headers = (*record.headers, *((f"zbroker.{name}", str(fact).encode()) for name, fact in place.items()))
+            self._refused.add(error, record.key, record.value, headers)
+            self._deliveries[index] = None
+        return self._refused.wait()
 
     def _note_arrivals(self, records: Sequence[Record]) -> None:
         """Counts the first records in flight, and keeps track of the sinks' ends."""
@@ -354,6 +391,8 @@ class TopicSink(Sink):
 
     def close(self) -> bool:
         self._close_producer()
+        if self._refused is not None:
+            self._refused.close()
         self._admin.close()
         return True
 

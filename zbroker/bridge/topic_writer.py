@@ -12,15 +12,27 @@ from zbroker._util.text import command_line
 from zbroker.bridge.client_links import Upload
 from zbroker.bridge.early_buffer import EarlyBuffer
 from zbroker.bridge.endpoint import TICK_S, BridgeError, Job, Stopped
+from zbroker.bridge.refused_messages import RefusedMessages
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.producer.delivery import OnDelivery
 from zbroker.client.producer.producer import BUFFER_BYTES, TIMEOUT_MAX
 from zbroker.client.records import Headers
-from zbroker.errors import BufferFull, InvalidRecord, MessageTooLarge, UnknownTopic, WaitTimedOut, ZBrokerError
+from zbroker.errors import (
+    BufferFull,
+    InvalidRecord,
+    MessageTooLarge,
+    UnknownTopic,
+    WaitTimedOut,
+    ZBrokerError,
+    is_schema_refusal,
+)
 from zbroker.units import parse_size
 
 CLIENT_ID = "zbroker-bridge"
 SWEEP_MIN = 50_000
+
+_Pending = tuple[Delivery, bytes | None, bytes | None, Headers]
+"""A record's delivery. With `--errors-to`, also its key, value and headers."""
 
 
 def open_producer(
@@ -47,6 +59,21 @@ def describe_for_writing(admin: BatchClient, name: str) -> TopicDescription:
     return found
 
 
+def open_refused_messages(
+    job: Job, errors: TopicDescription | None, servers: str | None, key: str | None
+) -> RefusedMessages:
+    """Returns the way out for refused messages. `errors` is the topic of `--errors-to`."""
+    if errors is None:
+        return RefusedMessages(job, None)
+    max_batch = parse_size(str(errors.settings["max_batch"]))
+    return RefusedMessages(job, open_producer(servers, key, linger_ms=5, max_batch=max_batch))
+
+
+def is_refusal(error: ZBrokerError | None) -> bool:
+    """Returns whether a topic has refused a message for good, which a bridge counts or sets aside, and goes on."""
+    return isinstance(error, MessageTooLarge) or is_schema_refusal(error)
+
+
 class TopicWriter:
     """Stores a source's messages in one topic.
 
@@ -56,7 +83,9 @@ class TopicWriter:
         unstored: how many records have failed or were given up, apart from those that count as dropped.
     """
 
-    def __init__(self, job: Job, topic: TopicDescription, *, linger_ms: float) -> None:
+    def __init__(
+        self, job: Job, topic: TopicDescription, *, linger_ms: float, errors: TopicDescription | None = None
+    ) -> None:
         settings = job.settings
         chosen = (
             settings.partition if settings.partition is not None else "key" if settings.source.kind == "mqtt" else 0
@@ -72,12 +101,14 @@ class TopicWriter:
         self._partition = None if chosen == "key" else chosen
         self._needs_keys = topic.settings["cleanup"] != "delete"
         self._failure: ZBrokerError | None = None
-        self._pending: deque[Delivery] = deque()
+        self._pending: deque[_Pending] = deque()
         """Asking them costs far less than a callback for each."""
         self._sweep_at = SWEEP_MIN
         max_batch = parse_size(str(topic.settings["max_batch"]))
         self._producer = open_producer(settings.servers, settings.key, linger_ms=linger_ms, max_batch=max_batch)
         self._upload = Upload(self._producer)
+        self._keeps_messages = errors is not None
+        self._refused = open_refused_messages(job, errors, settings.servers, settings.key)
 
     def send(
         self, key: bytes | None, value: bytes | None, headers: Headers = (), timestamp: int | None = None
@@ -101,7 +132,9 @@ class TopicWriter:
                     self._job.warn_seldom("full", f"the bridge's buffer is full: {self.full_warning}")
                 self._check_deadline()
             else:
-                self._pending.append(delivery)
+                self._pending.append(
+                    (delivery, key, value, headers) if self._keeps_messages else (delivery, None, None, ())
+                )
                 return delivery
 
     def send_early(self, buffer: EarlyBuffer) -> Iterator[Delivery]:
@@ -126,27 +159,36 @@ class TopicWriter:
     def check(self) -> None:
         """Counts the records whose outcome is known, and raises the error of one that has failed."""
         pending = self._pending
-        while pending and pending[0].done():
+        while pending and pending[0][0].done():
             self._count(pending.popleft())
         if len(pending) >= self._sweep_at:
             self._sweep()
+        self._refused.wait(0)
         if self._failure is not None:
             raise self._failure
+
+    def has_set_aside(self) -> bool:
+        """Returns whether all records that the schema has refused so far are dropped, or stored in `--errors-to`."""
+        if self._keeps_messages:
+            self._sweep()
+        return self._refused.wait()
 
     def _sweep(self) -> None:
         """Behind a record whose partition has no leader, those of the others would pile up."""
         pending = self._pending
         for _ in range(len(pending)):
-            delivery = pending.popleft()
-            (self._count if delivery.done() else pending.append)(delivery)
+            record = pending.popleft()
+            (self._count if record[0].done() else pending.append)(record)
         self._sweep_at = 2 * len(pending) + SWEEP_MIN
 
-    def _count(self, delivery: Delivery) -> None:
-        error = delivery.exception()
+    def _count(self, record: _Pending) -> None:
+        error = record[0].exception()
         if error is None:
             self._job.messages += 1
         elif isinstance(error, MessageTooLarge):  # it was sent before the topic's limit was known
             self._refuse(error)
+        elif is_schema_refusal(error):
+            self._refused.add(error, *record[1:])
         else:
             self.unstored += 1
             self._failure = self._failure or error
@@ -156,13 +198,18 @@ class TopicWriter:
         while True:
             with contextlib.suppress(WaitTimedOut):
                 self._producer.flush(TICK_S)
-                return
+                if self.has_set_aside():
+                    return
             self._check_deadline()
 
     def close(self) -> None:
         """Gives up what is not stored. The job's counts are final afterwards, and `check` sees every outcome."""
         self._producer.close(0)
-        self._sweep()
+        try:
+            self._sweep()
+            self._refused.wait()
+        finally:
+            self.unstored += self._refused.close()
 
     def _refuse(self, error: ZBrokerError) -> ZBrokerError:
         alter = f"; allow more with `zbroker topic alter {self._topic} --set max_batch=SIZE`"

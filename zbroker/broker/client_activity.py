@@ -59,6 +59,16 @@ class ClientActivity:
         """A connection's batch was taken."""
         self._newest[client] = (now, topic)
 
+    def describe_one(self, client: bytes, user: str) -> str:
+        """Returns a connection's user, address and name, for people."""
+        identity = self.known.get(client, _Identity(user, "", ""))
+        words = [f"user {user}"]
+        if identity.address:
+            words.append(f"at {identity.address}")
+        if identity.name:
+            words.append(f"as {identity.name!r}")
+        return " ".join(words)
+
     def _file_writes(self) -> None:
         newest, self._newest = self._newest, {}
         for client, write in sorted(newest.items(), key=lambda item: item[1][0]):

@@ -192,7 +192,7 @@ class _Command(click.Command):
     "--errors-to",
     metavar="TOPIC",
     type=TopicName(new=True),
-    help="For sql: write records that do not fit the table to this topic, and go on.",
+    help="For sql: and topic: sinks, write what does not fit the table or the schema to this topic.",
 )
 @client_options
 @click.pass_context

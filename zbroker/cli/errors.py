@@ -111,6 +111,8 @@ def with_advice(error: ZBrokerError) -> str:
     """An error's sentence and what to do, unless the sentence already says that."""
     message = str(error).strip().rstrip(".")
     advice = ADVICE.get(type(error), "")
+    if errors.is_schema_refusal(error):
+        advice = "see what the topic takes with `zbroker schema show TOPIC`"
     servers = error.details.get("servers")
     if isinstance(error, errors.ServersUnreachable) and isinstance(servers, list) and len(servers) > 1:
         advice = "start those nodes with `zbroker run`, or name one that runs with --servers HOST:PORT"

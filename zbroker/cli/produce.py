@@ -224,7 +224,8 @@ def produce(
     if sys.stdin is None:
         raise click.ClickException("standard input is closed, but records are read from it")
     with open_admin(servers, timeout) as admin:  # this also checks that a server answers and has the topic
-        limit = units.parse_size(admin.describe_topic(topic).settings["max_batch"])
+        described = admin.describe_topic(topic)
+    limit = units.parse_size(described.settings["max_batch"])
     if sys.stdin.isatty() and sys.stderr.isatty():
         print_info("type one record per line; Ctrl-D ends the input")
     is_file = as_csv or jsonl
@@ -235,7 +236,7 @@ def produce(
         producer, topic, limit=limit, skip=on_error == "skip", report=print_info, unit=unit, headers=headers
     )
     if is_file:
-        _run(producer, sender, partial(_send_file, sender, how, as_csv), timeout)
+        _run(producer, sender, partial(_send_file, sender, how | {"schema": described.schema}, as_csv), timeout)
         return
     if as_json:
         longest = limit * JSON_OVERHEAD_MAX + (64 << 10)

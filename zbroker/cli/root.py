@@ -31,6 +31,7 @@ COMMANDS = {
     "run": "zbroker.cli.node:run",
     "dev": "zbroker.cli.node:dev",
     "topic": "zbroker.cli.topic:topic",
+    "schema": "zbroker.cli.schema:schema",
     "produce": "zbroker.cli.produce:produce",
     "consume": "zbroker.cli.consume:consume",
     "table": "zbroker.cli.table:table",

@@ -203,6 +203,8 @@ def describe(admin: Admin, name: str, as_json: bool) -> None:
     facts = [("topic", found.name), ("id", found.id), ("in all", _describe_totals(found))]
     if found.restoring:
         facts.append(("closed", "a backup is being restored; if that was interrupted, `zbroker restore` continues"))
+    if found.schema is not None:
+        facts.append(("schema", f"mode {found.schema.mode}, encoding {found.schema.encoding}; see `zbroker schema`"))
     if found.insync_later:
         facts.append(
             (

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from zbroker.protocol.messages import ClusterEvent
+from zbroker.protocol.messages import ClusterEvent, TopicSchema
 
 Headers = tuple[tuple[str, bytes | None], ...]
 
@@ -206,6 +206,40 @@ class TopicDescription(msgspec.Struct, frozen=True):
     """Whether a backup is being restored into the topic. Other clients cannot use it until that is done."""
     insync_later: int | None = None
     """The new `min_insync`, once every partition has so many replicas in sync; None if no change is pending."""
+    schema: TopicSchema | None = None
+    """The schema's `text`, `encoding` and `mode`; None if the topic has none."""
+
+
+class SchemaMisfit(msgspec.Struct, frozen=True):
+    """A record that does not fit a schema. `field` is a path such as `oven.celsius`, or empty for the whole value."""
+
+    partition: int
+    offset: int
+    field: str
+    cause: str
+
+    def __str__(self) -> str:
+        field = f", field {self.field!r}" if self.field else ""
+        return f"partition {self.partition}, offset {self.offset}{field}: {self.cause}"
+
+
+class SchemaCheck(msgspec.Struct, frozen=True):
+    """How many of a topic's recent records were `checked` against a schema, and how many do not fit."""
+
+    topic: str
+    checked: int
+    misfits: int
+    examples: tuple[SchemaMisfit, ...]
+    """Up to three of the misfits."""
+
+    def __str__(self) -> str:
+        if not self.checked:
+            return f"topic {self.topic} has no records to try"
+        if not self.misfits:
+            return f"the recent records of {self.topic} fit ({self.checked:,} tried)"
+        verb = "does" if self.misfits == 1 else "do"
+        examples = "; ".join(map(str, self.examples))
+        return f"{self.misfits:,} of the last {self.checked:,} records of {self.topic} {verb} not fit: {examples}"
 
 
 class GroupSummary(msgspec.Struct, frozen=True):

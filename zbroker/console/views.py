@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -14,6 +15,8 @@ from msgspec.structs import asdict, replace
 
 from zbroker.client.catch_up import estimate_catch_up
 from zbroker.client.records import ClusterOverview, GroupDescription, PartitionDescription, TopicDescription
+from zbroker.protocol.messages import TopicSchema
+from zbroker.schemas.fields import schema_fields
 from zbroker.streams.topology import is_internal as is_of_app
 from zbroker.topics import is_internal
 
@@ -104,11 +107,12 @@ class ClusterView:
             | {"silent": bool(self._measured) and node.name in figures and figures[node.name].uptime is None}
             for node in cluster.nodes
         ]
+        chosen = next((topic for topic in topics if topic.name == topic_name), None)
         return {
             "id": cluster.id, "name": cluster.name, "controller": _controller(cluster.controller, nodes),
             "user": self.newest.user,
             "nodes": nodes, "links": _links(own), "topics": [_summary(topic) for topic in topics],
-            "topic": next((topic for topic in topics if topic.name == topic_name), None),
+            "topic": chosen, "fields": _labels(chosen.schema) if chosen else [],
             "findings": measured.cluster.findings, "can_lose": measured.cluster.can_lose,
             "limited_by": measured.cluster.limited_by, "settings": measured.settings, "measured_at": self._measured_at,
         }  # fmt: skip
@@ -149,6 +153,13 @@ def _links(partitions: Iterable[PartitionDescription]) -> list[tuple[str, str, f
             if part.leader and follower != part.leader:
                 rates[part.leader, follower] += part.records_rate or 0.0
     return [(*pair, round(rate, 1)) for pair, rate in rates.items()]
+
+
+@lru_cache(maxsize=16)
+def _labels(schema: TopicSchema | None) -> list[dict[str, str]]:
+    """Returns the fields for which a schema has a title or a unit."""
+    fields = schema_fields(schema).items()
+    return [{"name": name, "title": one.title, "unit": one.unit} for name, one in fields if one.title or one.unit]
 
 
 def _summary(topic: TopicDescription) -> dict[str, Any]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import msgspec
 
 from zbroker.errors import UnsupportedVersion
-from zbroker.protocol.messages import Ancestor, User
+from zbroker.protocol.messages import Ancestor, TopicSchema, User
 from zbroker.queue_settings import QueueSettings
 from zbroker.topics import TopicSettings
 
@@ -110,6 +110,13 @@ class KafkaConfigsChanged(msgspec.Struct, tag_field="kind", tag="kafka_configs_c
 
     topic_id: str
     configs: dict[str, str]
+
+
+class SchemaChanged(msgspec.Struct, tag_field="kind", tag="schema_changed", frozen=True):
+    """A topic's new schema, or None if it was removed."""
+
+    topic_id: str
+    schema: TopicSchema | None
 
 
 class TopicDeleted(msgspec.Struct, tag_field="kind", tag="topic_deleted", frozen=True):
@@ -327,6 +334,7 @@ MetadataRecord = (
     | TopicCreated
     | TopicAltered
     | KafkaConfigsChanged
+    | SchemaChanged
     | TopicDeleted
     | LeaderChanged
     | IsrChanged

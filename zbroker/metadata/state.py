@@ -40,6 +40,7 @@ from zbroker.metadata.records import (
     QueueState,
     ReplicasChanged,
     RunTimeAdvanced,
+    SchemaChanged,
     TopicAltered,
     TopicCreated,
     TopicDeleted,
@@ -51,7 +52,7 @@ from zbroker.metadata.records import (
     VotersChanged,
 )
 from zbroker.protocol.features import FEATURE_LEVEL
-from zbroker.protocol.messages import Ancestor, ClusterEvent, User
+from zbroker.protocol.messages import Ancestor, ClusterEvent, TopicSchema, User
 from zbroker.topics import TopicSettings, is_internal
 
 MAX_DELETION_REQUESTS = 1000
@@ -141,6 +142,7 @@ class TopicState(msgspec.Struct):
     pending_min_insync: int = 0
     kafka_configs: dict[str, str] = {}
     ancestors: tuple[Ancestor, ...] = ()
+    schema: TopicSchema | None = None
 
 
 class ClusterState:
@@ -256,6 +258,9 @@ class ClusterState:
                 self._topic_altered(record)
             case KafkaConfigsChanged():
                 self.topics[record.topic_id].kafka_configs = record.configs
+                self.changed_partitions.add(record.topic_id)
+            case SchemaChanged():
+                self.topics[record.topic_id].schema = record.schema
                 self.changed_partitions.add(record.topic_id)
             case TopicDeleted():
                 self._topic_deleted(record)

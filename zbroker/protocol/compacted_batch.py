@@ -38,6 +38,9 @@ from zbroker.protocol.batch import (
 CHUNK_RECORDS = 4096
 """Most records that one call decodes or encodes."""
 
+VALUE_CHUNK_RECORDS = 1 << 15
+"""The same where headers stay encoded. Cutting a batch costs as much as decoding it, so usual ones stay whole."""
+
 CHUNK_BYTES = 256 << 10
 """Most bytes of which one call decodes all headers. A header may have only three."""
 
@@ -59,8 +62,8 @@ class RawRecord(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=
         return bytes(self.value) == NIL
 
 
-class _LargeRecord(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
-    """A record whose headers are decoded apart from it."""
+class ValueRecord(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=False):
+    """A record in a payload with its key and value decoded; the headers stay encoded."""
 
     timestamp_delta: Int64
     key: bytes | None
@@ -77,7 +80,7 @@ class _RecordStart(msgspec.Struct, array_like=True, gc=False):
 
 _decode_rows = msgspec.msgpack.Decoder(list[RawRecord | None]).decode
 _decode_whole = msgspec.msgpack.Decoder(list[PayloadRecord | None]).decode
-_decode_large = msgspec.msgpack.Decoder(list[_LargeRecord | None]).decode
+_decode_large = msgspec.msgpack.Decoder(list[ValueRecord | None]).decode
 _decode_headers = msgspec.msgpack.Decoder(Headers).decode
 _decode_keyed = msgspec.msgpack.Decoder(list[_RecordStart]).decode
 _encode = msgspec.msgpack.Encoder().encode
@@ -96,7 +99,7 @@ def iter_keys(batch: Buffer, header: BatchHeader) -> Iterator[list[bytes | None]
         yield [None if row is None else row.key for row in rows]
 
 
-def _decode_apart(piece: Buffer) -> list[_LargeRecord | None]:
+def _decode_apart(piece: Buffer) -> list[ValueRecord | None]:
     """Checks what `_decode_whole` does, in many short calls."""
     rows = _decode_large(piece)
     for row in filter(None, rows):
@@ -112,6 +115,12 @@ def iter_records(batch: Buffer, header: BatchHeader) -> Iterator[list[RawRecord 
     """The records of a batch, piece by piece. Raises as `iter_keys` does."""
     for piece in iter_pieces(batch, header):
         yield _decode_chunk(header, _decode_rows, piece)
+
+
+def iter_value_records(batch: Buffer, header: BatchHeader) -> Iterator[list[ValueRecord | None]]:
+    """Yields the records of a batch with their values, piece by piece. Raises as `iter_keys` does."""
+    for piece in iter_pieces(batch, header, VALUE_CHUNK_RECORDS):
+        yield _decode_chunk(header, _decode_large, piece)
 
 
 def require_keys(batch: Buffer, header: BatchHeader) -> None:
@@ -164,26 +173,26 @@ def stamp_compacted(batch: bytearray, header: BatchHeader) -> None:
     )  # fmt: skip
 
 
-def iter_pieces(batch: Buffer, header: BatchHeader) -> Iterator[Buffer]:
-    """The payload as arrays of at most `CHUNK_RECORDS` records."""
+def iter_pieces(batch: Buffer, header: BatchHeader, most: int = CHUNK_RECORDS) -> Iterator[Buffer]:
+    """The payload as arrays of at most `most` records."""
     check_attributes(header)
     try:
-        yield from _split_array(decompress_payload(batch, 0, header))
+        yield from _split_array(decompress_payload(batch, 0, header), most)
     except _MALFORMED as error:
         raise malformed_records(header, error) from None
 
 
-def _split_array(array: Buffer) -> Iterator[Buffer]:
-    """A MessagePack array as arrays of at most `CHUNK_RECORDS` elements. Raises one of `_MALFORMED`."""
+def _split_array(array: Buffer, most: int = CHUNK_RECORDS) -> Iterator[Buffer]:
+    """A MessagePack array as arrays of at most `most` elements. Raises one of `_MALFORMED`."""
     length = array_length(array)
-    if length <= CHUNK_RECORDS:
+    if length <= most:
         yield array
         return
     unpacker = msgpack.Unpacker(max_buffer_size=len(array))
     unpacker.feed(array)
     begin = unpacker.read_array_header() and unpacker.tell()
-    for at in range(0, length, CHUNK_RECORDS):
-        count = min(CHUNK_RECORDS, length - at)
+    for at in range(0, length, most):
+        count = min(most, length - at)
         for _ in range(count):
             unpacker.skip()
         end = unpacker.tell()

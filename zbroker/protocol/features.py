@@ -78,6 +78,11 @@ ADDED: dict[str, int] = {
     "ForwardedRequest.spares_reserve": 6,
     "Bundle": 7,
     "BundleReply": 7,
+    "AlterTopic.remove_schema": 7,
+    "AlterTopic.schema": 7,
+    "SchemaChanged": 7,
+    "TopicSchema": 7,
+    "TopicState.schema": 7,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 

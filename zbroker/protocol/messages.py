@@ -17,13 +17,15 @@ from msgspec import Meta
 from zbroker.protocol.features import BASE_LEVEL
 
 PROTOCOL_VERSION = 1
-FEATURES = ("queues", "produce_if", "transactions", "queue_changes")
+FEATURES = ("queues", "produce_if", "transactions", "queue_changes", "schemas")
 """What a node names in `hello`, and nodes of older releases do not."""
 NO_TOPICS = "(none)"
 """Stands for an empty subscription, since an empty list means "as before". No topic can have this name."""
 
 Acks = Literal["all", "leader", "none"]
 Durability = Literal["flushed", "written"]
+SchemaEncoding = Literal["json", "msgpack"]
+SchemaMode = Literal["refuse", "warn"]
 SettingText = str | int
 
 Uint = Annotated[int, Meta(ge=0, le=2**63 - 1)]
@@ -102,7 +104,10 @@ class HelloReply(Message, tag_field="op", tag="hello"):
     node: Annotated[str, Meta(description="the node's name")] = ""
     features: Annotated[
         list[str],
-        Meta(description="`queues`, `produce_if`, `transactions`, `queue_changes`; those the client named, if any"),
+        Meta(
+            description="`queues`, `produce_if`, `transactions`, `queue_changes`, `schemas`; those the client named, "
+            "if any"
+        ),
     ] = []
     max_frame_bytes: Annotated[int, Meta(description="largest frame the node takes, bytes")] = 0
     max_in_flight: Annotated[int, Meta(description="requests a client may have unanswered")] = 0
@@ -186,6 +191,14 @@ Ancestors = Annotated[
 ]
 
 
+class TopicSchema(msgspec.Struct, frozen=True):
+    """The JSON Schema against which a topic's leaders check each value."""
+
+    text: Annotated[str, Meta(description="the schema as JSON")]
+    encoding: Annotated[SchemaEncoding, Meta(description="how the values are encoded")] = "json"
+    mode: Annotated[SchemaMode, Meta(description="warn: values that do not fit are stored, and counted")] = "refuse"
+
+
 class Topic(msgspec.Struct, omit_defaults=True, kw_only=True):
     """A topic, or the error code that says why it cannot be described."""
 
@@ -204,6 +217,7 @@ class Topic(msgspec.Struct, omit_defaults=True, kw_only=True):
     error: Annotated[str | None, Meta(description="error code, when the topic could not be described")] = None
     kafka_configs: KafkaConfigs = {}
     ancestors: Ancestors = ()
+    schema: Annotated[TopicSchema | None, Meta(description="nil if the topic has none")] = None
 
 
 class Queue(msgspec.Struct, omit_defaults=True, kw_only=True):
@@ -1091,6 +1105,8 @@ class AlterTopic(Message, tag_field="op", tag="alter_topic"):
         bool, Meta(description="all records of a backup are restored: the topic is open to everybody")
     ] = False
     kafka_configs: Annotated[dict[str, str | None], Meta(description="those that change; nil removes one")] = {}
+    schema: Annotated[TopicSchema | None, Meta(description="the new schema; nil leaves it as it is")] = None
+    remove_schema: Annotated[bool, Meta(description="the topic is to have no schema")] = False
 
 
 class AlterTopicReply(Message, tag_field="op", tag="alter_topic"):

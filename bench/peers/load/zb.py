@@ -48,6 +48,21 @@ def produce(args: LoadArgs) -> dict[str, Any]:
     return laps.result
 
 
+def produce_readings(args: LoadArgs) -> dict[str, Any]:
+    """Sends one misfit, and then JSON readings of five fields for so many seconds."""
+    reading = b'{"sensor":"oven-%d","time":%d,"celsius":%.2f,"humidity":%.1f,"ok":true}'
+    values = [reading % (n % 50, 1_790_000_000_000 + n, 20 + n / 100, 40 + n % 200 / 10) for n in range(4096)]
+    with producer(args) as client:
+        client.send(args.topic, b'{"celsius":"n/a"}').exception(60)
+        once = _sender(client, args, [args.topic], values)
+        laps = load.Laps(args)
+        for seconds in laps:
+            rounds = load.repeated(seconds, once)
+            client.flush()
+            laps.done(rounds * len(values))
+    return laps.result
+
+
 def _sender(client: Producer, args: LoadArgs, topics: list[str], values: list[bytes]) -> Callable[[], Any]:
     """What sends the ring once."""
     if args.client == "send_many":
@@ -276,6 +291,6 @@ if __name__ == "__main__":
             "produce": produce, "produce_async": produce, "consume": consume, "consume_async": consume,
             "live": live, "latency_produce": latency_produce, "latency_consume": latency_consume,
             "failover": failover, "failover_read": failover_read, "first": first, "again": again,
-            "first_records": first_records, "crowd": crowd, "transact": transact,
+            "first_records": first_records, "crowd": crowd, "transact": transact, "produce_readings": produce_readings,
         }
     )  # fmt: skip

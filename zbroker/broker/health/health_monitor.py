@@ -16,6 +16,7 @@ from zbroker.broker.health.disk_space import DiskSpace
 from zbroker.broker.health.disk_stalls import DiskStallDetector
 from zbroker.broker.health.limit_usage import LimitUsage
 from zbroker.broker.health.readiness import Readiness
+from zbroker.broker.health.schema_violations import SchemaViolations
 from zbroker.broker.interfaces import BrokerSettings, PeerTransport, ReportEvent
 from zbroker.broker.partitions.replica_manager import ReplicaManager
 from zbroker.errors import DiskFull, LimitReached
@@ -79,6 +80,7 @@ class HealthMonitor:
         self.facts = NodeFacts(node=settings.node)
         self.transaction_shards: Callable[[], Iterable[TransactionShard]] = tuple
         self.limit_usage = LimitUsage(settings.session_timeout)
+        self.schema_violations = SchemaViolations()
         self._settings = settings
         self._quorum = quorum
         self._peers = peers
@@ -222,6 +224,7 @@ class HealthMonitor:
         self.facts.damaged = sorted(self._damaged_partitions())
         self.facts.transactions = list(self._unfinished_transactions(now))
         self.facts.used_limits = self.limit_usage.nearly_used_up(self._quorum.cluster_state, now)
+        self.facts.schema_violations = self.schema_violations.reports(self._quorum.cluster_state, now)
         present = {(finding.code, finding.subject): finding for finding in self.findings()}
         present.pop(("waiting", self.facts.node), None)  # that is told already, more often
         for key in [key for key in self._active if key not in present]:

@@ -68,10 +68,12 @@ from zbroker.log.storage import Completion, Storage
 from zbroker.metadata.cluster_clock import ClusterClock
 from zbroker.protocol.batch import APPEND_TIME, BatchHeader, Buffer, stamped
 from zbroker.protocol.frames import Frame, to_error_reply
+from zbroker.protocol.messages import TopicSchema
 from zbroker.protocol.peer_messages import AppendEntriesReply
 from zbroker.replication.catch_up_throttle import CatchUpThrottle, SendAppendEntries
 from zbroker.replication.leader import Leader, LeaderSettings
 from zbroker.replication.replica import LeaderAndIsr, Replica
+from zbroker.schemas.checker import Checker
 from zbroker.topics import SEGMENT_SIZE_MIN, TopicSettings
 
 State = Literal["open", "stopping", "closing", "closed", "deleting", "deleted", "failed"]
@@ -165,6 +167,7 @@ class Partition:
         listener: state built from the records, such as a group coordinator.
         pending_reads: reads that the log has yet to answer; the partition stays open for them.
         restoring: a backup is being restored into the topic: other clients can neither read nor write it.
+        schema, checker: the topic's schema, and its compiled form once a batch has needed that.
         isr_unconfirmed: the metadata wait for the leader to confirm a smaller ISR, or a member that has restarted.
         lost_from: an unclean election may have lost committed records from this offset on; -1: none is known of.
     """
@@ -226,6 +229,8 @@ class Partition:
         self.listener: PartitionListener | None = None
         self.pending_reads = 0
         self.restoring = False
+        self.schema: TopicSchema | None = None
+        self.checker: Checker | None = None
         self.isr_unconfirmed = False
         self.lost_from = -1
         self.ingest_meter = IngestMeter()

@@ -197,6 +197,9 @@ class ReplicaManager:
             partitions[number] = partition
         if (partition.settings, partition.restoring) != (topic.settings, topic.restoring):
             partition.alter(topic.settings, restoring=topic.restoring)
+        if partition.schema != topic.schema:
+            partition.schema = topic.schema
+            partition.checker = None
         if state.leader is None:
             self.leaderless[partition] = None
         else:

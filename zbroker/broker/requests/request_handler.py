@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any, NamedTuple, NoReturn
 
 from zbroker.broker.backlog import Job
@@ -45,6 +46,7 @@ from zbroker.broker.requests.produce_handler import (
     unpacking_cost,
 )
 from zbroker.broker.requests.queue_changes import QueueChanges
+from zbroker.broker.requests.schema_gate import SchemaGate
 from zbroker.broker.requests.throttled import ThrottledFetch, add_work, add_write, as_slowed
 from zbroker.broker.requests.transactional_produce import describe_producers, produce_in_transaction
 from zbroker.errors import (
@@ -126,6 +128,7 @@ class RequestHandler:
         transactions: TransactionService,
         request_channel: RequestChannel,
         authorizer: Authorizer,
+        schemas: SchemaGate,
         recover_quorum: Callable[[RequestContext, RecoverQuorum, int, int], None],
         why_closed: Callable[[], ZBrokerError],
     ) -> None:
@@ -149,6 +152,7 @@ class RequestHandler:
         self._controller = controller
         self._transactions = transactions
         self._clients = admin.clients
+        self._schemas = schemas
         self._is_in_turn = False
         self._intakes: dict[Partition, Intake] = {}
         self._named_intakes: dict[tuple[str | None, str | None, int], Intake] = {}
@@ -456,7 +460,8 @@ class RequestHandler:
             intake = self._find_intake(request, now, wall)
         partition = intake.partition
         # A client's batches stay in order: behind one that is checked in steps, the others wait too.
-        if to.client in self._backlog.jobs or (intake.needs_keys and has_many_keys(batch)):
+        needs_steps = to.client in self._backlog.jobs or (intake.needs_keys and has_many_keys(batch))
+        if needs_steps or (partition.schema is not None and not self._schemas.passes_at_once(partition, batch)):
             self._end_intakes()
             steps = self._produce_in_steps(to, request, partition, batch, now + request.timeout)
             self._add_job(to, partition, len(batch), steps, now, wall, wants_reply=request.acks != "none")
@@ -502,6 +507,7 @@ class RequestHandler:
         compacts = partition.settings.compacts
         if compacts:
             yield from check_keys(partition, batch, self._batch_limit(request, partition))
+        yield from self._schemas.check(to, partition, batch, self._batch_limit(request, partition))
         yield unpacking_cost(batch)
         self._produce_alone(to, request, partition, batch, deadline, self._backlog.wall, has_keys=compacts)
 
@@ -561,6 +567,7 @@ class RequestHandler:
         partition = self._find_partition(request, now)
         check_not_internal(partition.topic)
         steps = produce_if(partition, request, batch, now + request.timeout, self._request_channel, to)
+        steps = chain(self._schemas.check(to, partition, batch, partition.settings.max_batch), steps)
         self._add_job(to, partition, len(batch), steps, now, wall, wants_reply=True)
         self._clients.on_write(to.client, partition.topic, now)
 

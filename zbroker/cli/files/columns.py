@@ -30,6 +30,7 @@ _SPECIAL = bytes(range(32)).replace(b"\n", b"") + b"\"'\\"
 """What JSON escapes, and what protected text begins with."""
 _AS_LIST = bytes.maketrans(b",\n", b".,")
 _encode_lines = msgspec.json.Encoder().encode_lines
+_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 def _are_plain(joined: str, mark: str | None) -> bool:
@@ -70,11 +71,21 @@ def to_objects(names: Sequence[str], columns: Sequence[JsonCells]) -> list[bytes
     return "".join(parts).encode().split(b"\n")[:-1]
 
 
+def without_nulls(value: bytes, names: frozenset[str]) -> bytes:
+    """Returns a JSON object without those of the named fields that are null. A schema may allow them to be missing."""
+    if b":null" not in value:
+        return value
+    fields = _decode_fields(value)
+    return msgspec.json.encode(
+        {name: raw for name, raw in fields.items() if name not in names or bytes(raw) != b"null"}
+    )
+
+
 class Column:
     """One column.
 
     Args:
-        holds: `str` or `float`, if the user has said what the column holds.
+        holds: `str`, `float` or `bool`, if the user or the schema has said what the column holds.
 
     Attributes:
         holds: None until that is decided.

@@ -13,6 +13,7 @@ from zbroker.cli.files.columns import Column, unprotected
 from zbroker.cli.files.csv_layout import INDEX, SAMPLE_LINES, Layout, find_layout, skip
 from zbroker.cli.files.rows import BadInput, Note, ReadOptions, Rows, find_field, folded, shown
 from zbroker.cli.files.times import TimeReader
+from zbroker.schemas.fields import ColumnType, schema_fields
 
 if TYPE_CHECKING:
     from _csv import Reader
@@ -22,6 +23,14 @@ SAMPLE_SIZE = 1 << 16
 BLOCK_ROWS = 500
 """Rows that are converted together. More would not stay in the processor's cache."""
 
+_HOLDS: dict[ColumnType | None, type] = {
+    "boolean": bool,
+    "integer": float,
+    "float": float,
+    "text": str,
+    "time": str,
+    "date": str,
+}
 _OTHER_LINE_ENDS = "\v\f\x1c\x1d\x1e\x85\u2028\u2029"
 
 
@@ -48,6 +57,8 @@ class CsvReader:
         self._columns: list[Column] = []
         self._key: int | None = None
         self._time: list[int] = []
+        self._fields = schema_fields(options.schema)
+        self._never_null = frozenset(name for name, field in self._fields.items() if not field.takes_null)
         csv.field_size_limit(max(limit, csv.field_size_limit()))
 
     def check(self, texts: Iterable[str]) -> Iterator[dict[int, str]]:
@@ -97,7 +108,10 @@ class CsvReader:
         keys = self._keys(block)
         stamps = times.read_all(self._times(block), keys, lines, problems) if self._time else None
         cells = [column.to_json(each, lines, problems) for column, each in zip(self._columns, block.cells, strict=True)]
-        return Rows(lines, columns.to_objects([column.name for column in self._columns], cells), keys, stamps, problems)
+        values = columns.to_objects([column.name for column in self._columns], cells)
+        if self._never_null:
+            values = [columns.without_nulls(value, self._never_null) for value in values]
+        return Rows(lines, values, keys, stamps, problems)
 
     # Rows -----------------------------------------------------------------------------------------
 
@@ -160,7 +174,9 @@ class CsvReader:
             raise BadInput(layout.header.line or 1, f"{problem}; {advice}") from None
         for name, at in places.items():
             names[at] = name
-        holds: dict[int, type] = {places[name]: float for name in options.number_fields}
+        types = {at: self._fields[name].type for at, name in enumerate(names) if name in self._fields}
+        holds = {at: _HOLDS[declared] for at, declared in types.items() if declared in _HOLDS}
+        holds |= {places[name]: float for name in options.number_fields}
         holds |= {places[name]: str for name in options.text_fields}
         self._layout = layout
         self._columns = [Column(name, holds.get(at), options.decimal, self._note) for at, name in enumerate(names)]

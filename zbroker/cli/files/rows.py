@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from unicodedata import normalize
 
+from zbroker.protocol.messages import TopicSchema
+
 SHOWN_MAX = 40
 DIGITS_AS_ZEROS = bytes.maketrans(b"123456789", b"0" * 9)
 """Gives the shape of numbers and times, of which a column has few."""
@@ -36,6 +38,8 @@ class ReadOptions:
     number_fields: tuple[str, ...] = ()
     columns: tuple[str, ...] | None = None
     skip_rows: int | None = None
+    schema: TopicSchema | None = None
+    """The topic's schema, which has the types of the columns that no option names."""
 
 
 @dataclass

@@ -20,6 +20,7 @@ from zbroker.client.admin import (
     operations,
     overview_operations,
     queue_operations,
+    schema_operations,
     transaction_operations,
     user_operations,
 )
@@ -41,6 +42,7 @@ from zbroker.client.records import (
     OffsetChange,
     ProducerDescription,
     QueueDescription,
+    SchemaCheck,
     TopicDescription,
     TopicPartition,
     TransactionDescription,
@@ -48,7 +50,7 @@ from zbroker.client.records import (
 from zbroker.client.waiter import Waiter, run, thread_waiter
 from zbroker.errors import InvalidRequest, ZBrokerError, clone_error
 from zbroker.protocol.frames import HEAD_MAX, encode
-from zbroker.protocol.messages import ClusterEvent, Isolation, Message, User
+from zbroker.protocol.messages import ClusterEvent, Isolation, Message, SchemaEncoding, SchemaMode, User
 from zbroker.security.keys import KeyOption, find_key, read_key
 
 REPLY_MARGIN = 2.0
@@ -218,6 +220,53 @@ class Admin(BaseAdmin):
     def delete_topic(self, name: str) -> None:
         """Deletes a topic and its records."""
         return self._run(operations.delete_topic(name))
+
+    def set_schema(
+        self,
+        topic: str,
+        schema: Mapping[str, Any] | type,
+        *,
+        encoding: SchemaEncoding = "json",
+        mode: SchemaMode = "refuse",
+        force: bool = False,
+    ) -> None:
+        """Gives a topic a JSON Schema, against which its leaders check every new value.
+
+        Args:
+            schema: a dict, or the class of a msgspec Struct or of a pydantic model.
+            encoding: how the values are encoded: `"json"` or `"msgpack"`.
+            mode: `"refuse"`, or `"warn"` to store the values that do not fit. Both raise a finding.
+            force: do not try the last 1,000 records first, all of which have to fit for `"refuse"`.
+
+        Raises:
+            InvalidSchema: the schema is wrong or too costly to check, or recent records do not fit it.
+            UnsupportedVersion: a node is down or runs a version before 0.6; the error names it.
+        """
+        checked = schema_operations.topic_schema(schema, encoding, mode)
+        return self._run(schema_operations.set_schema(topic, checked, force), timeout_each_step=True)
+
+    def schema(self, topic: str) -> dict[str, Any] | None:
+        """Returns a topic's JSON Schema, or None. `describe_topic` also has the encoding and the mode."""
+        return self._run(schema_operations.get_schema(topic))
+
+    def check_schema(
+        self, topic: str, schema: Mapping[str, Any] | type, *, encoding: SchemaEncoding = "json"
+    ) -> SchemaCheck:
+        """Tries a schema on a topic's last 1,000 records, and changes nothing. Raises `InvalidSchema`."""
+        checked = schema_operations.topic_schema(schema, encoding)
+        return self._run(schema_operations.check_schema(topic, checked), timeout_each_step=True)
+
+    def infer_schema(self, topic: str, *, encoding: SchemaEncoding = "json") -> dict[str, Any]:
+        """Returns a JSON Schema that a topic's last 1,000 records fit, but for those with rare types.
+
+        Raises:
+            InvalidSchema: the topic has no values in this encoding.
+        """
+        return self._run(schema_operations.infer_schema(topic, encoding), timeout_each_step=True)
+
+    def remove_schema(self, topic: str) -> None:
+        """Lets a topic take any value again."""
+        return self._run(schema_operations.remove_schema(topic))
 
     def topics(self, *, internal: bool = False) -> list[TopicDescription]:
         """All topics, by name, without the offsets and sizes that only leaders know.

@@ -153,11 +153,13 @@ class BatchClient(Admin):
         )
         return self._run(ask(message, messages.CreateTopicReply)).topic
 
-    def end_restore(self, topic: messages.Topic, settings: dict[str, str | int]) -> None:
-        """Opens a restored topic to all clients, with these settings."""
+    def end_restore(
+        self, topic: messages.Topic, settings: dict[str, str | int], schema: messages.TopicSchema | None = None
+    ) -> None:
+        """Opens a restored topic to all clients, with these settings. A schema needs feature level 7."""
         message = messages.AlterTopic(
             name=topic.name, topic_id=topic.topic_id, request_id=new_request_id(),
-            settings=encode_settings(settings), restored=True,
+            settings=encode_settings(settings), restored=True, schema=schema,
             kafka_configs=dict(topic.kafka_configs),  # or a setting that changes would take its config with it
         )  # fmt: skip
         self._run(ask(message, messages.AlterTopicReply))

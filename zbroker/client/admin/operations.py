@@ -401,5 +401,5 @@ def describe(topic: messages.Topic, stats: dict[int, messages.PartitionStats]) -
         )  # fmt: skip
     return TopicDescription(
         topic.name, topic.topic_id, dict(topic.settings), tuple(partitions), topic.restoring,
-        topic.insync_later or None,
+        topic.insync_later or None, topic.schema,
     )  # fmt: skip

@@ -76,6 +76,7 @@ class TopicView(msgspec.Struct, frozen=True):
     leaders: tuple[LeaderAndEpoch, ...]
     max_batch: int
     append_time: bool
+    refuses_misfits: bool = False
 
 
 class MetadataCache:
@@ -508,6 +509,7 @@ class MetadataCache:
             leaders=tuple(leaders),
             max_batch=_max_batch(topic.settings.get("max_batch")),
             append_time=topic.settings.get("timestamp") == "append",
+            refuses_misfits=topic.schema is not None and topic.schema.mode == "refuse",
         )
 
     def describe_failures(self) -> str:

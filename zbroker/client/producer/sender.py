@@ -18,6 +18,8 @@ out of order    all batches before it were acknowledged: the log lost some   *ep
 unknown         the log has forgotten this producer, so that no              *epoch bump*
 producer        unacknowledged batch is in it
 too large       the batch is not in the log                                  divided, with the same sequences
+misfits of      the batch is not in the log, nor are those after it          the misfits fail; the other records of all
+the schema                                                                   these batches are sent as new batches
 another error   the batch is not in the log, and never will be               failed; *gap*
 none in time    the batch may be in the log if it was sent                   failed; *gap* if it was sent
 =============== ============================================================ ===========================================
@@ -30,6 +32,10 @@ known of each unacknowledged batch whether it is in the log. To find out, the ba
 log takes it, or refuses it as out of order, `OUT_OF_ORDER_CONFIRMATIONS` times in a row with pauses. By then a copy
 that was still queued at a stalled node would have been taken, too. After that comes an epoch bump. So a batch that may
 be in the log is never sent with another epoch, which would duplicate it.
+
+*Misfits*: the refused batch stays unacknowledged until it is the first, and all requests are answered. If every attempt
+had its answer, the new batches take the same sequences. Otherwise a copy may still be on its way, and could pass for a
+later batch, so there is an epoch bump.
 
 A transactional producer has neither: only its coordinator changes the epoch, and a failed batch aborts the transaction.
 A *gapless* producer fails a partition for good when its log may have lost acknowledged batches.
@@ -57,15 +63,18 @@ from zbroker.client.producer.transaction_manager import TransactionManager
 from zbroker.client.records import TopicPartition
 from zbroker.errors import (
     DeliveryTimeout,
+    InvalidRecord,
     MessageTooLarge,
     NotLeader,
     OutOfOrderSequence,
     ProducerFenced,
     UnknownProducer,
     ZBrokerError,
+    is_schema_refusal,
 )
 from zbroker.protocol import messages
 from zbroker.protocol.batch import encode_batch, set_producer
+from zbroker.schemas.checker import Violation
 from zbroker.units import Address
 
 MAX_IN_FLIGHT = 5
@@ -179,6 +188,8 @@ class Sender:
         self._context = context
         self._requests: dict[ProducerBatch, InFlightRequest] = {}
         """The requests in flight, by their unacknowledged batch."""
+        self._schema_refusals: dict[ProducerBatch, ZBrokerError] = {}
+        """For the unacknowledged batches whose last attempt was refused for misfits."""
         self._next_sequence = 0
         self._next_send_order = 0
         self._last_count = 0
@@ -258,6 +269,7 @@ class Sender:
         dropped = [*self.unacked, *self.unsent]
         self.unacked.clear()
         self.unsent.clear()
+        self._schema_refusals.clear()
         self._sequence_gap = self._context.settings.idempotent
         return dropped
 
@@ -272,6 +284,8 @@ class Sender:
 
     def send_ready(self, address: Address, now: float) -> None:
         """Sends unacknowledged batches again if they need it; else new ones."""
+        if self._schema_refusals and not self._requests and self.unacked[0] in self._schema_refusals:
+            self._fail_misfits()
         if len(self._requests) < len(self.unacked):
             if not self._requests:
                 last = self.unacked[0].send_order + (1 if self._probing else MAX_IN_FLIGHT)
@@ -282,15 +296,24 @@ class Sender:
             return
         if self._sequence_gap:
             self._bump_epoch()
+        window = self._window()
         while (
             self.unsent
-            and (not self.unacked or self._next_send_order - self.unacked[0].send_order < MAX_IN_FLIGHT)
+            and (not self.unacked or self._next_send_order - self.unacked[0].send_order < window)
             and self._context.network.free_slots(address) > 0
         ):
             batch = self.unsent.popleft()
             self._number(batch)
             self.unacked.append(batch)
             self._send(batch, address, now)
+
+    def _window(self) -> int:
+        """Returns how many batches may be in flight. Without sequences, later ones would overtake a refused batch."""
+        if self._context.settings.acks == "leader":
+            view = self._context.metadata.topics.get(self.tp.topic)
+            if view is not None and view.refuses_misfits:
+                return 1
+        return MAX_IN_FLIGHT
 
     def _number(self, batch: ProducerBatch) -> None:
         """Gives a new batch its sequence."""
@@ -316,6 +339,8 @@ class Sender:
 
     def _send(self, batch: ProducerBatch, address: Address, now: float) -> None:
         batch.attempts += 1
+        if self._schema_refusals:
+            self._schema_refusals.pop(batch, None)
         settings = self._context.settings
 
         def answered(request: InFlightRequest, outcome: ReplyOrError, _body: Body, at: float) -> None:
@@ -405,6 +430,8 @@ class Sender:
                 self._on_out_of_order(batch, error, now)
         elif isinstance(error, MessageTooLarge) and batch.count > 1:
             self._split(batch)
+        elif is_schema_refusal(error) and self._context.transactions is None:
+            self._schema_refusals[batch] = error
         elif error.retriable:
             self._retry(error, now)
         else:
@@ -471,10 +498,50 @@ class Sender:
         self._next_send_order = unacked[-1].send_order + 1
         self.unacked = deque(unacked)
 
+    def _fail_misfits(self) -> None:
+        """Fails the records that the schema has refused, and has the others sent again in their order."""
+        settings = self._context.settings
+        first_sequence = self.unacked[0].sequence
+        may_have_copies = self._sequence_gap or any(batch.maybe_appended for batch in self.unacked)
+        if settings.gapless and may_have_copies and first_sequence > 0:
+            self._loss = OutOfOrderSequence("a refused batch may still be on its way, and a new epoch could hide a gap")
+            self.fail_all(self._loss)
+            return
+        remaining: list[ProducerBatch] = []
+        while self.unacked:
+            batch = self.unacked.popleft()
+            if settings.idempotent:
+                batch.reset_attempts()
+            refusal = self._schema_refusals.pop(batch, None)
+            remaining += [batch] if refusal is None else self._without_misfits(batch, refusal)
+        self.unsent.extendleft(reversed(remaining))
+        self._last_error = None
+        self._probing = False
+        if settings.idempotent and may_have_copies:
+            self._bump_epoch()
+        elif settings.idempotent:
+            self._next_sequence = first_sequence
+
+    def _without_misfits(self, batch: ProducerBatch, refusal: ZBrokerError) -> list[ProducerBatch]:
+        """Fails a batch's misfits. Returns a batch of its other records, if there are any."""
+        named = set(refusal.details.get("indexes", ()))
+        misfits = [index for index in range(batch.count) if index in named] or list(range(batch.count))
+        others = sorted(set(range(batch.count)).difference(misfits))
+        parts = [part for part in (misfits[:1], misfits[1:], others) if part]
+        children = [batch]
+        if len(parts) > 1:
+            groups = [(self.tp.partition, part) for part in parts]
+            children = self._context.accumulator.divide(batch, groups, batch.decode())
+        errors = _misfit_errors(self.tp.topic, refusal)
+        for child, error in zip(children, errors[: len(misfits)], strict=False):
+            self._context.fail(child, with_unknown_outcome(error) if child.maybe_appended else error)
+        return children[-1:] if others else []
+
     def _expire_batches(self, now: float) -> None:
         while self.unacked and now >= self.unacked[0].deadline:
             batch = self.unacked.popleft()
             request = self._requests.pop(batch, None)
+            self._schema_refusals.pop(batch, None)
             if request is not None:
                 self._context.network.cancel(request)
                 batch.maybe_appended = True
@@ -520,6 +587,7 @@ class Sender:
     def _restart_sequences(self) -> None:
         """Treats the unacknowledged batches as never sent, because they are certainly not in the log."""
         self.cancel_requests()
+        self._schema_refusals.clear()
         while self.unacked:
             batch = self.unacked.pop()
             batch.reset_attempts()
@@ -532,3 +600,15 @@ class Sender:
         self._restart_sequences()
         self.epoch += 1
         self._out_of_order_count = 0
+
+
+def _misfit_errors(topic: str, refusal: ZBrokerError) -> list[ZBrokerError]:
+    """Returns the errors for a batch's first misfit and for its other misfits. A node explains only the first."""
+    field = refusal.details.get("field", "")
+    cause = refusal.details.get("cause", "")
+    why = Violation(field, cause)
+    sentence = f"the record does not fit the schema of topic {topic!r}"
+    return [
+        InvalidRecord(f"{sentence}: {why}", reason="schema", field=field, cause=cause),
+        InvalidRecord(f"{sentence}, like an earlier record of its batch ({why})", reason="schema"),
+    ]

@@ -3,6 +3,7 @@ import { html, useLayoutEffect, useMemo, useRef, useState } from "./preact.js";
 import uPlot from "./uplot.js";
 import { count, exactTime, number, parseTime, shownFilter, sum, zone, zonedFilter } from "./format.js";
 import { Card, Empty, Field, FilterField, Input, Problem, Select, Table, Time, fieldsOf } from "./parts.js";
+import { labelOf } from "./schema.js";
 import { address, navigate, state, update, useFeed } from "./store.js";
 
 const PERIODS = [["5m", "last 5 minutes"], ["15m", "last 15 minutes"], ["1h", "last hour"], ["8h", "last 8 hours"], ["1d", "last 24 hours"],
@@ -93,6 +94,7 @@ function timeLabels(_, splits, _axis, _space, step) {
 function Chart({ plot, lines, field, nameOf, onZoom }) {
   const [frame, chart, latest] = [useRef(), useRef(), useRef()];
   const [tip, setTip] = useState();
+  const label = labelOf(field);
   const { places, columns } = useMemo(() => toColumns(plot, lines), [plot, lines.length]);
   const scale = ticks(Math.min(...lines.map((line) => line.low[1])), Math.max(...lines.map((line) => line.high[1])));
   latest.current = { plot, lines, places, columns, scale, onZoom };
@@ -135,7 +137,8 @@ function Chart({ plot, lines, field, nameOf, onZoom }) {
       axes: [
         { ...axis, space: 95, size: 46, values: timeLabels },
         {
-          ...axis, space: 1, incrs: () => [latest.current.scale.step], splits: () => latest.current.scale.splits,
+          ...axis, ...(label !== field && { label, labelFont: axis.font, labelSize: 20 }),
+          space: 1, incrs: () => [latest.current.scale.step], splits: () => latest.current.scale.splits,
           values: (_, splits) => splits.map(measure), size: (_, values) => 22 + 7 * Math.max(2, ...(values ?? []).map((one) => one.length)),
         },
       ],
@@ -146,11 +149,11 @@ function Chart({ plot, lines, field, nameOf, onZoom }) {
     const observer = new ResizeObserver(() => chart.current.setSize(room()));
     observer.observe(frame.current);
     return () => (observer.disconnect(), chart.current.destroy());
-  }, [lines.map((line) => line.id).join(), state.utc, dark.matches]);
+  }, [lines.map((line) => line.id).join(), state.utc, dark.matches, label]);
   useLayoutEffect(() => chart.current.setData([places, ...columns.map((one) => one.values)]), [columns]);
 
   return html`
-    <div class="chart" role="img" aria-label="${field} over time. The table below has each line's lowest, highest and last value.">
+    <div class="chart" role="img" aria-label="${label} over time. The table below has each line's lowest, highest and last value.">
       <div ref=${frame} />
       ${tip && html`
         <div class="tip ${tip.flipped ? "flipped" : ""}" style=${{ left: tip.x, top: tip.y, color: colorOf(tip.line) }}>

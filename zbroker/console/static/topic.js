@@ -6,6 +6,7 @@ import { address, download, navigate, state, update, useFeed } from "./store.js"
 import { COLUMNS_MAX, Cells, columnsOf } from "./columns.js";
 import { PlotCard } from "./plot.js";
 import { Bytes, ENCODINGS, Produce, RecordDialog, partitionOptions } from "./record.js";
+import { SchemaCard, labelOf } from "./schema.js";
 import { AlterTopic, DeleteTopic, TopicHealth } from "./topics.js";
 
 const ROWS_MAX = 200;
@@ -151,10 +152,10 @@ const tabOf = ({ name, where, key, encoding, contains, partition }, more) => add
 function Rows({ rows, columns, query, open, pause }) {
   const title = ({ name, numeric }) => html`
     <span role="columnheader" class=${numeric ? "right" : ""} title=${numeric ? `Plot ${name}` : name}>
-      ${numeric ? html`<a href=${tabOf(query, { tab: "plot", field: name })}><bdi>${name}</bdi></a>` : html`<bdi>${name}</bdi>`}
+      ${numeric ? html`<a href=${tabOf(query, { tab: "plot", field: name })}><bdi>${labelOf(name)}</bdi></a>` : html`<bdi>${labelOf(name)}</bdi>`}
     </span>`;
   const key = Math.min(28, Math.max(8, ...rows.map((row) => (row.key ? row.key.text.length + (row.key.form === "text" ? 0 : 12) : 0))));
-  const tracks = [key, ...columns.map((one) => one.width)].map((width) => `${Math.ceil(7.8 * width) + 12}px`).join(" ");
+  const tracks = [key, ...columns.map((one) => Math.max(one.width, Math.min(24, labelOf(one.name).length)))].map((width) => `${Math.ceil(7.8 * width) + 12}px`).join(" ");
   return html`
     <div role="table" aria-label="Records" class=${columns.length ? "columns" : ""} style=${{ "--tracks": tracks, "--count": String(columns.length) }}>
       <div>
@@ -235,7 +236,8 @@ function PartitionsCard({ name, topic }) {
     <//>
     <${Card} title="Settings">
       <dl class="settings">${Object.entries(topic.settings).map(([setting, value]) => html`<div><dt>${setting}</dt><dd>${value}</dd></div>`)}</dl>
-    <//>`;
+    <//>
+    <${SchemaCard} schema=${topic.schema} />`;
 }
 
 export function TopicPage({ query }) {

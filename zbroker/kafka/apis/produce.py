@@ -8,7 +8,14 @@ from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
 from typing import Any, TypeVar
 
-from zbroker.errors import InvalidRecord, InvalidTimestamp, NotEnoughReplicas, Overloaded, ZBrokerError
+from zbroker.errors import (
+    InvalidRecord,
+    InvalidTimestamp,
+    NotEnoughReplicas,
+    Overloaded,
+    ZBrokerError,
+    is_schema_refusal,
+)
 from zbroker.kafka import codecs, records
 from zbroker.kafka.apis.membership import transactional_id
 from zbroker.kafka.client.cluster_client import Outcome
@@ -178,6 +185,8 @@ class _Append:
 
     async def _result_of(self, outcome: Outcome) -> Fields:
         reply, _ = outcome
+        if isinstance(reply, InvalidRecord) and is_schema_refusal(reply):
+            return self._failure(reply) | _name_misfits(reply)
         if isinstance(reply, InvalidRecord) and not reply.outcome_unknown and self._header is not None:
             sentence = "a record of a compacted topic needs a key"
             return self._failure(reply) | await self._name_records(records.has_no_key, sentence)
@@ -214,6 +223,17 @@ class _Append:
         elif error.outcome_unknown:
             result["error_code"] = Code.REQUEST_TIMED_OUT
         return result | {"expected": error.details.get("expected")}
+
+
+def _name_misfits(refusal: InvalidRecord) -> Fields:
+    """Returns the records that the topic's schema has refused. The node explains only the first."""
+    first, *others = refusal.details["indexes"][: records.RECORD_ERRORS_MAX]
+    sentences = {first: str(refusal)} | dict.fromkeys(others, "the record does not fit the topic's schema")
+    return {
+        "record_errors": [
+            {"batch_index": index, "batch_index_error_message": sentence} for index, sentence in sentences.items()
+        ]
+    }
 
 
 def _check_batch(topic: messages.Topic, header: records.KafkaHeader, size: int, version: int) -> None:

@@ -15,6 +15,7 @@ from zbroker.kafka_configs import altered_configs
 from zbroker.metadata.controller.placement import place_replicas
 from zbroker.metadata.controller.placement_candidates import first_leaders, placement_candidates
 from zbroker.metadata.controller.reassignment import start_reassignment
+from zbroker.metadata.controller.schemas import change_schema
 from zbroker.metadata.controller.topic_lifecycle import find_topic
 from zbroker.metadata.records import KafkaConfigsChanged, MetadataRecord, TopicAltered
 from zbroker.metadata.state import ClusterState, PartitionState, TopicState
@@ -31,7 +32,7 @@ def alter_topic(state: ClusterState, request: AlterTopic) -> list[MetadataRecord
     """
     topics.check_not_internal(request.name)
     topic = find_topic(state, request.name, request.topic_id)
-    if not (request.settings or request.restored or request.kafka_configs):
+    if not (request.settings or request.restored or request.kafka_configs or request.schema or request.remove_schema):
         raise InvalidSetting(f"no setting of topic {request.name!r} was named to change")
     defaults = topics.parse_settings(state.topic_defaults or {})
     # The settings once all replicas are in place.
@@ -40,7 +41,7 @@ def alter_topic(state: ClusterState, request: AlterTopic) -> list[MetadataRecord
         intended, topics.parse_settings(request.settings), defaults, nodes=len(state.nodes)
     )
     configs = altered_configs(topic.kafka_configs, request.kafka_configs, intended, settings)
-    records: list[MetadataRecord] = []
+    records = change_schema(state, topic, request)
     if settings != intended or (request.restored and topic.restoring):
         records += change_topic(state, topic, settings, restored=request.restored)
     if configs != topic.kafka_configs:

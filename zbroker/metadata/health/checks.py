@@ -47,6 +47,7 @@ from zbroker.metadata.health.node_checks import (
 )
 from zbroker.metadata.health.problem import Problem
 from zbroker.metadata.health.queue_checks import queue_dead_jobs, queue_full, queue_holds_retention, queue_lost_jobs
+from zbroker.metadata.health.schema_checks import schema_violations
 from zbroker.metadata.health.transaction_checks import long_transaction
 from zbroker.protocol.messages import Finding
 
@@ -110,6 +111,7 @@ NODE_CHECKS = (
     Check("queue_lost_jobs", False, "in the last day, a queue found records of its jobs gone", queue_lost_jobs),
     Check("limit_used_up", False, "users have nearly or wholly used up a limit that they share", limit_used_up),
     Check("long_transaction", False, "a transaction has held readers back for 10 s or more", long_transaction),
+    Check("schema_violations", False, "in the last hour, records did not fit their topic's schema", schema_violations),
 )
 
 

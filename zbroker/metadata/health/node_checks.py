@@ -64,6 +64,24 @@ class UsedLimit(NamedTuple):
     command: str
 
 
+class WriterViolations(NamedTuple):
+    """How many misfits one client has sent, and the key and the cause of a recent one."""
+
+    writer: str
+    records: int
+    key: str
+    cause: str
+
+
+class TopicViolations(NamedTuple):
+    """A topic's misfits at one node. The writer with the latest misfit comes first."""
+
+    topic: str
+    are_refused: bool
+    records: int
+    writers: list[WriterViolations]
+
+
 class NodeFacts(msgspec.Struct, kw_only=True):
     """What a node knows about itself. The parts of the broker that learn these facts keep them up to date.
 
@@ -90,6 +108,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         held_partitions: those that it leads, and that queues keep beyond their retention.
         transactions: the unfinished ones that it coordinates.
         used_limits: the limits that users have nearly or wholly used up.
+        schema_violations: the topics for which it has recently been sent records that do not fit their schema.
     """
 
     node: str
@@ -113,6 +132,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     held_partitions: list[HeldPartition] = []
     transactions: list[UnfinishedTransaction] = []
     used_limits: list[UsedLimit] = []
+    schema_violations: list[TopicViolations] = []
 
 
 def not_serving(facts: NodeFacts) -> Iterator[Problem]:

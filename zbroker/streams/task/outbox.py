@@ -27,7 +27,15 @@ from math import inf
 import msgspec
 
 from zbroker._util.text import format_count
-from zbroker.errors import AppFailed, Forbidden, OutOfOrderSequence, ProducerFenced, UnknownProducer, ZBrokerError
+from zbroker.errors import (
+    AppFailed,
+    Forbidden,
+    OutOfOrderSequence,
+    ProducerFenced,
+    UnknownProducer,
+    ZBrokerError,
+    is_schema_refusal,
+)
 from zbroker.protocol import messages
 from zbroker.protocol.batch import NO_PRODUCER, Buffer, read_header, set_producer
 from zbroker.protocol.chunks import Batch
@@ -253,7 +261,10 @@ class Outbox:
         except (ProducerFenced, *TOPIC_GONE) as error:
             raise TaskMigrated from error
         except ZBrokerError as error:
-            self.error = failure(f"{name} refuses committed results: {error}", Skip("output", name, output.sequence))
+            sentence = f"{name} refuses committed results: {error}"
+            if is_schema_refusal(error):
+                sentence += "; they are from before the schema, so set it with --mode warn until they are delivered"
+            self.error = failure(sentence, Skip("output", name, output.sequence))
         else:
             self._sending.remove(name)
 

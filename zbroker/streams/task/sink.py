@@ -18,6 +18,7 @@ from zbroker.errors import InvalidRecord, MessageTooLarge
 from zbroker.protocol import messages
 from zbroker.protocol.batch import HEADER_SIZE, PayloadRecord, encode_batch
 from zbroker.protocol.timestamps import TIMESTAMP_MAX
+from zbroker.schemas.checker import checker_of
 from zbroker.streams.codec import Partial, new_packer, unpack
 from zbroker.streams.events import NO_TIME, Events, EventsFailed, Origin, apply
 from zbroker.streams.task.causes import describe_cause
@@ -133,6 +134,7 @@ class Sink:
         if self._topics[topic].settings["cleanup"] != "delete" and None in keys:
             error = InvalidRecord(f"topic {topic} is compacted, and the result has no key")
             raise EventsFailed({events.origins[keys.index(None)]: error})
+        self._check_schema(topic, values, events.origins)
         rows = list(map(PayloadRecord, events.times, keys, values, headers or repeat(())))
         self._origins.append((rows, events.origins))
         self.size += sum(map(len, filter(None, values))) + RECORD_OVERHEAD * len(rows)
@@ -142,6 +144,16 @@ class Sink:
             return
         for key, row in zip(keys, rows, strict=True):
             partitions[(own if key is None else crc32(key)) % count].append(row)
+
+    def _check_schema(self, topic: str, values: list[Any], origins: Sequence[Origin]) -> None:
+        """Raises `EventsFailed` for the first value that the topic's schema would refuse."""
+        schema = self._topics[topic].schema
+        if schema is None or schema.mode != "refuse":
+            return
+        checker = checker_of(schema)
+        if misfits := checker.misfits(values):
+            sentence = f"the result does not fit the schema of topic {topic}: {checker.explain(values[misfits[0]])}"
+            raise EventsFailed({origins[misfits[0]]: InvalidRecord(sentence, reason="schema")})
 
     def take(self) -> Outputs:
         """The transaction's batches. Raises `EventsFailed` for a record that is too large for its topic."""

@@ -625,7 +625,7 @@ class Task:
                 self._side_error = error
 
     async def _watch_topics(self, topics: dict[str, messages.Topic], version: int) -> None:
-        """Has the task opened again when a topic gets another id, more partitions or other settings."""
+        """Has the task opened again when a topic gets another id, more partitions, other settings or another schema."""
 
         def has_changed() -> bool:
             return self._host.metadata_version() != version
@@ -636,6 +636,8 @@ class Task:
             found = await describe(self.scheduler, list(topics))
             for name, old in topics.items():
                 if name not in found or (found[name].topic_id, found[name].settings) != (old.topic_id, old.settings):
+                    raise TaskMigrated
+                if found[name].schema != old.schema:
                     raise TaskMigrated
 
     async def _warn_of_dropped(self, late: int, failed: int) -> None:

@@ -308,10 +308,14 @@ class SimulatedProducer(SimulatedClient):
         if self.accumulator.linger:
             self.wake_soon()
 
+    def new_value(self, label: str) -> bytes:
+        """Returns the next value, which a label makes unique."""
+        return label.encode().ljust(self.rng.randint(1, self.size), b".")
+
     def put(self, topic: str, partition: int, key: bytes | None = None, headers: Headers = ()) -> Send:
         """Sends one record."""
         self._order += 1
-        value = f"{self.name}:{self._order}".encode().ljust(self.rng.randint(1, self.size), b".")
+        value = self.new_value(f"{self.name}:{self._order}")
         sent = Send(
             self.name, "", value, self._order, self.now,
             idempotent=self._acks == "all", ordered=self._acks == "all",

@@ -1,0 +1,59 @@
+"""Schemas beside a node and a producer of a release that has none."""
+
+import pytest
+from released.releases import THIRD
+from released.test_rolling_upgrade import TODAY, MixedCluster
+from schemas.readings import SCHEMA, bad, readings
+from support.bridges import fill, values
+
+from zbroker import Admin
+from zbroker.backup import backup, restore
+from zbroker.errors import UnsupportedVersion
+from zbroker.testing.nodes import wait_for
+
+pytestmark = [pytest.mark.tools, pytest.mark.processes, pytest.mark.keyless("it is about feature levels")]
+
+PRODUCER = """
+import sys, zbroker
+with zbroker.Producer(sys.argv[1], batch_bytes=1024) as producer:
+    deliveries = {value: producer.send("readings", value) for value in sys.stdin.read().splitlines()}
+    print(*(value for value, delivery in deliveries.items() if delivery.exception(60)), sep="\\n")
+"""
+
+
+def test_an_old_node_is_named_and_holds_up_no_restore(install, node, tmp_path):
+    with Admin(node.servers) as admin:
+        admin.create_topic("saved")
+        admin.set_schema("saved", SCHEMA)
+    fill(node.servers, "saved", readings(0, 3))
+    backup(node.servers, tmp_path / "backup")
+    cluster = MixedCluster(tmp_path / "mixed", 2, session_timeout="5s")
+    try:
+        cluster.spawn("node1", TODAY)
+        cluster.spawn("node2", install(THIRD).folder)
+        wait_for(cluster._all_serve, 60)
+        cluster.admin.create_topic("readings")
+        for asked in cluster.nodes.values():
+            with Admin(asked.servers) as admin, pytest.raises(UnsupportedVersion, match="node2"):
+                admin.set_schema("readings", SCHEMA)
+        assert "saved is restored without its schema" in str(restore(cluster.servers, tmp_path / "backup").notes)
+        assert values(cluster.servers, "saved") == readings(0, 3)
+        cluster.stop("node2")
+        cluster.bring_back("node2", TODAY)
+        with Admin(cluster.servers, 60) as admin:
+            admin.set_schema("readings", SCHEMA)
+            wait_for(lambda: admin.cluster().feature_level >= 7, 60)
+    finally:
+        cluster.close()
+
+
+def test_an_old_producer_reports_what_is_not_stored_and_goes_on(install, node):
+    with Admin(node.servers) as admin:
+        admin.create_topic("readings")
+        admin.set_schema("readings", SCHEMA)
+    sent = readings(0, 300)
+    done = install(THIRD).python("-c", PRODUCER, node.servers, given=b"\n".join(sent).decode())
+    failed = done.stdout.encode().splitlines()
+    assert set(bad(sent)) <= set(failed)
+    assert sent[-1] not in failed
+    assert values(node.servers, "readings") == [value for value in sent if value not in failed]

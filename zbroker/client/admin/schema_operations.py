@@ -1,0 +1,157 @@
+"""The operations of `Admin` on schemas."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any, get_args
+
+import msgspec
+
+from zbroker.client.admin import operations
+from zbroker.client.admin.operations import Operation, ask, find_topic, new_request_id
+from zbroker.client.admin.requests import AdminRequest
+from zbroker.client.base_client import require
+from zbroker.client.batch_records import records_of
+from zbroker.client.network.network_client import Body
+from zbroker.client.records import Record, SchemaCheck, SchemaMisfit, TopicPartition
+from zbroker.errors import InvalidSchema, OffsetOutOfRange
+from zbroker.protocol import messages
+from zbroker.protocol.chunks import ChunkReader
+from zbroker.protocol.messages import SchemaEncoding, SchemaMode, TopicSchema
+from zbroker.schemas import inference
+from zbroker.schemas.checker import VALUE_BYTES_MAX, checker_of, parse_document
+
+RECENT_RECORDS = 1000
+EXAMPLES = 3
+
+
+def topic_schema(schema: Any, encoding: SchemaEncoding, mode: SchemaMode = "refuse") -> TopicSchema:
+    """Returns a dict, a msgspec Struct or a pydantic model as a schema that nodes take. Raises `InvalidSchema`."""
+    require(encoding in get_args(SchemaEncoding), f"encoding is 'json' or 'msgpack', not {encoding!r}")
+    require(mode in get_args(SchemaMode), f"mode is 'refuse' or 'warn', not {mode!r}")
+    try:
+        text = msgspec.json.encode(_document_of(schema)).decode()
+    except (TypeError, ValueError, RuntimeError, msgspec.MsgspecError) as error:
+        raise InvalidSchema(f"the schema cannot be written as JSON: {error}") from None
+    found = TopicSchema(text, encoding, mode)
+    checker_of(found)
+    return found
+
+
+def _document_of(schema: Any) -> dict[str, Any]:
+    if isinstance(schema, Mapping):
+        return dict(schema)
+    if isinstance(schema, type) and issubclass(schema, msgspec.Struct):
+        return msgspec.json.schema(schema)
+    pydantic = sys.modules.get("pydantic")
+    if pydantic is not None and isinstance(schema, type) and issubclass(schema, pydantic.BaseModel):
+        return dict(schema.model_json_schema())  # type: ignore[attr-defined]
+    raise InvalidSchema(
+        f"a schema is a dict, or the class of a msgspec Struct or a pydantic model, not {repr(schema)[:100]}"
+    )
+
+
+def set_schema(name: str, schema: TopicSchema, force: bool) -> Operation[None]:
+    """See `Admin.set_schema`."""
+    _, topic = yield from find_topic(name, "manage")
+    if schema.mode == "refuse" and not force:
+        found = yield from check_schema(name, schema)
+        if found.misfits:
+            raise InvalidSchema(
+                f"{found}; correct the schema, begin with mode='warn', or pass force=True",
+                checked=found.checked,
+                misfits=found.misfits,
+            )
+    message = messages.AlterTopic(name=name, topic_id=topic.topic_id, request_id=new_request_id(), schema=schema)
+    yield from ask(message, messages.AlterTopicReply)
+
+
+def remove_schema(name: str) -> Operation[None]:
+    """See `Admin.remove_schema`."""
+    _, topic = yield from find_topic(name, "manage")
+    message = messages.AlterTopic(name=name, topic_id=topic.topic_id, request_id=new_request_id(), remove_schema=True)
+    yield from ask(message, messages.AlterTopicReply)
+
+
+def get_schema(name: str) -> Operation[dict[str, Any] | None]:
+    """See `Admin.schema`."""
+    _, topic = yield from find_topic(name)
+    return None if topic.schema is None else parse_document(topic.schema.text)
+
+
+def check_schema(name: str, schema: TopicSchema) -> Operation[SchemaCheck]:
+    """See `Admin.check_schema`."""
+    records = yield from _recent_records(name)
+    checker = checker_of(schema)
+    misfits = [records[index] for index in checker.misfits([record.value for record in records])]
+    examples = []
+    for record in misfits[-EXAMPLES:]:
+        violation = checker.explain(record.value or b"")
+        assert violation is not None
+        examples.append(SchemaMisfit(record.partition, record.offset, violation.field, violation.cause))
+    return SchemaCheck(name, len(records), len(misfits), tuple(examples))
+
+
+def infer_schema(name: str, encoding: SchemaEncoding) -> Operation[dict[str, Any]]:
+    """See `Admin.infer_schema`."""
+    topic_schema({}, encoding)
+    values = [record.value for record in (yield from _recent_records(name)) if record.value is not None]
+    if not values:
+        raise InvalidSchema(f"topic {name!r} has no values to infer a schema from; write some records first")
+    return inference.infer_schema(values, encoding)
+
+
+def _recent_records(name: str) -> Operation[list[Record]]:
+    """Returns the records at the last `RECENT_RECORDS` offsets, to which all partitions contribute alike."""
+    _, topic = yield from find_topic(name)
+    starts = yield from operations.offsets(name, "earliest", None)
+    ends = yield from operations.offsets(name, "latest", None, "committed")
+    numbers = sorted(starts)
+    shares = _shares([max(0, ends[number] - starts[number]) for number in numbers], RECENT_RECORDS)
+    records = []
+    for number, share in zip(numbers, shares, strict=True):
+        records += yield from _read(topic, number, ends[number] - share, ends[number])
+    return records
+
+
+def _shares(sizes: Sequence[int], total: int) -> list[int]:
+    """Divides a total evenly, but gives nobody more than its size.
+
+    >>> _shares([900, 10, 900], 100)
+    [45, 10, 45]
+    """
+    shares = [0] * len(sizes)
+    for done, index in enumerate(sorted(range(len(sizes)), key=sizes.__getitem__)):
+        shares[index] = min(sizes[index], total // (len(sizes) - done))
+        total -= shares[index]
+    return shares
+
+
+def _read(topic: messages.Topic, partition: int, offset: int, end: int) -> Operation[list[Record]]:
+    records: list[Record] = []
+    reader = ChunkReader(offset)
+    while offset < end:
+        message = messages.Fetch(topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=offset)
+        received: list[Body] = []
+        (outcome,) = yield [AdminRequest(message, TopicPartition(topic.name, partition), on_body=received.append)]
+        if isinstance(outcome, OffsetOutOfRange):  # retention has just deleted the records
+            break
+        reply = operations.expect_reply(outcome, messages.FetchReply)
+        batches = reader.take(received[0], reply.next_offset)
+        if batches is None:
+            continue
+        for batch in batches:
+            records += (_cut(one) for one in records_of(batch, topic.name, partition, offset) if one.offset < end)
+        if reply.next_offset <= offset:
+            break
+        offset = reply.next_offset
+        reader = ChunkReader(offset)
+    return records
+
+
+def _cut(record: Record) -> Record:
+    """Returns a record without the part of its value that no schema takes, so that 1,000 fit into memory."""
+    if record.value is None or len(record.value) <= VALUE_BYTES_MAX:
+        return record
+    return msgspec.structs.replace(record, value=record.value[: VALUE_BYTES_MAX + 1])

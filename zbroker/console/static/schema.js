@@ -1,0 +1,23 @@
+// A topic's schema, and the titles and units of its fields (see `schema_fields` in schemas/fields.py).
+import { html } from "./preact.js";
+import { Card } from "./parts.js";
+import { state } from "./store.js";
+
+const MODES = { refuse: "are refused", warn: "are stored, and raise a finding" };
+
+// What to call a field of the page's topic, such as "Temperature (°C)".
+export function labelOf(name) {
+  const { title, unit } = state.cluster?.fields?.find((one) => one.name === name) ?? {};
+  return unit ? `${title || name} (${unit})` : title || name;
+}
+
+export function SchemaCard({ schema }) {
+  if (!schema) return null;
+  return html`
+    <${Card} title="Schema">
+      <div class="body">
+        <p>Values are ${schema.encoding === "json" ? "JSON" : "MessagePack"}. Those that do not fit ${MODES[schema.mode]}.</p>
+        <pre tabindex="0">${JSON.stringify(JSON.parse(schema.text), null, 2)}</pre>
+      </div>
+    <//>`;
+}

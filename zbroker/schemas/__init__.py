@@ -1,0 +1,9 @@
+"""The JSON Schemas of topics. Pure, and shared by nodes and clients.
+
+- `cost`: which schemas a node takes, and how long a check can last.
+- `checker`: whether a value fits, and why not.
+- `fields`: a schema's fields as columns.
+- `inference`: a schema from values.
+
+Importing these modules does not import `jsonschema_rs`. The first `Checker` does.
+"""
