@@ -9,6 +9,7 @@ Stream processing has other peers and options: `python -m bench streams --help`.
 Work queues beside nats-py and Dramatiq: `python -m bench queues --help`.
 Kafka's clients at zbroker and at Kafka: `python -m bench gateway`, or `--peers kafka,gateway` for any scenario.
 The bridges' CPU time for each message: `python -m bench bridges`.
+The CPU time and memory of `zbroker web`: `python -m bench web`.
 What a node writes to its disk in a day: `python -m bench wear`.
 """
 
@@ -26,7 +27,7 @@ from bench.harness import interpreter, keys, results
 from bench.harness.session import Plan, Session
 from bench.peers.base import System
 from bench.peers.zb import Checkout
-from bench.probes import bridges, gateway
+from bench.probes import bridges, gateway, web
 from bench.queues import command as queues
 from bench.report import pages, table
 from bench.streams import command as streams
@@ -47,6 +48,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         return gateway.main(argv[1:])
     if argv[:1] == ["bridges"]:
         return bridges.main(argv[1:])
+    if argv[:1] == ["web"]:
+        return web.main(argv[1:])
     if argv[:1] == ["wear"]:
         return wear.main(argv[1:])
     args = arguments(argv)

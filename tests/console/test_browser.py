@@ -69,3 +69,25 @@ def test_a_schema_is_shown_and_names_columns_and_axes(
     page.get_by_role("img", name=f"{title} (°C) over time").wait_for()
     person.follow("Partitions")
     person.sees('"unit": "°C"', "pre")
+
+
+def test_a_plots_lines_have_their_means_and_keep_their_colours(
+    person: Person, console: ConsoleProcess, producer: Producer, topic: str
+) -> None:
+    def colours(query: str, count: int) -> list[str]:
+        person.page.goto(f"{console.url}/topic?name={topic}&tab=plot&period=all{query}")
+        boxes = person.page.locator(".lines input")
+        boxes.nth(count - 1).wait_for()
+        return boxes.evaluate_all("boxes => boxes.map(box => box.style.accentColor)")
+
+    for key, celsius in [("b", 200), ("c", 10), ("c", 10), ("c", 11)]:
+        producer.send(topic, f'{{"celsius": {celsius}}}', key).result()
+    person.page.goto(console.link())
+    person.sees("node1", ".node")
+    b, c = colours("", 2)
+    assert person.page.locator(".lines tbody tr").nth(1).locator("td").all_inner_texts()[1:4] == ["10", "10.333", "11"]
+    assert colours("&key=c", 1) == [c]
+    producer.send(topic, '{"celsius": 5}', "a").result()
+    a, *others = colours("", 3)
+    assert others == [b, c]
+    assert len({a, b, c}) == 3

@@ -2,6 +2,7 @@
 
 import json
 import random
+from statistics import fmean
 
 import pytest
 
@@ -48,6 +49,8 @@ def test_each_bucket_has_its_lowest_and_highest_record_in_whatever_order_they_co
     assert shown == {key: {point for own, point in extremes if own == key} for key in "ab"}
     assert BUCKETS / 2 < len(page.lines["a"]) + 100 <= BUCKETS + 101
     assert page.update["counts"]["plotted"] == len(points)
+    for line in page.update["lines"]:
+        assert line["mean"] == pytest.approx(fmean(value for key, _, value in points if key == line["label"]))
     assert [line["buckets"] for line in page.plot.take()["lines"]] == [[], []]
 
 
@@ -65,6 +68,13 @@ def test_a_moving_period_forgets_what_has_left_it():
         plot.move_to(now)
         plot.add([record(now, 1, b"%d" % (now // 600_000))])
     assert [len(line["buckets"]) for line in plot.take()["lines"]] == [6, 10]
+
+
+def test_the_mean_is_that_of_the_records_that_are_still_in_the_period():
+    plot = Plot(PlotQuery("value", period="5m"), NOW)
+    plot.add([record(NOW - 200_000, 100), record(NOW, 1), record(NOW, 1), record(NOW, 7)])
+    plot.move_to(NOW + 200_000)
+    assert plot.take()["lines"][0]["mean"] == 3
 
 
 def test_records_that_cannot_be_plotted_are_counted():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import socket
+from collections.abc import Container
 
 from zbroker._util.dns import is_numeric
 
@@ -25,3 +26,9 @@ def is_this_machine(name: str) -> bool:
     own = host_name(socket.gethostname())  # as of now: some machines get their name late
     short = own.partition(".")[0]
     return not name or is_numeric(name) or name in ("localhost", own, short, f"{short}.local")
+
+
+def is_known_host(host: str, others: Container[str]) -> bool:
+    """Returns whether a `Host` header names this machine, or has one of some other names."""
+    name = host_name(host)
+    return name in others or is_this_machine(name)

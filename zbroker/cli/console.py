@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-import importlib.util
-import ipaddress
 import os
-import shlex
 import sys
 import threading
 
 import click
 
+from zbroker.cli.http_options import FILE, check_tls_options, check_web_extra, hosts_option, is_loopback, tls_key_option
 from zbroker.cli.parsing import ParsedText, client_options, epilog
 from zbroker.cli.terminal import log_to_stderr, print_info
-from zbroker.units import Address, parse_address, parse_host
-
-_FILE = click.Path(dir_okay=False)
+from zbroker.units import Address, parse_address
 
 
 @click.command(
@@ -33,13 +29,10 @@ _FILE = click.Path(dir_okay=False)
 )  # fmt: skip
 @click.option("--read-only", is_flag=True, help="Refuse every change, whatever the key allows.")
 @click.option("--no-browser", is_flag=True, help="Only print the link.")
-@click.option("--tls-cert", type=_FILE, help="Share the console by HTTPS, with this certificate (PEM).")
-@click.option("--tls-key", type=_FILE, help="The certificate's private key, if it is in another file.")
+@click.option("--tls-cert", type=FILE, help="Share the console by HTTPS, with this certificate (PEM).")
+@tls_key_option
 @click.option("--behind-proxy", is_flag=True, help="Share the console through a proxy that serves HTTPS.")
-@click.option(
-    "--host", "hosts", metavar="NAME", multiple=True, type=ParsedText(parse_host),
-    help="A name by which browsers reach the console, besides this machine's own. May be repeated.",
-)  # fmt: skip
+@hosts_option
 @client_options
 def console(
     listen: Address, read_only: bool, no_browser: bool, tls_cert: str | None, tls_key: str | None, behind_proxy: bool,
@@ -53,15 +46,12 @@ def console(
     A shared console (--tls-cert or --behind-proxy) never uses your key. Visitors sign in with their own key files.
     """
     shared = bool(tls_cert or behind_proxy)
-    if tls_key and not tls_cert:
-        raise click.UsageError("--tls-key needs --tls-cert")
-    if not (shared or _is_loopback(listen.host)):
+    check_tls_options(tls_cert, tls_key)
+    if not (shared or is_loopback(listen.host)):
         raise click.UsageError(
             f"other machines can reach {listen}, so it needs HTTPS: add --tls-cert or --behind-proxy"
         )
-    if not all(map(importlib.util.find_spec, ("starlette", "uvicorn"))):
-        install = f"{shlex.quote(sys.executable)} -m pip install '.[web]'"
-        raise click.ClickException(f"the console needs the extra `web`; in zbroker's folder, run `{install}`")
+    check_web_extra("the console")
 
     from zbroker._util.http_hosts import host_name
     from zbroker.console.app import ConsoleSettings
@@ -82,13 +72,6 @@ def console(
     settings = ConsoleSettings(servers, timeout, key, shared, read_only, tuple(map(host_name, hosts)))
     with contextlib.suppress(KeyboardInterrupt):
         serve(settings, listen, (tls_cert, tls_key), on_link)
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 def _open_browser(link: str) -> None:

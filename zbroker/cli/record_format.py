@@ -202,7 +202,7 @@ def _decode_record(line: bytes) -> tuple[JsonRecord, bytes | None]:
         if not _OTHER_OBJECT.fullmatch(str(problem)):
             raise
         refusal = problem
-    if len(brackets := json_brackets(line)) > DEPTH_MAX and _depth(brackets) > DEPTH_MAX + 1:
+    if is_deeper(line, DEPTH_MAX + 1):
         raise ValueError(f"value: nested too deeply, more than {DEPTH_MAX} levels")
     line.decode()  # msgspec does not look at the text of a raw value
     with_object = _decode_with_object(line)
@@ -220,8 +220,12 @@ def json_brackets(text: bytes) -> bytes:
     return _STRING.sub(b"", text).translate(None, _NO_BRACKETS)
 
 
-def _depth(brackets: bytes) -> int:
-    return max(accumulate(1 if bracket in b"{[" else -1 for bracket in brackets))
+def is_deeper(text: bytes, levels: int) -> bool:
+    """Returns whether JSON is nested more than so many levels deep."""
+    if text.count(b"[") + text.count(b"{") <= levels:
+        return False
+    steps = (1 if bracket in b"{[" else -1 for bracket in json_brackets(text))
+    return any(depth > levels for depth in accumulate(steps))
 
 
 def find_non_utf8(text: bytes) -> str | None:

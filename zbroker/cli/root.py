@@ -44,6 +44,7 @@ COMMANDS = {
     "cluster": "zbroker.cli.cluster:cluster",
     "console": "zbroker.cli.console:console",
     "notify": "zbroker.cli.notify:notify",
+    "web": "zbroker.web.command:web",
     "key": "zbroker.cli.key:key",
     "user": "zbroker.cli.user:user",
     "kafka": "zbroker.cli.kafka:kafka",

@@ -3,7 +3,8 @@
 ============= ====================================================================
 module        owns
 ============= ====================================================================
-`server`      the listening socket, TLS and the process's end
+`server`      the process's start and end
+`http_server` the listening socket and TLS
 `connection`  the limits of one connection
 `app`         the addresses, and the checks that every request passes
 `access`      who is signed in, and with which key
@@ -24,5 +25,6 @@ module        owns
 `forms`       a record as text, JSON, MessagePack and hex; pure
 ============= ====================================================================
 
-The pages themselves are in `static/`, as ES modules without a build step.
+`zbroker web` uses the server, the connection, the fetches and the filters too. The pages themselves are in `static/`,
+as ES modules without a build step.
 """

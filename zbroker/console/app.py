@@ -29,12 +29,13 @@ from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import Message, Receive, Scope, Send
 
-from zbroker._util.http_hosts import host_name, is_this_machine
+from zbroker._util.http_hosts import is_known_host
 from zbroker.console import forms, reading
 from zbroker.console.access import Visit, Visits
 from zbroker.console.actions import ACTIONS, Name
 from zbroker.console.client import Clients
 from zbroker.console.feed import Feed, Subscription, problem_of
+from zbroker.console.http_server import client_gone
 from zbroker.console.plot import PlotQuery
 from zbroker.console.query import Query, parse_number
 from zbroker.console.views import to_json
@@ -160,7 +161,7 @@ class Console:
         if sum(map(len, headers.getlist("cookie"))) > COOKIE_BYTES_MAX:
             return f"the browser has sent more than {COOKIE_BYTES_MAX:,} bytes of cookies; delete those of this host"
         host = headers.get("host", "")
-        if not (is_this_machine(name := host_name(host)) or name in self._settings.hosts):
+        if not is_known_host(host, self._settings.hosts):
             return "the console does not know itself by this name; if it is its own, start it with --host NAME"
         site = headers.get("sec-fetch-site", "none")
         if request.scope["path"].startswith("/api/") and site not in ("same-origin", "none"):
@@ -298,12 +299,8 @@ class LongResponse(Response):
                 await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
             await send({"type": "http.response.body", "body": body, "more_body": more})
 
-        async def browser_gone() -> None:
-            while (await receive())["type"] != "http.disconnect":
-                pass
-
         work = asyncio.create_task(self._run(write))
-        ends = [asyncio.create_task(browser_gone()), asyncio.create_task(self._visit.ended.wait())]
+        ends = [asyncio.create_task(client_gone(receive)), asyncio.create_task(self._visit.ended.wait())]
         await asyncio.wait([work, *ends], return_when=asyncio.FIRST_COMPLETED)
         for task in (work, *ends):
             task.cancel()

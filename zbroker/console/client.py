@@ -30,17 +30,24 @@ ITEM_BYTES = 100
 
 
 class Fetched(NamedTuple):
-    """A fetch whose records are not decoded yet. A few bytes can hold a million, so `decode` is for a thread."""
+    """A fetch whose records are not decoded yet. A few bytes can hold a million, so `decode` is for a thread.
+
+    Attributes:
+        leader_epoch: -1 if the offsets could not be read.
+        are_deleted: whether the offsets lie before the log's start.
+    """
 
     has_offsets: bool
     decode: Callable[[], Chunk]
+    leader_epoch: int = -1
+    are_deleted: bool = False
 
 
 class ConsoleClient(AsyncAdmin):
     """An admin client that fetches records at any offset. A consumer would read ahead, and be pushed everything."""
 
-    def __init__(self, servers: list[str], timeout: float, key: KeyFile | None) -> None:
-        super().__init__(servers, timeout, key=key or "", client_id=CLIENT_ID)
+    def __init__(self, servers: list[str], timeout: float, key: KeyFile | None, client_id: str = CLIENT_ID) -> None:
+        super().__init__(servers, timeout, key=key or "", client_id=client_id)
         self.servers, self.timeout, self.key = servers, timeout, key or ""
 
     async def find(self, name: str) -> messages.Topic:
@@ -82,8 +89,8 @@ class ConsoleClient(AsyncAdmin):
                 batches = reader.take(bodies[0], reply.next_offset)
         except (OffsetOutOfRange, DataDamaged, InvalidRecord) as error:
             gap = _gap(error, partition, offset)
-            return Fetched(True, lambda: gap)
-        return Fetched(reply.next_offset > offset, partial(_decode, place, batches, offset, reply))
+            return Fetched(True, lambda: gap, are_deleted=isinstance(error, OffsetOutOfRange))
+        return Fetched(reply.next_offset > offset, partial(_decode, place, batches, offset, reply), reply.leader_epoch)
 
 
 def _client_lists() -> Operation[tuple[bool, dict[str, messages.StatusReply | None]]]:

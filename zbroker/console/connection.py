@@ -22,11 +22,13 @@ _opening: dict[Connection, asyncio.Task[Any]] = {}
 class Connection(H11Protocol, asyncio.BufferedProtocol):
     """See the module."""
 
+    connections_max = CONNECTIONS_MAX
+
     def __init__(self, *args: Any, **options: Any) -> None:
         """Called as soon as a connection is accepted. With TLS, `connection_made` follows only after the handshake."""
         super().__init__(*args, **options)
         self._buffer, self._head_lines, self._number = memoryview(bytearray(READ_BYTES)), 0, next(_numbers)
-        if len(self.connections) + len(_opening) >= CONNECTIONS_MAX:
+        if len(self.connections) + len(_opening) >= self.connections_max:
             made = (other for other in self.connections if isinstance(other, Connection))
             min(itertools.chain(made, _opening), key=Connection._rank)._end()
         # asyncio opens each connection in a task, and closes the socket if that is cancelled.

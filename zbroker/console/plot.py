@@ -92,15 +92,30 @@ def with_defaults(query: PlotQuery, choices: Choices, newest: int, now: float) -
 
 
 class _Line:
-    """A bucket is the time and the value of its lowest record, and those of its highest."""
+    """A bucket is the time and the value of its lowest record, and those of its highest.
 
-    __slots__ = ("buckets", "changed", "label", "last_time", "last_value", "number")
+    For the mean, `totals` has the sum and the number of each bucket's values.
+    """
+
+    __slots__ = ("buckets", "changed", "label", "last_time", "last_value", "number", "totals")
 
     def __init__(self, number: int, label: str | None) -> None:
         self.number, self.label = number, label
         self.buckets: dict[int, list[float]] = {}
+        self.totals: dict[int, list[float]] = {}
         self.changed: set[int] = set()
         self.last_time = self.last_value = -1.0
+
+    @property
+    def mean(self) -> float:
+        return sum(total for total, _ in self.totals.values()) / sum(count for _, count in self.totals.values())
+
+    def count(self, index: int, total: float, count: float = 1) -> None:
+        if (totals := self.totals.get(index)) is None:
+            self.totals[index] = [total, count]
+        else:
+            totals[0] += total
+            totals[1] += count
 
     def add(self, index: int, time: float, value: float) -> None:
         if time >= self.last_time:
@@ -162,6 +177,7 @@ class Plot:
         last = (now + self._span * AHEAD) // self._width  # the clock may have been set back
         for key, line in list(self._lines.items()):
             line.buckets = {index: bucket for index, bucket in line.buckets.items() if first <= index <= last}
+            line.totals = {index: line.totals[index] for index in line.buckets}
             line.changed &= line.buckets.keys()
             if not line.buckets:
                 del self._lines[key]
@@ -192,7 +208,10 @@ class Plot:
             if is_open and not self.start <= time <= self.end:
                 self._include(time)
             key = _as_key(look_up(found, by)) if by else record.key
-            (lines.get(key) or self._line_of(key)).add(int(time // self._width), time, value)
+            line = lines.get(key) or self._line_of(key)
+            index = int(time // self._width)
+            line.add(index, time, value)
+            line.count(index, value)
             plotted += 1
         counts["plotted"] += plotted
 
@@ -216,7 +235,10 @@ class Plot:
         self._is_fresh = True
         for line in self._lines.values():
             buckets, line.buckets, line.changed, last = line.buckets, {}, set(), (line.last_time, line.last_value)
-            for low_time, low, high_time, high in buckets.values():
+            totals = line.totals
+            line.totals = {}
+            for index, (low_time, low, high_time, high) in buckets.items():
+                line.count(int(low_time // self._width), *totals[index])
                 line.add(int(low_time // self._width), low_time, low)
                 line.add(int(low_time // self._width), high_time, high)
             line.last_time, line.last_value = last
@@ -229,6 +251,7 @@ class Plot:
                 "label": line.label,
                 "others": key is _OTHERS,
                 "last": [line.last_time, float(line.last_value)],
+                "mean": line.mean,
                 "buckets": [[*map(float, line.buckets[index])] for index in line.changed],
             }
             for key, line in self._lines.items()

@@ -1,46 +1,30 @@
-"""The console's process: its socket, TLS, and its end."""
+"""The console's process: its start, its link, and its end."""
 
 from __future__ import annotations
 
-import gc
-import logging
 import math
-import os
 import socket
-import sys
 from collections.abc import Callable
 from time import monotonic
 
-import uvicorn
-
-from zbroker._util import listening
-from zbroker._util.heap import HeapKeeper
 from zbroker.client.admin.admin import Admin
 from zbroker.console.access import Visits
 from zbroker.console.app import Console, ConsoleSettings
 from zbroker.console.client import CLIENT_ID, Clients
-from zbroker.console.connection import Connection
+from zbroker.console.http_server import HttpServer, TlsFiles, open_listener
 from zbroker.errors import ConfigError, KeyRefused
 from zbroker.units import Address
 
-REQUEST_HEAD_BYTES_MAX = 256 << 10
-"""An address has an offset for each of up to 4096 partitions."""
-BACKLOG = 128
-STOP_S = 3
-SWITCH_INTERVAL_S = 0.001
-"""How long the thread that decodes records may keep the event loop waiting."""
 
-
-class _Server(uvicorn.Server):
-    def __init__(self, config: uvicorn.Config, visits: Visits, *, shared: bool) -> None:
-        super().__init__(config)
-        self._visits, self._shared = visits, shared
-        self._heap = HeapKeeper()
+class _Server(HttpServer):
+    def __init__(self, console: Console, tls: TlsFiles, visits: Visits, *, shared: bool) -> None:
+        super().__init__(console, tls)
+        self._visits = visits
+        self._shared = shared
 
     async def on_tick(self, counter: int) -> bool:
         if self._shared:
             self._visits.end_idle(monotonic())
-        self._heap.on_tick()
         return await super().on_tick(counter)
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
@@ -48,13 +32,10 @@ class _Server(uvicorn.Server):
         await super().shutdown(sockets)
 
 
-def serve(
-    settings: ConsoleSettings, listen: Address, tls: tuple[str | None, str | None], on_link: Callable[[str, bool], None]
-) -> None:
+def serve(settings: ConsoleSettings, listen: Address, tls: TlsFiles, on_link: Callable[[str, bool], None]) -> None:
     """Serves the console until a signal ends it.
 
     Args:
-        tls: the files of the certificate and of its private key.
         on_link: is told each link, and whether it is the first.
 
     Raises:
@@ -65,23 +46,10 @@ def serve(
         listen = Address("127.0.0.1", listen.port)  # browsers would take the token to whoever listens on ::1
     address = _public_address(settings, listen, has_tls=bool(tls[0]))
     visits = Visits(lambda token: on_link(f"{address}#token={token}", False))
-    config = uvicorn.Config(
-        Console(settings, _connect(settings), visits), http=Connection, ws="none", lifespan="off", loop="asyncio",
-        log_config=None, log_level="error", access_log=False, server_header=False, proxy_headers=False,
-        ssl_certfile=tls[0], ssl_keyfile=tls[1], timeout_graceful_shutdown=STOP_S,
-        h11_max_incomplete_event_size=REQUEST_HEAD_BYTES_MAX,
-    )  # fmt: skip
-    # The console cuts streams off on purpose (`LongResponse`).
-    logging.getLogger("uvicorn.error").addFilter(lambda line: "callable returned without" not in line.getMessage())
-    try:
-        config.load()
-    except OSError as error:
-        raise ConfigError(f"--tls-cert and --tls-key: expected a certificate and its key in PEM ({error})") from None
-    sys.setswitchinterval(SWITCH_INTERVAL_S)
-    gc.freeze()  # a collection holds every thread up, and most of it would be spent on the modules
-    with _listen(listen) as listener:
+    server = _Server(Console(settings, _connect(settings), visits), tls, visits, shared=settings.shared)
+    with open_listener(listen, "the console") as listener:
         on_link(address if settings.shared else f"{address}#token={visits.token}", True)
-        _Server(config, visits, shared=settings.shared).run([listener])
+        server.run([listener])
 
 
 def _public_address(settings: ConsoleSettings, listen: Address, *, has_tls: bool) -> str:
@@ -107,13 +75,3 @@ def _connect(settings: ConsoleSettings) -> Clients:
             "turn keys on, or run the console on loopback and reach it by `ssh -L 5540:127.0.0.1:5540`"
         )
     return clients
-
-
-def _listen(address: Address) -> socket.socket:
-    try:
-        listener = listening.listen(address.host, address.port, BACKLOG, dual_stack=False)
-    except OSError as error:
-        why = os.strerror(error.errno) if error.errno and error.errno > 0 else "the name is not known"
-        raise ConfigError(f"the console cannot listen on {address}: {why}; choose another with --listen") from None
-    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it
-    return listener

@@ -7,13 +7,13 @@ import asyncio.sslproto
 import contextlib
 import gc
 import os
-import resource
 import signal
 import socket
 import sys
 from collections import Counter
 from time import monotonic
 
+from zbroker._util.descriptor_limit import raise_descriptor_limit
 from zbroker._util.heap import HeapKeeper
 from zbroker.errors import ZBrokerError
 from zbroker.kafka.apis.table import load_schemas
@@ -82,7 +82,7 @@ class _Server:
         self.gateway = gateway
         self._tls = tls_context(gateway.settings)
         self._connections: set[Connection] = set()
-        self._connections_max = min(CONNECTIONS_MAX, _raise_descriptor_limit() // 2)
+        self._connections_max = min(CONNECTIONS_MAX, raise_descriptor_limit(4 * CONNECTIONS_MAX) // 2)
 
     async def serve(self, listener: socket.socket, timeout: float) -> None:
         await self._wait_for_cluster(timeout)
@@ -151,13 +151,3 @@ class _Server:
         await self.gateway.classic.close(STOP_TIMEOUT)
         for client in (self.gateway.client, *self.gateway.logins.clients.values()):
             client.close()
-
-
-def _raise_descriptor_limit() -> int:
-    """Returns how many file descriptors the process may have."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = 4 * CONNECTIONS_MAX if hard == resource.RLIM_INFINITY else hard
-    with contextlib.suppress(ValueError, OSError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-        return wanted
-    return soft

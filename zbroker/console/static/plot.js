@@ -14,14 +14,37 @@ const GAP = 5;
 const dark = matchMedia("(prefers-color-scheme: dark)");
 dark.addEventListener("change", () => update());
 
-const colorOf = ({ id, others }) => (others ? "#8795a0" : (PALETTE[id] ?? `hsl(${(id * 137.5) % 360} 62% ${46 + (id % 3) * 7}%)`));
+const COLORS_KEPT = 200;
+const colorOf = ({ slot, others }) => (others ? "#8795a0" : (PALETTE[slot] ?? `hsl(${(slot * 137.5) % 360} 62% ${46 + (slot % 3) * 7}%)`));
+const hashOf = (text) => [...text].reduce((hash, character) => Math.imul(hash ^ character.codePointAt(0), 16777619) >>> 0, 2166136261);
+
+// A line keeps its colour from visit to visit: the browser remembers the order in which it has first seen a plot's lines.
+// A colour that followed from the name alone would often be that of another line. Only hashes of the names are stored.
+function withColorSlots(lines, plotName) {
+  const item = `colors-${hashOf(plotName)}`;
+  const known = (localStorage.getItem(item) ?? "").split(",").filter(Boolean).map(Number);
+  const countBefore = known.length;
+  const colored = lines.map((line) => {
+    if (line.others) return line;
+    const hash = hashOf(JSON.stringify(line.label));
+    if (!known.includes(hash) && known.length < COLORS_KEPT) known.push(hash);
+    return { ...line, slot: known.includes(hash) ? known.indexOf(hash) : COLORS_KEPT + (hash % 1000) };
+  });
+  if (known.length > countBefore) localStorage.setItem(item, known.join());
+  return colored;
+}
+
 const plain = new Intl.NumberFormat("en-US", { maximumSignificantDigits: 12 });
 const measure = (value) => (value && (Math.abs(value) >= 1e12 || Math.abs(value) < 1e-6) ? (+value.toPrecision(9)).toExponential() : plain.format(value));
+const roundedMean = ({ mean, low, high }) => {
+  const sharedDigits = Math.max(0, Math.ceil(Math.log10(Math.abs(mean) / (high[1] - low[1]))) || 0); // those that all values have
+  return +mean.toPrecision(Math.min(sharedDigits + 3, 12));
+};
 const byName = new Intl.Collator("en", { numeric: true }).compare;
 
 class Lines {
-  constructor() {
-    Object.assign(this, { notes: [], lines: [], hidden: new Set() });
+  constructor(topic) {
+    Object.assign(this, { topic, notes: [], lines: [], hidden: new Set() });
   }
 
   // The events of feed.py.
@@ -42,7 +65,8 @@ class Lines {
       }
       return { ...line, buckets, low, high };
     });
-    this.set({ plot, lines: lines.filter((line) => line.low).sort((a, b) => a.others - b.others || byName(a.label, b.label)) });
+    const sorted = lines.filter((line) => line.low).sort((a, b) => a.others - b.others || byName(a.label, b.label));
+    this.set({ plot, lines: withColorSlots(sorted, `${this.topic} ${this.chosen?.by ?? ""}`) });
   }
 
   set(changes) {
@@ -153,7 +177,7 @@ function Chart({ plot, lines, field, nameOf, onZoom }) {
   useLayoutEffect(() => chart.current.setData([places, ...columns.map((one) => one.values)]), [columns]);
 
   return html`
-    <div class="chart" role="img" aria-label="${label} over time. The table below has each line's lowest, highest and last value.">
+    <div class="chart" role="img" aria-label="${label} over time. The table below has each line's lowest, mean, highest and last value.">
       <div ref=${frame} />
       ${tip && html`
         <div class="tip ${tip.flipped ? "flipped" : ""}" style=${{ left: tip.x, top: tip.y, color: colorOf(tip.line) }}>
@@ -214,7 +238,7 @@ function Status({ plot: { done, live, read, left, counts }, field, time }) {
 }
 
 export function PlotCard({ query }) {
-  const found = useMemo(() => new Lines(), [location.search]);
+  const found = useMemo(() => new Lines(query.name), [location.search]);
   useFeed({ ...query, page: "topic", plot: true }, found.events, found);
   const known = useRef({ numbers: [], times: [], labels: [] });
   const choices = (known.current = found.choices ?? known.current);
@@ -260,6 +284,7 @@ export function PlotCard({ query }) {
                 <bdi>${nameOf(line)}</bdi>
               </label>`,
             ">Lowest": (line) => extreme(line.low),
+            ">Mean": (line) => measure(roundedMean(line)),
             ">Highest": (line) => extreme(line.high),
             ">Last": (line) => html`<b>${measure(line.last[1])}</b>`,
             "Last record": (line) => html`<${Time} ms=${line.last[0]} />`,

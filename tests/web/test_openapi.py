@@ -1,0 +1,49 @@
+"""schemathesis finds no difference between the server and its description. Run it with `tox -e web`."""
+
+import importlib.util
+import subprocess
+import sys
+
+import pytest
+from support.tools import missing
+
+pytestmark = [pytest.mark.soak, pytest.mark.keyless("test_rights.py has the logins"), pytest.mark.timeout(1200)]
+
+CONFIG = """
+# Whether these texts are valid follows from a grammar, or from the topic, and no schema can say that.
+[[operations]]
+include-operation-id = ["readPage", "followTopics"]
+checks.positive_data_acceptance.expected-statuses = ["2xx", "400", "404"]
+
+[[operations]]
+include-operation-id = ["putKey", "deleteKey"]
+checks.positive_data_acceptance.expected-statuses = ["2xx", "404", "412"]
+
+[[operations]]
+include-operation-id = ["writeValue", "writeRecords", "readPage"]
+parameters = { "path.topic" = "fuzzed" }
+
+[[operations]]
+include-operation-id = ["getKey", "putKey", "deleteKey"]
+parameters = { "path.topic" = "fuzzed.table" }
+
+# Without an end, a stream is never complete.
+[[operations]]
+include-operation-id = "followTopics"
+parameters = { "query.topic" = "fuzzed", "query.until" = "latest" }
+"""
+
+
+def test_schemathesis_finds_nothing(web, admin, tmp_path):
+    if importlib.util.find_spec("schemathesis") is None:
+        missing("it needs schemathesis")
+    admin.create_topic("fuzzed", 2)
+    admin.create_topic("fuzzed.table", 1, cleanup="compact")
+    (tmp_path / "schemathesis.toml").write_text(CONFIG)
+    options = ["--checks", "all", "--max-examples", "30", "--seed", "1", "--no-color", "--request-timeout", "60"]
+    command = [sys.executable, "-m", "schemathesis.cli", "run", f"{web.url}/openapi.json", *options]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    print(done.stdout, done.stderr)
+    assert done.returncode == 0
+    assert sum(admin.offsets("fuzzed").values()) > 0
+    assert sum(admin.offsets("fuzzed.table").values()) > 0

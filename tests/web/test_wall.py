@@ -1,0 +1,115 @@
+"""The example page in Chromium, while the leader and `zbroker web` are killed."""
+
+import json
+from pathlib import Path
+
+import pytest
+from console.visitors import HOSTILE, SCREENSHOTS
+from web.callers import PATIENCE, Caller
+
+from zbroker import Producer
+from zbroker.testing.nodes import ClusterProcesses
+from zbroker.testing.web import WebProcess
+
+pytestmark = [pytest.mark.slow, pytest.mark.keyless("a wall display has no key")]
+
+WALL = Path(__file__).parents[2] / "examples/wall"
+OVENS = ["oven-1", "oven-2", "Ofen Süd\r\n\r\ndata: 1", *HOSTILE]
+WATCH = """
+    window.shown = [];
+    window.EventSource = class extends EventSource {
+        set onmessage(handler) {
+            super.onmessage = (event) => {
+                handler(event);
+                const { key, value } = JSON.parse(event.data);
+                const tile = [...document.querySelectorAll("section")].find((one) => one.firstChild.textContent === key);
+                shown.push([value.n, tile.children[1].textContent]);
+            };
+        }
+    };
+"""
+"""Notes what the page shows after each record."""
+
+
+def celsius_of(number):
+    return HOSTILE[0] if number % len(OVENS) == 4 else 180 + number % 47
+
+
+def test_the_wall_shows_every_record_once_through_kills(browser, tmp_path):
+    with (
+        ClusterProcesses(tmp_path, 3, topics={"fsync": "never"}) as cluster,
+        WebProcess(tmp_path, cluster.servers, "--static", WALL) as web,
+        Producer(cluster.servers) as producer,
+        browser.new_context(viewport={"width": 1280, "height": 600}) as context,
+    ):
+        sent = []
+
+        def send(count):
+            for number in range(len(sent), len(sent) + count):
+                value = json.dumps({"n": number, "celsius": celsius_of(number)})
+                sent.append(producer.send("ovens", value, OVENS[number % len(OVENS)]))
+
+        def wait_until_shown():
+            page.wait_for_function(f"shown.length >= {len(sent)}", timeout=PATIENCE * 1000)
+
+        with cluster.admin() as admin:
+            admin.create_topic("ovens", 3, 3)
+        send(len(OVENS))
+        producer.flush()
+        page = context.new_page()
+        troubles = []
+        page.on("pageerror", lambda error: troubles.append(error))
+        page.on("dialog", lambda dialog: troubles.append(dialog))
+        page.add_init_script(WATCH)
+        page.goto(web.url)
+        wait_until_shown()
+
+        leader = cluster.leader_of("ovens")
+        send(100)
+        cluster.kill(leader)
+        send(100)
+        wait_until_shown()
+
+        send(500)
+        web.kill()
+        send(100)
+        page.get_by_text("Not connected").wait_for()
+        producer.flush()
+        for name in sorted(cluster.nodes.keys() - {leader}):
+            cluster.kill(name)
+        with page.expect_response(lambda answer: "events" in answer.url, timeout=PATIENCE * 1000) as in_outage:
+            web.spawn()
+        assert in_outage.value.status == 200
+        assert Caller(web.port).get("/health").status == 503
+        cluster.start(PATIENCE)
+        send(100)
+        wait_until_shown()
+
+        assert sorted(page.evaluate("shown")) == [[number, f"{celsius_of(number)} °C"] for number in range(len(sent))]
+        assert page.locator("section span").all_text_contents() == sorted(OVENS)
+        assert page.locator("main img, main script").count() == 0
+        assert not troubles
+        page.screenshot(path=SCREENSHOTS / "wall.png")
+    assert "Traceback" not in web.said(), web.said()
+
+
+def test_a_page_of_another_origin_can_neither_read_nor_write(browser, servers, web, static, caller, topic, tmp_path):
+    (static / "index.html").write_text("<p>a page")
+    attempts = """async ([url, topic]) => {
+        await fetch(`${url}/topics/${topic}`, { method: "POST", mode: "no-cors", body: "1" }).catch(() => {});
+        const read = await fetch(`${url}/topics/${topic}/records`).then(() => "read", () => "refused");
+        const events = new EventSource(`${url}/events?topic=${topic}`);
+        const followed = await new Promise((resolve) => {
+            events.onopen = () => resolve("followed");
+            events.onerror = () => resolve("refused");
+        });
+        return [read, followed];
+    }"""
+    other = WebProcess(tmp_path, servers, "--static", static, "--allow-origin", web.url)
+    with other, browser.new_page() as page:
+        page.goto(other.url)
+        assert page.evaluate(attempts, [web.url, topic]) == ["refused", "refused"]
+        assert caller.values(topic) == []
+        page.goto(web.url)
+        assert page.evaluate(attempts, [other.url, topic]) == ["read", "followed"]
+        assert caller.values(topic) == [1]

@@ -1,0 +1,46 @@
+"""What the commands that serve HTTP share: `console` and `web`."""
+
+from __future__ import annotations
+
+import importlib.util
+import ipaddress
+import shlex
+import sys
+
+import click
+
+from zbroker.cli.parsing import ParsedText
+from zbroker.units import parse_host
+
+FILE = click.Path(dir_okay=False)
+
+tls_key_option = click.option("--tls-key", type=FILE, help="The certificate's private key, if it is in another file.")
+hosts_option = click.option(
+    "--host",
+    "hosts",
+    metavar="NAME",
+    multiple=True,
+    type=ParsedText(parse_host),
+    help="A name by which browsers reach the server, besides this machine's own. May be repeated.",
+)
+
+
+def check_tls_options(tls_cert: str | None, tls_key: str | None) -> None:
+    """Refuses a private key without a certificate."""
+    if tls_key and not tls_cert:
+        raise click.UsageError("--tls-key needs --tls-cert")
+
+
+def check_web_extra(who: str) -> None:
+    """Ends the command if the extra `web` is not installed."""
+    if not all(map(importlib.util.find_spec, ("starlette", "uvicorn"))):
+        install = f"{shlex.quote(sys.executable)} -m pip install '.[web]'"
+        raise click.ClickException(f"{who} needs the extra `web`; in zbroker's folder, run `{install}`")
+
+
+def is_loopback(host: str) -> bool:
+    """Returns whether only this machine can reach an address."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

@@ -1,0 +1,32 @@
+"""HTTP for pages, scripts and small devices, served by `zbroker web`. It is a client like any other.
+
+It is built on the console's server, fetches and filters, and reads and writes the formats of the command line.
+
+================= ====================================================================
+module            owns
+================= ====================================================================
+`command`         the options, and which of them an address needs
+`server`          the process's start and end
+`connection`      the time limits of a connection, and the habits of small devices
+`app`             the routes
+`origins`         which pages may ask; pure
+`problems`        errors as statuses and JSON; pure
+`parameters`      the query of a request
+`bodies`          the bodies of requests, in bounded memory
+`static`          the owner's files
+`users`           whom a request acts as
+`login`           one user's clients
+`writing`         posted records
+`tables`          a table's keys, with HTTP's conditions
+`bookmarks`       the positions in an event's id and in a page's `next`; pure
+`spans`           records that were read, and their JSON; pure
+`partitions`      the fetches of one partition, and each key's newest record
+`cursors`         where a request begins and ends in a partition
+`pages`           a page of records
+`tails`           the newest records of a partition, which streams share
+`streams`         one stream of server-sent events
+`stream_response` its status, its comments and its end
+================= ====================================================================
+
+`openapi.yaml` describes the routes.
+"""

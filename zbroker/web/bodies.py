@@ -1,0 +1,80 @@
+"""The bodies of requests, in bounded memory."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Mapping
+
+from starlette.types import Receive
+
+from zbroker.errors import InvalidRequest, MessageTooLarge, Overloaded
+from zbroker.web.problems import HttpError
+
+BODY_BYTES_MAX = 8 << 20
+ALL_BODIES_BYTES_MAX = 128 << 20
+SMALL_BYTES = 16 << 10
+"""A body up to this size is always taken, so that large uploads cannot shut the devices out."""
+DISCARD_S = 2.0
+
+
+class BodyMemory:
+    """The bytes of all bodies whose requests are being answered."""
+
+    def __init__(self) -> None:
+        self.size = 0
+
+
+class Body:
+    """One request's body. It counts in `memory` until `release`."""
+
+    def __init__(self, headers: Mapping[str, str], receive: Receive, memory: BodyMemory) -> None:
+        self._headers = headers
+        self._receive = receive
+        self._memory = memory
+        self._size = 0
+        self._is_awaited = "100-continue" in headers.get("expect", "").lower()
+        """Whether the client waits for permission to send it."""
+        self.is_unread = "transfer-encoding" in headers or headers.get("content-length", "0") != "0"
+
+    async def read(self) -> bytes:
+        """Returns the whole body. Raises `ZBrokerError` as soon as it is known to be too large."""
+        encoding = self._headers.get("content-encoding", "identity")
+        if encoding.lower() != "identity":
+            raise HttpError(415, f"found Content-Encoding {encoding[:40]!r}; send the body uncompressed")
+        _check_size(int(self._headers.get("content-length", 0)))
+        self._is_awaited = False
+        parts = []
+        while True:
+            message = await self._receive()
+            if message["type"] == "http.disconnect":
+                raise InvalidRequest("the connection was closed before the body's end")
+            self.is_unread = message["more_body"]
+            parts.append(message["body"])
+            self._count(len(message["body"]))
+            if not self.is_unread:
+                return b"".join(parts)
+
+    def _count(self, size: int) -> None:
+        self._size += size
+        self._memory.size += size
+        _check_size(self._size)
+        if self._size > SMALL_BYTES and self._memory.size > ALL_BODIES_BYTES_MAX:
+            raise Overloaded(f"requests with {ALL_BODIES_BYTES_MAX >> 20} MiB are being answered already; try again")
+
+    async def discard(self) -> None:
+        """Reads on for a moment. Many clients see no answer until they have sent everything."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(DISCARD_S):
+                while self.is_unread and not self._is_awaited:
+                    self.is_unread = (await self._receive()).get("more_body", False)
+
+    def release(self) -> None:
+        """Notes that the body is no longer kept."""
+        self._memory.size -= self._size
+        self._size = 0
+
+
+def _check_size(size: int) -> None:
+    if size > BODY_BYTES_MAX:
+        raise MessageTooLarge(f"a request's body has at most {BODY_BYTES_MAX >> 20} MiB; send the records in parts")

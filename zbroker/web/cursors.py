@@ -1,0 +1,206 @@
+"""Where a page or a stream begins and ends in each of its partitions, and its way from there."""
+
+from __future__ import annotations
+
+import heapq
+from collections import deque
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from itertools import islice
+from typing import Any, NamedTuple, TypeVar
+
+from zbroker.console.reading import aside, together
+from zbroker.errors import InvalidRequest, OffsetOutOfRange, UnknownPartition
+from zbroker.protocol.messages import Topic
+from zbroker.web.bookmarks import NONE, Position, Progress
+from zbroker.web.login import Login
+from zbroker.web.parameters import Choices
+from zbroker.web.partitions import FETCH_BYTES, PartitionReader
+from zbroker.web.spans import Selection, Span
+
+T = TypeVar("T")
+
+AT_ONCE_MAX = 32
+"""Partitions that one request asks for at a time."""
+SEARCHED_MAX = 2_000_000
+"""Records among which `last` looks for matches."""
+
+
+async def for_each(items: Sequence[T], work: Callable[[T], Coroutine[Any, Any, object]]) -> None:
+    """Does some work for each item, a few at a time. The first error cancels the rest."""
+    waiting = deque(items)
+
+    async def take_turns() -> None:
+        while waiting:
+            await work(waiting.popleft())
+
+    await together(take_turns() for _ in items[:AT_ONCE_MAX])
+
+
+class Cursor:
+    """One request's way through one partition. Its `progress` is a part of the request's bookmark."""
+
+    def __init__(self, login: Login, topic: Topic, partition: int, choices: Choices) -> None:
+        self.reader = PartitionReader(login.client, topic, partition)
+        self.progress: Progress = choices.bookmark.partitions_of(topic)[partition]
+        self._login = login
+        self._choices = choices
+        if choices.until is None:  # the bookmark may be that of a page which had an end
+            self.progress.end = NONE
+
+    @property
+    def is_located(self) -> bool:
+        """Whether the beginning and the end are known."""
+        return self.progress.position is not None and (self._choices.until is None or self.progress.end != NONE)
+
+    @property
+    def position(self) -> Position:
+        """The position of a cursor that is located."""
+        assert self.progress.position is not None
+        return self.progress.position
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the cursor has reached the end that was asked for."""
+        return self.progress.end != NONE and self.is_located and self.position.offset >= self.progress.end
+
+    async def locate(self) -> None:
+        """Asks the leader where the cursor begins and ends, unless that is known."""
+        progress = self.progress
+        choices = self._choices
+        if choices.until is not None and progress.end == NONE:
+            progress.end = await self.reader.offset_of(choices.until)
+        if progress.position is not None:
+            return
+        if choices.last_values:
+            progress.snapshot_end = await self.reader.offset_of("latest")
+            progress.position = Position(0)
+        else:
+            progress.position = await self.reader.position_at(await self.reader.offset_of(choices.start))
+
+    async def read(self, count_max: int, size: int = FETCH_BYTES) -> Span:
+        """Returns the next wanted records. The cursor stays where it is until `move_to`."""
+        if self.progress.snapshot_end != NONE:
+            last_values = self._login.last_values(self.reader.topic, self.reader.partition)
+            span = await last_values.between(self.position.offset, self.progress.snapshot_end)
+        else:
+            span = await self.reader.read(self.position, size)
+        return await aside(partial(self.within_end(span).select, self._choices.selection, count_max))
+
+    def within_end(self, span: Span) -> Span:
+        """Returns the part of a span that lies before the cursor's end."""
+        if self.progress.end == NONE:
+            return span
+        return span.ending_at(self.progress.end)
+
+    def move_to(self, position: Position) -> None:
+        """Notes that the reader has everything before a position."""
+        self.progress.position = position
+        if position.offset >= self.progress.snapshot_end:
+            self.progress.snapshot_end = NONE
+
+
+def partitions_of(topic: Topic, choices: Choices) -> range:
+    """Returns the numbers of the partitions that a request reads. Raises `UnknownPartition`."""
+    count = len(topic.partitions)
+    if choices.partition is None:
+        return range(count)
+    if choices.partition >= count:
+        raise UnknownPartition(f"topic {topic.name!r} has partitions 0 to {count - 1}, not {choices.partition}")
+    return range(choices.partition, choices.partition + 1)
+
+
+async def locate(cursors: list[Cursor], choices: Choices) -> None:
+    """Finds out where the cursors of a new request begin and end. Raises `ZBrokerError`."""
+    await for_each(cursors, Cursor.locate)
+    start = choices.start
+    if isinstance(start, int) and cursors and all(cursor.position.offset < start for cursor in cursors):
+        end = max(cursor.position.offset for cursor in cursors)
+        raise OffsetOutOfRange(
+            f"from: found the offset {start}, but the records end at {end}; a time is written as 2024-05-31T12:00:00Z"
+        )
+    if choices.last is not None:
+        await _move_to_last(cursors, choices.last, choices.selection)
+
+
+class _Match(NamedTuple):
+    timestamp: int
+    offset: int
+    search: _BackwardSearch
+
+
+class _BackwardSearch:
+    """The newest matches in one partition. A log is fetched forward, so it reads growing windows, each before the last.
+
+    Attributes:
+        matches: the newest first.
+        reached: the timestamp of the oldest record that was read. Records before it are taken to be no newer.
+    """
+
+    def __init__(self, cursor: Cursor, count: int, selection: Selection) -> None:
+        self.cursor = cursor
+        self.matches: list[_Match] = []
+        self.end = NONE
+        self.searched = 0
+        self.reached = 2**63
+        self._count = count
+        self._selection = selection
+        self._first = NONE
+        self._window = count
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether it has enough matches, or has read everything."""
+        return len(self.matches) >= self._count or self._first <= self.cursor.position.offset
+
+    async def read_window(self) -> None:
+        """Reads the offsets before those that were read."""
+        reader = self.cursor.reader
+        if self.end == NONE:
+            end = self.cursor.progress.end
+            self.end = await reader.offset_of("latest") if end == NONE else end
+            self._first = self.end
+        first = max(self.cursor.position.offset, self._first - self._window)
+        position = Position(first)
+        found: deque[_Match] = deque(maxlen=self._count)
+        while position.offset < self._first:
+            span = (await reader.read(position, wait=True)).ending_at(self._first)
+            if any(gap.reason == "diverged" for gap in span.gaps):
+                raise OffsetOutOfRange(span.gaps[0].detail)
+            found += await aside(partial(self._matches_in, span))
+            if span.entries and position.offset == first:
+                self.reached = span.entries[0].record.timestamp
+            self.searched += len(span.entries)
+            position = span.position
+        self.matches += reversed(found)
+        self._first = first
+        self._window = min(4 * self._window, SEARCHED_MAX // 10)
+
+    def _matches_in(self, span: Span) -> list[_Match]:
+        records = (entry.record for entry in filter(self._selection.matches, span.entries))
+        return [_Match(record.timestamp, record.offset, self) for record in records]
+
+
+async def _move_to_last(cursors: list[Cursor], count: int, selection: Selection) -> None:
+    """Moves the cursors so that only the newest `count` matches of all partitions lie ahead."""
+    searches = [_BackwardSearch(cursor, count, selection) for cursor in cursors]
+    unfinished = searches
+    newest: list[_Match] = []
+    while unfinished:
+        if sum(search.searched for search in searches) > SEARCHED_MAX:
+            raise InvalidRequest(
+                f"last: the newest {SEARCHED_MAX:,} records have only {len(newest)} matches; say with `from` how far "
+                "back to look, as in from=-1h"
+            )
+        await for_each(unfinished, _BackwardSearch.read_window)
+        lists = (search.matches for search in searches)
+        newest = list(islice(heapq.merge(*lists, key=lambda match: match.timestamp, reverse=True), count))
+        unfinished = [search for search in unfinished if not search.is_complete]
+        if len(newest) == count:
+            unfinished = [search for search in unfinished if search.reached > newest[-1].timestamp]
+    starts = {search: search.end for search in searches} | {match.search: match.offset for match in newest}
+
+    async def move(search: _BackwardSearch) -> None:
+        search.cursor.move_to(await search.cursor.reader.position_at(starts[search]))
+
+    await for_each(searches, move)

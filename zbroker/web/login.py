@@ -1,0 +1,193 @@
+"""One user's clients of the cluster, and what the requests of that user share. Nothing is shared between users."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from time import monotonic
+from typing import Any
+
+from zbroker.client.admin import operations
+from zbroker.client.aio.producer import AsyncProducer
+from zbroker.console.reading import TAIL_PARTITIONS_MAX
+from zbroker.errors import Forbidden, Overloaded, UnknownTopic, ZBrokerError, clone_error
+from zbroker.protocol.messages import MetadataReply, Topic
+from zbroker.security.keys import KeyFile
+from zbroker.web.partitions import LastValues, PartitionReader, WebClient
+from zbroker.web.tables import Table
+from zbroker.web.tails import Tail
+
+CLIENT_ID = "zbroker-web"
+PAGES_MAX = 8
+"""Pages of records that are read at a time. Further requests wait."""
+CACHED_S = 300.0
+"""For how long a table or a partition's last values stay in memory after their last use."""
+
+closing: set[asyncio.Task[None]] = set()
+"""The tasks that close logins."""
+
+
+class Login:
+    """The clients with one key.
+
+    Attributes:
+        metadata: the cluster as the user may see it, as of the last check.
+        topics: its topics by name.
+        watchers: they are called when the metadata have changed, or the login has ended.
+        requests: how many requests are being answered.
+        writes: how many of them wait for their records to be committed.
+    """
+
+    def __init__(self, servers: list[str], timeout: float, key: KeyFile | None) -> None:
+        self.client = WebClient(servers, timeout, key, CLIENT_ID)
+        self.producer = AsyncProducer(
+            servers,
+            key=key or "",
+            client_id=CLIENT_ID,
+            linger_ms=0,
+            delivery_timeout=timeout,
+            request_timeout=timeout,
+            block_on_full=False,
+        )
+        self.metadata = MetadataReply()
+        self.topics: dict[str, Topic] = {}
+        self.watchers: dict[Callable[[], None], None] = {}
+        self.pages = asyncio.Semaphore(PAGES_MAX)
+        self.used_at = monotonic()
+        self.requests = 0
+        self.writes = 0
+        self._error: ZBrokerError | None = None
+        self._check: asyncio.Task[ZBrokerError | None] | None = None
+        self._checked_at = 0.0
+        self._read_probes: dict[str, asyncio.Task[Forbidden | None]] = {}
+        self._tails: dict[tuple[str, int], Tail] = {}
+        self._tables: dict[str, Table] = {}
+        self._last_values: dict[tuple[str, int], LastValues] = {}
+
+    @property
+    def error(self) -> ZBrokerError | None:
+        """Why the login has ended, such as a key that was removed."""
+        return self._error or self.client.error
+
+    def end(self, error: ZBrokerError) -> None:
+        """Notes that a client cannot go on. The next request gets a new login."""
+        self._error = error
+
+    def close(self) -> None:
+        """Ends the clients without waiting."""
+        task = asyncio.create_task(self._close())
+        closing.add(task)
+        task.add_done_callback(closing.discard)
+
+    async def _close(self) -> None:
+        await self.producer.close(0)
+        await self.client.close()
+        self._tell_watchers()
+
+    # Metadata ---
+
+    async def refresh(self) -> None:
+        """Gets metadata that are not older than this call. Concurrent calls share a request. Raises `ZBrokerError`."""
+        called_at = monotonic()
+        while self._checked_at < called_at:
+            if error := await asyncio.shield(self._running_check()):
+                raise clone_error(error)
+
+    def check_for_changes(self) -> None:
+        """Asks a node whether the key and the metadata still hold. Nodes push nothing to a user who was removed."""
+        self._running_check()
+
+    def _running_check(self) -> asyncio.Task[ZBrokerError | None]:
+        if self._check is None or self._check.done():
+            self._check = asyncio.create_task(self._update_metadata())
+        return self._check
+
+    async def _update_metadata(self) -> ZBrokerError | None:
+        asked_at = monotonic()
+        try:
+            brief = await self.client.run(operations.metadata([]))
+            if (brief.cluster_id, brief.metadata_offset) != (self.metadata.cluster_id, self.metadata.metadata_offset):
+                self.metadata = await self.client.run(operations.metadata(None))
+                self.topics = {topic.name: topic for topic in self.metadata.topics if topic.error is None}
+                self._read_probes = {}
+                self._tell_watchers()
+        except ZBrokerError as error:
+            return error
+        self._checked_at = asked_at
+        return None
+
+    def _tell_watchers(self) -> None:
+        for watcher in self.watchers:
+            watcher()
+
+    async def check_exists(self, name: str) -> None:
+        """Raises `UnknownTopic` or `Forbidden` unless the user sees a topic that is to be written."""
+        if name not in self.topics:
+            await self.client.run(operations.find_topic(name, "write"))
+            await self.refresh()
+
+    async def read_refusal(self, topic: Topic) -> Forbidden | None:
+        """Returns the error if the user may not read a topic. Nodes log refusals, so they are asked once."""
+        if not self.metadata.user:
+            return None
+        if topic.name not in self._read_probes:
+            self._read_probes[topic.name] = asyncio.create_task(self._probe(topic))
+        return await asyncio.shield(self._read_probes[topic.name])
+
+    async def _probe(self, topic: Topic) -> Forbidden | None:
+        led = (partition.partition for partition in topic.partitions if partition.leader)
+        try:
+            await self.client.fetch(topic, next(led, 0), 0, 1)
+        except ZBrokerError as error:  # after any other error, the stream's own fetches will tell
+            if isinstance(error, Forbidden):
+                return error
+        return None
+
+    # What requests share ---
+
+    def follow(self, topic: Topic, partition: int, listener: Callable[[], None]) -> Tail:
+        """Returns a partition's tail, which calls the listener until `unfollow`."""
+        place = (topic.topic_id, partition)
+        tail = self._tails.get(place)
+        if tail is None and len(self._tails) >= TAIL_PARTITIONS_MAX:
+            raise Overloaded(f"this user's streams follow {TAIL_PARTITIONS_MAX} partitions already; close some")
+        if tail is None or tail.refusal is not None:
+            tail = Tail(PartitionReader(self.client, topic, partition))
+            self._tails[place] = tail
+        tail.listeners[listener] = None
+        return tail
+
+    def unfollow(self, topic: Topic, partition: int, tail: Tail, listener: Callable[[], None]) -> None:
+        """Takes a listener from a tail, and closes the tail after the last listener."""
+        del tail.listeners[listener]
+        if not tail.listeners:
+            tail.close()
+            if self._tails.get((topic.topic_id, partition)) is tail:
+                del self._tails[topic.topic_id, partition]
+
+    async def table(self, name: str) -> Table:
+        """Returns the user's copy of a table. Raises `UnknownTopic` or `Forbidden`."""
+        if name not in self._tables:
+            with contextlib.suppress(UnknownTopic):  # the table's own error says how to create it
+                await self.check_exists(name)
+        table = self._tables.get(name) or Table(self.client, name)
+        if name in self.topics:
+            self._tables[name] = table
+        table.used_at = monotonic()
+        return table
+
+    def last_values(self, topic: Topic, partition: int) -> LastValues:
+        """Returns the newest record of each key in a partition."""
+        place = (topic.topic_id, partition)
+        if place not in self._last_values:
+            self._last_values[place] = LastValues(PartitionReader(self.client, topic, partition))
+        self._last_values[place].used_at = monotonic()
+        return self._last_values[place]
+
+    def drop_unused(self, now: float) -> None:
+        """Frees the tables and last values that nobody has asked for lately."""
+        caches: tuple[dict[Any, Table], dict[Any, LastValues]] = (self._tables, self._last_values)
+        for cache in caches:
+            for name in [name for name in cache if now - cache[name].used_at > CACHED_S]:
+                del cache[name]

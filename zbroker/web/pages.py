@@ -1,0 +1,136 @@
+"""A page of a topic's records. Partitions are merged by time, and each keeps its own order."""
+
+from __future__ import annotations
+
+import heapq
+from collections import deque
+from time import monotonic
+from typing import NamedTuple
+
+import msgspec
+
+from zbroker.cli.files.csv_output import CsvWriter
+from zbroker.cli.files.table import fields_of
+from zbroker.errors import InvalidRequest
+from zbroker.web.bookmarks import Gap, Position
+from zbroker.web.cursors import Cursor, for_each, locate, partitions_of
+from zbroker.web.login import Login
+from zbroker.web.parameters import Choices
+from zbroker.web.partitions import FETCH_BYTES
+from zbroker.web.problems import HttpError
+from zbroker.web.spans import Entry, Span
+
+LIMIT_DEFAULT = 100
+PAGE_BYTES_MAX = 8 << 20
+FETCH_BYTES_MIN = 4 << 10
+SEARCH_S = 5.0
+"""After so long, a page ends with the matches that it has."""
+CSV_COLUMNS_MAX = 500
+
+
+class Page(NamedTuple):
+    """Records, and the bookmark behind them. `has_more`: whether there are offsets left to read now."""
+
+    entries: list[Entry]
+    gaps: list[Gap]
+    bookmark: str
+    has_more: bool
+
+    def to_json(self) -> bytes:
+        """Returns the page as JSON."""
+        records = [msgspec.Raw(entry.json) for entry in self.entries]
+        page = {"records": records, "gaps": self.gaps, "next": self.bookmark, "more": self.has_more}
+        return msgspec.json.encode(page) + b"\n"
+
+    def to_csv(self) -> bytes:
+        """Returns the records as `zbroker consume --csv` writes them to a file."""
+        records = [entry.record for entry in self.entries]
+        names = {name for record in records for name in fields_of(record, flatten=False)}
+        if len(names) > CSV_COLUMNS_MAX:
+            raise HttpError(413, f"the records have {len(names):,} fields, and CSV has at most {CSV_COLUMNS_MAX} here")
+        # It gets all records at once, so every field has a column, and there is nothing to warn of.
+        writer = CsvWriter((), lambda _warning: None, with_topic=False, mark=True, terminal=False)
+        return writer(records) or writer.header()
+
+
+class _Source:
+    """The records of one partition that were read for a page, and are not on it yet."""
+
+    def __init__(self, cursor: Cursor) -> None:
+        self.cursor = cursor
+        self.entries: deque[Entry] = deque()
+        self._span: Span | None = None
+
+    @property
+    def must_read(self) -> bool:
+        """Whether the partition's next match is not known, although there may be one."""
+        is_at_end = self.cursor.is_finished or (self._span is not None and self._span.is_last)
+        return not self.entries and not is_at_end
+
+    async def read(self, count_max: int, size: int, gaps: list[Gap]) -> None:
+        """Reads once."""
+        self._span = await self.cursor.read(count_max, size)
+        gaps += self._span.gaps
+        self.entries.extend(self._span.entries)
+        if not self.entries:
+            self.cursor.move_to(self._span.position)
+
+    def take(self) -> Entry:
+        """Returns the next record, and moves the cursor behind it."""
+        assert self._span is not None
+        entry = self.entries.popleft()
+        self.cursor.move_to(Position.behind(entry.record) if self.entries else self._span.position)
+        return entry
+
+
+async def read_page(login: Login, name: str, choices: Choices, limit: int) -> Page:
+    """Returns up to `limit` records. Raises `ZBrokerError`."""
+    topic = await login.client.find(name)
+    bookmark = choices.bookmark
+    if bookmark.has_begun and not bookmark.has(name):
+        raise InvalidRequest(f"from: this `next` or id belongs to another topic than {name!r}")
+    bookmark.is_finished = False
+    gaps = bookmark.attach(topic)
+    cursors = [Cursor(login, topic, number, choices) for number in partitions_of(topic, choices)]
+    if bookmark.has_begun:
+        await for_each(cursors, Cursor.locate)
+    else:
+        await locate(cursors, choices)
+    sources = list(map(_Source, cursors))
+    entries = await _merge(sources, limit, gaps)
+    has_more = any(source.entries or source.must_read for source in sources)
+    return Page(entries, gaps, bookmark.format().decode(), has_more)
+
+
+async def _merge(sources: list[_Source], limit: int, gaps: list[Gap]) -> list[Entry]:
+    fetch_bytes = min(FETCH_BYTES, max(FETCH_BYTES_MIN, PAGE_BYTES_MAX // 2 // len(sources)))
+    deadline = monotonic() + SEARCH_S
+    entries: list[Entry] = []
+    size = 0
+    oldest: list[tuple[int, int, _Source]] = []
+    unread = [source for source in sources if source.must_read]
+
+    def offer(source: _Source) -> None:
+        if source.entries:
+            heapq.heappush(oldest, (source.entries[0].record.timestamp, source.cursor.reader.partition, source))
+        elif source.must_read:
+            unread.append(source)
+
+    async def read(source: _Source) -> None:
+        await source.read(limit - len(entries), fetch_bytes, gaps)
+        offer(source)
+
+    while unread:
+        reading = unread.copy()
+        unread.clear()
+        await for_each(reading, read)
+        while oldest and not unread:
+            _, _, source = heapq.heappop(oldest)
+            entries.append(source.take())
+            size += len(entries[-1].json)
+            if len(entries) == limit or size >= PAGE_BYTES_MAX:
+                return entries
+            offer(source)
+        if monotonic() > deadline:
+            break
+    return entries

@@ -1,0 +1,184 @@
+"""The fetches of one partition: records from a position on, and each key's newest record."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from zbroker.cli.parsing import Start
+from zbroker.client.admin.operations import Operation, Result
+from zbroker.console.client import ConsoleClient, Fetched
+from zbroker.console.reading import aside, fetch_next
+from zbroker.errors import InvalidRequest, NotReady, OffsetOutOfRange, ZBrokerError
+from zbroker.protocol.messages import ListOffsetsReply, Topic
+from zbroker.web.bookmarks import NONE, Gap, GapReason, Position
+from zbroker.web.spans import Entry, Span
+
+FETCH_BYTES = 256 << 10
+LAST_VALUES_BYTES_MAX = 32 << 20
+"""Of the newest records of all keys in one partition."""
+
+
+class WebClient(ConsoleClient):
+    """A client that lives for long, and so learns of new leaders as consumers do."""
+
+    _follows_changes = True
+
+    @property
+    def error(self) -> ZBrokerError | None:
+        """Why the client has ended, such as a key that was removed."""
+        return self._connection.error
+
+    @property
+    def disconnects(self) -> int:
+        """How many connections the client has lost."""
+        return self._requests.network.disconnects
+
+    async def run(self, operation: Operation[Result]) -> Result:
+        """Runs an operation. The timeout counts for each of its steps."""
+        return await self._call(operation, timeout_each_step=True)
+
+
+class PartitionReader:
+    """Reads committed records for one reader, and notices when the log no longer has what that reader has read."""
+
+    def __init__(self, client: WebClient, topic: Topic, partition: int) -> None:
+        self.topic = topic
+        self.partition = partition
+        self._client = client
+        self._verified: tuple[int, int] | None = None
+        """The lost connections and the leader epoch at the last comparison. Only with them can a log change."""
+
+    async def ends(self, time: int | None = None) -> ListOffsetsReply:
+        """Returns the partition's ends, and the first offset that is not before a time."""
+        return await self._client.ends(self.topic, self.partition, time)
+
+    async def offset_of(self, place: Start) -> int:
+        """Returns the offset that `from` or `until` stands for. It is never behind the end."""
+        ends = await self.ends(place[1] if isinstance(place, tuple) else None)
+        if place == "earliest":
+            return ends.log_start_offset
+        if isinstance(place, int):
+            return min(place, ends.high_watermark)
+        return ends.offset
+
+    async def position_at(self, offset: int) -> Position:
+        """Returns the position at an offset, with the fingerprint of the record before it if there is one."""
+        if offset == 0:
+            return Position(0)
+        try:
+            fetched = await fetch_next(self._client, self.topic, self.partition, offset - 1, 1)
+        except OffsetOutOfRange:
+            return Position(offset)  # the log has lost its end, which the next read reports
+        records = (await aside(fetched.decode)).records
+        if records and records[0].offset == offset - 1:
+            return Position.behind(records[0])
+        return Position(offset)
+
+    async def read(self, position: Position, size: int = FETCH_BYTES, *, wait: bool = False) -> Span:
+        """Returns about `size` bytes of records from a position on, or the gap that lies there."""
+        try:
+            fetched = await self._client.fetch(self.topic, self.partition, position.offset, size, wait=wait)
+            seen = (self._client.disconnects, fetched.leader_epoch)
+            if seen != self._verified and not await self._has_record_before(position):
+                return await self._after_divergence(position)
+        except OffsetOutOfRange:
+            return await self._after_divergence(position)
+        self._verified = seen
+        if not fetched.has_offsets:
+            return Span([], position, is_last=True)
+        return await aside(partial(self._decode, position, fetched))
+
+    def _decode(self, position: Position, fetched: Fetched) -> Span:
+        chunk = fetched.decode()
+        if chunk.problem:
+            reason: GapReason = "deleted" if fetched.are_deleted else "damaged"
+            gap = Gap(self.topic.name, self.partition, reason, chunk.problem)
+            return Span([], Position(chunk.next_offset), (gap,))
+        if chunk.records:
+            position = Position.behind(chunk.records[-1])
+        entries = list(map(Entry, chunk.records))
+        return Span(entries, position.moved_to(chunk.next_offset), is_last=chunk.next_offset >= chunk.high_watermark)
+
+    async def _has_record_before(self, position: Position) -> bool:
+        """Returns False if the log is known to lack the record that a position has the fingerprint of."""
+        if position.fingerprint == NONE:
+            return True
+        fetched = await fetch_next(self._client, self.topic, self.partition, position.record_offset, 1)
+        chunk = await aside(fetched.decode)
+        if chunk.records and chunk.records[0].offset == position.record_offset:
+            return Position.behind(chunk.records[0]).fingerprint == position.fingerprint
+        return bool(chunk.problem) or "compact" in str(self.topic.settings.get("cleanup"))
+
+    async def _after_divergence(self, position: Position) -> Span:
+        """Goes on at the first record that is newer than the last one read. Where the histories part is not known."""
+        if position.fingerprint == NONE:
+            offset = await self.offset_of("latest")
+        else:
+            offset = await self.offset_of(("time", position.timestamp + 1))
+        detail = (
+            f"partition {self.partition} has lost records before offset {position.offset}, as after a start from an "
+            f"old disk image; reading goes on at offset {offset}"
+        )
+        return Span([], await self.position_at(offset), (Gap(self.topic.name, self.partition, "diverged", detail),))
+
+
+class LastValues:
+    """Each key's newest record in one partition. Only the first request reads the whole partition."""
+
+    def __init__(self, reader: PartitionReader) -> None:
+        self.used_at = 0.0
+        self._reader = reader
+        self._lock = asyncio.Lock()
+        self._start_over()
+
+    def _start_over(self) -> None:
+        self._position = Position(0)
+        self._entries: dict[bytes | None, Entry] = {}
+        """In the order of their offsets."""
+        self._damage: dict[int, Gap] = {}
+        self._size = 0
+
+    async def between(self, first: int, end: int) -> Span:
+        """Returns the records between two offsets that no later record has replaced.
+
+        Raises:
+            InvalidRequest: the keys' records take more than `LAST_VALUES_BYTES_MAX`.
+        """
+        async with self._lock:
+            ends = await self._reader.ends()
+            await self._read(wait=False)  # also if nothing is new, in case the log is another by now
+            while self._position.offset < ends.high_watermark:
+                await self._read(wait=True)
+            entries = list(self._entries.values())
+            gaps = tuple(gap for offset, gap in self._damage.items() if first <= offset < end)
+        whole = Span(entries, await self._reader.position_at(end), gaps)
+        wanted = whole.starting_at(max(first, ends.log_start_offset)).ending_at(end)
+        return Span(wanted.entries, whole.position, gaps, is_last=end >= ends.high_watermark)
+
+    async def _read(self, *, wait: bool) -> None:
+        span = await self._reader.read(self._position, wait=wait)
+        for gap in span.gaps:
+            if gap.reason == "diverged":
+                self._start_over()
+                raise NotReady(gap.detail)
+            if gap.reason == "damaged":
+                self._damage[self._position.offset] = gap
+            else:  # a deleted record may have been a tombstone
+                self._start_over()
+        for entry in span.entries:
+            self._put(entry)
+        self._position = span.position
+        if self._size > LAST_VALUES_BYTES_MAX:
+            self._start_over()
+            raise InvalidRequest(
+                f"the keys of partition {self._reader.partition} have more than {LAST_VALUES_BYTES_MAX >> 20} MiB of "
+                "last values; use `last`, or `from` with a time"
+            )
+
+    def _put(self, entry: Entry) -> None:
+        if (replaced := self._entries.pop(entry.record.key, None)) is not None:
+            self._size -= replaced.size
+        if entry.record.value is not None:
+            self._entries[entry.record.key] = entry
+            self._size += entry.size

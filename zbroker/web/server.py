@@ -1,0 +1,87 @@
+"""The process of `zbroker web`. It listens at once, so that pages can wait for a cluster that is still starting."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable
+from time import monotonic
+
+from zbroker._util.descriptor_limit import raise_descriptor_limit
+from zbroker.client.cluster_wait import ClusterWait, is_cluster_away
+from zbroker.console.http_server import HttpServer, TlsFiles, open_listener
+from zbroker.errors import ZBrokerError
+from zbroker.web.app import WebApp, WebSettings
+from zbroker.web.connection import WebConnection
+
+CONNECTIONS_MAX = 4096
+STREAMS_SHARE = 0.75
+"""Of the connections. The rest is left to requests that end."""
+SEND_BUFFER_BYTES = 256 << 10
+"""The system would let the buffer of a client that does not read grow to megabytes."""
+TICK_S = 1.0
+
+
+class _Server(HttpServer):
+    """The server with its periodic work. `failure` is the error that has ended it."""
+
+    def __init__(self, app: WebApp, tls: TlsFiles, on_ready: Callable[[], None]) -> None:
+        super().__init__(app, tls, WebConnection)
+        self.failure: ZBrokerError | None = None
+        self._app = app
+        self._on_ready = on_ready
+        self._tick_at = 0.0
+
+    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        self._users = self._app.start()
+        self._first_check = asyncio.create_task(self._check_keys())
+        await super().startup(sockets)
+
+    async def _check_keys(self) -> None:
+        """Waits for the cluster, and ends the server if a key that it was given is wrong."""
+        wait = ClusterWait("zbroker web")
+        while True:
+            try:
+                await self._users.check_keys()
+                break
+            except ZBrokerError as error:
+                if not is_cluster_away(error):
+                    self.failure = error
+                    self.should_exit = True
+                    return
+                wait.note(error, monotonic())
+            await asyncio.sleep(TICK_S)
+        wait.end()
+        self._on_ready()
+
+    async def on_tick(self, counter: int) -> bool:
+        now = monotonic()
+        if now >= self._tick_at:
+            self._tick_at = now + TICK_S
+            self._users.on_tick(now)
+            for connection in list(self.server_state.connections):
+                assert isinstance(connection, WebConnection)
+                connection.on_tick(TICK_S)  # time in which this process stood still is not the client's fault
+        return await super().on_tick(counter)
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        self._first_check.cancel()
+        self._app.streams.stopping.set()  # uvicorn would wait for them
+        await super().shutdown(sockets)
+        await self._users.close()
+
+
+def serve(settings: WebSettings, tls: TlsFiles, on_ready: Callable[[], None]) -> None:
+    """Serves until a signal ends it. `on_ready` is called when the cluster has answered for the first time.
+
+    Raises:
+        ConfigError: the address, the certificate or the anonymous user cannot be used.
+        KeyRefused: the cluster refuses a key, or needs one.
+    """
+    WebConnection.connections_max = min(CONNECTIONS_MAX, raise_descriptor_limit(4 * CONNECTIONS_MAX) // 2)
+    server = _Server(WebApp(settings, int(WebConnection.connections_max * STREAMS_SHARE)), tls, on_ready)
+    with open_listener(settings.listen, "zbroker web") as listener:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
+        server.run([listener])
+    if server.failure is not None:
+        raise server.failure

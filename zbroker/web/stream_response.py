@@ -1,0 +1,121 @@
+"""The answer to `GET /events`: its status, the comments that keep it open, and its end."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from starlette.types import Receive, Scope, Send
+
+from zbroker.client.cluster_wait import is_cluster_away
+from zbroker.console.http_server import client_gone
+from zbroker.errors import Overloaded, ZBrokerError
+from zbroker.web.login import Login
+from zbroker.web.parameters import Choices
+from zbroker.web.problems import problem_of, status_of
+from zbroker.web.streams import RECONNECT_MS, Stream, event
+from zbroker.web.tails import RETRY_S
+
+T = TypeVar("T")
+
+COMMENT_INTERVAL_S = 15.0
+HEADERS = [(b"content-type", b"text/event-stream; charset=utf-8"), (b"x-accel-buffering", b"no")]
+
+
+class OpenStreams:
+    """The streams of the whole server. `stopping` ends them all."""
+
+    def __init__(self, count_max: int) -> None:
+        self.count = 0
+        self.count_max = count_max
+        self.stopping = asyncio.Event()
+
+
+class StreamResponse:
+    """An ASGI application for one stream.
+
+    An error that the client has to fix is raised if it comes within `status_wait_s`, and becomes the status. After that
+    the status is 200, and the error is an event `problem` that ends the stream.
+    """
+
+    def __init__(
+        self,
+        streams: OpenStreams,
+        log_in: Callable[[], Awaitable[Login]],
+        names: list[str],
+        choices: Choices,
+        status_wait_s: float,
+    ) -> None:
+        self._streams = streams
+        self._log_in = log_in
+        self._names = names
+        self._choices = choices
+        self._status_wait_s = status_wait_s
+        self._stream: Stream | None = None
+        self._has_started = False
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        streams = self._streams
+        if streams.count >= streams.count_max:
+            raise Overloaded(f"{streams.count_max} streams are open already; close some, or run another `zbroker web`")
+        self._send = send
+        self._is_head = scope["method"] == "HEAD"
+        streams.count += 1
+        work = asyncio.create_task(self._serve())
+        others = [client_gone(receive), streams.stopping.wait(), self._keep_open()]
+        tasks = [work, *map(asyncio.create_task, others)]
+        try:
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            streams.count -= 1
+            for task in tasks:
+                task.cancel()
+        await asyncio.wait(tasks)
+        last = b""
+        try:
+            if not work.cancelled():
+                work.result()
+        except ZBrokerError as error:
+            if not self._has_started and status_of(error) < 500:
+                raise
+            last = event("problem", problem_of(error))
+        await self._write(last, is_last=True)
+
+    async def _write(self, data: bytes, *, is_last: bool = False) -> None:
+        if not self._has_started:
+            self._has_started = True
+            await self._send({"type": "http.response.start", "status": 200, "headers": HEADERS})
+        await self._send({"type": "http.response.body", "body": data, "more_body": not is_last})
+
+    async def _keep_open(self) -> None:
+        await asyncio.sleep(self._status_wait_s)
+        if not self._has_started:
+            await self._write(b": waiting for the cluster\nretry: %d\n\n" % RECONNECT_MS)
+        while not self._is_head:
+            await asyncio.sleep(COMMENT_INTERVAL_S)
+            await self._write(b":\n\n")
+            if self._stream is not None:
+                self._stream.send_id_soon()
+
+    async def _serve(self) -> None:
+        login = await _when_cluster_answers(self._log_in)
+        login.requests += 1
+        try:
+            with contextlib.closing(Stream(login, self._names, self._choices)) as self._stream:
+                await _when_cluster_answers(self._stream.open)
+                if not self._is_head:
+                    await self._stream.run(self._write)
+        finally:
+            login.requests -= 1
+
+
+async def _when_cluster_answers(call: Callable[[], Awaitable[T]]) -> T:
+    while True:
+        try:
+            return await call()
+        except ZBrokerError as error:
+            if not is_cluster_away(error) or isinstance(error, Overloaded):
+                raise
+        await asyncio.sleep(RETRY_S)

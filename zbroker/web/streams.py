@@ -1,0 +1,321 @@
+"""One stream of server-sent events: an event for each record, whose id is the bookmark behind that record.
+
+A stream takes new records from the tails that it shares with the user's other streams. It fetches only what they do not
+have: its beginning, and whatever it has fallen behind by. While the cluster is away it waits, because `EventSource`
+gives up after an error status.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
+
+import msgspec
+
+from zbroker.client.cluster_wait import is_cluster_away
+from zbroker.client.topic_patterns import is_pattern, matches
+from zbroker.console.reading import aside
+from zbroker.errors import InvalidRequest, TopicChanged, UnknownTopic, ZBrokerError, clone_error
+from zbroker.protocol.messages import MetadataReply, Topic
+from zbroker.web.bookmarks import NONE, Gap, Position
+from zbroker.web.cursors import Cursor, for_each, locate, partitions_of
+from zbroker.web.login import Login
+from zbroker.web.parameters import Choices
+from zbroker.web.spans import Span
+from zbroker.web.tails import RETRY_S, gathering_pause
+
+Write = Callable[[bytes], Awaitable[None]]
+
+PARTITIONS_MAX = 256
+"""Each event's id has a position for each of them, and comes back as a header."""
+WRITE_BYTES = 256 << 10
+"""A stream writes when it has so much, and reads on only once the connection has taken it."""
+READ_RECORDS_MAX = 2000
+INLINE_BYTES_MAX = 16 << 10
+"""Of records that are filtered on the event loop, where that is quicker than asking a thread."""
+RECONNECT_MS = 1000
+
+
+def event(name: str, data: object) -> bytes:
+    """Returns an event that is no record."""
+    return b"event: %b\ndata: %b\n\n" % (name.encode(), msgspec.json.encode(data))
+
+
+class _Lane:
+    """A stream's cursor in one partition, beside that partition's tail.
+
+    Attributes:
+        generation: the tail's generation in which the cursor's position was last found to be in the log.
+    """
+
+    def __init__(self, login: Login, cursor: Cursor, on_news: Callable[[_Lane], None]) -> None:
+        self.cursor = cursor
+        self.generation = NONE
+        self._login = login
+        self._listener = partial(on_news, self)
+        self.tail = login.follow(cursor.reader.topic, cursor.reader.partition, self._listener)
+
+    def close(self) -> None:
+        self._login.unfollow(self.cursor.reader.topic, self.cursor.reader.partition, self.tail, self._listener)
+
+    def is_in_step(self) -> bool:
+        """Returns whether the cursor's offsets mean the same records as the tail's."""
+        if not self.cursor.is_located or self.cursor.progress.snapshot_end != NONE:
+            return False
+        if self.cursor.position == self.tail.position:
+            self.generation = self.tail.generation
+        return self.generation == self.tail.generation
+
+
+class Stream:
+    """Follows topics, given by names and patterns, for one client. `close` ends it."""
+
+    def __init__(self, login: Login, names: list[str], choices: Choices) -> None:
+        self._login = login
+        self._names = names
+        self._choices = choices
+        self._bookmark = choices.bookmark
+        self._lanes: dict[tuple[str, int], _Lane] = {}
+        """By topic id and partition."""
+        self._planned_for: MetadataReply | None = None
+        self._with_news: dict[_Lane, None] = {}
+        self._woken = asyncio.Event()
+        self._output = bytearray()
+        self._is_id_due = False
+        self._is_catching_up = True
+        login.watchers[self._woken.set] = None
+
+    def close(self) -> None:
+        """Leaves the tails."""
+        del self._login.watchers[self._woken.set]
+        while self._lanes:
+            self._lanes.popitem()[1].close()
+
+    def send_id_soon(self) -> None:
+        """Has the id sent without a record. A filter may pass none for days, while retention deletes the position."""
+        self._is_id_due = True
+        self._woken.set()
+
+    async def open(self) -> None:
+        """Finds the topics and where the stream begins. It can be called again after the cluster was away."""
+        await self._login.refresh()
+        is_new = not self._bookmark.has_begun
+        given_id = self._bookmark.format()
+        gaps = await self._plan()
+        if is_new:
+            await self._locate_new()
+            self._bookmark.has_begun = True
+        # An id that lies behind a gap must not reach the client before the gap does.
+        first_id = given_id if gaps else self._bookmark.format()
+        self._output += b"id: %b\nretry: %d\n\n" % (first_id, RECONNECT_MS)
+        self._add_gaps(gaps)
+
+    async def _locate_new(self) -> None:
+        cursors = [lane.cursor for lane in self._lanes.values()]
+        try:
+            # A partition without a leader is located when it has one, and does not keep the others waiting.
+            led = [cursor for cursor in cursors if cursor.reader.topic.partitions[cursor.reader.partition].leader]
+            await locate(led if self._choices.last is None else cursors, self._choices)
+        except ZBrokerError:
+            if self._choices.last is not None:
+                for cursor in cursors:
+                    cursor.progress.position = None
+            raise
+
+    async def run(self, write: Write) -> None:
+        """Sends events until the stream has reached its end or its limit. Raises `ZBrokerError` if it cannot go on."""
+        while not self._is_finished():
+            if self._is_id_due:
+                self._is_id_due = False
+                self._output += b"id: %b\n\n" % self._bookmark.format()
+            await self._flush(write)
+            if not self._is_catching_up:
+                await asyncio.sleep(gathering_pause(len(self._login.watchers)))
+            await self._woken.wait()
+            self._woken.clear()
+            try:
+                await self._take_news(write)
+            except ZBrokerError:
+                await self._flush(write)
+                raise
+        self._bookmark.is_finished = True
+        self._output += b"id: %b\n%b" % (self._bookmark.format(), event("end", {}))
+        await self._flush(write)
+
+    def _is_finished(self) -> bool:
+        if self._is_at_limit():
+            return True
+        return self._choices.until is not None and all(lane.cursor.is_finished for lane in self._lanes.values())
+
+    def _is_at_limit(self) -> bool:
+        return self._choices.limit is not None and self._bookmark.sent >= self._choices.limit
+
+    async def _flush(self, write: Write) -> None:
+        if self._output:
+            data = bytes(self._output)
+            self._output.clear()
+            await write(data)
+
+    # Topics ---
+
+    async def _plan(self) -> list[Gap]:
+        """Gives each partition that the stream covers now a lane. Returns the gaps that this causes."""
+        metadata = self._login.metadata
+        topics = await self._readable_topics()
+        numbers = {topic.name: partitions_of(topic, self._choices) for topic in topics}
+        count = sum(len(topic.partitions) for topic in topics)
+        if count > PARTITIONS_MAX:
+            raise InvalidRequest(f"these topics have {count} partitions, and a stream covers at most {PARTITIONS_MAX}")
+        gaps = await self._drop_lanes(topics)
+        for topic in topics:
+            gaps += self._bookmark.attach(topic)
+            for number in numbers[topic.name]:
+                if (topic.topic_id, number) not in self._lanes:
+                    lane = _Lane(self._login, Cursor(self._login, topic, number, self._choices), self._on_news)
+                    self._lanes[topic.topic_id, number] = lane
+                    self._on_news(lane)
+        self._bookmark.forget_others(list(numbers), PARTITIONS_MAX)
+        self._planned_for = metadata
+        return gaps
+
+    async def _readable_topics(self) -> list[Topic]:
+        """Returns the topics to follow. A pattern stands only for those that the user may read."""
+        login = self._login
+        for name in self._names:
+            if not is_pattern(name) and name not in login.topics:
+                await self._check_missing(name)
+        candidates = [topic for topic in login.topics.values() if matches(self._names, topic.name)]
+        followed = {topic_id for topic_id, _ in self._lanes}
+        refused = set()
+
+        async def probe(topic: Topic) -> None:
+            if refusal := await login.read_refusal(topic):
+                if topic.name in self._names:
+                    raise clone_error(refusal)
+                refused.add(topic.name)
+
+        # A topic that is being restored has not all its records yet, and cannot be read.
+        candidates = [topic for topic in candidates if not topic.restoring]
+        await for_each([topic for topic in candidates if topic.topic_id not in followed], probe)
+        return [topic for topic in candidates if topic.name not in refused]
+
+    async def _check_missing(self, name: str) -> None:
+        """Raises `Forbidden` for a topic that the user may not see, and `UnknownTopic` if a new stream names it."""
+        try:
+            await self._login.client.find(name)
+        except UnknownTopic:
+            if not self._bookmark.has_begun:
+                raise
+        else:
+            await self._login.refresh()
+
+    async def _drop_lanes(self, topics: list[Topic]) -> list[Gap]:
+        """Closes the lanes of the topics that are gone."""
+        topic_ids = {topic.topic_id for topic in topics}
+        gone = {place: lane for place, lane in self._lanes.items() if place[0] not in topic_ids}
+        names = sorted({lane.cursor.reader.topic.name for lane in gone.values()} - self._login.topics.keys())
+        for name in names:
+            await self._check_missing(name)
+        for place, lane in gone.items():
+            del self._lanes[place]
+            self._with_news.pop(lane, None)
+            lane.close()
+        detail = "topic {!r} was deleted; the stream waits for a new topic of that name"
+        return [Gap(name, None, "topic_deleted", detail.format(name)) for name in names]
+
+    # Records ---
+
+    def _on_news(self, lane: _Lane) -> None:
+        self._with_news[lane] = None
+        self._woken.set()
+
+    async def _take_news(self, write: Write) -> None:
+        if self._login.error is not None:
+            raise clone_error(self._login.error)
+        if self._planned_for is not self._login.metadata:
+            with self._repeated_if_away(self._woken.set):
+                self._add_gaps(await self._plan())
+        lanes = list(self._with_news)
+        self._with_news.clear()
+        self._is_catching_up = False
+        for lane in lanes:
+            if lane.tail.refusal is not None:
+                raise clone_error(lane.tail.refusal)
+            if not (lane.cursor.is_finished or self._is_at_limit()) and (span := await self._next_span(lane)):
+                await self._send(lane.cursor, span, write)
+
+    @contextlib.contextmanager
+    def _repeated_if_away(self, repeat: Callable[[], None]) -> Iterator[None]:
+        """Swallows an error that ends once the cluster is back or the metadata are newer, and has `repeat` called."""
+        try:
+            yield
+        except ZBrokerError as error:
+            if not (is_cluster_away(error) or isinstance(error, UnknownTopic | TopicChanged)):
+                raise
+            asyncio.get_running_loop().call_later(RETRY_S, repeat)
+
+    async def _next_span(self, lane: _Lane) -> Span | None:
+        """Returns the wanted records that follow a lane's position, if there are any now."""
+        tail = lane.tail
+        cursor = lane.cursor
+        if lane.is_in_step() and tail.position is not None:
+            if cursor.position.offset >= tail.position.offset:
+                return None
+            if span := tail.span_from(cursor.position.offset):
+                return await self._selected(cursor.within_end(span))
+        if not tail.is_ready:  # a fetch would wait for the timeout, and the other partitions with it
+            return None
+        generation = tail.generation
+        with self._repeated_if_away(partial(self._on_news_if_open, lane)):
+            await cursor.locate()
+            was_in_step = lane.is_in_step()
+            span = await cursor.read(READ_RECORDS_MAX)
+            if cursor.progress.snapshot_end == NONE:
+                lane.generation = generation
+            if span.position != cursor.position or not was_in_step:
+                self._is_catching_up = True
+                self._on_news(lane)
+            return span
+        return None
+
+    def _on_news_if_open(self, lane: _Lane) -> None:
+        if lane in self._lanes.values():
+            self._on_news(lane)
+
+    async def _selected(self, span: Span) -> Span:
+        selection = self._choices.selection
+        if selection.takes_all:
+            return span
+        if sum(len(entry.json) for entry in span.entries) <= INLINE_BYTES_MAX:
+            return span.select(selection)
+        return await aside(partial(span.select, selection))
+
+    async def _send(self, cursor: Cursor, span: Span, write: Write) -> None:
+        bookmark = self._bookmark
+        if span.entries:
+            self._add_gaps(span.gaps)
+            before, behind = bookmark.format_around(cursor.progress)
+            head = bookmark.format_head()
+            for entry in span.entries:
+                if self._choices.limit is not None:
+                    if self._is_at_limit():
+                        return
+                    bookmark.sent += 1
+                    head = bookmark.format_head()
+                    cursor.move_to(Position.behind(entry.record))
+                self._output += b"id: %b%b%b%b\ndata: %b\n\n" % (head, before, entry.position_text, behind, entry.json)
+                if len(self._output) >= WRITE_BYTES:
+                    await self._flush(write)
+            cursor.move_to(span.position)
+        else:
+            cursor.move_to(span.position)
+            self._add_gaps(span.gaps)
+
+    def _add_gaps(self, gaps: Sequence[Gap]) -> None:
+        """Adds events for gaps that the bookmark is behind. Only the last has an id, so that none can be missed."""
+        for gap in gaps[:-1]:
+            self._output += event("gap", gap)
+        if gaps:
+            self._output += b"id: %b\n%b" % (self._bookmark.format(), event("gap", gaps[-1]))

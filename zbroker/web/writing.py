@@ -1,0 +1,112 @@
+"""Posted records. All requests of one user share a producer, so records that come together travel in one batch."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from zbroker.cli.record_format import InputRecord
+from zbroker.cli.text_input import JsonReader
+from zbroker.client.aio.producer import AsyncDelivery
+from zbroker.client.records import RecordMetadata
+from zbroker.console.reading import aside
+from zbroker.errors import (
+    ClientClosed,
+    ClusterMismatch,
+    InternalError,
+    InvalidRequest,
+    KeyRefused,
+    MessageTooLarge,
+    Overloaded,
+    ZBrokerError,
+)
+from zbroker.web.bodies import BODY_BYTES_MAX
+from zbroker.web.login import Login
+from zbroker.web.parameters import RECORDS_MAX
+from zbroker.web.problems import problem_of
+
+Outcome = RecordMetadata | ZBrokerError
+
+WRITES_MAX = 1000
+"""Requests of one user that wait for their records to be committed, as they do above the user's rate."""
+PARSED_BYTES = 64 << 10
+"""Of a body, before other requests get a turn."""
+
+
+async def write(login: Login, topic: str, records: list[InputRecord | ZBrokerError]) -> list[Outcome]:
+    """Sends records in their order, and returns each one's outcome. An error in place of a record is its outcome."""
+    if login.writes >= WRITES_MAX:
+        raise Overloaded(f"{WRITES_MAX} writes of this user are waiting for the cluster or for the user's rate")
+    login.writes += 1
+    try:
+        await login.check_exists(topic)
+        deliveries = [await _send(login, topic, record) for record in records]
+        return [await _outcome_of(login, delivery) for delivery in deliveries]
+    finally:
+        login.writes -= 1
+
+
+async def _send(login: Login, topic: str, record: InputRecord | ZBrokerError) -> AsyncDelivery | ZBrokerError:
+    if isinstance(record, ZBrokerError):
+        return record
+    try:
+        return await login.producer.send(
+            topic,
+            record.value,
+            record.key,
+            partition=record.partition,
+            timestamp=record.timestamp,
+            headers=record.headers,
+        )
+    except ZBrokerError as error:
+        return _noted(login, error)
+
+
+async def _outcome_of(login: Login, delivery: AsyncDelivery | ZBrokerError) -> Outcome:
+    if isinstance(delivery, ZBrokerError):
+        return delivery
+    try:
+        metadata: RecordMetadata = await delivery
+    except ZBrokerError as error:
+        return _noted(login, error)
+    return metadata
+
+
+def _noted(login: Login, error: ZBrokerError) -> ZBrokerError:
+    """Ends the login if its producer may have ended with an error, and returns that error."""
+    if isinstance(error, KeyRefused | ClusterMismatch | ClientClosed | InternalError):
+        login.end(type(error)(error.message))
+    return error
+
+
+async def parse_records(body: bytes) -> list[InputRecord | ZBrokerError]:
+    """Returns the records of JSON Lines or of a JSON list, with an error in place of each that is malformed."""
+    reader = JsonReader(BODY_BYTES_MAX)
+    records: list[InputRecord | ZBrokerError] = []
+
+    def parse(chunk: bytes) -> None:
+        try:
+            for line, record in reader.feed(chunk):
+                if len(records) == RECORDS_MAX:
+                    raise MessageTooLarge(f"a request has at most {RECORDS_MAX:,} records; none of these was stored")
+                records.append(
+                    InvalidRequest(f"line {line}: {_reworded(record)}") if isinstance(record, str) else record
+                )
+        except ValueError as error:
+            raise InvalidRequest(f"the body cannot be read: {error}") from None
+
+    for at in range(0, len(body), PARSED_BYTES):
+        await aside(partial(parse, body[at : at + PARSED_BYTES]))
+    await aside(partial(parse, b""))
+    return records
+
+
+def _reworded(problem: str) -> str:
+    return problem.replace("without --json, each whole line is", "without /records, the whole body is")
+
+
+def describe(outcome: Outcome) -> dict[str, Any]:
+    """Returns an outcome as an answer has it."""
+    if isinstance(outcome, ZBrokerError):
+        return {"error": problem_of(outcome)}
+    return {"partition": outcome.partition, "offset": outcome.offset}
