@@ -1,6 +1,7 @@
 """Logins at a cluster with keys, and the options that an address needs."""
 
 import ssl
+import time
 
 import pytest
 import trustme
@@ -76,6 +77,14 @@ def test_a_removed_right_or_user_ends_a_stream(lab, visit, status):
         (problem,) = (event for event in stream.events if event.name != "id")
     assert (problem.name, problem.data["status"]) == ("problem", status)
     assert caller.get("/events", {"Last-Event-ID": stream.last_id}, topic=topic).status == status
+
+
+def test_a_users_rate_holds(lab, visit):
+    topic = lab.topic()
+    caller = visit(basic(lab.user(write=topic, rate="10KiB/s")))
+    began = time.monotonic()
+    assert [caller.post(topic, bytes(10 << 10))["offset"] for _ in range(4)] == [0, 1, 2, 3]
+    assert time.monotonic() - began > 1.5
 
 
 def test_anonymous_requests_act_as_that_user_while_it_is_no_administrator(lab):

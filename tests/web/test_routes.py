@@ -2,14 +2,17 @@
 
 import json
 import os
+import re
+import shlex
 import socket
 import subprocess
+from pathlib import Path
 
 import msgpack
 import pytest
 import requests
 from support.tools import need
-from web.callers import PATIENCE
+from web.callers import PATIENCE, parse_events
 
 from zbroker import Producer
 from zbroker.security.keys import cluster_key
@@ -147,13 +150,19 @@ def test_a_body_that_is_cut_off_is_not_stored(caller, topic):
     assert caller.post(topic, b"")["offset"] == 0
 
 
-def test_curl(web, topic):
+@pytest.mark.parametrize(("page", "name"), [("README.md", "sales"), ("docs/web.md", "ovens")])
+def test_the_curl_lines_of_the_docs(web, topic, page, name):
+    text = (Path(__file__).parents[2] / page).read_text(encoding="utf-8")
+    text = text.replace("localhost:5580", web.url).replace(name, topic)
+    post, follow = (shlex.split(line) for line in re.findall(r"^\$ curl (.*)", text, re.MULTILINE))
+
     def curl(*arguments):
-        command = [need("curl"), "-sS", "--noproxy", "*", "--fail-with-body", *arguments]
+        command = [need("curl"), "-sS", "--noproxy", "*", "--fail", *arguments]
         return subprocess.run(command, capture_output=True, check=True, timeout=PATIENCE).stdout
 
-    assert curl("-d", '{"celsius": 21.5}', f"{web.url}/topics/{topic}?key=oven-1") == b'{"partition":0,"offset":0}\n'
-    assert b'"key":"oven-1","value":{"celsius":21.5}' in curl("-N", f"{web.url}/events?topic={topic}&last=1&limit=1")
+    assert curl(*post) == b'{"partition":0,"offset":0}\n'
+    _, record, _ = parse_events(curl(follow[0], f"{follow[1]}&limit=1").splitlines(keepends=True))
+    assert record.data["value"] == json.loads(post[1])
 
 
 def test_requests(web, topic):

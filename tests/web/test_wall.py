@@ -22,8 +22,8 @@ WATCH = """
             super.onmessage = (event) => {
                 handler(event);
                 const { key, value } = JSON.parse(event.data);
-                const tile = [...document.querySelectorAll("section")].find((one) => one.firstChild.textContent === key);
-                shown.push([value.n, tile.children[1].textContent]);
+                const name = [...document.querySelectorAll("span")].find((one) => one.textContent === key);
+                shown.push([value.n, name.nextSibling.textContent]);
             };
         }
     };
@@ -52,8 +52,7 @@ def test_the_wall_shows_every_record_once_through_kills(browser, tmp_path):
         def wait_until_shown():
             page.wait_for_function(f"shown.length >= {len(sent)}", timeout=PATIENCE * 1000)
 
-        with cluster.admin() as admin:
-            admin.create_topic("ovens", 3, 3)
+        cluster.admin.create_topic("ovens", 3, 3)
         send(len(OVENS))
         producer.flush()
         page = context.new_page()

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import weakref
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
@@ -101,7 +100,8 @@ class KeyLogins(Generic[Client]):
         return client if client is not None and client.error is None else None
 
     async def _connect(self, user: str, pair: KeyPair) -> Client:
-        client = self._open_client(KeyFile(Path(os.devnull), user, pair, tuple(self._cluster_keys())))
+        key = KeyFile(Path("the login"), user, pair, tuple(self._cluster_keys()), in_memory=True)
+        client = self._open_client(key)
         try:
             await client.refresh()
         except BaseException:

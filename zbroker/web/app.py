@@ -298,6 +298,7 @@ class WebApp:
     async def _write_key(self, name: str, key: bytes, request: _Request) -> Response:
         login = await self._log_in(request)
         request.parameters()
+        await login.wait_if_away()
         table = await login.table(check_name(name))
         value = await request.body.read() if request.method == "PUT" else None
         conditions = Conditions(request.headers.get("if-match"), request.headers.get("if-none-match"))

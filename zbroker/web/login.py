@@ -11,10 +11,11 @@ from typing import Any
 from zbroker.client.admin import operations
 from zbroker.client.aio.producer import AsyncProducer
 from zbroker.console.reading import TAIL_PARTITIONS_MAX
-from zbroker.errors import Forbidden, Overloaded, UnknownTopic, ZBrokerError, clone_error
+from zbroker.errors import Forbidden, UnknownTopic, ZBrokerError, clone_error
 from zbroker.protocol.messages import MetadataReply, Topic
 from zbroker.security.keys import KeyFile
 from zbroker.web.partitions import LastValues, PartitionReader, WebClient
+from zbroker.web.problems import HttpError
 from zbroker.web.tables import Table
 from zbroker.web.tails import Tail
 
@@ -60,6 +61,7 @@ class Login:
         self._error: ZBrokerError | None = None
         self._check: asyncio.Task[ZBrokerError | None] | None = None
         self._checked_at = 0.0
+        self._has_check_failed = False
         self._read_probes: dict[str, asyncio.Task[Forbidden | None]] = {}
         self._tails: dict[tuple[str, int], Tail] = {}
         self._tables: dict[str, Table] = {}
@@ -113,13 +115,23 @@ class Login:
                 self._read_probes = {}
                 self._tell_watchers()
         except ZBrokerError as error:
+            self._has_check_failed = True
             return error
+        self._has_check_failed = False
         self._checked_at = asked_at
         return None
 
     def _tell_watchers(self) -> None:
         for watcher in self.watchers:
             watcher()
+
+    async def wait_if_away(self) -> None:
+        """Asks the cluster if it has not answered lately, and raises `ZBrokerError` if it is still away.
+
+        A record that is sent to a dead node has an unknown outcome. One that is held back here is surely not stored.
+        """
+        if self._has_check_failed:
+            await self.refresh()
 
     async def check_exists(self, name: str) -> None:
         """Raises `UnknownTopic` or `Forbidden` unless the user sees a topic that is to be written."""
@@ -151,7 +163,7 @@ class Login:
         place = (topic.topic_id, partition)
         tail = self._tails.get(place)
         if tail is None and len(self._tails) >= TAIL_PARTITIONS_MAX:
-            raise Overloaded(f"this user's streams follow {TAIL_PARTITIONS_MAX} partitions already; close some")
+            raise HttpError(429, f"this user's streams follow {TAIL_PARTITIONS_MAX} partitions already; close some")
         if tail is None or tail.refusal is not None:
             tail = Tail(PartitionReader(self.client, topic, partition))
             self._tails[place] = tail

@@ -116,6 +116,6 @@ async def _when_cluster_answers(call: Callable[[], Awaitable[T]]) -> T:
         try:
             return await call()
         except ZBrokerError as error:
-            if not is_cluster_away(error) or isinstance(error, Overloaded):
+            if not is_cluster_away(error):
                 raise
         await asyncio.sleep(RETRY_S)

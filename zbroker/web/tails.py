@@ -13,7 +13,7 @@ from time import monotonic
 from typing import NamedTuple
 
 from zbroker.console.reading import aside
-from zbroker.errors import Forbidden, KeyRefused, ZBrokerError
+from zbroker.errors import InternalError, ZBrokerError
 from zbroker.web.bookmarks import Position
 from zbroker.web.partitions import PartitionReader
 from zbroker.web.spans import Selection, Span
@@ -46,7 +46,7 @@ class Tail:
         position: behind the newest record; None until the leader has answered.
         generation: grows whenever the log may have changed behind the readers, who then have to check their positions.
         is_ready: whether the leader has answered the last fetch.
-        refusal: why the user may not read the partition any more.
+        refusal: why the tail has ended, such as a right that was removed.
     """
 
     def __init__(self, reader: PartitionReader) -> None:
@@ -59,6 +59,7 @@ class Tail:
         self._kept: deque[_Kept] = deque()
         self._size = 0
         self._task = asyncio.create_task(self._follow())
+        self._task.add_done_callback(self._on_end)
 
     def close(self) -> None:
         """Stops fetching."""
@@ -83,14 +84,24 @@ class Tail:
                 self.is_ready = True
                 pause = gathering_pause(len(self.listeners)) / 2 if is_at_end else 0
             except ZBrokerError as error:
-                if isinstance(error, Forbidden | KeyRefused):
+                if not error.retriable:
                     self.refusal = error
                 self.is_ready = False
                 pause = RETRY_S
             self._drop_old()
-            for listener in self.listeners:
-                listener()
+            self._tell_listeners()
             await asyncio.sleep(pause)
+
+    def _on_end(self, task: asyncio.Task[None]) -> None:
+        """Ends the streams after an unexpected error. They would otherwise stay open and get nothing."""
+        if not task.cancelled() and (error := task.exception()):
+            self.refusal = InternalError(f"partition {self._reader.partition} cannot be followed: {error!r}")
+            self._tell_listeners()
+            raise error
+
+    def _tell_listeners(self) -> None:
+        for listener in self.listeners:
+            listener()
 
     async def _fetch(self) -> bool:
         """Moves the position on. Returns whether it is at the partition's end."""

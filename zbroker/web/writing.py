@@ -39,6 +39,7 @@ async def write(login: Login, topic: str, records: list[InputRecord | ZBrokerErr
         raise Overloaded(f"{WRITES_MAX} writes of this user are waiting for the cluster or for the user's rate")
     login.writes += 1
     try:
+        await login.wait_if_away()
         await login.check_exists(topic)
         deliveries = [await _send(login, topic, record) for record in records]
         return [await _outcome_of(login, delivery) for delivery in deliveries]
