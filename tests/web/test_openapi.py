@@ -10,6 +10,11 @@ from support.tools import missing
 pytestmark = [pytest.mark.soak, pytest.mark.keyless("test_rights.py has the logins"), pytest.mark.timeout(1200)]
 
 CONFIG = """
+# Too many records are too large.
+checks.negative_data_rejection.expected-statuses = ["400", "404", "405", "413"]
+# No request creates a topic or a partition, as this check assumes of a POST.
+checks.ensure_resource_availability.enabled = false
+
 # Whether these texts are valid follows from a grammar, or from the topic, and no schema can say that.
 [[operations]]
 include-operation-id = ["readPage", "followTopics"]
@@ -40,7 +45,7 @@ def test_schemathesis_finds_nothing(web, admin, tmp_path):
     admin.create_topic("fuzzed", 2)
     admin.create_topic("fuzzed.table", 1, cleanup="compact")
     (tmp_path / "schemathesis.toml").write_text(CONFIG)
-    options = ["--checks", "all", "--max-examples", "30", "--seed", "1", "--no-color", "--request-timeout", "60"]
+    options = ["--max-examples", "30", "--seed", "1", "--no-color", "--request-timeout", "60"]
     command = [sys.executable, "-m", "schemathesis.cli", "run", f"{web.url}/openapi.json", *options]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     print(done.stdout, done.stderr)

@@ -57,7 +57,7 @@ def test_a_posted_value_is_stored_as_it_came(caller, topic):
 
 @pytest.mark.parametrize("join", [lambda lines: "\n".join(lines) + "\n", lambda lines: f"[{','.join(lines)}]"])
 def test_many_records_each_have_an_outcome(caller, topic, join):
-    lines = ['{"value": {"n": 1}, "headers": {"unit": "C"}}', '{"key": "a", "value": null}']
+    lines = ['{"value": {"n": 1}, "headers": {"unit": "C"}}', '{"key": "a", "value": null, "partition": 0.0}']
     answer = caller.ask("POST", f"/topics/{topic}/records", join(lines))
     assert answer.json == {"outcomes": [{"partition": 0, "offset": 0}, {"partition": 0, "offset": 1}]}
 

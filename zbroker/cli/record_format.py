@@ -172,7 +172,7 @@ def parse_json(line: bytes) -> InputRecord:
     if not line.strip():
         raise ValueError(f"found an empty line, {_JSON_EXPECTED}")
     try:
-        record, value = _decode_record(line)
+        record, value = _decode_with_whole_numbers(line)
         found = InputRecord(
             key=_to_bytes(record.key),
             value=value,
@@ -192,6 +192,21 @@ def parse_json(line: bytes) -> InputRecord:
 def _to_headers(headers: list[tuple[str, Text]] | dict[str, Text]) -> Headers:
     pairs = headers.items() if isinstance(headers, dict) else headers
     return tuple((name, _to_bytes(text)) for name, text in pairs)
+
+
+def _decode_with_whole_numbers(line: bytes) -> tuple[JsonRecord, bytes | None]:
+    """Decodes a record whose numbers may be written as `17.0`, as programs do that have only floats."""
+    try:
+        return _decode_record(line)
+    except msgspec.ValidationError as problem:
+        if "got `float`" not in str(problem) or not line.lstrip().startswith(b"{"):
+            raise
+    fields = _decode_fields(line)
+    for name in fields.keys() & {"timestamp", "partition", "offset"}:
+        number = msgspec.json.decode(fields[name])
+        if isinstance(number, float) and number.is_integer():
+            fields[name] = msgspec.Raw(b"%d" % number)
+    return _decode_record(_encode(fields))
 
 
 def _decode_record(line: bytes) -> tuple[JsonRecord, bytes | None]:
