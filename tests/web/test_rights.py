@@ -114,6 +114,7 @@ def test_the_options_that_an_address_needs(tmp_path, monkeypatch):
         (["--behind-proxy"], "add --open"),
         (["--listen", "0.0.0.0:5580", "--open", "--key", key.path], "need HTTPS"),
         (["--anonymous", key.path], "is an administrator"),
+        (["--static", tmp_path / "missing"], "no folder"),
         (["--allow-origin", "*"], "expected a scheme and a host"),
     ]:
         done = CliRunner().invoke(command, list(map(str, options)))

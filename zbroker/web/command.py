@@ -34,7 +34,7 @@ from zbroker.web.origins import parse_origin
 @click.option(
     "--static",
     metavar="FOLDER",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    type=click.Path(file_okay=False, path_type=Path),
     help="Serve this folder's files too, to everybody.",
 )
 @click.option("--anonymous", type=FILE, help="Serve requests without credentials as the user of this key file.")
@@ -74,6 +74,8 @@ def web(
     `secret` of their key file. No request acts with your own key.
     """
     check_tls_options(tls_cert, tls_key)
+    if static is not None and not static.is_dir():
+        raise click.UsageError(f"--static: there is no folder {static}")
     check_web_extra("zbroker web")
 
     from zbroker._util.http_hosts import host_name
