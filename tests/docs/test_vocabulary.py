@@ -42,6 +42,8 @@ ON_THE_SOURCE = {
 }
 
 NOT_OURS = {
+    "CHANGELOG.md": "EventSource",
+    "README.md": "EventSource",
     "CONTRIBUTING.md": "mypy smoke timed tox",
     "bridges.md": "autosave_on_changes ERROR OK persistence persistence_location plant SSL_CERT_FILE",
     "clients.md": "asyncio.timeout datetime monkey.patch_all os._exit thread timedelta",
@@ -71,6 +73,7 @@ NOT_OURS = {
     "streams.md": "ann Annotated celsius datetime dumps Field ge Infinity NaN NDArray Struct",
     "transactions.md": "tx",
     "upgrading.md": "starts",
+    "web.md": "Accept credentials ETag EventSource Host innerHTML Link NaN textContent withCredentials",
 }
 """By page: the names of other programs, and the variables of a page's own examples."""
 

@@ -336,10 +336,11 @@ def _json(value: Any, status: int = 200, headers: Mapping[str, str] | None = Non
 
 async def _refuse(request: _Request, error: ZBrokerError, receive: Receive) -> None:
     request.body.release()
-    await request.body.discard()
     headers = dict(problems.headers_of(error))
-    if request.body.is_unread:
+    if request.body.is_awaited:  # the body will never come
         headers["connection"] = "close"
+    elif request.scope["http_version"] == "1.0" or "close" in request.headers.get("connection", "").lower():
+        await request.body.discard()  # on a connection that stays open, uvicorn does that after the answer
     response = _json(problems.problem_of(error), problems.status_of(error), headers, problems.MEDIA_TYPE)
     await response(request.scope, receive, request.send)
 

@@ -15,7 +15,7 @@ BODY_BYTES_MAX = 8 << 20
 ALL_BODIES_BYTES_MAX = 128 << 20
 SMALL_BYTES = 16 << 10
 """A body up to this size is always taken, so that large uploads cannot shut the devices out."""
-DISCARD_S = 2.0
+DISCARD_S = 10.0
 
 
 class BodyMemory:
@@ -33,7 +33,7 @@ class Body:
         self._receive = receive
         self._memory = memory
         self._size = 0
-        self._is_awaited = "100-continue" in headers.get("expect", "").lower()
+        self.is_awaited = "100-continue" in headers.get("expect", "").lower()
         """Whether the client waits for permission to send it."""
         self.is_unread = "transfer-encoding" in headers or headers.get("content-length", "0") != "0"
 
@@ -43,7 +43,7 @@ class Body:
         if encoding.lower() != "identity":
             raise HttpError(415, f"found Content-Encoding {encoding[:40]!r}; send the body uncompressed")
         _check_size(int(self._headers.get("content-length", 0)))
-        self._is_awaited = False
+        self.is_awaited = False
         parts = []
         while True:
             message = await self._receive()
@@ -63,10 +63,10 @@ class Body:
             raise Overloaded(f"requests with {ALL_BODIES_BYTES_MAX >> 20} MiB are being answered already; try again")
 
     async def discard(self) -> None:
-        """Reads on for a moment. Many clients see no answer until they have sent everything."""
+        """Reads on for a while. Many clients see no answer if the connection closes before they have sent all."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(DISCARD_S):
-                while self.is_unread and not self._is_awaited:
+                while self.is_unread and not self.is_awaited:
                     self.is_unread = (await self._receive()).get("more_body", False)
 
     def release(self) -> None:

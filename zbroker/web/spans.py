@@ -36,20 +36,20 @@ def encode_record(record: Record) -> bytes:
         "offset": record.offset,
         "timestamp": record.timestamp,
     }
-    _put_text(fields, "key", record.key)
+    _put_text(fields, "key", "key_base64", record.key)
     if record.value and (structure := _as_json(record.value)):
         fields["value"] = msgspec.Raw(structure)
     else:
-        _put_text(fields, "value", record.value)
+        _put_text(fields, "value", "value_base64", record.value)
     fields["headers"] = [(name, to_text(value)) for name, value in record.headers]
     return _encode(fields)
 
 
-def _put_text(fields: dict[str, Any], name: str, data: bytes | None) -> None:
+def _put_text(fields: dict[str, Any], name: str, binary_name: str, data: bytes | None) -> None:
     try:
         fields[name] = None if data is None else data.decode()
     except UnicodeDecodeError:
-        fields[f"{name}_base64"] = data
+        fields[binary_name] = data
 
 
 def _as_json(value: bytes) -> bytes | None:

@@ -267,18 +267,24 @@ class Stream:
                 return await self._selected(cursor.within_end(span))
         if not tail.is_ready:  # a fetch would wait for the timeout, and the other partitions with it
             return None
-        generation = tail.generation
+        own_span = None
         with self._repeated_if_away(partial(self._on_news_if_open, lane)):
-            await cursor.locate()
-            was_in_step = lane.is_in_step()
-            span = await cursor.read(READ_RECORDS_MAX)
-            if cursor.progress.snapshot_end == NONE:
-                lane.generation = generation
-            if span.position != cursor.position or not was_in_step:
-                self._is_catching_up = True
-                self._on_news(lane)
-            return span
-        return None
+            own_span = await self._fetch(lane)
+        return own_span
+
+    async def _fetch(self, lane: _Lane) -> Span:
+        """Reads without the tail, which also checks the lane's position."""
+        cursor = lane.cursor
+        generation = lane.tail.generation
+        await cursor.locate()
+        was_in_step = lane.is_in_step()
+        span = await cursor.read(READ_RECORDS_MAX)
+        if cursor.progress.snapshot_end == NONE:
+            lane.generation = generation
+        if span.position != cursor.position or not was_in_step:
+            self._is_catching_up = True
+            self._on_news(lane)
+        return span
 
     def _on_news_if_open(self, lane: _Lane) -> None:
         if lane in self._lanes.values():
