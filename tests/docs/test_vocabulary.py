@@ -73,7 +73,7 @@ NOT_OURS = {
     "streams.md": "ann Annotated celsius datetime dumps Field ge Infinity NaN NDArray Struct",
     "transactions.md": "tx",
     "upgrading.md": "starts",
-    "web.md": "Accept credentials ETag EventSource Host innerHTML Link NaN textContent withCredentials",
+    "web.md": "Accept credentials ETag EventSource Expect Host innerHTML Link NaN textContent withCredentials",
 }
 """By page: the names of other programs, and the variables of a page's own examples."""
 

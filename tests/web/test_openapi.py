@@ -15,10 +15,10 @@ checks.negative_data_rejection.expected-statuses = ["400", "404", "405", "413"]
 # No request creates a topic or a partition, as this check assumes of a POST.
 checks.ensure_resource_availability.enabled = false
 
-# Whether these texts are valid follows from a grammar, or from the topic, and no schema can say that.
+# No schema can say whether a filter is valid, or whether a topic's records fit into one CSV.
 [[operations]]
 include-operation-id = ["readPage", "followTopics"]
-checks.positive_data_acceptance.expected-statuses = ["2xx", "400", "404"]
+checks.positive_data_acceptance.expected-statuses = ["2xx", "400", "404", "413"]
 
 [[operations]]
 include-operation-id = ["putKey", "deleteKey"]

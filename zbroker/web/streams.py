@@ -8,16 +8,14 @@ gives up after an error status.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 import msgspec
 
-from zbroker.client.cluster_wait import is_cluster_away
 from zbroker.client.topic_patterns import is_pattern, matches
 from zbroker.console.reading import aside
-from zbroker.errors import InvalidRequest, TopicChanged, UnknownTopic, ZBrokerError, clone_error
+from zbroker.errors import InvalidRequest, UnknownTopic, ZBrokerError, clone_error
 from zbroker.protocol.messages import MetadataReply, Topic
 from zbroker.web.bookmarks import NONE, Gap, Position
 from zbroker.web.cursors import Cursor, for_each, locate, partitions_of
@@ -41,6 +39,13 @@ RECONNECT_MS = 1000
 def event(name: str, data: object) -> bytes:
     """Returns an event that is no record."""
     return b"event: %b\ndata: %b\n\n" % (name.encode(), msgspec.json.encode(data))
+
+
+def _repeat_if_away(error: ZBrokerError, repeat: Callable[[], None]) -> None:
+    """Has `repeat` called soon if an error ends once the cluster is back or the metadata are newer. Else raises it."""
+    if not error.retriable:
+        raise error
+    asyncio.get_running_loop().call_later(RETRY_S, repeat)
 
 
 class _Lane:
@@ -235,8 +240,10 @@ class Stream:
         if self._login.error is not None:
             raise clone_error(self._login.error)
         if self._planned_for is not self._login.metadata:
-            with self._repeated_if_away(self._woken.set):
+            try:
                 self._add_gaps(await self._plan())
+            except ZBrokerError as error:
+                _repeat_if_away(error, self._woken.set)
         lanes = list(self._with_news)
         self._with_news.clear()
         self._is_catching_up = False
@@ -245,16 +252,6 @@ class Stream:
                 raise clone_error(lane.tail.refusal)
             if not (lane.cursor.is_finished or self._is_at_limit()) and (span := await self._next_span(lane)):
                 await self._send(lane.cursor, span, write)
-
-    @contextlib.contextmanager
-    def _repeated_if_away(self, repeat: Callable[[], None]) -> Iterator[None]:
-        """Swallows an error that ends once the cluster is back or the metadata are newer, and has `repeat` called."""
-        try:
-            yield
-        except ZBrokerError as error:
-            if not (is_cluster_away(error) or isinstance(error, UnknownTopic | TopicChanged)):
-                raise
-            asyncio.get_running_loop().call_later(RETRY_S, repeat)
 
     async def _next_span(self, lane: _Lane) -> Span | None:
         """Returns the wanted records that follow a lane's position, if there are any now."""
@@ -267,10 +264,11 @@ class Stream:
                 return await self._selected(cursor.within_end(span))
         if not tail.is_ready:  # a fetch would wait for the timeout, and the other partitions with it
             return None
-        own_span = None
-        with self._repeated_if_away(partial(self._on_news_if_open, lane)):
-            own_span = await self._fetch(lane)
-        return own_span
+        try:
+            return await self._fetch(lane)
+        except ZBrokerError as error:
+            _repeat_if_away(error, partial(self._on_news_if_open, lane))
+            return None
 
     async def _fetch(self, lane: _Lane) -> Span:
         """Reads without the tail, which also checks the lane's position."""
