@@ -48,6 +48,7 @@ SHARED = (
     messages.User,
     messages.Client,
     messages.Slowed,
+    messages.ServiceCopy,
     messages.Queue, messages.Failure, messages.LeasedJob, messages.QueueCursor, messages.JobId, messages.JobListing,
 )  # fmt: skip
 

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
         RecordMetadata,
         SchemaCheck,
         SchemaMisfit,
+        ServiceDescription,
         TopicDescription,
         TopicPartition,
         TransactionDescription,
@@ -155,6 +156,7 @@ _MODULES = {
     "RecordMetadata": "client.records",
     "SchemaCheck": "client.records",
     "SchemaMisfit": "client.records",
+    "ServiceDescription": "client.records",
     "TableLock": "client.table.lock",
     "TopicDescription": "client.records",
     "TopicPartition": "client.records",
@@ -191,7 +193,7 @@ __all__ = [
 ]  # fmt: skip
 __all__ += ["AsyncQueueWorker", "Job", "QueueWorker", "job_headers"]
 __all__ += ["AsyncTransaction", "ProducerDescription", "Transaction", "TransactionDescription"]
-__all__ += ["TableLock"]
+__all__ += ["ServiceDescription", "TableLock"]
 
 # generated: error_exports
 __all__ += [

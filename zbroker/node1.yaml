@@ -51,3 +51,6 @@ cluster:                         # the same on every machine of a cluster;
 #   frame: 8MiB                  # the largest frame that the node accepts
 #   memory: 256MiB               # the most memory for requests and replies in flight
 #   clients: 10000
+
+# Programs that this node starts and watches; see docs/services.md. SIGHUP reads them again.
+# services: {sensors: {zbroker: "bridge mqtt://localhost/plant/# topic:readings"}}

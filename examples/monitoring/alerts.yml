@@ -5,7 +5,7 @@ groups:
     rules:
       # Every node reports the cluster's findings, so they are merged. Two minutes allow for a restart.
       - alert: ZbrokerUnhealthy
-        expr: max by (job, code, subject) (zbroker_finding{code!~"one_copy|voters_share_machine|replicas_share_machine|files_differ|two_of_one_name|wrong_address|disk_filling|no_keys|kafka_configs_differ|schema_violations|queue_holds_retention|queue_dead_jobs|queue_lost_jobs|long_transaction|limit_used_up|state_damaged|not_in_sync"}) == 1
+        expr: max by (job, code, subject) (zbroker_finding{code!~"one_copy|voters_share_machine|replicas_share_machine|files_differ|two_of_one_name|wrong_address|disk_filling|no_keys|kafka_configs_differ|schema_violations|queue_holds_retention|queue_dead_jobs|queue_lost_jobs|long_transaction|limit_used_up|state_damaged|services_differ|services_not_reloaded|not_in_sync"}) == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -22,7 +22,7 @@ groups:
           description: "`zbroker cluster status` shows how far behind it is."
 
       - alert: ZbrokerFinding
-        expr: max by (job, code, subject) (zbroker_finding{code=~"one_copy|voters_share_machine|replicas_share_machine|files_differ|two_of_one_name|wrong_address|disk_filling|no_keys|kafka_configs_differ|schema_violations|queue_holds_retention|queue_dead_jobs|queue_lost_jobs|long_transaction|limit_used_up|state_damaged"}) == 1
+        expr: max by (job, code, subject) (zbroker_finding{code=~"one_copy|voters_share_machine|replicas_share_machine|files_differ|two_of_one_name|wrong_address|disk_filling|no_keys|kafka_configs_differ|schema_violations|queue_holds_retention|queue_dead_jobs|queue_lost_jobs|long_transaction|limit_used_up|state_damaged|services_differ|services_not_reloaded"}) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -122,6 +122,24 @@ groups:
         annotations:
           summary: "A job of queue {{ $labels.queue }} has run for over an hour"
           description: "`zbroker queue jobs {{ $labels.queue }} --state leased` names its worker. Set a job timeout."
+
+  # A service that keeps ending or runs nowhere is a finding. These rules are for slower trouble.
+  - name: zbroker-services
+    rules:
+      - alert: ZbrokerServiceRestarts
+        expr: sum by (job, service) (increase(zbroker_service_restarts_total[6h])) > 10
+        labels: {severity: warning}
+        annotations:
+          summary: "Service {{ $labels.service }} was restarted more than 10 times in 6 hours"
+          description: "`zbroker service describe {{ $labels.service }}` shows how it ended, and its output."
+
+      # Leave out bridges that are quiet at night or at weekends.
+      - alert: ZbrokerBridgeIdle
+        expr: min by (job, service, bridge) (zbroker_service_bridge_idle_seconds) > 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "Bridge {{ $labels.bridge }} has moved no message for an hour"
+          description: "Its source is silent, or it waits for its sink: `zbroker service describe {{ $labels.service }}`."
 
   - name: zbroker-users
     rules:

@@ -182,6 +182,7 @@ def test_a_user_sees_and_does_only_what_the_broker_allows(lab: Lab, shared: Cons
         "redrive": {"name": secret, "jobs": None},
         "discard": {"name": secret, "jobs": [[own, "0", "0"]]},
         "drain": {"name": "node1"},
+        "restart-service": {"name": "sensors", "node": "node1"},
         "change-voters": {"name": "node1", "change": "remove"},
     }
     answers = [visitor.post(action, **refused[action]) for action in ACTIONS]

@@ -11,7 +11,7 @@ import pytest
 from zbroker.broker.coordinator.group_service import GroupLag
 from zbroker.metadata.health.queue_report import QueueReport
 from zbroker.node.monitoring import event_log, metrics
-from zbroker.protocol.messages import Finding
+from zbroker.protocol.messages import Finding, ServiceCopy
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted(ROOT.glob("docs/*.md"))
@@ -71,6 +71,8 @@ def exposition() -> bytes:
     of_all |= {"rates": (("u", 1024),), "slowed": (("u", "write", 1.0),)}
     of_all["lags"] = (GroupLag(group="g", topic="t", partition=0, lag=1),)
     of_all["queues"] = (QueueReport(queue_id="id", name="q", jobs={"dead": 1}, outcomes={"ack": 1}),)
+    service = ServiceCopy(name="s", state="running", pid=1, last_success=1, bridges={"s": 1})
+    of_all["services"] = (service,)
     of_all["findings"] = (Finding("disk_full", "n"),)
     return metrics.exposition(metrics.NodeMetrics(**of_all))
 

@@ -197,6 +197,14 @@ def test_alerts_on_the_series_of_queues(seen, tmp_path):
     firing(tmp_path, seen.healthy, expected, CAUGHT_UP, more)
 
 
+def test_alerts_on_the_series_of_services(tmp_path):
+    more = [
+        ('zbroker_service_restarts_total{job="zbroker",service="camera"}', "0+1x40"),
+        ('zbroker_service_bridge_idle_seconds{job="zbroker",service="sensors",bridge="sensors"}', "1800+60x40"),
+    ]
+    firing(tmp_path, [], {5: "", 15: "ServiceRestarts", 32: "ServiceRestarts BridgeIdle"}, more=more)
+
+
 def test_prometheus_takes_the_files_as_they_are_and_runs_every_rule(seen):
     promtool("check", "config", FOLDER / "prometheus.yml")
     assert [rule["health"] for rule in seen.rules] == ["ok"] * len(RULES)

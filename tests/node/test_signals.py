@@ -31,11 +31,22 @@ def into(told: Told) -> Any:
     return lambda event, **facts: told.append((event, facts["signal"]))
 
 
-@pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2])
+def reload_into(told: Told):
+    return lambda: told.append(("reload", "SIGHUP"))
+
+
+def test_a_hangup_without_a_terminal_reloads(told: Told, terminal: list[bool]) -> None:
+    with Signals(into(told), reload_into(told)) as heard:
+        os.kill(os.getpid(), signal.SIGHUP)
+        assert not heard.stop_requested()
+    assert told == [("reload", "SIGHUP")]
+
+
+@pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGUSR2])
 def test_a_signal_that_others_read_their_files_at_changes_nothing(
     told: Told, terminal: list[bool], number: signal.Signals
 ) -> None:
-    with Signals(into(told)) as heard:
+    with Signals(into(told), reload_into(told)) as heard:
         os.kill(os.getpid(), number)
         assert not heard.stop_requested()
     assert told == [("signal_ignored", number.name)]
@@ -43,7 +54,7 @@ def test_a_signal_that_others_read_their_files_at_changes_nothing(
 
 def test_a_terminal_that_closes_stops_the_node_in_order(told: Told, terminal: list[bool]) -> None:
     terminal[0] = True
-    with Signals(into(told)) as heard:
+    with Signals(into(told), reload_into(told)) as heard:
         os.kill(os.getpid(), signal.SIGHUP)  # as a shell does that is about to end
         assert not heard.stop_requested()
         terminal[0] = False
@@ -56,18 +67,22 @@ def test_a_hangup_by_hand_in_a_terminal_stops_nothing(
 ) -> None:
     terminal[0] = True
     monkeypatch.setattr(signals, "CLOSING_S", 0.0)
-    with Signals(into(told)) as heard:
+    with Signals(into(told), reload_into(told)) as heard:
         os.kill(os.getpid(), signal.SIGHUP)
         assert not heard.stop_requested()
-    assert told == [("signal_ignored", "SIGHUP")]
+    assert told == [("reload", "SIGHUP")]
 
 
 def test_nohup_is_respected(told: Told, terminal: list[bool]) -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        with Signals(into(told)):
+        terminal[0] = True
+        with Signals(into(told), reload_into(told)) as heard:
             os.kill(os.getpid(), signal.SIGHUP)
-            assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+            terminal[0] = False
+            assert not heard.stop_requested()
+            assert told == []
+            os.kill(os.getpid(), signal.SIGHUP)
     finally:
         signal.signal(signal.SIGHUP, before)
-    assert told == []
+    assert told == [("reload", "SIGHUP")]

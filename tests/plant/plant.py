@@ -41,7 +41,7 @@ class Plant(contextlib.ExitStack):
         partitions: how many a reader's topic has.
     """
 
-    def __init__(self, folder, database, nodes=3):
+    def __init__(self, folder, database, nodes=3, kinds=PARTS):
         super().__init__()
         self.folder = folder
         self.database = database
@@ -54,7 +54,7 @@ class Plant(contextlib.ExitStack):
         self.gateways = ",".join(node.kafka for node in self.nodes)
         self.centre = NodeProcess(folder / "centre", key=folder / "centre.key")
         self.mosquitto = Mosquitto(folder)
-        self.parts = [kind(self) for kind in PARTS if kind.name in CHOSEN or not CHOSEN]
+        self.parts = [kind(self) for kind in kinds if kind.name in CHOSEN or not CHOSEN]
         self.writers = [part for part in self.parts if isinstance(part, Writer)]
         self.readers = [part for part in self.parts if isinstance(part, Reader)]
         self.partitions = 2

@@ -57,6 +57,8 @@ NEEDS: dict[str, list[type[Any]]] = {
         m.AcceptLoss,
         m.DescribeUsers,
         m.AlterUsers,
+        m.DescribeServices,
+        m.RestartService,
     ],
 }
 

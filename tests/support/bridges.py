@@ -166,7 +166,9 @@ class Mosquitto:
 class Postgres:
     """A server with the user `ada`, whose password is `s3cret`. It refuses to run as root, so then `nobody` runs it."""
 
-    def __init__(self):
+    def __init__(self, lan_address=""):
+        """With a `lan_address`, it also listens there, for all machines of that network."""
+        self._hosts = ",".join(filter(None, ["127.0.0.1", lan_address]))
         initdb = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
         self._programs = Path(initdb or missing("PostgreSQL is not installed")).parent
         self._owner = {"user": "nobody"} if os.getuid() == 0 else {}
@@ -183,6 +185,8 @@ class Postgres:
             options = ["-D", "data", "-U", "ada", "--pwfile=password", "-A", "md5", "-E", "UTF8", "--no-locale", "-N"]
             initdb = [self._programs / "initdb", *options]
             subprocess.run(initdb, cwd=folder, check=True, capture_output=True, **self._owner)
+            with (folder / "data" / "pg_hba.conf").open("a") as rules:
+                rules.write("host all all samenet md5\n")
             stack.callback(self.kill)
             self.start()
             self._stack = stack.pop_all()
@@ -193,7 +197,7 @@ class Postgres:
 
     def start(self):
         # A crash of the server loses nothing that the system has, so the disk need not be waited for.
-        options = ["-D", "data", "-h", "127.0.0.1", "-p", str(self.port), "-k", self._folder, "-F", "-N", "20"]
+        options = ["-D", "data", "-h", self._hosts, "-p", str(self.port), "-k", self._folder, "-F", "-N", "20"]
         with (self._folder / "log").open("ab") as log:
             server = [self._programs / "postgres", *options]
             self._process = subprocess.Popen(server, cwd=self._folder, stdout=log, stderr=log, **self._owner)

@@ -45,6 +45,7 @@ class Job:
     """One run of a bridge: its settings, its counts, and whether it is to stop.
 
     Attributes:
+        name: its name in a file of bridges, or that of its service; empty if it has none.
         is_ready: whether the bridge may hold messages, and so needs time to stop.
         messages: how many have reached the sink.
         dropped: how many never will.
@@ -58,6 +59,7 @@ class Job:
         self.settings = settings
         self.say = say
         self.warn = warn
+        self.name = ""
         self.is_ready = False
         self.messages = 0
         self.dropped = 0

@@ -26,7 +26,7 @@ class ErrorTopic:
             raise BridgeError(f"{settings.source} reads {name!r} too; choose another --errors-to")
         max_batch = parse_size(str(describe_for_writing(admin, name).settings["max_batch"]))
         self._name = name
-        self._producer = open_producer(settings.servers, settings.key, linger_ms=5, max_batch=max_batch)
+        self._producer = open_producer(settings.servers, settings.key, name=job.name, linger_ms=5, max_batch=max_batch)
         self._sent: dict[Place, Delivery] = {}
 
     def close(self) -> None:

@@ -98,7 +98,7 @@ class TopicSink(Sink):
         `max_batch`, and would let later records pass one that is too large. So the first record goes alone."""
 
     def _open_producer(self) -> None:
-        self._producer = open_producer(self._servers, self._key, linger_ms=5, kind=GaplessProducer)
+        self._producer = open_producer(self._servers, self._key, name=self._job.name, linger_ms=5, kind=GaplessProducer)
         self._upload = Upload(self._producer)
 
     @property

@@ -29,6 +29,8 @@ from zbroker.errors import (
 from zbroker.units import parse_size
 
 CLIENT_ID = "zbroker-bridge"
+NAME_MAX = 60
+"""Characters of a bridge's name in its client id, which has at most 255 bytes."""
 SWEEP_MIN = 50_000
 
 _Pending = tuple[Delivery, bytes | None, bytes | None, Headers]
@@ -36,7 +38,13 @@ _Pending = tuple[Delivery, bytes | None, bytes | None, Headers]
 
 
 def open_producer(
-    servers: str | None, key: str | None, *, linger_ms: float, max_batch: int = 0, kind: type[Producer] = Producer
+    servers: str | None,
+    key: str | None,
+    *,
+    name: str,
+    linger_ms: float,
+    max_batch: int = 0,
+    kind: type[Producer] = Producer,
 ) -> Producer:
     """A producer that outlasts outages, and whose `send` raises `BufferFull` after a tick."""
     return kind(
@@ -46,7 +54,7 @@ def open_producer(
         buffer_bytes=max(BUFFER_BYTES, 2 * max_batch),
         delivery_timeout=TIMEOUT_MAX,
         max_block=TICK_S,
-        client_id=CLIENT_ID,
+        client_id=f"{CLIENT_ID} {name[:NAME_MAX]}".rstrip(),
     )
 
 
@@ -105,7 +113,9 @@ class TopicWriter:
         """Asking them costs far less than a callback for each."""
         self._sweep_at = SWEEP_MIN
         max_batch = parse_size(str(topic.settings["max_batch"]))
-        self._producer = open_producer(settings.servers, settings.key, linger_ms=linger_ms, max_batch=max_batch)
+        self._producer = open_producer(
+            settings.servers, settings.key, name=job.name, linger_ms=linger_ms, max_batch=max_batch
+        )
         self._upload = Upload(self._producer)
         self._keeps_messages = errors is not None
         self._refused = open_refused_messages(job, errors, settings.servers, settings.key)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
+from zbroker._util.service_reports import NAME_VARIABLE, REPORTS_VARIABLE, encode_report
 from zbroker.cli.errors import error_sentence
 from zbroker.cli.parsing import (
     START,
@@ -222,6 +223,17 @@ def bridge(ctx: click.Context, /, config: Path | None, **options: Any) -> None:
     The bridge runs until Ctrl-C or SIGTERM, and waits for nodes that are away. Its exit status is 0 if it has dropped
     nothing and left nothing unsent.
     """
+    bridges = read_settings(ctx, config, options)
+    if config is not None:
+        ctx.with_resource(contextlib.chdir(config.absolute().parent))
+    log_to_stderr()
+    ctx.call_on_close(partial(gc.set_threshold, *gc.get_threshold()))
+    gc.set_threshold(GC_THRESHOLD)
+    ctx.exit(run_all(bridges))
+
+
+def read_settings(ctx: click.Context, config: Path | None, options: dict[str, Any]) -> dict[str, BridgeSettings]:
+    """Returns the bridges of a command line by name. The only bridge of a command line has an empty name."""
     from zbroker.bridge.run import check_extras
     from zbroker.bridge.settings import BridgeSettings, OptionError, flag
 
@@ -235,7 +247,6 @@ def bridge(ctx: click.Context, /, config: Path | None, **options: Any) -> None:
                 what = name.upper() if name in ("source", "sink") else flag(name)
                 raise click.UsageError(f"with --config, {what} belongs in the file")
         bridges = read_bridges(config, ctx, {name: options[name] for name in SHARED})
-        ctx.with_resource(contextlib.chdir(config.absolute().parent))
     elif options["sink"] is None:
         raise click.UsageError("name a SOURCE and a SINK, such as sub:tcp://127.0.0.1:5556 topic:daq, or --config FILE")
     else:
@@ -245,10 +256,7 @@ def bridge(ctx: click.Context, /, config: Path | None, **options: Any) -> None:
             raise click.UsageError(str(problem)) from None
     for settings in bridges.values():
         check_extras(settings)
-    log_to_stderr()
-    ctx.call_on_close(partial(gc.set_threshold, *gc.get_threshold()))
-    gc.set_threshold(GC_THRESHOLD)
-    ctx.exit(run_all(bridges))
+    return bridges
 
 
 def run_all(bridges: Mapping[str, BridgeSettings]) -> int:
@@ -257,6 +265,9 @@ def run_all(bridges: Mapping[str, BridgeSettings]) -> int:
     from zbroker.bridge.run import run_bridge
 
     jobs = {name: Job(settings, print_info, _printer(name, "warning")) for name, settings in bridges.items()}
+    for name, job in jobs.items():
+        job.name = name or os.environ.get(NAME_VARIABLE, "")
+    reported: dict[str, int] = {}
     ended = {name: threading.Event() for name in jobs}
     failures: dict[str, Exception] = {}
     over = threading.Event()
@@ -275,7 +286,7 @@ def run_all(bridges: Mapping[str, BridgeSettings]) -> int:
             # A daemon, since a call of a database or a resolver may never return.
             threading.Thread(target=run, args=(name,), name=f"zbroker-bridge {name}", daemon=True).start()
         while not over.wait(1.0):  # on Windows, Ctrl-C does not end a wait
-            pass
+            _report_to_node(jobs, reported)
     for job in jobs.values():
         job.stop()
     for name, job in jobs.items():
@@ -284,6 +295,18 @@ def run_all(bridges: Mapping[str, BridgeSettings]) -> int:
                 job.unfinished = f"{job.settings.outside} did not answer within --timeout"
                 break
     return _report(jobs, dict(failures))
+
+
+def _report_to_node(jobs: Mapping[str, Job], reported: dict[str, int]) -> None:
+    """Tells the node that runs this process as a service which bridges have moved messages since `reported`."""
+    if not os.environ.get(REPORTS_VARIABLE):
+        return
+    for job in jobs.values():
+        messages = job.messages
+        if reported.get(job.name) != messages:
+            reported[job.name] = messages
+            with contextlib.suppress(OSError):
+                os.write(1, encode_report(job.name, has_moved=messages > 0))
 
 
 def _report(jobs: Mapping[str, Job], failures: Mapping[str, Exception]) -> int:

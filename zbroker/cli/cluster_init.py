@@ -42,23 +42,27 @@ def _parse_node(text: str) -> tuple[str, Address]:
     default=1,
     help="Run N nodes on each machine, to use more cores. Several are NAME-1 to NAME-N, with base ports 10 apart.",
 )
-@click.option("--name", default="zbroker", help="The cluster's name, for people.")
+@click.option("--name", help="The cluster's name, for people.  [default: the name of DIR]")
 @click.option(
     "--key",
     metavar="FILE",
     type=click.Path(path_type=Path),
     help="Use this cluster.key instead of a new one, so that key files work again after a restore.",
 )
-def init(folder: Path, nodes: tuple[tuple[str, Address], ...], processes: int, name: str, key: Path | None) -> None:
+def init(
+    folder: Path, nodes: tuple[tuple[str, Address], ...], processes: int, name: str | None, key: Path | None
+) -> None:
     """Write a folder for each node of a new cluster.
 
     DIR/NAME gets node.yaml, cluster.yaml, cluster.key and a systemd unit. Nothing is overwritten. The command prints
     what to copy where, and what to run.
     """
-    from zbroker.config.cluster_folders import expand_processes, write_folders
+    from zbroker.config.cluster_folders import expand_processes, name_after, write_folders
     from zbroker.security.keys import read_cluster_key
 
     all_nodes = expand_processes(nodes, processes)
+    if name is None:
+        name = name_after(folder)
     write_folders(folder, name, all_nodes, read_cluster_key(key) if key else None, spread=processes > 1)
     for line in _instructions(folder, all_nodes):
         print_line(line)

@@ -31,7 +31,8 @@ def config() -> None:
 
 @config.command(epilog=epilog("zbroker config check configs/node1.yaml"))
 @click.argument("file", type=click.Path(path_type=Path))
-def check(file: Path) -> None:
+@click.option("--only-services", is_flag=True, hidden=True)
+def check(file: Path, only_services: bool) -> None:
     """Check a node's configuration and its data folder.
 
     Nothing is started. An error names the file, the line and the column. If the data folder of a node that has records
@@ -43,6 +44,13 @@ def check(file: Path) -> None:
     from zbroker.node.listeners import bind_address, ephemeral_ports
 
     found = load(file)
+    service_warnings = []
+    if found.services:
+        from zbroker.cli.service_check import check_services
+
+        service_warnings = check_services(found)
+    if only_services:
+        return
     bind_address.key_for(found, bind_address.choose(found.this_node))
     if found.kafka is not None:
         check_installed()
@@ -55,6 +63,10 @@ def check(file: Path) -> None:
     print_line(_describe_data_folder(found.data, found.node))
     if sharing := _describe_machine(found):
         print_line(sharing)
+    if here := [service.name for service in found.services if found.node in service.nodes]:
+        print_line(f"services that {found.node} may run: {', '.join(here)}")
+    for warning in service_warnings:
+        print_error(warning, "warning")
     for doubt in filter(None, (found.warning, ephemeral_ports.warning(found.ports), _voters_warning(cluster))):
         print_error(doubt, "warning")
 

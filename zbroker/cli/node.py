@@ -87,7 +87,8 @@ def run(config: Path, log_format: LogFormat, log_level: str, stop_with_stdin: bo
     """Run a node.
 
     CONFIG is the node's YAML file; `zbroker config init` writes one. The node runs in the foreground, and logs when it
-    is ready for clients. Ctrl-C or SIGTERM stops it in order, and a second signal stops it at once.
+    is ready for clients. Ctrl-C or SIGTERM stops it in order, and a second signal stops it at once. SIGHUP reads
+    `services:` again.
     """
     gc.set_threshold(0)  # while modules are loaded there is nothing to collect; the node sets its own thresholds
     from zbroker.config import load
@@ -96,7 +97,7 @@ def run(config: Path, log_format: LogFormat, log_level: str, stop_with_stdin: bo
     _write_stderr_by_thread()
     if stop_with_stdin:
         threading.Thread(target=_stop_when_stdin_closes, name="stdin", daemon=True).start()
-    return _run_node(load(config), log_format, log_level)
+    return _run_node(load(config), log_format, log_level, config)
 
 
 def _stop_when_stdin_closes() -> None:
@@ -129,9 +130,22 @@ def _stop_when_stdin_closes() -> None:
     flag_value="9092",
     help="Serve Kafka's clients too, on port 9092 or PORT, and create the topics that they use. Further nodes: +1, …",
 )
+@click.option(
+    "--services",
+    metavar="FILE",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="Run the `services:` of this YAML file. These nodes and their key stand in for those that the file names.",
+)
 @log_options
 def dev(
-    nodes: int, data: Path | None, port: int, keys: bool, kafka: int | None, log_format: LogFormat, log_level: str
+    nodes: int,
+    data: Path | None,
+    port: int,
+    keys: bool,
+    kafka: int | None,
+    services: Path | None,
+    log_format: LogFormat,
+    log_level: str,
 ) -> int:
     """Run a broker to try things out, until Ctrl-C.
 
@@ -156,9 +170,24 @@ def dev(
             print_info(f"{what}, until Ctrl-C; its data will stay in {data}")
         if keys:
             _make_dev_key(data.absolute() / DEV_KEY, port)
-        if nodes == 1:
+        if nodes == 1 and services is None:
             return _run_node(_dev_config(data.absolute(), port, keys, kafka), log_format, log_level)
-        return _run_cluster(data.absolute(), nodes, port, keys, kafka, log_format, log_level)
+        files = write_configs(data.absolute(), nodes, port, keys=keys, kafka=kafka, services=services)
+        if services is not None:
+            _check_services(files)
+        if nodes == 1:
+            from zbroker.config import load
+
+            return _run_node(load(files["node1"]), log_format, log_level, files["node1"])
+        return _run_cluster(files, port, log_format, log_level)
+
+
+def _check_services(files: Mapping[str, Path]) -> None:
+    from zbroker.cli.service_check import check_services
+    from zbroker.config import load
+
+    for file in files.values():
+        check_services(load(file))
 
 
 def _write_stderr_by_thread() -> None:
@@ -195,24 +224,22 @@ def _dev_config(folder: Path, port: int, keys: bool, kafka: int | None) -> Confi
     return loads(json.dumps(settings), folder / "dev.yaml")  # JSON is YAML
 
 
-def _run_node(config: Config, log_format: LogFormat, log_level: str) -> int:
+def _run_node(config: Config, log_format: LogFormat, log_level: str, file: Path | None = None) -> int:
     from zbroker.node import run_node
     from zbroker.node.monitoring import event_log
 
     if config.warning:
         event_log.configure(log_format, log_level)
         event_log.LOGGER.warning("%s", escape_text(config.warning), extra={"event": "config_warning"})
-    return run_node(config, log_format=log_format, log_level=log_level)
+    return run_node(config, log_format=log_format, log_level=log_level, file=file)
 
 
 # Clusters of child processes ----------------------------------------------------------------------
 
 
-def _run_cluster(
-    folder: Path, nodes: int, port: int, keys: bool, kafka: int | None, log_format: str, log_level: str
-) -> int:
+def _run_cluster(files: Mapping[str, Path], port: int, log_format: str, log_level: str) -> int:
     """Runs a cluster until a signal stops it, and returns the exit status."""
-    files = write_configs(folder, nodes, port, keys=keys, kafka=kafka)
+    nodes = len(files)
     servers = ",".join(f"localhost:{port + PORT_STEP * number}" for number in range(nodes))
     with DevCluster(files, ChildLogs(log_format, log_level, list(files))) as cluster:
         for child in cluster.children.values():
@@ -224,7 +251,7 @@ def _run_cluster(
 
 
 def write_configs(
-    folder: Path, nodes: int, port: int, *, keys: bool = False, kafka: int | None = None
+    folder: Path, nodes: int, port: int, *, keys: bool = False, kafka: int | None = None, services: Path | None = None
 ) -> dict[str, Path]:
     """Writes the YAML files of a cluster on this machine, and returns each node's file by the node's name.
 
@@ -238,7 +265,11 @@ def write_configs(
     )
     for number, (node, file) in enumerate(files.items()):
         gateway = f"kafka: {json.dumps(_dev_gateway(kafka + number))}\n" if kafka else ""
-        _write_config(file, f"node: {node}\ndata: {node}\ncluster: cluster.yaml\n{gateway}")
+        text = f"node: {node}\ndata: {node}\ncluster: cluster.yaml\n{gateway}"
+        if services is not None:
+            path = str(services.absolute()).replace("$", "$$")
+            text += f"dev_services: {json.dumps(path, ensure_ascii=False)}\n"
+        _write_config(file, text)
     return files
 
 

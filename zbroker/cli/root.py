@@ -42,6 +42,7 @@ COMMANDS = {
     "transaction": "zbroker.cli.transaction:transaction",
     "app": "zbroker.cli.app:app",
     "cluster": "zbroker.cli.cluster:cluster",
+    "service": "zbroker.cli.service:service",
     "console": "zbroker.cli.console:console",
     "notify": "zbroker.cli.notify:notify",
     "web": "zbroker.web.command:web",

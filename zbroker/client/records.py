@@ -384,6 +384,33 @@ class ProducerDescription(msgspec.Struct, frozen=True):
     """The first offset of its open transaction."""
 
 
+class ServiceDescription(msgspec.Struct, frozen=True):
+    """One copy of a service, as returned by `Admin.services`. Durations are in seconds."""
+
+    name: str
+    node: str
+    state: str
+    """`running`, `restarting`, `failing`, `scheduled` or `standby`; `unknown` if the node did not answer."""
+    pid: int | None = None
+    age: float | None = None
+    """The time since its process started or ended."""
+    restarts: int | None = None
+    last_exit: str = ""
+    """How it last ended by itself, for people."""
+    last_status: int | None = None
+    """The exit status of that end, negative for a signal."""
+    last_exit_ago: float | None = None
+    one_of: bool = False
+    schedule: str = ""
+    next_run: int | None = None
+    """In milliseconds since the epoch, as is `last_success`."""
+    last_success: int | None = None
+    bridges: dict[str, float | None] = {}
+    """For each bridge in the service, the time since it last moved a message; None if it has moved none."""
+    output: tuple[str, ...] = ()
+    """From `describe_service`: the last lines of its output, with control characters escaped."""
+
+
 class ClusterOverview(msgspec.Struct, frozen=True):
     """The whole cluster, as returned by `Admin.overview` and `Admin.watch`."""
 

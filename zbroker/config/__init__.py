@@ -22,6 +22,7 @@ import msgspec
 from zbroker import topics
 from zbroker.config import addresses, paths, yaml
 from zbroker.config.addresses import CLIENT_PORTS, PORTS_PER_NODE
+from zbroker.config.services import ServiceConfig, read_dev_services, read_services
 from zbroker.config.yaml import YamlValue
 from zbroker.errors import InvalidSetting
 from zbroker.kafka_settings import FETCH_COMPRESSIONS, GatewaySettings, default_advertised
@@ -53,7 +54,7 @@ _DURATIONS = {
     "max_offsets_retention": (7 * 86_400_000, 36_500 * 86_400_000),  # every group is kept for a week
 }
 """The cluster's durations, with their bounds in milliseconds."""
-_CLUSTER_KEYS = ("name", "nodes", "voters", *_DURATIONS, "topics", "key", "open")
+_CLUSTER_KEYS = ("name", "nodes", "voters", *_DURATIONS, "topics", "key", "open", "services")
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", re.ASCII)
 _NAME_EXPECTED = "a name of up to 63 letters, digits, dots, underscores and hyphens"
@@ -145,6 +146,8 @@ class Config(msgspec.Struct, frozen=True):
     """The gateway for Kafka's clients that this node runs, if any."""
     warning: str = ""
     """What the file says that works, but may not be meant."""
+    services: tuple[ServiceConfig, ...] = ()
+    """The services of the cluster's file, including those of other nodes, and those of this node's file."""
 
     @property
     def this_node(self) -> NodeConfig:
@@ -189,12 +192,13 @@ def template() -> str:
 
 def _config(root: YamlValue) -> Config:
     fields = root.fields(
-        ("node", "data", "cluster", "http", "http_hosts", "limits", "kafka"),
+        ("node", "data", "cluster", "http", "http_hosts", "limits", "kafka", "services", "dev_services"),
         required=("node", "data", "cluster"),
         expected="a node's configuration",
     )
     limits = _limits(fields["limits"]) if "limits" in fields else Limits()
-    cluster = _cluster(_load_included(fields["cluster"]), limits)
+    cluster_item = _load_included(fields["cluster"])
+    cluster = _cluster(cluster_item, limits)
     if "limits" in fields and "max_batch" not in cluster.topics:
         _check_frame(topics.TopicSettings().max_batch, limits, fields["limits"])
     node = fields["node"].string("the name of one of the cluster's nodes")
@@ -204,10 +208,20 @@ def _config(root: YamlValue) -> Config:
     hosts = _http_hosts(fields["http_hosts"]) if "http_hosts" in fields else ()
     data, warning = paths.data_folder(fields["data"])
     config = Config(node=node, data=data, cluster=cluster, http_hosts=hosts, limits=limits, warning=warning)
+    config = msgspec.structs.replace(config, services=_services(fields, cluster_item, config))
     if "http" in fields:
         http = _listen_address(fields["http"], config, "127.0.0.1:5554", addresses.http_address_or_name)
         config = msgspec.structs.replace(config, http=http)
     return msgspec.structs.replace(config, kafka=_kafka(fields["kafka"], config)) if "kafka" in fields else config
+
+
+def _services(fields: Mapping[str, YamlValue], cluster: YamlValue, config: Config) -> tuple[ServiceConfig, ...]:
+    names = [node.name for node in config.cluster.nodes]
+    key = config.cluster.key
+    if "dev_services" in fields:  # `zbroker dev --services` writes this key
+        return read_dev_services(_path(fields["dev_services"], "the path of a YAML file"), names, key)
+    shared = cluster.fields(_CLUSTER_KEYS, expected="a cluster").get("services")
+    return read_services(fields.get("services"), shared, config.node, names, has_keys=key is not None)
 
 
 def _path(item: YamlValue, expected: str) -> Path:

@@ -8,6 +8,7 @@ import os
 import re
 import shutil
 import sysconfig
+import unicodedata
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -39,6 +40,12 @@ cluster: cluster.yaml            # the same file on every machine
 # http: 0.0.0.0:{http}             # /metrics and /health, for your monitoring
 # kafka: {{listen: "{any_host}:{kafka}", tls_cert: kafka.pem, tls_key: kafka-tls.key}}   # for Kafka's clients
 # limits: {{memory: 256MiB}}       # for this node alone; use less on a small machine
+
+# Programs that this node starts and watches. After a change: `systemctl reload zbroker-{plain_name}`
+# services:
+#   camera:
+#     command: [python3, camera.py]
+#     key: camera.key            # from `zbroker user add`
 """
 
 _CLUSTER = """\
@@ -51,7 +58,22 @@ key: cluster.key                 # whoever has this file is the cluster's admini
 nodes:
 {nodes}
 # session_timeout: 1s            # a node that is silent for this long is taken for dead
-{defaults}"""
+{defaults}
+# Programs that the nodes start and watch. After a change, copy this file to each machine and reload its node.
+# services:
+#   sensors:                     # one copy in the cluster, which moves when its machine fails
+#     zbroker: bridge mqtt://mqtt.lan/plant/# topic:readings
+#     key: sensors.key           # from `zbroker user add`
+#   averages:
+#     zbroker: app run averages.py --wait-for-cluster
+#     key: averages.key
+#     nodes: all                 # a copy on each node
+#   nightly:
+#     zbroker: backup /mnt/nas/zbroker
+#     key: cluster.key
+#     nodes: [{first}]
+#     schedule: "0 2 * * *"
+"""
 _DEFAULTS = """\
 # topics: {partitions: 4}        # defaults for new topics
 """
@@ -77,6 +99,9 @@ StateDirectory=zbroker/{name}
 StateDirectoryMode=0700
 Environment="PATH={path}"
 ExecStart=/usr/bin/env zbroker run {home}/{name}/node.yaml
+ExecReload=/usr/bin/env kill -HUP $MAINPID
+# The node stops its services itself.
+KillMode=mixed
 Restart=on-failure
 RestartSec=5
 LimitNOFILE=65536
@@ -143,6 +168,16 @@ def by_machine(nodes: Sequence[tuple[str, Address]]) -> list[list[tuple[str, Add
     return list(groups.values())
 
 
+def name_after(folder: Path) -> str:
+    """Returns a cluster's name that is made of its folder's name.
+
+    >>> name_after(Path("/srv/plant")), name_after(Path("Werk Süd 2")), name_after(Path("/"))
+    ('plant', 'Werk-Sud-2', 'zbroker')
+    """
+    letters = unicodedata.normalize("NFKD", os.path.basename(os.path.abspath(folder))).encode("ascii", "ignore")
+    return re.sub(r"[^A-Za-z0-9._-]+", "-", letters.decode()).strip("._-")[:63] or "zbroker"
+
+
 def unit_name(node: str) -> str:
     """The file name of a node's systemd unit."""
     return f"zbroker-{node}.service"
@@ -172,7 +207,8 @@ def write_folders(
     key = msgspec.structs.replace(key or cluster_key(folder), servers=servers)
     lines = "".join(f"  {_scalar(node)}: {_scalar(str(address))}\n" for node, address in nodes)
     path = re.sub(r'[\\"]', r"\\\g<0>", ":".join(program_folders())).replace("%", "%%")
-    cluster = _CLUSTER.format(name=_scalar(name), nodes=lines, defaults=_defaults(nodes) if spread else _DEFAULTS)
+    defaults = _defaults(nodes) if spread else _DEFAULTS
+    cluster = _CLUSTER.format(name=_scalar(name), nodes=lines, defaults=defaults, first=_scalar(nodes[0][0]))
     ports = dict(_optional_ports(nodes))
     made: list[Path] = []
     try:
@@ -188,7 +224,7 @@ def write_folders(
             made.append(own)
             any_host = "[::]" if ":" in address.host else "0.0.0.0"
             texts = {
-                "node.yaml": _NODE.format(name=_scalar(node), any_host=any_host, **ports[node]),
+                "node.yaml": _NODE.format(name=_scalar(node), plain_name=node, any_host=any_host, **ports[node]),
                 "cluster.yaml": cluster,
                 unit_name(node): _UNIT.format(
                     name=node, path=path, home=HOME, low_ports=_LOW_PORTS * (address.port < 1024)

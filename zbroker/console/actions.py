@@ -21,7 +21,7 @@ _NO_HEADERS = msgspec.Raw(b"[]")
 
 
 class Action(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of a POST. `name` is the topic, the group, the queue or the node."""
+    """The body of a POST. `name` is the topic, the group, the queue, the service or the node."""
 
     BODY_BYTES_MAX: ClassVar[int] = STRUCTURE_BYTES_MAX
 
@@ -165,6 +165,13 @@ class ChangeVoters(Action):
         return await client.change_voters(self.name, self.change)
 
 
+class RestartService(Action):
+    node: Name
+
+    async def run(self, client: ConsoleClient) -> list[str]:
+        return await client.restart_service(self.name, self.node)
+
+
 ACTIONS: dict[str, type[Action]] = {
     "create-topic": CreateTopic,
     "alter-topic": AlterTopic,
@@ -176,5 +183,6 @@ ACTIONS: dict[str, type[Action]] = {
     "redrive": Redrive,
     "discard": Discard,
     "drain": Drain,
+    "restart-service": RestartService,
     "change-voters": ChangeVoters,
 }

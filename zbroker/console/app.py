@@ -60,7 +60,7 @@ COOKIE_BYTES_MAX = 32 << 10
 SIGN_IN_BYTES_MAX = 4 << 10
 INCOMPLETE = b"this export is incomplete: it was cut off here\n"
 """Behind a proxy that asks by HTTP/1.0, a cut connection looks like the file's end. This line is no JSON on purpose."""
-PAGES = ("/", "/topics", "/topic", "/groups", "/queues", "/clients", "/cluster")
+PAGES = ("/", "/topics", "/topic", "/groups", "/queues", "/services", "/clients", "/cluster")
 HEADERS = {
     "content-security-policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "

@@ -9,6 +9,7 @@ groups    the consumer groups
 apps      the stream apps
 queues    the queues, or the one that is named
 dead      that queue's dead jobs, whenever they change
+services  the copies of all services, or of the one that is named
 clients   users and their clients
 choices   which fields can be plotted, and which are
 plot      what has changed in the plot. Its numbers are not text
@@ -61,12 +62,13 @@ APPS_PAUSE_S = {"groups": 5.0, "mesh": 30.0, "topics": 60.0}
 GROUPS_EVERY = {"groups": 2, "topics": 8}
 """The pages that show groups, and with which look at the figures they ask for them again."""
 CLIENTS_PAUSE_S = QUEUES_PAUSE_S = 2.0
+SERVICES_PAUSE_S = 2.0
 
 
 class Subscription(msgspec.Struct, frozen=True):
     """What a page shows. `name` is its topic, group or queue, and `live` asks for the tail."""
 
-    page: Literal["mesh", "topics", "topic", "groups", "queues", "clients", "cluster"]
+    page: Literal["mesh", "topics", "topic", "groups", "queues", "services", "clients", "cluster"]
     name: str = ""
     records: bool = False
     live: bool = False
@@ -106,6 +108,8 @@ class Feed:
             sources["clients"] = self._users_and_clients
         if self._wanted.page == "queues":
             sources["queues"] = self._one_queue if self._wanted.name else self._queues
+        if self._wanted.page == "services":
+            sources["services"] = self._services
         if query is not None:
             sources["records"] = lambda: self._records(query, plot)
         try:
@@ -182,6 +186,14 @@ class Feed:
             await self._emit("clients", found | {"has_keys": has_keys, "only_own": not may_list})
             await self._works("clients")
             await asyncio.sleep(CLIENTS_PAUSE_S + len(found["clients"]) / 500)
+
+    async def _services(self) -> None:
+        name = self._wanted.name
+        while True:
+            copies = await (self._client.describe_service(name) if name else self._client.services())
+            await self._emit("services", copies)
+            await self._works("services")
+            await asyncio.sleep(SERVICES_PAUSE_S)
 
     # Queues ---
 

@@ -22,11 +22,12 @@ from zbroker.broker.interfaces import ReportEvent
 from zbroker.errors import AddressInUse
 from zbroker.kafka_metrics import DOWN, Counts, decode_line, exposition
 from zbroker.kafka_settings import GatewaySettings, check_installed, open_listener, tls_context
+from zbroker.node.restart_loop import keep_running
 
 SILENCE_MAX_S = 10
 """After so many seconds without a sign of life the gateway is killed, which tells its clients to connect anew."""
 START_MAX_S = 60
-PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 10.0
+PAUSE_MAX_S = 10.0
 STOP_TIMEOUT_S = 3.0
 BIND_TIMEOUT_S = 2.0
 
@@ -63,19 +64,17 @@ class GatewayProcess:
         self._listener.close()
 
     def _keep_running(self) -> None:
-        pause = 0.0
-        while not self._stopping.wait(pause):
-            started = time.monotonic()
-            try:
-                reason = self._run_once()
-            except OSError as error:
-                reason = f"could not be started ({error.strerror})"
-            self._counts = DOWN
-            if reason and not self._stopping.is_set():
-                self._report("gateway_failed", reason=reason)
-            pause = (
-                PAUSE_MIN_S if time.monotonic() - started > PAUSE_MAX_S else min(2 * pause + PAUSE_MIN_S, PAUSE_MAX_S)
-            )
+        keep_running(self._run_and_report, self._stopping.wait, PAUSE_MAX_S)
+
+    def _run_and_report(self) -> bool:
+        try:
+            reason = self._run_once()
+        except OSError as error:
+            reason = f"could not be started ({error.strerror})"
+        self._counts = DOWN
+        if reason and not self._stopping.is_set():
+            self._report("gateway_failed", reason=reason)
+        return True
 
     def _run_once(self) -> str:
         """Runs the gateway until it ends. Returns how it has failed; nothing if somebody has stopped it in order."""

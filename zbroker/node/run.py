@@ -14,6 +14,7 @@ import stat
 import sys
 import threading
 import time
+from pathlib import Path
 
 from zbroker.broker.broker import Broker
 from zbroker.broker.interfaces import BrokerSettings
@@ -33,6 +34,7 @@ from zbroker.node.listeners.zeromq import ZmqListener
 from zbroker.node.monitoring import event_log, metrics
 from zbroker.node.peers.peer_transport import ZmqPeerTransport
 from zbroker.node.reactor import Reactor, monotonic_ms
+from zbroker.node.services.supervisor import Supervisor
 from zbroker.node.signals import Signals
 from zbroker.security.keys import KeyFile
 from zbroker.units import Address
@@ -55,8 +57,13 @@ starts a full collection when it is worth that.
 """
 
 
-def run_node(config: Config, *, log_format: event_log.LogFormat = "human", log_level: str = "info") -> int:
+def run_node(
+    config: Config, *, log_format: event_log.LogFormat = "human", log_level: str = "info", file: Path | None = None
+) -> int:
     """Runs a node in this thread until SIGTERM, Ctrl-C or a failure.
+
+    Args:
+        file: the configuration's file, from which SIGHUP reads `services:` again.
 
     Returns:
         The exit status: 0 after an orderly stop, 1 after a failure.
@@ -135,16 +142,24 @@ def run_node(config: Config, *, log_format: event_log.LogFormat = "human", log_l
             )
             stack.callback(server.close)
             report("http", address=str(config.http))
-        signals = stack.enter_context(Signals(report))
+        supervisor = broker.services.host = Supervisor(config, file, report)
+        stack.callback(supervisor.close)
+        signals = stack.enter_context(Signals(report, supervisor.request_reload))
+
+        def on_tick() -> None:
+            metrics_cache.on_tick()
+            supervisor.on_tick()
+
         listener.push_meter.throttle = broker.authorizer.throttle
         reactor = Reactor(
             broker,
             listener,
             peer_transport,
             storage,
-            stop_requested=signals.stop_requested,
+            # Services stop first, so that they can store what they hold.
+            stop_requested=lambda: signals.stop_requested() and supervisor.stop(),
             wake_fd=signals.wake_fd,
-            on_tick=metrics_cache.on_tick,
+            on_tick=on_tick,
             memory=MemoryGuard(limits.memory),
             connection_limiter=ConnectionLimiter(
                 config.ports,

@@ -5,11 +5,11 @@ signal           sender                               effect
 ================ ==================================== ================================================================
 SIGTERM, SIGINT  systemd, `kill`, Ctrl-C              the node shuts down in order; a second signal ends it at once
 SIGHUP           a terminal that closes               the node shuts down in order
-SIGHUP           logrotate, `systemctl reload`        a line in the log: the node has nothing to reload
+SIGHUP           logrotate, `systemctl reload`        the node reads `services:` again
 SIGUSR1, SIGUSR2 scripts for other programs           a line in the log
 ================ ==================================== ================================================================
 
-`nohup` starts the node with SIGHUP ignored, and it stays ignored. All other signals keep their default effect. Signals
+Under `nohup`, a terminal that closes changes nothing. All other signals keep their default effect. Signals
 wake the reactor, which checks `stop_requested` and does the shutdown.
 """
 
@@ -19,6 +19,7 @@ import errno
 import os
 import signal
 import time
+from collections.abc import Callable
 from types import FrameType
 
 from zbroker.broker.interfaces import ReportEvent
@@ -34,10 +35,12 @@ class Signals:
         wake_fd: a descriptor that is readable after a signal.
     """
 
-    def __init__(self, report: ReportEvent) -> None:
+    def __init__(self, report: ReportEvent, reload: Callable[[], None]) -> None:
         self._report = report
+        self._reload = reload
         self._stopping = False
         self._has_terminal = has_terminal()
+        self._outlives_terminal = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
         self._closing_until: float | None = None
         """Until when the terminal is watched after a SIGHUP."""
         self.wake_fd, self._signal_fd = os.pipe()
@@ -51,8 +54,6 @@ class Signals:
             signal.SIGUSR1: self._on_other,
             signal.SIGUSR2: self._on_other,
         }
-        if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
-            del handlers[signal.SIGHUP]
         self._handlers_before = {number: signal.signal(number, handler) for number, handler in handlers.items()}
         self._wakeup_before = signal.set_wakeup_fd(self._signal_fd, warn_on_full_buffer=False)
         return self
@@ -73,10 +74,12 @@ class Signals:
     def _check_terminal(self, until: float) -> None:
         if not has_terminal():
             self._closing_until = None
-            self._stop(signal.SIGHUP)
+            self._has_terminal = False
+            if not self._outlives_terminal:
+                self._stop(signal.SIGHUP)
         elif time.monotonic() >= until:
             self._closing_until = None
-            self._on_other(signal.SIGHUP, None)
+            self._reload()
 
     def _stop(self, number: int) -> None:
         if not self._stopping:
@@ -88,11 +91,11 @@ class Signals:
             os._exit(128 + number)
         self._stop(number)
 
-    def _on_hangup(self, number: int, _: FrameType | None) -> None:
+    def _on_hangup(self, _number: int, _: FrameType | None) -> None:
         if self._has_terminal:
             self._closing_until = time.monotonic() + CLOSING_S
         else:
-            self._on_other(number, None)
+            self._reload()
 
     def _on_other(self, number: int, _: FrameType | None) -> None:
         if not self._stopping:

@@ -26,6 +26,8 @@ QUEUE_CHANGES_LEVEL = 6
 BUNDLES_LEVEL = 7
 LAZY_FILES_LEVEL = 7
 """From this level on, a partition gets its files at its first write, and a data folder has an `inventory`."""
+SERVICES_LEVEL = 7
+"""Nodes of this level report their services. Reports are not stored, so the cluster's level need not be raised."""
 
 ADDED: dict[str, int] = {
     "User.rate": 3,
@@ -83,6 +85,9 @@ ADDED: dict[str, int] = {
     "SchemaChanged": 7,
     "TopicSchema": 7,
     "TopicState.schema": 7,
+    "DeclaredService": 7,
+    "ServiceGrant": 7,
+    "ServiceReport": 7,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 

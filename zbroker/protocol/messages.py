@@ -1346,6 +1346,58 @@ class StatusReply(Message, tag_field="op", tag="status"):
     slowed: Annotated[list[Slowed], Meta(description="in the last minute; others only for an administrator")] = []
 
 
+# Services ---
+
+ServiceState = Literal["running", "restarting", "failing", "scheduled", "standby"]
+ServiceName = Annotated[str, Meta(description="the service's name", max_length=255)]
+
+
+class ServiceCopy(msgspec.Struct, omit_defaults=True, kw_only=True):
+    """A service on the node that answers."""
+
+    name: ServiceName
+    state: Annotated[ServiceState, Meta(description="`standby`: another node is chosen to run it")]
+    pid: Annotated[int | None, Meta(description="of its process, if one runs")] = None
+    age: Annotated[int, Meta(description="ms since its process started or ended")] = 0
+    restarts: Annotated[int, Meta(description="since the node started")] = 0
+    last_exit: Annotated[str, Meta(description="how it last ended by itself, for people")] = ""
+    last_status: Annotated[int | None, Meta(description="the exit status of that end, negative for a signal")] = None
+    last_exit_ago: Annotated[int | None, Meta(description="ms since that end")] = None
+    one_of: Annotated[bool, Meta(description="only one node of the cluster runs it")] = False
+    schedule: Annotated[str, Meta(description="its cron expression, if it has one")] = ""
+    next_run: Annotated[int | None, Meta(description="the next scheduled run, ms since the epoch")] = None
+    last_success: Annotated[int | None, Meta(description="the last successful run's end, ms since the epoch")] = None
+    bridges: Annotated[dict[str, int | None], Meta(description="ms since each bridge last moved a message")] = {}
+    output: Annotated[list[str], Meta(description="its last lines of output, if they were asked for")] = []
+
+
+class DescribeServices(Message, tag_field="op", tag="describe_services"):
+    """Asks a node for the state of its services."""
+
+    name: Annotated[str, Meta(description="only this service; empty for all", max_length=255)] = ""
+    include_output: Annotated[bool, Meta(description="asks for the last lines of output, too")] = False
+
+
+class DescribeServicesReply(Message, tag_field="op", tag="describe_services"):
+    """The services that the node runs, or stands by for."""
+
+    node: Annotated[str, Meta(description="the node's name")] = ""
+    services: Annotated[list[ServiceCopy], Meta(description="its copies")] = []
+    others: Annotated[dict[str, list[str]], Meta(description="the names of other nodes' services, by node")] = {}
+
+
+class RestartService(Message, tag_field="op", tag="restart_service"):
+    """Has a node end and start its copy of a service, or run a scheduled service now."""
+
+    name: ServiceName = ""
+
+
+class RestartServiceReply(Message, tag_field="op", tag="restart_service"):
+    """The restart has begun, or there is nothing to restart."""
+
+    restarted: Annotated[bool, Meta(description="false if the node does not run the service")] = False
+
+
 # Users ---
 
 
@@ -1435,6 +1487,7 @@ Request = (
     | DescribeGroup | ListGroups | DeleteGroup | DescribeUsers | AlterUsers
     | ProduceIf | DeclareQueue | DeleteQueue | Work | DescribeQueue | ListJobs | AlterJobs
     | AddToTransaction | EndTransaction | ListTransactions | DescribeTransaction | AbortTransaction | DescribeProducers
+    | DescribeServices | RestartService
 )  # fmt: skip
 Reply = (
     HelloReply | MetadataReply | InitProducerIdReply | ProduceReply | RestoreRecordsReply
@@ -1447,5 +1500,5 @@ Reply = (
     | DescribeGroupReply | ListGroupsReply | DeleteGroupReply | DescribeUsersReply | AlterUsersReply
     | ProduceIfReply | DeclareQueueReply | DeleteQueueReply | WorkReply | DescribeQueueReply | ListJobsReply
     | AlterJobsReply | AddToTransactionReply | EndTransactionReply | ListTransactionsReply | DescribeTransactionReply
-    | AbortTransactionReply | DescribeProducersReply | ErrorReply
+    | AbortTransactionReply | DescribeProducersReply | DescribeServicesReply | RestartServiceReply | ErrorReply
 )  # fmt: skip

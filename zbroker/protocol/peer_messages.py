@@ -667,11 +667,51 @@ class CoordinatorAnswer(PeerMessage, tag="coordinator_answer"):
     error: ErrorReply | None = None
 
 
+# Services ---
+
+
+class DeclaredService(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
+    """An entry under `services:`, without its command.
+
+    Attributes:
+        nodes: the nodes that each run a copy, or with `one_of` the nodes of which one does.
+        is_shared: it stands in the cluster's file.
+        digest: a hash of what it runs.
+    """
+
+    name: str
+    nodes: Annotated[list[str], Meta(min_length=1)]
+    one_of: bool = False
+    is_shared: bool = False
+    is_scheduled: bool = False
+    digest: str = ""
+
+
+class ServiceReport(PeerMessage, tag="service_report"):
+    """Tells all other nodes about the sender's services, after each change and once a second.
+
+    Attributes:
+        held: the services that the sender runs, is about to run, or still stops.
+        is_leaving: the sender stops its services, and then itself.
+    """
+
+    services: list[DeclaredService] = []
+    held: list[str] = []
+    is_leaving: bool = False
+
+
+class ServiceGrant(PeerMessage, tag="service_grant"):
+    """The controller names the `one_of` services that the receiver is to run, until the next grant or for 10 s."""
+
+    services: list[str] = []
+
+
 Peer = (
     Handshake | NameInUse | BootstrapCluster | ConnectionsRefused | QueueFloors | FloorsWanted
     | VoteRequest | VoteReply | TimeoutNow | InstallSnapshot | InstallSnapshotReply
     | QueueRead | QueueReadReply | WriteMarkers | MarkersWritten | AskCoordinator | CoordinatorAnswer
     | AppendEntries | AppendEntriesReply | Bundle | BundleReply | ForwardedRequest | ForwardedReply
+    | ServiceReport | ServiceGrant
 )  # fmt: skip
 """Every message between nodes."""
 

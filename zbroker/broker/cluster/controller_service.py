@@ -108,6 +108,7 @@ class ControllerService:
 
     Attributes:
         decisions: what makes the decision on each type of request; from the table of all requests.
+        is_leaving: says whether a node is about to stop, so that it gets no leaderships back.
     """
 
     def __init__(
@@ -125,6 +126,7 @@ class ControllerService:
             identity: the cluster that this node's disk belongs to.
         """
         self.decisions: Mapping[type[Any], Decide] = {}
+        self.is_leaving: Callable[[str], bool] = lambda _node: False
         self._settings = settings
         self._quorum = quorum
         self._peers = peers
@@ -341,6 +343,7 @@ class ControllerService:
             record
             for record in partition_leaders.elect_preferred_leaders(draft)
             if (record.topic_id, record.partition) not in self._returned_leaderships
+            and not self.is_leaving(record.leader or "")
         ]
         step = returning[: -(-len(returning) // PREFERRED_ELECTION_STEPS)]
         if len(step) == len(returning):

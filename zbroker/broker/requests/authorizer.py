@@ -349,5 +349,6 @@ def _is_management(request: Any, need: Need) -> bool:
         if isinstance(request, messages.CommitOffsets):
             return not (request.member_id or request.transaction)
         return isinstance(request, changes | messages.AbortTransaction)
-    is_change = need in ("manage", "admin") and not isinstance(request, messages.DescribeUsers | messages.ValidateTopic)
+    questions = messages.DescribeUsers | messages.ValidateTopic | messages.DescribeServices
+    is_change = need in ("manage", "admin") and not isinstance(request, questions)
     return is_change and getattr(request, "accept", True)

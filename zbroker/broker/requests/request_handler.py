@@ -49,6 +49,7 @@ from zbroker.broker.requests.queue_changes import QueueChanges
 from zbroker.broker.requests.schema_gate import SchemaGate
 from zbroker.broker.requests.throttled import ThrottledFetch, add_work, add_write, as_slowed
 from zbroker.broker.requests.transactional_produce import describe_producers, produce_in_transaction
+from zbroker.broker.services.directory import ServiceDirectory
 from zbroker.errors import (
     CorruptBatch,
     Forbidden,
@@ -126,6 +127,7 @@ class RequestHandler:
         *,
         queues: QueueService,
         transactions: TransactionService,
+        services: ServiceDirectory,
         request_channel: RequestChannel,
         authorizer: Authorizer,
         schemas: SchemaGate,
@@ -209,6 +211,8 @@ class RequestHandler:
             messages.Status: Api("known", admin.status),
             messages.Metadata: Api("known", admin.metadata),
             messages.Stats: Api("read", admin.stats),
+            messages.DescribeServices: Api("admin", services.describe),
+            messages.RestartService: Api("admin", services.restart),
             # Changes of the cluster, which the controller decides ---
             messages.CreateTopic: Api("manage", admin.change_topic, controller.create_topic),
             messages.AlterTopic: Api("manage", admin.change_topic, controller.alter_topic),

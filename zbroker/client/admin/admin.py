@@ -21,6 +21,7 @@ from zbroker.client.admin import (
     overview_operations,
     queue_operations,
     schema_operations,
+    service_operations,
     transaction_operations,
     user_operations,
 )
@@ -43,6 +44,7 @@ from zbroker.client.records import (
     ProducerDescription,
     QueueDescription,
     SchemaCheck,
+    ServiceDescription,
     TopicDescription,
     TopicPartition,
     TransactionDescription,
@@ -554,6 +556,26 @@ class Admin(BaseAdmin):
     def producers(self, topic: str, partition: int) -> list[ProducerDescription]:
         """The idempotent and transactional producers that a partition remembers, by id."""
         return self._run(transaction_operations.producers(topic, partition))
+
+    def services(self) -> list[ServiceDescription]:
+        """Returns each copy of each service, by name and node. It needs an administrator's key."""
+        return self._run(service_operations.services())
+
+    def describe_service(self, name: str) -> list[ServiceDescription]:
+        """Returns the copies of a service, with their last lines of output.
+
+        Raises:
+            InvalidRequest: there is no such service.
+        """
+        return self._run(service_operations.describe_service(name))
+
+    def restart_service(self, name: str, node: str | None = None) -> list[str]:
+        """Has a service ended and started, or a scheduled service run now. Returns the nodes that have begun to.
+
+        Raises:
+            InvalidRequest: there is no such service, or no node that answers runs it.
+        """
+        return self._run(service_operations.restart_service(name, node))
 
     def users(self) -> list[User]:
         """All users, by name. This and the other calls for users take the right `admin`, and a cluster with keys."""

@@ -7,11 +7,12 @@ import { ClusterPage } from "./cluster.js";
 import { GroupsPage } from "./groups.js";
 import { MeshPage } from "./mesh.js";
 import { QueuesPage } from "./queues.js";
+import { ServicesPage } from "./services.js";
 import { TopicPage } from "./topic.js";
 import { TopicsPage } from "./topics.js";
 
-const PAGES = { "/": MeshPage, "/topics": TopicsPage, "/topic": TopicPage, "/groups": GroupsPage, "/queues": QueuesPage, "/clients": ClientsPage, "/cluster": ClusterPage };
-const MENU = { "/": "Mesh", "/topics": "Topics", "/groups": "Groups", "/queues": "Queues", "/clients": "Clients", "/cluster": "Cluster" };
+const PAGES = { "/": MeshPage, "/topics": TopicsPage, "/topic": TopicPage, "/groups": GroupsPage, "/queues": QueuesPage, "/services": ServicesPage, "/clients": ClientsPage, "/cluster": ClusterPage };
+const MENU = { "/": "Mesh", "/topics": "Topics", "/groups": "Groups", "/queues": "Queues", "/services": "Services", "/clients": "Clients", "/cluster": "Cluster" };
 
 async function signIn(body) {
   localStorage.setItem("proof", (await post("sign-in", body)).proof);

@@ -48,6 +48,12 @@ from zbroker.metadata.health.node_checks import (
 from zbroker.metadata.health.problem import Problem
 from zbroker.metadata.health.queue_checks import queue_dead_jobs, queue_full, queue_holds_retention, queue_lost_jobs
 from zbroker.metadata.health.schema_checks import schema_violations
+from zbroker.metadata.health.service_checks import (
+    service_failing,
+    service_not_running,
+    services_differ,
+    services_not_reloaded,
+)
 from zbroker.metadata.health.transaction_checks import long_transaction
 from zbroker.protocol.messages import Finding
 
@@ -112,13 +118,19 @@ NODE_CHECKS = (
     Check("limit_used_up", False, "users have nearly or wholly used up a limit that they share", limit_used_up),
     Check("long_transaction", False, "a transaction has held readers back for 10 s or more", long_transaction),
     Check("schema_violations", False, "in the last hour, records did not fit their topic's schema", schema_violations),
+    Check("service_failing", True, "a service keeps ending; a failed scheduled run is only a warning", service_failing),
+    Check("service_not_running", True, "no node runs a service; a warning if it is scheduled", service_not_running),
+    Check("services_differ", False, "the nodes' files differ in a service of the cluster", services_differ),
+    Check("services_not_reloaded", False, "a node has refused to reload a wrong file", services_not_reloaded),
 )
 
 
 def run_checks(checks: Sequence[Check], facts: ClusterFacts | NodeFacts) -> list[Finding]:
     """Runs the checks in order, and returns all findings."""
     return [
-        Finding(check.code, problem.subject, problem.sentence, problem.command, check.unhealthy)
+        Finding(
+            check.code, problem.subject, problem.sentence, problem.command, check.unhealthy and not problem.is_warning
+        )
         for check in checks
         for problem in check.find(facts)
     ]

@@ -13,6 +13,7 @@ import msgspec
 from zbroker.log import set_aside
 from zbroker.metadata.health.problem import Problem
 from zbroker.metadata.health.queue_report import HeldPartition, QueueReport
+from zbroker.metadata.health.service_checks import ServiceFacts
 from zbroker.topics import is_internal
 
 WRONG_ADDRESS = "wrong_address"
@@ -109,6 +110,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         transactions: the unfinished ones that it coordinates.
         used_limits: the limits that users have nearly or wholly used up.
         schema_violations: the topics for which it has recently been sent records that do not fit their schema.
+        services: what is wrong with services.
     """
 
     node: str
@@ -133,6 +135,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     transactions: list[UnfinishedTransaction] = []
     used_limits: list[UsedLimit] = []
     schema_violations: list[TopicViolations] = []
+    services: ServiceFacts = ServiceFacts()
 
 
 def not_serving(facts: NodeFacts) -> Iterator[Problem]:

@@ -13,8 +13,10 @@ class Problem(NamedTuple):
             never have the same subject.
         sentence: what is wrong, and the consequences.
         command: the command that solves the problem; empty if there is none.
+        is_warning: this case is not unhealthy, even if its check is.
     """
 
     subject: str
     sentence: str
     command: str = ""
+    is_warning: bool = False

@@ -17,7 +17,7 @@ from zbroker.metadata.health.queue_report import QueueReport
 from zbroker.node.limits.memory import resident_bytes
 from zbroker.node.listeners.zeromq import ZmqListener
 from zbroker.node.peers.peer_transport import ZmqPeerTransport
-from zbroker.protocol.messages import Finding
+from zbroker.protocol.messages import Finding, ServiceCopy
 
 HANGING_S = 10.0
 """If the snapshot is older, the node's reactor hangs."""
@@ -78,6 +78,7 @@ class NodeMetrics(msgspec.Struct, frozen=True):
     queues: tuple[QueueReport, ...] = ()
     transactions: int = 0
     oldest_transaction: int = 0
+    services: tuple[ServiceCopy, ...] = ()
 
     @property
     def healthy(self) -> bool:
@@ -146,6 +147,31 @@ LABELLED_METRICS: dict[str, tuple[str, tuple[str, ...], Callable[[NodeMetrics], 
         ("queue",),
         lambda node: ((each.name, each.oldest_lease / 1000) for each in node.queues),
     ),
+    "service_state": (
+        "1 for the state of each service on this node",
+        ("service", "state"),
+        lambda node: ((each.name, each.state, 1) for each in node.services),
+    ),
+    "service_restarts_total": (
+        "restarts of a service on this node",
+        ("service",),
+        lambda node: ((each.name, each.restarts) for each in node.services),
+    ),
+    "service_last_success_timestamp_seconds": (
+        "when the last successful run of a scheduled service ended",
+        ("service",),
+        lambda node: ((each.name, each.last_success / 1000) for each in node.services if each.last_success),
+    ),
+    "service_bridge_idle_seconds": (
+        "seconds since a running bridge last moved a message, or else since it started",
+        ("service", "bridge"),
+        lambda node: (
+            (each.name, bridge, (each.age if ago is None else ago) / 1000)
+            for each in node.services
+            for bridge, ago in each.bridges.items()
+            if each.pid is not None
+        ),
+    ),
     "finding": (
         "1 for each problem",
         ("code", "subject"),
@@ -200,6 +226,7 @@ def collect(broker: Broker, sockets: ZmqListener, links: ZmqPeerTransport) -> No
     ]  # fmt: skip
     metadata, own_findings = broker.metadata, broker.health.facts
     throttle = broker.authorizer.throttle
+    host = broker.services.host
     groups, members, rebalances = broker.groups.count()
     return NodeMetrics(
         node=broker.settings.node, state=broker.state, clients=sockets.client_count(),
@@ -221,6 +248,7 @@ def collect(broker: Broker, sockets: ZmqListener, links: ZmqPeerTransport) -> No
         slowed=tuple((name, direction, bucket.slowed_ms / 1000) for name, direction, bucket in throttle.buckets()),
         queues=tuple(own_findings.queues), transactions=len(own_findings.transactions),
         oldest_transaction=max((each.age for each in own_findings.transactions), default=0),
+        services=() if host is None else tuple(host.copies(include_output=False)),
     )  # fmt: skip
 
 

@@ -1,0 +1,59 @@
+# A small factory: sensors publish to an MQTT broker, every reading reaches a database, and a hot oven opens a ticket.
+#
+# On a laptop that runs Mosquitto:  zbroker dev --services examples/plant/cluster.yaml
+# On three machines:                see "A whole plant" in docs/services.md
+
+name: plant
+key: cluster.key
+nodes:
+  hall: 192.168.1.11:5550
+  store: 192.168.1.12:5550
+  office: 192.168.1.13:5550
+
+services:
+  # Stands in for the ovens, and creates the topics. Remove it in a real plant.
+  simulator:
+    command: [python3, simulator.py, localhost, "1883"]
+    key: cluster.key
+    nodes: [hall]
+
+  # One copy in the cluster, which moves when its machine fails. The MQTT broker keeps the messages meanwhile.
+  sensors:
+    zbroker: bridge mqtt://localhost:1883/plant/# topic:readings
+    key: keys/sensors.key
+
+  # SQLite is for the laptop. On several machines, write sql:postgresql://USER@HOST/plant and put PGPASSWORD into an
+  # env_file, so that each node reaches the same database.
+  archive:
+    zbroker: bridge topic:readings sql:sqlite:///plant.db --table readings --group archive
+    key: keys/archive.key
+
+  # The copies share the work.
+  ovens:
+    zbroker: app run ovens.py --wait-for-cluster
+    key: keys/ovens.key
+    nodes: all
+
+  tickets:
+    zbroker: work alarms --queue tickets --wait-for-cluster -- python3 ticket.py
+    key: keys/tickets.key
+
+  # On every node, so that a copy is left to call for help. syslog:// is for the laptop; see docs/notify.md for mail
+  # and phones, and put a URL that has a password into an env_file.
+  notify:
+    zbroker: notify --silent readings=10m
+    key: cluster.key
+    env: {ZBROKER_NOTIFY: "syslog://"}
+    nodes: all
+
+  nightly:
+    zbroker: backup backups
+    key: cluster.key
+    nodes: [office]
+    schedule: "0 2 * * *"
+
+  # The console for everybody in the plant. It needs a certificate.
+  # console:
+  #   zbroker: console --listen 0.0.0.0:5540 --tls-cert console.pem --tls-key console-tls.key
+  #   key: keys/console.key
+  #   nodes: [office]

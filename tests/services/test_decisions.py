@@ -1,0 +1,125 @@
+"""Schedules, failures and output, without a process."""
+
+from datetime import UTC, datetime
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from zbroker._util.service_reports import encode_report
+from zbroker.config.schedule import Schedule
+from zbroker.node.services.history import Exit, History
+from zbroker.node.services.last_runs import LastRun, LastRuns
+from zbroker.node.services.output import BURST_LINES, LINE_MAX, Output
+
+BERLIN = ZoneInfo("Europe/Berlin")
+DAY = 86_400
+
+
+def at(text, zone=UTC):
+    return datetime.fromisoformat(text).replace(tzinfo=zone).timestamp()
+
+
+def runs_of(schedule, times):
+    runs = []
+    for now in times:
+        if now >= schedule.due(now):
+            runs.append(now)
+            schedule.on_run(now)
+    return runs
+
+
+def minutes(start, days):
+    return range(int(start), int(start + days * DAY), 60)
+
+
+@pytest.mark.parametrize("night", ["2027-03-28", "2027-10-31"])
+def test_summer_time_neither_drops_nor_doubles_a_run(night):
+    start = at(night, BERLIN)
+    assert len(runs_of(Schedule("30 2 * * *", BERLIN, start), minutes(start, 0.5))) == 1
+    assert len(runs_of(Schedule("*/30 * * * *", BERLIN, start - 1), minutes(start, 0.5))) == 24
+
+
+def test_a_restart_in_the_repeated_hour_repeats_no_run():
+    second_pass = at("2027-10-31T01:10")
+    assert Schedule("30 2 * * *", BERLIN, second_pass).due(second_pass) == at("2027-11-01T02:30", BERLIN)
+
+
+def test_the_runs_of_a_holiday_are_made_up_once():
+    back = at("2027-01-20T08:00")
+    schedule = Schedule("0 2 * * *", UTC, at("2027-01-01T02:00"))
+    assert runs_of(schedule, minutes(back, 1)) == [back, at("2027-01-21T02:00")]
+
+
+def test_a_clock_that_is_set_back_a_little_repeats_no_run():
+    schedule = Schedule("0 2 * * *", UTC, at("2027-01-01T02:00"))
+    assert runs_of(schedule, minutes(at("2027-01-01T01:00"), 0.5)) == []
+
+
+def test_a_boot_in_1970_adds_no_run_once_the_clock_is_set():
+    schedule = Schedule("0 2 * * *", UTC, at("2027-01-01T02:00"))
+    assert runs_of(schedule, [*minutes(0, 0.01), *minutes(at("2027-01-01T09:00"), 1)]) == [at("2027-01-02T02:00")]
+
+
+def test_a_run_in_the_far_future_does_not_end_the_schedule():
+    schedule = Schedule("0 2 * * *", UTC, at("2090-01-01T02:00"))
+    assert runs_of(schedule, minutes(at("2027-01-01T09:00"), 1)) == [at("2027-01-02T02:00")]
+
+
+def test_three_ends_within_five_minutes_fail_until_five_minutes_of_running():
+    history = History()
+    for now in (0, 200, 400):
+        history.on_exit(Exit(0, now), is_scheduled=False)
+    assert not history.is_failing
+    history.on_exit(Exit(0, 450), is_scheduled=False)
+    history.on_running(299)
+    assert history.is_failing
+    history.on_running(300)
+    assert not history.is_failing
+
+
+def test_a_move_does_not_hide_that_a_service_keeps_ending():
+    history = History()
+    for now in (0, 60, 120):
+        history.on_standby()
+        history.on_exit(Exit(1, now), is_scheduled=False)
+    assert history.is_failing
+
+
+def test_a_damaged_file_of_last_runs_is_reported_and_replaced(tmp_path):
+    events = []
+    (tmp_path / "services.json").write_bytes(b"\0" * 40)
+    runs = LastRuns(tmp_path, lambda event, **_: events.append(event))
+    assert runs.get("a") is None
+    runs.save("a", LastRun("0 2 * * *", 5.0))
+    assert LastRuns(tmp_path, None).get("a") == LastRun("0 2 * * *", 5.0)
+    assert events == ["service_runs_unknown"]
+
+
+@pytest.fixture
+def logged():
+    return []
+
+
+@pytest.fixture
+def output(logged):
+    return Output("a", lambda _event, **facts: logged.append(facts.get("line", facts.get("lines"))))
+
+
+def test_output_becomes_lines_of_a_limited_length(output, logged):
+    for data in (b"one\r\ntw", b"o \xff\x1b[2J\n", b"x" * 50_000, b"y" * 50_000, b"\nlast"):
+        output.feed(data, 0)
+    output.finish(0)
+    assert logged == ["one", "two \\xff\x1b[2J", "x" * LINE_MAX + "…", "last"]
+    assert output.last_lines()[1] == "two \\xff\\x1b[2J"
+
+
+def test_a_flood_is_counted_and_its_last_lines_are_kept(output, logged):
+    output.feed(b"".join(b"%d\n" % number for number in range(10_000)), 0)
+    output.finish(0)
+    assert logged == [*map(str, range(BURST_LINES)), 10_000 - BURST_LINES]
+    assert output.last_lines()[-1] == "9999"
+
+
+def test_the_reports_of_bridges_are_no_output(output, logged):
+    output.feed(encode_report("in", has_moved=False) + encode_report("out", has_moved=True), 7)
+    assert (output.bridges, logged, output.last_lines()) == ({"in": None, "out": 7}, [], [])

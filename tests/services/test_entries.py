@@ -1,0 +1,119 @@
+"""What `services:` accepts, and how the node and `zbroker config check` refuse the rest."""
+
+import pytest
+from click.testing import CliRunner
+
+from zbroker import config
+from zbroker.cli.root import cli
+from zbroker.config.services import read_dev_services, read_env_file
+from zbroker.errors import ConfigError
+
+HEAD = """\
+node: hall
+data: data
+cluster:
+  name: plant
+  nodes: {hall: "127.0.0.1:5550", store: "127.0.0.1:5560"}
+  services:
+    one:
+"""
+FIRST_LINE = HEAD.count("\n") + 1
+
+
+def text_of(*lines):
+    return HEAD + "".join(f"      {line}\n" for line in lines)
+
+
+def check(folder, *lines):
+    (folder / "node.yaml").write_text(text_of(*lines))
+    return CliRunner().invoke(cli, ["config", "check", str(folder / "node.yaml")])
+
+
+def test_an_entry_is_one_of_all_nodes_and_runs_in_the_folder_of_its_file(tmp_path):
+    text = text_of("zbroker: bridge mqtt://hall/plant/# 'topic:a b'")
+    (service,) = config.loads(text, tmp_path / "node.yaml").services
+    assert service.words == ("bridge", "mqtt://hall/plant/#", "topic:a b")
+    assert (service.one_of, service.nodes, service.folder) == (True, ("hall", "store"), tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("lines", "line", "says"),
+    [
+        (["folder: x"], -1, "either 'zbroker' or 'command'"),
+        (["command: a", "nodes: [hal]"], 1, "did you mean 'hall'"),
+        (["command: a", "nodes: hall"], 1, "such as [hall]"),
+        (["command: a", "nodes: all", "one_of: all"], 2, "both 'nodes'"),
+        (["command: a", "schedule: 0 2 * * *"], 1, "a schedule needs 'nodes'"),
+        (["command: a", "nodes: all", "schedule: 0 25 * * *"], 2, "bad hour"),
+        (["command: a", "nodes: all", "schedule: 0 2 30 2 *"], 2, "bad day"),
+        (["command: a | b"], 0, "no shell runs"),
+        (["command: a 'b"], 0, "no closing quotation"),
+        (["command: []"], 0, "no command"),
+        (["command: a", "env: {ZBROKER_KEY: k}"], 1, "the service's 'key'"),
+        (["command: a", "restart: always"], 1, "unknown key"),
+        (["zbroker: console"], 0, "a link that signs in"),
+        (["zbroker: bridge sub:tcp://hall:1 topic:a"], 0, "store twice"),
+    ],
+)
+def test_a_node_refuses_a_wrong_entry_with_its_line(lines, line, says):
+    with pytest.raises(ConfigError) as caught:
+        config.loads(text_of(*lines))
+    assert says in str(caught.value)
+    assert caught.value.details["line"] == FIRST_LINE + line
+
+
+def test_a_cluster_with_keys_needs_a_key_for_each_service():
+    with pytest.raises(ConfigError, match="needs a 'key'"):
+        config.loads(text_of("command: a") + "  key: cluster.key\n")
+
+
+@pytest.mark.parametrize(
+    ("lines", "line", "says"),
+    [
+        (["zbroker: brige a b"], 0, "brige"),
+        (["zbroker: app"], 0, "expected a command"),
+        (["zbroker: app run gone.py"], 0, "there is no file"),
+        (["zbroker: backup --help"], 0, "would end at once"),
+        (["zbroker: bridge topic:a sql:postgresql://ada:s3cret@db/x --table t"], 0, "needs --group"),
+        (["zbroker: bridge mqtt://ada:s3cret@hall/# topic:a --tabel t"], 0, "--tabel"),
+        (["command: no-such-program"], 0, "no such program"),
+        (["command: [sleep, 1]", "folder: gone"], 1, "there is no folder"),
+        (["command: [sleep, 1]", "env_file: gone"], 1, "cannot be read"),
+    ],
+)
+def test_config_check_tries_commands_and_files(tmp_path, lines, line, says):
+    result = check(tmp_path, *lines)
+    assert result.exit_code == 1
+    assert f"node.yaml:{FIRST_LINE + line}:" in result.output
+    assert says in result.output
+    assert "s3cret" not in result.output
+
+
+def test_config_check_finds_a_sub_source_in_a_file_of_bridges(tmp_path):
+    (tmp_path / "bridges.yaml").write_text("bridges: {daq: {source: 'sub:tcp://127.0.0.1:1', sink: 'topic:a'}}")
+    assert "store twice" in check(tmp_path, "zbroker: bridge --config bridges.yaml").output
+    assert check(tmp_path, "zbroker: bridge --config bridges.yaml", "nodes: [hall]").exit_code == 0
+
+
+def test_config_check_names_a_script_that_others_may_write(tmp_path):
+    (tmp_path / "job.py").touch()
+    (tmp_path / "job.py").chmod(0o666)
+    result = check(tmp_path, "command: [python3, job.py]")
+    assert result.exit_code == 0
+    assert f"other users may write {tmp_path / 'job.py'}" in result.output
+
+
+def test_an_env_file_is_read_as_saved_and_never_quoted(tmp_path):
+    file = tmp_path / "env"
+    file.write_bytes(b"\xef\xbb\xbf# passwords\r\nA=x=#1\r\n\r\nexport B='y z'\r\n")
+    assert read_env_file(file) == {"A": "x=#1", "B": "y z"}
+    file.write_text("A=1\ns3cret\n")
+    with pytest.raises(ConfigError, match=r"env:2: expected NAME=value$"):
+        read_env_file(file)
+
+
+def test_the_nodes_of_dev_stand_in_for_those_of_the_file(tmp_path):
+    file = tmp_path / "cluster.yaml"
+    file.write_text("services: {a: {command: a, nodes: [hall], key: gone}, b: {command: b, nodes: [store, hall]}}")
+    assert [one.nodes for one in read_dev_services(file, ["n1", "n2"], None)] == [("n1",), ("n2", "n1")]
+    assert [(one.nodes, one.key) for one in read_dev_services(file, ["n1"], file)] == [(("n1",), file)] * 2

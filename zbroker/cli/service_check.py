@@ -1,0 +1,117 @@
+"""The part of `zbroker config check` that tries services: their commands' parsers, and the files that they need."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from zbroker.bridge.settings import without_passwords
+from zbroker.cli.programs import check_program
+from zbroker.config.services import SUB_NEEDS_NODE, ServiceConfig
+from zbroker.errors import ConfigError, ZBrokerError
+from zbroker.node.services import launch
+from zbroker.security.keys import read_key
+
+if TYPE_CHECKING:
+    from zbroker.config import Config
+
+
+def check_services(config: Config) -> list[str]:
+    """Checks the services that this node may run, without starting any. Returns warnings.
+
+    Raises:
+        ConfigError: with the line of the mistake.
+    """
+    here = [service for service in config.services if config.node in service.nodes]
+    for service in here:
+        _check_service(service, launch.node_environment(config))
+    return [
+        f"other users may write {file}, and so run commands as the node's user; take that right away with `chmod go-w`"
+        for file in launch.writable_by_others(config.services)
+    ]
+
+
+def _check_service(service: ServiceConfig, shared: Mapping[str, str]) -> None:
+    with _errors_at(service, "folder"):
+        if not service.folder.is_dir():
+            raise ConfigError(f"there is no folder {service.folder}")
+    with _errors_at(service, "key"):
+        if service.key is not None:
+            read_key(service.key)
+    with _errors_at(service, "env_file"):
+        variables = launch.environment(service, shared)
+    key = "zbroker" if service.is_zbroker else "command"
+    with _errors_at(service, key), contextlib.chdir(service.folder), _environment(variables):
+        if service.is_zbroker:
+            _parse(service)
+        else:
+            check_program(service.words[0])
+
+
+@contextlib.contextmanager
+def _errors_at(service: ServiceConfig, key: str) -> Iterator[None]:
+    try:
+        yield
+    except (click.ClickException, ZBrokerError, OSError) as error:
+        problem = error.format_message() if isinstance(error, click.ClickException) else str(error)
+        location = service.locations.get(key, service.file)
+        sentence = " ".join(without_passwords(problem).split())
+        raise ConfigError(f"{location}: service {service.name}: {sentence}", file=str(service.file)) from None
+
+
+@contextlib.contextmanager
+def _environment(variables: Mapping[str, str]) -> Iterator[None]:
+    before = dict(os.environ)
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        os.environ.clear()
+        os.environ.update(before)
+
+
+def _parse(service: ServiceConfig) -> None:
+    """Lets each command on the way parse its words, and runs none."""
+    ctx = click.get_current_context().find_root()
+    command = ctx.command
+    words: Sequence[str] = service.words
+    with contextlib.ExitStack() as stack:
+        while isinstance(command, click.Group):
+            if not words or words[0].startswith("-"):
+                raise click.UsageError(f"expected a command: {', '.join(command.list_commands(ctx))}")
+            name, found, words = command.resolve_command(ctx, list(words))
+            assert found is not None
+            command = found
+            if isinstance(command, click.Group):
+                ctx = click.Context(command, ctx, name)
+        try:
+            with contextlib.redirect_stdout(io.StringIO()):
+                ctx = stack.enter_context(command.make_context(name, list(words), ctx))
+        except click.exceptions.Exit:
+            raise click.UsageError("with --help, the command would end at once") from None
+        if service.words[0] == "bridge":
+            _check_bridges(service, ctx)
+        elif service.words[:2] == ("app", "run"):
+            _check_app(ctx.params["target"])
+
+
+def _check_bridges(service: ServiceConfig, ctx: click.Context) -> None:
+    from zbroker.cli.bridge import read_settings
+
+    options = dict(ctx.params)
+    bridges = read_settings(ctx, options.pop("config"), options)
+    if service.one_of and any(settings.source.kind == "sub" for settings in bridges.values()):
+        raise ConfigError(SUB_NEEDS_NODE)
+
+
+def _check_app(target: str) -> None:
+    """Looks for the app's file. Importing the app would run its code."""
+    module = target.partition(":")[0]
+    if module.endswith(".py") and not Path(module).is_file():
+        raise ConfigError(f"there is no file {Path(module).absolute()}")

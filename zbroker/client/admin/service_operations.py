@@ -1,0 +1,107 @@
+"""The admin client's operations on services. Each node answers for its own copies, so they need no controller."""
+
+from __future__ import annotations
+
+from zbroker.client.admin.operations import Operation, ask, optional_request
+from zbroker.client.admin.requests import AdminRequest
+from zbroker.client.records import ServiceDescription
+from zbroker.errors import Forbidden, InvalidRequest
+from zbroker.protocol import messages
+from zbroker.topics import did_you_mean
+from zbroker.units import Address
+
+
+def services() -> Operation[list[ServiceDescription]]:
+    """See `Admin.services`."""
+    nodes = yield from _nodes()
+    return (yield from _copies(nodes, messages.DescribeServices()))
+
+
+def describe_service(name: str) -> Operation[list[ServiceDescription]]:
+    """See `Admin.describe_service`."""
+    nodes = yield from _nodes()
+    return (yield from _copies_of(name, nodes))
+
+
+def restart_service(name: str, node: str | None) -> Operation[list[str]]:
+    """See `Admin.restart_service`."""
+    nodes = yield from _nodes()
+    copies = [copy for copy in (yield from _copies_of(name, nodes)) if node in (None, copy.node)]
+    if not copies:
+        raise InvalidRequest(f"the service {name!r} has no copy on a node {node!r}")
+    restarted = []
+    for copy in copies:
+        if copy.state not in ("standby", "unknown"):
+            address = Address(nodes[copy.node].host, nodes[copy.node].port)
+            # One attempt, since a second one could restart the service twice.
+            reply = yield from ask(
+                messages.RestartService(name=name), messages.RestartServiceReply, address, attempts=1
+            )
+            if reply.restarted:
+                restarted.append(copy.node)
+    if not restarted:
+        states = ", ".join(f"{copy.state} on {copy.node}" for copy in copies)
+        raise InvalidRequest(f"nothing was restarted: the service {name!r} is {states}")
+    return restarted
+
+
+def _nodes() -> Operation[dict[str, messages.Node]]:
+    reply = yield from ask(messages.Metadata(topics=[]), messages.MetadataReply)
+    return {node.name: node for node in reply.nodes}
+
+
+def _copies_of(name: str, nodes: dict[str, messages.Node]) -> Operation[list[ServiceDescription]]:
+    if name:
+        copies = yield from _copies(nodes, messages.DescribeServices(name=name, include_output=True))
+        if copies:
+            return copies
+    names = sorted({copy.name for copy in (yield from _copies(nodes, messages.DescribeServices()))})
+    raise InvalidRequest(f"there is no service {name!r}{did_you_mean(name, names) if names else ''}")
+
+
+def _copies(nodes: dict[str, messages.Node], request: messages.DescribeServices) -> Operation[list[ServiceDescription]]:
+    requests: list[AdminRequest] = [optional_request(_copy_of(request), node) for node in nodes.values()]
+    outcomes = yield requests
+    replies = [outcome for outcome in outcomes if isinstance(outcome, messages.DescribeServicesReply)]
+    if not replies:
+        for outcome in outcomes:
+            if isinstance(outcome, Forbidden):
+                raise outcome
+        replies.append((yield from ask(request, messages.DescribeServicesReply)))  # with the client's whole timeout
+    answered = {reply.node for reply in replies}
+    copies = {(copy.name, reply.node): _describe(copy, reply.node) for reply in replies for copy in reply.services}
+    for reply in replies:
+        for node in reply.others.keys() - answered:
+            for name in reply.others[node]:
+                if request.name in ("", name):
+                    copies[name, node] = ServiceDescription(name, node, "unknown")
+    return [copies[key] for key in sorted(copies)]
+
+
+def _copy_of(request: messages.DescribeServices) -> messages.DescribeServices:
+    """Returns a message for one node. Sending sets its correlation number."""
+    return messages.DescribeServices(name=request.name, include_output=request.include_output)
+
+
+def _describe(copy: messages.ServiceCopy, node: str) -> ServiceDescription:
+    return ServiceDescription(
+        name=copy.name,
+        node=node,
+        state=copy.state,
+        pid=copy.pid,
+        age=copy.age / 1000,
+        restarts=copy.restarts,
+        last_exit=copy.last_exit,
+        last_status=copy.last_status,
+        last_exit_ago=_to_seconds(copy.last_exit_ago),
+        one_of=copy.one_of,
+        schedule=copy.schedule,
+        next_run=copy.next_run,
+        last_success=copy.last_success,
+        bridges={name: _to_seconds(ago) for name, ago in copy.bridges.items()},
+        output=tuple(copy.output),
+    )
+
+
+def _to_seconds(milliseconds: int | None) -> float | None:
+    return None if milliseconds is None else milliseconds / 1000

@@ -1,0 +1,78 @@
+// The services that the nodes run, with a row for each copy, and one service's last lines of output.
+import { html, useState } from "./preact.js";
+import { duration, number, sum } from "./format.js";
+import { Badge, Card, Change, Empty, Figure, Form, Heading, List, Problem, Table, Time } from "./parts.js";
+import { address, post, state, toast, useFeed } from "./store.js";
+
+const TONES = { running: "dot good", restarting: "dot warn", failing: "dot bad", unknown: "dot warn", scheduled: "dot", standby: "" };
+const NOTHING = html`<small>–</small>`;
+const isActive = (copy) => !["standby", "unknown"].includes(copy.state);
+
+function Restart({ copy: { name, node, schedule } }) {
+  const label = schedule ? "Run now" : "Restart";
+  async function run() {
+    await post("restart-service", { name, node });
+    toast(`${name} starts on ${node}.`);
+  }
+  return html`
+    <${Change} label=${label} tone="quiet">
+      <${Form} submit=${label} run=${run}>
+        <p>Start <b>${name}</b> on <b>${node}</b>? A process that runs now is stopped first.</p>
+      <//>
+    <//>`;
+}
+
+function LastMessages({ copy: { name, bridges } }) {
+  const line = ([bridge, ago]) => html`<span>${bridge !== name && html`<bdi>${bridge}</bdi>: `}${ago == null ? "none yet" : `${duration(ago)} ago`}</span>`;
+  return html`<${List}>${Object.entries(bridges).map(line)}<//>`;
+}
+
+const Copies = ({ copies }) => html`
+  <${Table} rows=${copies} keyOf=${(one) => `${one.name} ${one.node}`}
+    empty=${html`There are no services. They stand under <code>services:</code> in a node's or the cluster's file.`} columns=${{
+      Service: (one) => html`<a class="name" href=${address("/services", { name: one.name })}>${one.name}</a>`,
+      Node: (one) => one.node,
+      State: (one) => html`<${Badge} tone=${TONES[one.state]}>${one.state}<//>`,
+      ">PID": (one) => one.pid ?? NOTHING,
+      ">For": (one) => duration(one.age),
+      ">Restarts": (one) => number(one.restarts),
+      "Last exit": (one) => (one.last_exit ? html`<span>${one.last_exit} <small>${duration(one.last_exit_ago)} ago</small></span>` : NOTHING),
+      "Last message": (one) => html`<${LastMessages} copy=${one} />`,
+      "Next run": (one) => (one.next_run ? html`<${Time} ms=${one.next_run} />` : NOTHING),
+      ...(!state.session.read_only && { ">": (one) => isActive(one) && html`<${Restart} copy=${one} />` }),
+    }} />`;
+
+function Overview({ copies }) {
+  const inState = (...states) => sum(copies, (one) => states.includes(one.state));
+  const running = new Set(copies.filter(isActive).map((one) => one.name));
+  const nowhere = new Set(copies.map((one) => one.name).filter((name) => !running.has(name))).size;
+  const alarm = (value) => html`<span class="verdict ${value ? "bad" : ""}">${number(value)}</span>`;
+  // A copy that only stands by says nothing new, unless its service runs nowhere.
+  const shown = copies.filter((one) => one.state !== "standby" || !running.has(one.name));
+  return html`
+    <dl class="figures">
+      <${Figure} label="Running" note="copies">${number(inState("running"))}<//>
+      <${Figure} label="Scheduled" note="waiting for their time">${number(inState("scheduled"))}<//>
+      <${Figure} label="Failing" note="copies">${alarm(inState("failing"))}<//>
+      <${Figure} label="Not running" note="services, on any node">${alarm(nowhere)}<//>
+    </dl>
+    <${Card} title="Copies" aside=${shown.length < copies.length && html`<small>A service's page also shows the nodes that stand by.</small>`}>
+      <${Copies} copies=${shown} />
+    <//>`;
+}
+
+const OneService = ({ copies }) => html`
+  <${Card} title="Copies"><${Copies} copies=${copies} /><//>
+  ${copies.filter((one) => one.output.length).map((one) => html`
+    <${Card} key=${one.node} title="Last output on ${one.node}"><pre class="mono service-output">${one.output.join("\n")}</pre><//>`)}`;
+
+export function ServicesPage({ query: { name } }) {
+  const [copies, setCopies] = useState();
+  useFeed({ page: "services", name }, { services: setCopies });
+  const problem = state.problems.services;
+  const content = () => html`<${name ? OneService : Overview} copies=${copies} />`;
+  return html`
+    <${Heading} title=${name ? html`<bdi>${name}</bdi>` : "Services"} above=${name && html`<a href="/services">Services</a>`} />
+    <${Problem} error=${problem}>${copies && html`<br />The page shows the last known state.`}<//>
+    ${copies ? content() : !problem && html`<${Empty}>Asking the cluster…<//>`}`;
+}

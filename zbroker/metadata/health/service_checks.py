@@ -1,0 +1,111 @@
+"""The checks of services. `checks` has their table.
+
+No sentence has a service's command or output, since `/health` shows findings to everybody.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple, Protocol
+
+import msgspec
+
+from zbroker._util.text import command_line
+from zbroker.metadata.health.problem import Problem
+from zbroker.protocol.peer_messages import DeclaredService
+
+
+class FailingService(NamedTuple):
+    """A service that keeps ending, or whose last scheduled run has failed. `last_exit` is a clause that says how."""
+
+    name: str
+    last_exit: str
+    is_scheduled: bool
+
+
+class ServiceFacts(msgspec.Struct, frozen=True):
+    """What a node knows about services.
+
+    Attributes:
+        failing: this node's services that fail.
+        stopped: the services that run on no node.
+        files: the services in the files of each live node.
+        wrong_file: this node's file, if its last reload was refused.
+        available: the live nodes that are not drained.
+    """
+
+    failing: Sequence[FailingService] = ()
+    stopped: Sequence[DeclaredService] = ()
+    files: Mapping[str, Sequence[DeclaredService]] = {}
+    wrong_file: str = ""
+    available: Sequence[str] = ()
+
+
+class _Facts(Protocol):
+    node: str
+    services: ServiceFacts
+
+
+def service_failing(facts: _Facts) -> Iterator[Problem]:
+    """Yields this node's services that fail."""
+    for name, last_exit, is_scheduled in facts.services.failing:
+        if is_scheduled:
+            sentence = f"the last scheduled run of the service {name} on {facts.node} {last_exit}"
+        else:
+            sentence = f"the service {name} keeps ending on {facts.node}; the last time, it {last_exit}"
+        yield Problem(
+            f"{name}@{facts.node}",
+            f"{sentence}. Look at its output",
+            command_line("service describe", name),
+            is_warning=is_scheduled,
+        )
+
+
+def service_not_running(facts: _Facts) -> Iterator[Problem]:
+    """Yields the services that run nowhere."""
+    for service in facts.services.stopped:
+        nodes = ", ".join(service.nodes)
+        if not any(node in facts.services.available for node in service.nodes):
+            why = f"its nodes ({nodes}) are down{' or drained' if service.one_of else ''}. Bring one of them back"
+        elif service.one_of and any(service in facts.services.files.get(node, ()) for node in service.nodes):
+            why = "no controller has chosen a node for it. That needs a majority of the voters, all of them upgraded"
+        else:
+            why = f"the files of its nodes ({nodes}) do not have it. Copy the cluster's file there, and reload"
+        sentence = f"the service {service.name} runs nowhere: {why}"
+        yield Problem(service.name, sentence, is_warning=service.is_scheduled)
+
+
+def services_differ(facts: _Facts) -> Iterator[Problem]:
+    """Yields the services whose entries differ between the nodes' copies of the cluster's file."""
+    files = {
+        node: {service.name: service for service in services if service.is_shared}
+        for node, services in facts.services.files.items()
+    }
+    for name in sorted({name for services in files.values() for name in services}):
+        versions: dict[str, list[str]] = {}
+        for node, services in files.items():
+            versions.setdefault(_describe_entry(services.get(name)), []).append(node)
+        if len(versions) > 1:
+            found = "; ".join(f"{version} on {' and '.join(nodes)}" for version, nodes in versions.items())
+            yield Problem(
+                name,
+                f"the nodes' files differ in the service {name}: {found}. Make them the same, and reload those nodes",
+            )
+
+
+def _describe_entry(service: DeclaredService | None) -> str:
+    if service is None:
+        return "left out"
+    placement = "one_of" if service.one_of else "nodes"
+    return f"{placement} [{', '.join(sorted(service.nodes))}] with command {service.digest}"
+
+
+def services_not_reloaded(facts: _Facts) -> Iterator[Problem]:
+    """Yields this node if its last reload was refused."""
+    if facts.services.wrong_file:
+        yield Problem(
+            facts.node,
+            f"the files of {facts.node} have a mistake, so its services run as before, and the node may not start "
+            "again. Correct the mistake on that machine, and reload",
+            command_line("config check", facts.services.wrong_file),
+        )

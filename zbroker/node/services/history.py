@@ -1,0 +1,65 @@
+"""How a service's processes have ended, and whether it counts as failing. Times are monotonic seconds."""
+
+from __future__ import annotations
+
+import signal
+from collections import deque
+from typing import NamedTuple
+
+FAILING_ENDS = 3
+FAILING_WINDOW_S = 300.0
+"""So many ends within this time are a failure, and running for this long ends the failure."""
+
+
+class Exit(NamedTuple):
+    """The end of a process.
+
+    Attributes:
+        status: negative for a signal; None if the process could not be started.
+    """
+
+    status: int | None
+    at: float
+
+    def __str__(self) -> str:
+        if self.status is None:
+            return "could not be started"
+        if self.status >= 0:
+            return f"ended with status {self.status}"
+        try:
+            return f"was ended by {signal.Signals(-self.status).name}"
+        except ValueError:
+            return f"was ended by signal {-self.status}"
+
+
+class History:
+    """The ends of one service that nobody has asked for."""
+
+    def __init__(self) -> None:
+        self.last_exit: Exit | None = None
+        self.is_failing = False
+        self._ends: deque[float] = deque(maxlen=FAILING_ENDS)
+
+    def on_exit(self, end: Exit, *, is_scheduled: bool) -> None:
+        """Notes an end. For a service that should always run, status 0 is an end like any other."""
+        self.last_exit = end
+        if is_scheduled:
+            self.is_failing = end.status != 0
+            return
+        self._ends.append(end.at)
+        if len(self._ends) == FAILING_ENDS and end.at - self._ends[0] <= FAILING_WINDOW_S:
+            self.is_failing = True
+
+    def on_running(self, seconds: float) -> None:
+        """Notes for how long a service that should always run has been running."""
+        if seconds >= FAILING_WINDOW_S:
+            self.forgive()
+
+    def on_standby(self) -> None:
+        """Ends a failure, but keeps the ends. So a service that fails and also moves back and forth is reported."""
+        self.is_failing = False
+
+    def forgive(self) -> None:
+        """Ends a failure."""
+        self.is_failing = False
+        self._ends.clear()

@@ -1,0 +1,87 @@
+"""What a service's process gets: its command line, its environment and its time zone."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+import sys
+from collections.abc import Iterable, Mapping
+from datetime import UTC, datetime, tzinfo
+from pathlib import Path
+
+from zbroker._util.service_reports import NAME_VARIABLE, REPORTS_VARIABLE
+from zbroker.config import Config
+from zbroker.config.services import ServiceConfig, read_env_file
+
+ZBROKER = (sys.executable, "-P", "-m", "zbroker")
+STATE_FOLDER = "app-state"
+
+
+def command(service: ServiceConfig) -> list[str]:
+    """Returns the program and its arguments."""
+    if service.is_zbroker:
+        return [*ZBROKER, *service.words]
+    return list(service.words)
+
+
+def node_environment(config: Config) -> dict[str, str]:
+    """Returns the variables that all services of a node get."""
+    variables = dict(os.environ)
+    folders = os.get_exec_path()
+    # So `python3` and `zbroker` are the node's own, even if its virtual environment was not activated.
+    if (own := os.path.dirname(sys.executable)) not in folders:
+        variables["PATH"] = os.pathsep.join([own, *folders])
+    variables["PYTHONUNBUFFERED"] = "1"
+    addresses = dict.fromkeys(str(node.address) for node in (config.this_node, *config.cluster.nodes))
+    variables["ZBROKER_SERVERS"] = ",".join(addresses)
+    # A stream app keeps its state in the home folder otherwise, and the user of a systemd unit has none.
+    variables.setdefault("ZBROKER_STATE_DIR", str(config.data / STATE_FOLDER))
+    return variables
+
+
+def environment(service: ServiceConfig, shared: Mapping[str, str]) -> dict[str, str]:
+    """Returns a service's variables, given those of `node_environment`. Raises `ConfigError` for a wrong `env_file`."""
+    variables = dict(shared)
+    variables["PWD"] = str(service.folder)
+    variables["ZBROKER_KEY"] = str(service.key or "")
+    variables[NAME_VARIABLE] = service.name
+    if service.is_zbroker and service.words[0] == "bridge":
+        variables[REPORTS_VARIABLE] = "1"
+    if service.env_file is not None:
+        variables |= read_env_file(service.env_file)
+    return variables | dict(service.env)
+
+
+def writable_by_others(services: Iterable[ServiceConfig]) -> list[Path]:
+    """Returns the files that say what the services run, and that other users may write."""
+    files: list[Path] = []
+    for service in services:
+        files.append(service.file)
+        if service.env_file is not None:
+            files.append(service.env_file)
+        scripts = [word for word in service.words if word.endswith((".py", ".sh", ".yaml"))]
+        files += [service.folder / word for word in (service.words[0], *scripts)]
+    return [file for file in dict.fromkeys(files) if _is_writable_by_others(file)]
+
+
+def _is_writable_by_others(file: Path) -> bool:
+    try:
+        found = file.stat()
+    except OSError:
+        return False
+    by_group = found.st_mode & stat.S_IWGRP and found.st_gid != os.getgid()
+    return stat.S_ISREG(found.st_mode) and bool(by_group or found.st_mode & stat.S_IWOTH)
+
+
+def local_zone() -> tzinfo:
+    """Returns the machine's time zone, with its rules for summer time if the system has them."""
+    from zoneinfo import ZoneInfo
+
+    name = os.environ.get("TZ", "/etc/localtime").removeprefix(":")
+    with contextlib.suppress(OSError, ValueError, KeyError):
+        if not os.path.isabs(name):
+            return ZoneInfo(name)
+        with open(name, "rb") as file:
+            return ZoneInfo.from_file(file)
+    return datetime.now().astimezone().tzinfo or UTC

@@ -1,0 +1,112 @@
+"""A service's output: cuts it into lines, keeps the last lines, and limits how many reach the node's log.
+
+The work for one read is bounded, since it shares the interpreter with the node's reactor.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+from zbroker._util.service_reports import decode_report
+from zbroker._util.text import escape_text
+from zbroker.broker.interfaces import ReportEvent
+
+LINE_MAX = 2000
+"""Bytes of a line. The rest is cut off."""
+LINES_KEPT = 50
+BURST_LINES = 500
+LINES_PER_S = 20
+"""After a burst, the log takes lines at this rate."""
+DROPPED_REPORT_S = 10.0
+BRIDGES_MAX = 200
+
+
+class Output:
+    """The output of one service, over all its restarts. Times are monotonic seconds.
+
+    Attributes:
+        bridges: when each bridge of the service last moved a message; None if it has moved none.
+        is_flooding: whether the last data had more lines than the log takes.
+    """
+
+    def __init__(self, service: str, report: ReportEvent) -> None:
+        self.bridges: dict[str, float | None] = {}
+        self.is_flooding = False
+        self._service = service
+        self._report = report
+        self._unfinished = b""
+        self._last_lines: deque[bytes] = deque(maxlen=LINES_KEPT)
+        self._allowance = float(BURST_LINES)
+        self._allowance_at = 0.0
+        self._dropped = 0
+        self._dropped_since = 0.0
+
+    def last_lines(self) -> list[str]:
+        """Returns the last lines, escaped, including those that the log has not taken. For any thread."""
+        return [escape_text(_decode(line)) for line in self._last_lines.copy()]
+
+    def feed(self, data: bytes, now: float) -> None:
+        """Takes what the process has written."""
+        self._allowance = min(BURST_LINES, self._allowance + (now - self._allowance_at) * LINES_PER_S)
+        self._allowance_at = now
+        whole, newline, rest = (self._unfinished + data).rpartition(b"\n")
+        self._unfinished = rest[: LINE_MAX + 1]
+        self.is_flooding = len(rest) > LINE_MAX
+        if not newline:
+            return
+        allowed = int(self._allowance)
+        lines = whole.split(b"\n", allowed)
+        for line in lines[:allowed]:
+            self._take(line, now)
+        if len(lines) > allowed:
+            self._drop(lines[allowed], now)
+
+    def add_line(self, text: str) -> None:
+        """Keeps a line of the node's own, such as why the process could not be started."""
+        self._last_lines.append(text.encode(errors="backslashreplace"))
+
+    def on_tick(self, now: float) -> None:
+        """Says from time to time how many lines the log lacks."""
+        if now >= self._dropped_since + DROPPED_REPORT_S:
+            self._report_dropped()
+
+    def finish(self, now: float) -> None:
+        """Takes the last line of a process that has ended, even without its newline."""
+        if self._unfinished:
+            self.feed(b"\n", now)
+        self._report_dropped()
+
+    def _take(self, line: bytes, now: float) -> None:
+        if self._take_report(line, now):
+            return
+        self._allowance -= 1
+        self._last_lines.append(line[: LINE_MAX + 1])
+        self._report("service_output", service=self._service, line=_decode(line))
+
+    def _take_report(self, line: bytes, now: float) -> bool:
+        report = decode_report(line[:LINE_MAX])
+        if report is None:
+            return False
+        bridge, has_moved = report
+        if bridge in self.bridges or len(self.bridges) < BRIDGES_MAX:
+            self.bridges[bridge] = now if has_moved else self.bridges.get(bridge)
+        return True
+
+    def _drop(self, lines: bytes, now: float) -> None:
+        self.is_flooding = True
+        if not self._dropped:
+            self._dropped_since = now
+        self._dropped += lines.count(b"\n") + 1
+        for line in lines.rsplit(b"\n", LINES_KEPT)[-LINES_KEPT:]:
+            if not self._take_report(line, now):
+                self._last_lines.append(line[: LINE_MAX + 1])
+
+    def _report_dropped(self) -> None:
+        if self._dropped:
+            self._report("service_lines_dropped", service=self._service, lines=self._dropped)
+            self._dropped = 0
+
+
+def _decode(line: bytes) -> str:
+    text = line[:LINE_MAX].removesuffix(b"\r").decode(errors="backslashreplace")
+    return f"{text}…" if len(line) > LINE_MAX else text

@@ -1,0 +1,198 @@
+"""All services of one node: the broker's `ServiceHost`. It reloads their entries, and stops them before the node.
+
+The reactor's thread calls every method, and none but `close` blocks.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import threading
+import time
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from queue import SimpleQueue
+
+from zbroker._util.child_processes import Keeper
+from zbroker.broker.interfaces import ReportEvent
+from zbroker.config import Config, load
+from zbroker.config.services import ServiceConfig
+from zbroker.errors import ConfigError
+from zbroker.metadata.health.service_checks import FailingService
+from zbroker.node.services import launch
+from zbroker.node.services.last_runs import LastRuns
+from zbroker.node.services.service import Service, Surroundings
+from zbroker.protocol.messages import ServiceCopy
+from zbroker.protocol.peer_messages import DeclaredService, ServiceReport
+
+CLUSTER_WAIT_S = 120.0
+"""How long scheduled runs wait for the cluster after the node's start. A backup that is made up would fail before."""
+CHECK_TIMEOUT_S = 120.0
+KILL_WAIT_S = 5.0
+"""How long a node that stops waits beyond `stop_timeout`. A process that hangs in a system call cannot be killed."""
+
+
+class Supervisor:
+    """Starts the services of a configuration at once, except those that wait for a grant or a schedule."""
+
+    def __init__(self, config: Config, file: Path | None, report: ReportEvent) -> None:
+        """
+        Args:
+            file: the node's file, for reloads; None if it has none.
+        """
+        self._config = config
+        self._file = file and file.absolute()
+        self._report = report
+        self._keeper = Keeper()
+        self._schedules_from = time.monotonic() + CLUSTER_WAIT_S
+        self._surroundings = Surroundings(
+            node=config.node,
+            variables=launch.node_environment(config),
+            keeper=self._keeper,
+            last_runs=LastRuns(config.data, report),
+            report=report,
+            may_run_schedules=lambda: time.monotonic() >= self._schedules_from,
+        )
+        self._services: dict[str, Service] = {}
+        self._declared: list[DeclaredService] = []
+        self._is_reload_wanted = False
+        self._is_reading = False
+        self._read: SimpleQueue[Sequence[ServiceConfig] | str] = SimpleQueue()
+        self._has_wrong_file = False
+        self._stop_deadline: float | None = None
+        self._apply(config.services)
+        self._warn_of_exposed_files(config.services)
+
+    # For the broker ---
+
+    def report(self) -> ServiceReport:
+        """See `ServiceHost`."""
+        held = [name for name, service in self._services.items() if service.is_held]
+        return ServiceReport(services=self._declared, held=held, is_leaving=self._stop_deadline is not None)
+
+    def grant(self, names: Collection[str], until: int) -> None:
+        """See `ServiceHost`."""
+        for name, service in self._services.items():
+            service.grant(until / 1000 if name in names else 0.0)
+
+    def on_cluster_ready(self) -> None:
+        """See `ServiceHost`."""
+        self._schedules_from = 0.0
+
+    def copies(self, *, include_output: bool = False) -> list[ServiceCopy]:
+        """See `ServiceHost`."""
+        described = (service.describe(include_output=include_output) for service in self._services.values())
+        return [copy for copy in described if copy is not None]
+
+    def restart(self, name: str) -> bool:
+        """See `ServiceHost`."""
+        return name in self._services and self._services[name].restart()
+
+    def failing(self) -> list[FailingService]:
+        """See `ServiceHost`."""
+        return [failure for service in self._services.values() if (failure := service.failure()) is not None]
+
+    def wrong_file(self) -> str:
+        """See `ServiceHost`."""
+        return str(self._file) if self._has_wrong_file else ""
+
+    # Reloading ---
+
+    def request_reload(self) -> None:
+        """Has the files read again. For a signal handler."""
+        self._is_reload_wanted = True
+
+    def on_tick(self) -> None:
+        """Begins a reload that was requested, and applies one that has been read."""
+        if self._stop_deadline is not None:
+            return
+        if not self._read.empty():
+            self._is_reading = False
+            self._finish_reload(self._read.get())
+        if self._is_reload_wanted and not self._is_reading:
+            self._is_reload_wanted = False
+            if self._file is None:
+                self._report("signal_ignored", signal="SIGHUP")
+                return
+            self._is_reading = True
+            threading.Thread(target=self._read_files, args=(self._file,), name="reload", daemon=True).start()
+
+    def _read_files(self, file: Path) -> None:
+        try:
+            config = load(file)
+            if config.node != self._config.node:
+                raise ConfigError(f"{file} is the file of {config.node} now")
+            if config.services:
+                _check_commands(file)
+            self._warn_of_exposed_files(config.services)
+            self._read.put(config.services)
+        except Exception as error:  # whatever it is, the finding has to appear, and the next reload has to work
+            self._read.put(str(error))
+
+    def _finish_reload(self, result: Sequence[ServiceConfig] | str) -> None:
+        self._has_wrong_file = isinstance(result, str)
+        if isinstance(result, str):
+            self._report("services_not_reloaded", error=result)
+        else:
+            self._apply(result)
+            self._report("services_reloaded", services=len(result))
+
+    def _apply(self, configs: Sequence[ServiceConfig]) -> None:
+        node = self._config.node
+        # A `one_of` service of other nodes may be granted to this one if the files differ.
+        wanted = {config.name: config for config in configs if config.one_of or node in config.nodes}
+        for name in wanted:
+            if name not in self._services:
+                self._services[name] = Service(name, self._surroundings)
+        for name, service in self._services.items():
+            service.configure(wanted.get(name))
+        self._declared = [_declare(config) for config in configs]
+
+    def _warn_of_exposed_files(self, configs: Sequence[ServiceConfig]) -> None:
+        for file in launch.writable_by_others(configs):
+            self._report("service_file_exposed", file=str(file))
+
+    # Stopping ---
+
+    def stop(self) -> bool:
+        """Stops all services in parallel. Returns whether that is done; call it again until it is."""
+        services = self._services.values()
+        if not services:
+            return True
+        if self._stop_deadline is None:
+            longest = max((each.config.stop_timeout for each in services if each.config is not None), default=0)
+            self._stop_deadline = time.monotonic() + longest / 1000 + KILL_WAIT_S
+            for service in services:
+                service.close()
+        return all(service.has_ended for service in services) or time.monotonic() >= self._stop_deadline
+
+    def close(self) -> None:
+        """Kills whatever still runs, and waits for that."""
+        self.stop()
+        self._keeper.close()
+
+
+def _declare(config: ServiceConfig) -> DeclaredService:
+    return DeclaredService(
+        name=config.name,
+        nodes=list(config.nodes),
+        one_of=config.one_of,
+        is_shared=config.is_shared,
+        is_scheduled=bool(config.schedule),
+        digest=config.digest,
+    )
+
+
+def _check_commands(file: Path) -> None:
+    """Has `zbroker config check` try each command's parser, which would bring the whole client into the node."""
+    done = subprocess.run(
+        [*launch.ZBROKER, "config", "check", "--only-services", str(file)],
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        errors="replace",
+        timeout=CHECK_TIMEOUT_S,
+        check=False,
+    )
+    if done.returncode:
+        last_line = done.stderr.strip().rpartition("\n")[2].removeprefix("zbroker: error: ")
+        raise ConfigError(last_line or f"the check ended with status {done.returncode}")
