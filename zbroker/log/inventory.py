@@ -13,8 +13,6 @@ that is due at once. Runs inside storage requests.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from zbroker.log import durable_file, file_names, os_errors
 from zbroker.log.storage import Files
 
@@ -82,10 +80,19 @@ def add(files: Files, folder: str) -> None:
         files.flush_folder(FOLDER)
 
 
-def remove(files: Files, folders: Iterable[str]) -> None:
-    """Removes the entries of those logs that have one, and flushes that."""
-    listed = [folder for folder in folders if is_listed(files, folder)]
-    for folder in listed:
-        durable_file.remove(files, entry_path(folder))
+def remove(files: Files, folder: str) -> None:
+    """Removes the entry of a log, or the entries of all logs in a topic's folder, and flushes that.
+
+    The inventory says which logs a topic has, because their folders may be lost.
+    """
+    if is_listed(files, folder):
+        listed = [folder]
+    elif file_names.parent(file_names.parent(folder)):
+        return  # a log without an entry
+    else:
+        prefix = f"{folder.replace('/', '.')}."
+        listed = [name.replace(".", "/") for name in files.list(FOLDER) if name.startswith(prefix)]
+    for each in listed:
+        durable_file.remove(files, entry_path(each))
     if listed:
         files.flush_folder(FOLDER)

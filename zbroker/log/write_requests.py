@@ -560,8 +560,7 @@ class DeleteFolder(StorageRequest):
 
     def run(self, files: Files) -> None:
         """Deletes the folder, if it is there."""
-        below = [f"{self.owner}/{name}" for name in files.list(self.owner) if name.isdecimal()]
-        inventory.remove(files, [self.owner, *below])
+        inventory.remove(files, self.owner)
         aside = self.owner + file_names.DELETED
         files.remove_folder(aside)
         try:
