@@ -11,6 +11,7 @@ from simulation.scenario import Scenario
 from system.test_lying_disks import LossIsExpected, lose_power
 
 from zbroker import Consumer, Producer
+from zbroker.broker.health import health_monitor
 from zbroker.broker.partitions.partition import TOPICS_FOLDER, partition_folder
 from zbroker.cli.log import show, verify
 from zbroker.errors import DataDamaged
@@ -23,6 +24,10 @@ from zbroker.testing.simulator.cluster import SimulatedCluster
 
 def nodes_with(scenario, folder):
     return sorted(name for name, machine in scenario.cluster.machines.items() if machine.disk.list(folder))
+
+
+def losses(scenario):
+    return [each.subject for each in scenario.leader.broker.health.findings() if each.code == "records_lost"]
 
 
 def move(scenario, nodes):
@@ -64,11 +69,14 @@ def test_a_partition_that_is_moved_away_and_back_or_deleted_is_not_lost():
     assert nodes_with(scenario, TOPICS_FOLDER) == nodes_with(scenario, inventory.FOLDER) == []
 
 
-def test_a_topic_that_was_deleted_while_a_node_was_down_leaves_no_entry():
+@pytest.mark.parametrize("is_folder_lost", [False, True])
+def test_a_topic_that_was_deleted_while_a_node_was_down_leaves_no_entry(is_folder_lost):
     scenario = Scenario()
     scenario.takes()
     away = scenario.followers[0]
     away.kill()
+    if is_folder_lost:
+        away.disk.lose_file(f"{TOPICS_FOLDER}/{scenario.topic_id}")
     scenario.admin.delete_topic("t")
     away.start()
     scenario.serves(away)
@@ -87,6 +95,27 @@ def test_two_replicas_that_have_lost_their_folders_do_not_outvote_the_third():
     scenario.cluster.run(5)
     scenario.heal()
     assert len(scenario.values()) == 3
+    assert losses(scenario) == []
+
+
+def test_a_folder_that_all_replicas_have_lost_stays_a_finding_after_a_change_of_leader(monkeypatch):
+    scenario = Scenario(invariants=LossIsExpected())
+    cluster = scenario.cluster
+    scenario.takes()
+    for machine in cluster.machines.values():
+        machine.stop()
+    cluster.run_until(lambda: not cluster.up, 60, "all have stopped")
+    for machine in cluster.machines.values():
+        machine.disk.lose_file(partition_folder(scenario.topic_id, 0))
+    cluster.start()
+    cluster.run(10)
+    scenario.takes()
+    assert losses(scenario) == ["t/0"]
+    monkeypatch.setattr(health_monitor, "LOSS_SHOWN_MS", 20_000)
+    cluster.run(3)
+    assert losses(scenario) == ["t/0"]
+    cluster.run(12)
+    assert losses(scenario) == []
 
 
 def test_a_folder_is_as_older_releases_expect_it_until_the_upgrade_is_finished(monkeypatch):

@@ -74,6 +74,7 @@ class Follower:
         known_high_watermark: int,
         unclean: bool = False,
         may_be_acknowledged: Callable[[int], bool] = lambda _: False,
+        on_lost: Callable[[int, int], None] = lambda _first, _behind: None,
     ) -> None:
         """A follower of the leader of an epoch.
 
@@ -82,6 +83,7 @@ class Follower:
             known_high_watermark: the high watermark as it was known here before.
             unclean: the epoch is of an unclean election: what was committed may be discarded.
             may_be_acknowledged: tells whether records from an offset on must be set aside before they are discarded.
+            on_lost: is given the offsets that this log skips because it is damaged and the leader lacks them too.
         """
         self.log = log
         self.state: State = "idle"
@@ -92,6 +94,7 @@ class Follower:
         self._send = send
         self._unclean = unclean
         self._may_be_acknowledged = may_be_acknowledged
+        self._on_lost = on_lost
         self._may_discard = False
         """What the leader lacks is set aside, or is known to need no copy."""
         self._is_setting_aside = False
@@ -247,6 +250,10 @@ class Follower:
             self._answer("behind", end=0)
 
     def _restart_log(self, message: AppendEntries) -> None:
+        removed_below = max(message.log_start, message.compacted_below)
+        if message.at_log_start and removed_below < message.base_offset and self._first_damaged() >= 0:
+            # These offsets look deleted from now on, and so they will to the leader once it follows this log.
+            self._on_lost(message.log_start, message.base_offset)
         self._expect_truncation(message, message.base_offset)
         leader_log = CleanerState(
             compacted_below=message.compacted_below, tombstones_removed_below=message.tombstones_removed_below,

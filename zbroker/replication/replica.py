@@ -28,7 +28,7 @@ any       `LogFailed`                              failed    the node stops
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -80,6 +80,14 @@ class LeaderAndIsr(msgspec.Struct, frozen=True, kw_only=True):
     unverified_epoch: int = -1
 
 
+class LostOffsets(NamedTuple):
+    """The offsets from `first` to below `behind`, and when their loss was found; monotonic ms."""
+
+    first: int
+    behind: int
+    found_at: int
+
+
 class Replica:
     """One node's copy of one partition. See the module for its roles.
 
@@ -90,6 +98,7 @@ class Replica:
             None: the rule for partitions. A method of this object would make a reference cycle here.
         is_overruled: the metadata have lost a change of this partition's ISR or leader, so a leader may have been
             elected from replicas that were no longer in sync. It ends when this log has agreed with a leader's.
+        lost: the offsets that this log has last skipped because the leader lacked them too.
     """
 
     def __init__(
@@ -110,6 +119,7 @@ class Replica:
         self.has_resigned = False
         self.may_be_acknowledged: Callable[[int], bool] | None = None
         self.is_overruled = False
+        self.lost: LostOffsets | None = None
         self._resigned_for: list[tuple[int, int]] = []
         self._high_watermark = 0
         self._send = send
@@ -210,7 +220,7 @@ class Replica:
                 self.log, topic_id=self.settings.topic_id, partition=self.settings.partition,
                 epoch=leader_and_isr.epoch, send=lambda answer: self._answer(leader, answer),
                 known_high_watermark=min(self._high_watermark, self.log.end_offset), unclean=leader_and_isr.unclean,
-                may_be_acknowledged=self.may_be_acknowledged or self._may_be_lost_by_leader,
+                may_be_acknowledged=self.may_be_acknowledged or self._may_be_lost_by_leader, on_lost=self._on_lost,
             )  # fmt: skip
             settings = self.settings
             ready = AppendEntriesReply(
@@ -229,6 +239,9 @@ class Replica:
     def is_damaged(self) -> bool:
         """Whether the log is known to have records that cannot be read."""
         return any(behind > self.log.start_offset for _, behind in self.log.damaged)
+
+    def _on_lost(self, first: int, behind: int) -> None:
+        self.lost = LostOffsets(first, behind, self._now)
 
     def should_resign(self) -> bool:
         """Whether records are damaged here that another in-sync replica has: that one is to lead, and to mend this.

@@ -42,6 +42,8 @@ if TYPE_CHECKING:
 REPORT_AFTER_MS = 5000
 """How long a finding lasts before the log tells of it: a node that is started again is none."""
 REPORT_AGAIN_MS = 600_000
+LOSS_SHOWN_MS = 24 * 3_600_000
+"""How long `records_lost` lasts. Nothing is left to repair, so only time can end it."""
 ENOUGH_FREE = 32 << 20
 """Bytes with which no write fails for want of room."""
 
@@ -202,6 +204,12 @@ class HealthMonitor:
                 if topic is not None:
                     yield DamagedPartition(topic.name, partition.number, ranges[0][0], ranges[-1][1])
 
+    def _lost_partitions(self, now: int) -> Iterator[DamagedPartition]:
+        for partition in self._replica_manager:
+            lost = partition.replica.lost
+            if lost is not None and now - lost.found_at < LOSS_SHOWN_MS:
+                yield DamagedPartition(partition.topic, partition.number, lost.first, lost.behind)
+
     def _unfinished_transactions(self, now: int) -> Iterator[UnfinishedTransaction]:
         topics = self._quorum.cluster_state.topics
         for shard in self.transaction_shards():
@@ -222,6 +230,7 @@ class HealthMonitor:
         floors = self._replica_manager.floors
         self.facts.queues, self.facts.held_partitions = list(floors.reports()), floors.held_partitions()
         self.facts.damaged = sorted(self._damaged_partitions())
+        self.facts.lost = sorted(self._lost_partitions(now))
         self.facts.transactions = list(self._unfinished_transactions(now))
         self.facts.used_limits = self.limit_usage.nearly_used_up(self._quorum.cluster_state, now)
         self.facts.schema_violations = self.schema_violations.reports(self._quorum.cluster_state, now)

@@ -104,6 +104,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         disk_used: bytes of records on the disk; only known while the disk fills up.
         set_aside: the folders with records that the node has set aside, each with the name of its topic.
         damaged: the partitions that it leads although records are damaged.
+        lost: the partitions in which it has lately skipped records that the leader lacked too.
         is_exposed: other machines can reach the node, and its file has neither a key nor `open: true`.
         queues: those that the node coordinates.
         held_partitions: those that it leads, and that queues keep beyond their retention.
@@ -129,6 +130,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     disk_used: int = 0
     set_aside: dict[str, str] = {}
     damaged: list[DamagedPartition] = []
+    lost: list[DamagedPartition] = []
     is_exposed: bool = False
     queues: list[QueueReport] = []
     held_partitions: list[HeldPartition] = []
@@ -279,6 +281,17 @@ def state_damaged(facts: NodeFacts) -> Iterator[Problem]:
             f"{each.topic}/{each.number}",
             f"{_describe_damage(facts.node, each)} The node continues without these records, so committed offsets, "
             "finished jobs or transactions may be missing",
+        )
+
+
+def records_lost(facts: NodeFacts) -> Iterator[Problem]:
+    """The node's damaged logs were begun anew behind records that their leaders lacked too."""
+    for each in facts.lost[:NAMES_SHOWN]:
+        yield Problem(
+            f"{each.topic}/{each.number}",
+            f"partition {each.number} of {each.topic} has lost records on its leader and on a follower: at least the "
+            f"offsets from {each.first} to {each.behind - 1}. They are skipped like deleted records, and later offsets "
+            "may be used again. Check the disks, and see docs/recovery.md. The finding ends after a day",
         )
 
 
