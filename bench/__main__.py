@@ -10,6 +10,7 @@ Work queues beside nats-py and Dramatiq: `python -m bench queues --help`.
 Kafka's clients at zbroker and at Kafka: `python -m bench gateway`, or `--peers kafka,gateway` for any scenario.
 The bridges' CPU time for each message: `python -m bench bridges`.
 The CPU time and memory of `zbroker web`: `python -m bench web`.
+Archives in Parquet, and queries: `python -m bench history`.
 What a node writes to its disk in a day: `python -m bench wear`.
 """
 
@@ -50,6 +51,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         return bridges.main(argv[1:])
     if argv[:1] == ["web"]:
         return web.main(argv[1:])
+    if argv[:1] == ["history"]:
+        from bench.probes import history  # it needs the extra `query`
+
+        return history.main(argv[1:])
     if argv[:1] == ["wear"]:
         return wear.main(argv[1:])
     args = arguments(argv)

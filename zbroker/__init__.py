@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from zbroker.client.table.table import KeyValueTable
     from zbroker.client.worker.job import Job, job_headers
     from zbroker.client.worker.worker import QueueWorker
+    from zbroker.history.query import query
     from zbroker.protocol.messages import ClusterEvent, TopicSchema, User
 
     # isort: split
@@ -166,6 +167,7 @@ _MODULES = {
     "TopicSchema": "protocol.messages",
     "User": "protocol.messages",
     "job_headers": "client.worker.job",
+    "query": "history.query",
 }
 
 
@@ -194,6 +196,7 @@ __all__ = [
 __all__ += ["AsyncQueueWorker", "Job", "QueueWorker", "job_headers"]
 __all__ += ["AsyncTransaction", "ProducerDescription", "Transaction", "TransactionDescription"]
 __all__ += ["ServiceDescription", "TableLock"]
+__all__ += ["query"]
 
 # generated: error_exports
 __all__ += [

@@ -13,7 +13,7 @@ import zbroker
 MODULES = sorted(
     module.name
     for module in pkgutil.walk_packages(zbroker.__path__, "zbroker.")
-    if not module.name.endswith(("__main__", ".parquet_output"))  # the latter needs the extra `arrow`
+    if not module.name.endswith(("__main__", ".s3_store"))  # the latter needs the extra `s3`
 )
 
 

@@ -23,7 +23,7 @@ from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.topic_patterns import is_pattern, matches
 from zbroker.errors import ClientClosed, UnknownGroup, UnknownTopic, ZBrokerError
 
-LIBRARIES = {"mqtt": "paho", "sql": "sqlalchemy"}
+LIBRARIES = {"mqtt": "paho", "parquet": "pyarrow", "sql": "sqlalchemy"}
 """The kinds of end that need the extra of the same name, and what that installs."""
 
 
@@ -117,12 +117,23 @@ def _new_source(job: Job) -> Source:
         from zbroker.bridge.mqtt_source import MqttSource
 
         return MqttSource(job)
+    if kind == "parquet":
+        from zbroker.bridge.parquet_source import ParquetSource
+
+        return ParquetSource(job)
     return {"sub": SubSource, "pull": PullSource, "rep": RepSource}[kind](job)
 
 
 def _run_out_of_topics(job: Job, admin: BatchClient) -> None:
     settings = job.settings
     topics = job.persist(lambda: _check_source(settings, admin), "cluster")
+    if settings.sink.kind == "parquet":
+        from zbroker.bridge.parquet_sink import ParquetSink
+
+        if not topics:
+            _warn_of_no_topic(job)
+        ParquetSink(job, admin).run()
+        return
     sink = _new_sink(job, admin)
     try:
         wait_for_sink(job, lambda: sink.open(topics))

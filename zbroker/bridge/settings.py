@@ -10,6 +10,7 @@ from urllib.parse import unquote
 
 from zbroker.client.topic_patterns import is_pattern
 from zbroker.errors import InvalidTopic
+from zbroker.history.locations import check_location
 from zbroker.topics import check_name, is_internal
 
 SOCKET_SOURCES = ("sub", "pull", "rep")
@@ -93,6 +94,8 @@ class BridgeSettings:
     flatten: bool = False
     errors_to: str | None = None
     on_diverged: Literal["stop", "newer", "earliest"] | None = None
+    every: float | None = None
+    no_raw: bool = False
 
     @property
     def outside(self) -> End:
@@ -112,7 +115,10 @@ class BridgeSettings:
         self._check_options()
         self._check_topics()
         kind = self.outside.kind
-        if kind in ("topic", "sql") and self.group is None:
+        if self.source.kind == "parquet":
+            if self.start == "latest" or isinstance(self.start, int):
+                raise OptionError("start", "for a source parquet:, --from is a time, such as 2026-03-03")
+        elif kind in ("topic", "sql", "parquet") and self.group is None:
             raise OptionError("sink", f"a sink {kind}: needs --group, a name under which the bridge shows its backlog")
         if kind == "sql" and not self.table:
             raise OptionError("sink", "a sink sql: needs --table, the name of the table for the rows")
@@ -121,10 +127,13 @@ class BridgeSettings:
 
     def _check_options(self) -> None:
         given = [one.name for one in fields(self) if getattr(self, one.name) != one.default]
+        roles = {self.outside.kind, f"from {self.source.kind}", f"to {self.sink.kind}"}
         for name in given:
             kinds, what = _OPTIONS.get(name, (None, ""))
-            if kinds is not None and self.outside.kind not in kinds and f"from {self.source.kind}" not in kinds:
+            if kinds is not None and roles.isdisjoint(kinds):
                 raise OptionError(name, f"{flag(name)} is for {what}, not for {self.source} -> {self.sink}")
+        if self.sink.kind == "parquet" and self.speed is not None:
+            raise OptionError("speed", "--speed is not for a sink parquet:, which writes whole files")
         for name in ("group", "start", "until", "until_end"):
             if self.last_values and name in given:
                 raise OptionError(name, f"--last-values and {flag(name)} cannot be used together")
@@ -159,13 +168,15 @@ class BridgeSettings:
 _OPTIONS: dict[str, tuple[tuple[str, ...], str]] = {
     **dict.fromkeys(("bind", "open", "hwm"), (SOCKETS, "ZeroMQ sockets")),
     "subscribe": (("sub",), "a source sub:"),
-    "partition": ((*SOCKET_SOURCES, "from mqtt"), "a source that is no topic"),
-    **dict.fromkeys(("group", "start", "until", "until_end", "speed"), (("from topic",), "a source topic:")),
-    "on_diverged": (("topic", "sql"), "the sinks topic: and sql:"),
+    "partition": ((*SOCKET_SOURCES, "from mqtt", "from parquet"), "a source that is no topic"),
+    **dict.fromkeys(("group", "until_end", "speed"), (("from topic",), "a source topic:")),
+    **dict.fromkeys(("start", "until"), (("from topic", "from parquet"), "a source topic: or parquet:")),
+    "on_diverged": (("topic", "sql", "to parquet"), "the sinks topic:, sql: and parquet:"),
+    **dict.fromkeys(("every", "no_raw"), (("to parquet",), "a sink parquet:")),
     "last_values": (("pub",), "a sink pub:"),
     **dict.fromkeys(("to_servers", "to_key"), (("topic",), "a copy from topic: to topic:")),
     **dict.fromkeys(("table", "upsert", "flatten"), (("sql",), "a sink sql:")),
-    "errors_to": (("sql", "topic", *SOCKET_SOURCES, "from mqtt"), "the sinks topic: and sql:"),
+    "errors_to": (("sql", "topic", *SOCKET_SOURCES, "from mqtt", "from parquet"), "the sinks topic: and sql:"),
 }
 """Each option with the kinds of bridge that have it, and those in words."""
 
@@ -200,7 +211,8 @@ def without_passwords(sentence: str) -> str:
 
 def parse_source(text: str) -> End:
     """Raises `ValueError` if the text is no source."""
-    end = _parse_end(text, SOCKET_SOURCES, "topic:NAME, sub:ADDRESS, pull:ADDRESS, rep:ADDRESS or mqtt://HOST/FILTER")
+    expected = "topic:NAME, sub:ADDRESS, pull:ADDRESS, rep:ADDRESS, parquet:FOLDER or mqtt://HOST/FILTER"
+    end = _parse_end(text, SOCKET_SOURCES, expected)
     if end.kind == "sql":
         raise ValueError("a database can only be a sink")
     if end.kind == "topic" and not is_internal(end.address):
@@ -214,7 +226,7 @@ def parse_source(text: str) -> End:
 
 def parse_sink(text: str) -> End:
     """Raises `ValueError` if the text is no sink."""
-    expected = "topic:NAME, pub:ADDRESS, push:ADDRESS, req:ADDRESS, mqtt://HOST/TOPIC or sql:URL"
+    expected = "topic:NAME, pub:ADDRESS, push:ADDRESS, req:ADDRESS, parquet:FOLDER, mqtt://HOST/TOPIC or sql:URL"
     end = _parse_end(text, SOCKET_SINKS, expected)
     if end.kind == "topic":
         _check_topic(end.address, end.address.replace("{topic}", "x"))
@@ -241,6 +253,8 @@ def _parse_end(text: str, sockets: tuple[str, ...], expected: str) -> End:
     found = f"found {without_password(text)!r}"
     if kind in ("mqtt", "mqtts"):
         return End("mqtt", text)
+    if kind == "parquet":
+        return End(kind, check_location(address))
     if kind in SOCKETS and kind not in sockets:
         raise ValueError(
             f"{found}, but KIND is the bridge's own socket: for a program's {kind.upper()}, write {PEERS[kind]}:"

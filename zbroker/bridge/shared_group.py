@@ -20,6 +20,7 @@ from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.topic_writer import CLIENT_ID
 from zbroker.client.topic_patterns import matches
 from zbroker.errors import ZBrokerError
+from zbroker.history.locations import is_s3
 
 FIRST_PAUSE_S = 0.25
 LONGEST_PAUSE_S = 60.0
@@ -48,6 +49,8 @@ def _destination(settings: BridgeSettings) -> str:
         place = place.partition("?")[0]
         if file := _SQLITE_FILE.fullmatch(place):
             place = f"sql:sqlite:///{os.path.realpath(file[1])}"
+    if settings.sink.kind == "parquet" and not is_s3(settings.sink.address):
+        place = f"parquet:{os.path.abspath(settings.sink.address)}"
     if _ON_THIS_MACHINE.search(place):
         place += f" on {socket.gethostname()}"
     if settings.table is not None:

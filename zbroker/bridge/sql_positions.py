@@ -23,7 +23,7 @@ from zbroker.bridge.resuming import find_open_topic, resume
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.lineage import Lineage
-from zbroker.client.positions import Position, digest_of
+from zbroker.client.positions import Position, furthest, position_after
 
 POSITIONS = sa.Table(
     "zbroker_positions",
@@ -110,7 +110,7 @@ class Positions:
             stored = self._stored[tp] = {place[0]: self._loaded[place] for place in places if place in self._loaded}
             if stored:
                 history = PartitionHistory(self._admin, topics[tp.topic], tp.partition)
-                offset = resume(self._job, history, [_furthest(stored, lineage)])
+                offset = resume(self._job, history, [furthest(stored, lineage)])
                 assert offset is not None
                 starts[tp] = offset
             elif self._job.settings.start in (None, "earliest"):
@@ -126,7 +126,7 @@ class Positions:
         self._moved = {}
         for (topic, partition, topic_id), run in sorted(runs.items()):
             before = self._stored[topic, partition].get(topic_id)
-            after = self._moved[topic, partition, topic_id] = _position_after(run, topic_id, before)
+            after = self._moved[topic, partition, topic_id] = position_after(run, topic_id, before)
             self._write(connection, TopicPartition(topic, partition), before, after)
         self._overtaken = [place for place in self._later_positions() if place not in self._moved]
         for _, partition, topic_id in self._overtaken:
@@ -177,21 +177,6 @@ def _decode(topic_id: str, offset: int, fingerprint: str | None) -> Position:
         if (position.topic_id, position.offset) == (topic_id, offset):
             return position
     return Position(topic_id, offset)
-
-
-def _furthest(stored: dict[str, Position], lineage: Lineage) -> Position:
-    """Returns the position that has come furthest in the partition; of equal positions, that of the newest topic."""
-    return max(reversed(stored.values()), key=lambda one: min(one.offset, lineage.shared_ends[one.topic_id]))
-
-
-def _position_after(run: Sequence[Record], topic_id: str, before: Position | None) -> Position:
-    newest = max(record.timestamp for record in run)
-    since = run[0].offset
-    if before is not None and before.newest is not None and before.offset <= since:
-        newest = max(newest, before.newest)
-        since = before.since
-    last = run[-1]
-    return Position(topic_id, last.offset + 1, digest_of(last), last.timestamp, newest, since)
 
 
 def _stored_name(connection: sa.Connection, written: str) -> str:

@@ -63,7 +63,7 @@ def wait_for_sink(job: Job, open_sink: Callable[[], None]) -> None:
                 open_sink()
             except (Away, ServersUnreachable, RequestTimedOut):
                 if member is None:
-                    options = {"key": settings.key, "client_id": client_id_of(settings), **_membership(settings)}
+                    options = {"key": settings.key, "client_id": client_id_of(settings), **membership(settings)}
                     member = Consumer(settings.servers, NO_TOPIC, **options)
                     stack.callback(member.close, COMMIT_INTERVAL_S)
                 with contextlib.suppress(MemberFenced):
@@ -73,7 +73,7 @@ def wait_for_sink(job: Job, open_sink: Callable[[], None]) -> None:
         job.persist(attempt)
 
 
-def _membership(settings: BridgeSettings) -> dict[str, Any]:
+def membership(settings: BridgeSettings) -> dict[str, Any]:
     """Returns the options of a consumer that is a member of the bridge's group."""
     return {
         "group": settings.group,
@@ -81,6 +81,18 @@ def _membership(settings: BridgeSettings) -> dict[str, Any]:
         "session_timeout": min(max(settings.timeout, SESSION_RANGE_S[0]), SESSION_RANGE_S[1]),
         "max_poll_interval": MAX_POLL_INTERVAL_S,
     }
+
+
+def report_deleted(job: Job, topic: str, partition: int, offset: int, start: int) -> None:
+    """Counts the records from an offset to the log start offset as dropped, and warns."""
+    job.dropped += start - offset
+    lost = (
+        f"{start - offset} records of {topic}/{partition} were deleted before the bridge read them "
+        f"(offsets {offset} to {start - 1})"
+    )
+    if start - offset == 1:
+        lost = f"the record at offset {offset} of {topic}/{partition} was deleted before the bridge read it"
+    job.warn(f"{lost}; a longer `retention` outlasts a longer outage")
 
 
 def read_to_end(job: Job, take: Callable[[Sequence[Record]], None]) -> dict[TopicPartition, int]:
@@ -128,7 +140,7 @@ class TopicReader:
         member: dict[str, Any] = {}
         if settings.group is not None:
             member = {
-                **_membership(settings),
+                **membership(settings),
                 "on_assigned": self._on_assigned,
                 "on_revoked": self._on_revoked,
                 "on_lost": self._on_lost,
@@ -296,14 +308,7 @@ class TopicReader:
                 f"the bridge is to go on at offset {offset} of {topic}/{partition}, which ends at "
                 f"{error.details.get('end')}; choose an earlier --from, or a new sink if the topic has lost records"
             )
-        self._job.dropped += start - offset
-        lost = (
-            f"{start - offset} records of {topic}/{partition} were deleted before the bridge read them "
-            f"(offsets {offset} to {start - 1})"
-        )
-        if start - offset == 1:
-            lost = f"the record at offset {offset} of {topic}/{partition} was deleted before the bridge read it"
-        self._job.warn(f"{lost}; a longer `retention` outlasts a longer outage")
+        report_deleted(self._job, topic, partition, offset, start)
         self._steer(self._consumer.seek, TopicPartition(topic, partition), start)
 
     # Partitions ---

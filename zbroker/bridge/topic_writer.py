@@ -107,6 +107,7 @@ class TopicWriter:
         self._job = job
         self._topic = topic.name
         self._partition = None if chosen == "key" else chosen
+        self._partition_count = count
         self._needs_keys = topic.settings["cleanup"] != "delete"
         self._failure: ZBrokerError | None = None
         self._pending: deque[_Pending] = deque()
@@ -121,20 +122,30 @@ class TopicWriter:
         self._refused = open_refused_messages(job, errors, settings.servers, settings.key)
 
     def send(
-        self, key: bytes | None, value: bytes | None, headers: Headers = (), timestamp: int | None = None
+        self,
+        key: bytes | None,
+        value: bytes | None,
+        headers: Headers = (),
+        timestamp: int | None = None,
+        partition: int | None = None,
     ) -> Delivery | ZBrokerError:
         """Waits while the buffer is full. Returns the reason if the topic refuses the message, which counts as dropped.
+
+        Args:
+            partition: the one that the message has had. It counts without `--partition`.
 
         Raises:
             Stopped: the buffer is still full at the job's deadline.
         """
         if key is None and self._needs_keys:
             return self._refuse(InvalidRecord(f"topic {self._topic!r} is compacted, and needs a frame for the key"))
+        if partition is None or self._job.settings.partition is not None:
+            partition = self._partition
+        else:
+            partition %= self._partition_count
         while True:
             try:
-                delivery = self._producer.send(
-                    self._topic, value, key, self._partition, timestamp, headers, self.on_outcome
-                )
+                delivery = self._producer.send(self._topic, value, key, partition, timestamp, headers, self.on_outcome)
             except MessageTooLarge as error:
                 return self._refuse(error)
             except BufferFull:

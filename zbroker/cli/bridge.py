@@ -19,6 +19,7 @@ import click
 from zbroker._util.service_reports import NAME_VARIABLE, REPORTS_VARIABLE, encode_report
 from zbroker.cli.errors import error_sentence
 from zbroker.cli.parsing import (
+    SECONDS,
     START,
     GroupName,
     ParsedText,
@@ -109,6 +110,7 @@ class _Command(click.Command):
         "zbroker bridge 'topic:sensors.*' 'topic:hall1.{topic}' --group uplink --to-key central.key",
         "zbroker bridge 'mqtt://127.0.0.1/plant/#' topic:readings",
         "zbroker bridge topic:averages sql:sqlite:///plant.db --table averages --group archive",
+        "zbroker bridge 'topic:sensors.*' parquet:/mnt/nas/plant --group history",
         "zbroker bridge --config bridges.yaml",
     ),
 )
@@ -143,7 +145,7 @@ class _Command(click.Command):
     metavar="WHERE",
     type=START,
     help="Where to start without a position: earliest, latest, an offset, a time, or how long ago, such as -1h.  "
-    "[default: latest; earliest for the sinks topic: and sql:]",
+    "[default: latest; earliest for the sinks topic:, sql: and parquet:]",
 )
 @click.option(
     "--until",
@@ -154,8 +156,9 @@ class _Command(click.Command):
 @click.option(
     "--on-diverged",
     type=click.Choice(["stop", "newer", "earliest"]),
-    help="For topic: and sql: sinks, if the source has other records than the sink got and the bridge cannot tell "
-    "from where: stop, go on at the first record that is newer than the sink's, or read all again.  [default: stop]",
+    help="For topic:, sql: and parquet: sinks, if the source has other records than the sink got and the bridge cannot "
+    "tell from where: stop, go on at the first record that is newer than the sink's, or read all again.  "
+    "[default: stop]",
 )
 @click.option("--until-end", is_flag=True, help="Stop at the end that the topic has now.")
 @click.option(
@@ -195,14 +198,21 @@ class _Command(click.Command):
     type=TopicName(new=True),
     help="For sql: and topic: sinks, write what does not fit the table or the schema to this topic.",
 )
+@click.option(
+    "--every",
+    metavar="TIME",
+    type=SECONDS,
+    help="For parquet: write a file for each partition so often.  [default: 1d; at most a quarter of the retention]",
+)
+@click.option("--no-raw", is_flag=True, help="For parquet: leave out the exact bytes, which a replay needs.")
 @client_options
 @click.pass_context
 def bridge(ctx: click.Context, /, config: Path | None, **options: Any) -> None:
-    """Connect a topic to sockets, a cluster, MQTT or a database.
+    """Connect a topic to sockets, a cluster, MQTT, a database or Parquet files.
 
-    SOURCE or SINK is topic:NAME. The other one is topic:NAME too, or mqtt://HOST/TOPIC, or sql:URL, or KIND:ADDRESS,
-    where KIND is the bridge's own ZeroMQ socket and ADDRESS begins with tcp:// or ipc://. Of several frames, the first
-    is the record's key and the second its value.
+    SOURCE or SINK is topic:NAME. The other one is topic:NAME too, or mqtt://HOST/TOPIC, or sql:URL, or parquet:FOLDER,
+    or KIND:ADDRESS, where KIND is the bridge's own ZeroMQ socket and ADDRESS begins with tcp:// or ipc://. Of several
+    frames, the first is the record's key and the second its value.
 
     \b
     source  its peer  while the cluster is away       if the bridge is killed
@@ -219,6 +229,7 @@ def bridge(ctx: click.Context, /, config: Path | None, **options: Any) -> None:
     topic:  a cluster waits                           once and in order
     mqtt:   a broker  waits                           at least once
     sql:    database  waits                           one row for each record
+    parquet: files    waits                           each record in one file
 
     The bridge runs until Ctrl-C or SIGTERM, and waits for nodes that are away. Its exit status is 0 if it has dropped
     nothing and left nothing unsent.

@@ -7,8 +7,6 @@ written: each poll tells the consumer that the records of the poll before are do
 from __future__ import annotations
 
 import heapq
-import os
-import stat
 import sys
 import time
 from collections import deque
@@ -275,18 +273,15 @@ def _to_csv(fields: Sequence[str], with_topic: bool, flatten: bool) -> Iterator[
 
     warn = partial(print_error, kind="warning")
     writer = CsvWriter(
-        fields, warn, with_topic=with_topic, mark=_is_output_a_new_file(), terminal=on_terminal(), flatten=flatten
+        fields,
+        warn,
+        with_topic=with_topic,
+        mark=terminal.is_output_a_new_file(),
+        terminal=on_terminal(),
+        flatten=flatten,
     )
     yield writer
     terminal.write(writer.header(), [])  # if there was no record
-
-
-def _is_output_a_new_file() -> bool:
-    try:
-        status = os.fstat(sys.stdout.fileno())
-    except (OSError, ValueError):
-        return False
-    return stat.S_ISREG(status.st_mode) and status.st_size == 0
 
 
 @contextmanager

@@ -34,6 +34,7 @@ COMMANDS = {
     "schema": "zbroker.cli.schema:schema",
     "produce": "zbroker.cli.produce:produce",
     "consume": "zbroker.cli.consume:consume",
+    "query": "zbroker.cli.query:query",
     "table": "zbroker.cli.table:table",
     "work": "zbroker.cli.work:work",
     "bridge": "zbroker.cli.bridge:bridge",

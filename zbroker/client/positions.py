@@ -13,7 +13,7 @@ from __future__ import annotations
 import enum
 import hashlib
 import itertools
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Literal, NamedTuple, Protocol
 
 import msgspec
@@ -98,6 +98,22 @@ class Resumption(NamedTuple):
     offset: int | None
     last: Position
     lost: Verdict | None = None
+
+
+def position_after(run: Sequence[Record], topic_id: str, before: Position | None) -> Position:
+    """Returns the position behind records that were first written in one topic."""
+    newest = max(record.timestamp for record in run)
+    since = run[0].offset
+    if before is not None and before.newest is not None and before.offset <= since:
+        newest = max(newest, before.newest)
+        since = before.since
+    last = run[-1]
+    return Position(topic_id, last.offset + 1, digest_of(last), last.timestamp, newest, since)
+
+
+def furthest(stored: dict[str, Position], lineage: Lineage) -> Position:
+    """Returns the position that has come furthest in the partition; of equal positions, that of the newest topic."""
+    return max(reversed(stored.values()), key=lambda one: min(one.offset, lineage.shared_ends[one.topic_id]))
 
 
 def verify(position: Position, history: History) -> Verdict:

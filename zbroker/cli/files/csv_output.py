@@ -9,9 +9,9 @@ from datetime import datetime, timedelta
 import msgspec
 
 from zbroker.cli.files.rows import Note, shown
-from zbroker.cli.files.table import OWN_COLUMNS, as_text, fields_of, text_of
 from zbroker.cli.formatting import escape_text
 from zbroker.client.record_json import VALUE, RawFields
+from zbroker.client.record_table import OWN_COLUMNS, as_text, fields_of, text_of
 from zbroker.client.records import Record
 
 WARNINGS_MAX = 20

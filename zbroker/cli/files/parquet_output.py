@@ -16,7 +16,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from zbroker.cli.files.table import OWN_COLUMNS, as_text, fields_of, text_of
+from zbroker.client.record_table import OWN_COLUMNS, as_text, fields_of, kind_of, text_of
 from zbroker.client.records import Record
 
 GROUP_CELLS, GROUP_BYTES = 250_000, 16 << 20
@@ -24,28 +24,12 @@ GROUP_CELLS, GROUP_BYTES = 250_000, 16 << 20
 COLUMNS_MAX = 5000
 
 _OWN_TYPES = (pa.string(), pa.string(), pa.timestamp("ms", "UTC"), pa.int32(), pa.int64())
-_EXACT_IN_FLOAT = 2**53
-_NOT_FINITE = (b"NaN", b"Infinity", b"-Infinity")
 
 Row = tuple[tuple[Any, ...], dict[str, bytes]]
 
 
 class TooManyColumns(ValueError):
     """The fields are data, not columns."""
-
-
-def _kind_of(raw: bytes) -> str:
-    if raw[:1] in b'"{[':
-        return "text"
-    if raw[:1] in b"tf":
-        return "boolean"
-    if raw in _NOT_FINITE:
-        return "float"
-    if not raw.lstrip(b"-").isdigit():
-        return "float" if abs(float(raw)) != float("inf") else "text"
-    if len(raw) > 20 or not -(2**63) <= (number := int(raw)) < 2**63:
-        return "text"
-    return "integer" if abs(number) <= _EXACT_IN_FLOAT else "long"
 
 
 def _type_of(kinds: set[str]) -> tuple[Any, Any]:
@@ -81,7 +65,7 @@ class ParquetWriter:
                     kinds = self._kinds.setdefault(name, set())
                     if (data := bytes(raw)) != b"null":
                         fields[name] = data
-                        kinds.add(_kind_of(data))
+                        kinds.add(kind_of(data))
             rows.append(
                 ((record.topic, as_text(record.key), record.timestamp, record.partition, record.offset), fields)
             )

@@ -9,7 +9,9 @@ from zbroker.client.record_json import MESSAGEPACK_MAPS, UNREADABLE, VALUE, RawF
 from zbroker.client.records import Record
 
 OWN_COLUMNS = ("_topic", "_key", "_timestamp", "_partition", "_offset")
+EXACT_IN_FLOAT = 2**53
 
+_NOT_FINITE = (b"NaN", b"Infinity", b"-Infinity")
 _text_of = msgspec.json.Decoder(str).decode
 _RESERVED = frozenset((*OWN_COLUMNS, VALUE))
 
@@ -45,3 +47,18 @@ def text_of(raw: bytes) -> str:
         return _text_of(raw)
     except UNREADABLE:
         return str(record_json.fields_of(raw)[VALUE])
+
+
+def kind_of(raw: bytes) -> str:
+    """Returns what JSON other than null is: text, boolean, float, integer, or long (too large for a float)."""
+    if raw[:1] in b'"{[':
+        return "text"
+    if raw[:1] in b"tf":
+        return "boolean"
+    if raw in _NOT_FINITE:
+        return "float"
+    if not raw.lstrip(b"-").isdigit():
+        return "float" if abs(float(raw)) != float("inf") else "text"
+    if len(raw) > 20 or not -(2**63) <= (number := int(raw)) < 2**63:
+        return "text"
+    return "integer" if abs(number) <= EXACT_IN_FLOAT else "long"

@@ -1,0 +1,185 @@
+"""What archiving and queries cost, beside their targets.
+
+    python -m bench history [--scale FACTOR] [--runs N]
+
+Each figure is that of a process of its own, with all its threads. Rates leave out what the same process takes for an
+empty topic. The node is not counted. The status is 1 if a median misses its target. It needs Linux.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import random
+import statistics
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
+
+from zbroker import Admin, Producer
+from zbroker.history import files
+from zbroker.history.file_writer import open_writer
+from zbroker.testing.nodes import running_node
+
+RECORDS = 2_000_000
+DAYS = 1826
+RECORDS_A_DAY = 8640
+FIRST_DAY_MS = 1_609_459_200_000
+DAY_MS = 86_400_000
+SEND_AT_ONCE = 50_000
+
+MEAN = "select _key, avg(celsius) from {} group by _key"
+ONE_DAY = "select avg(celsius) from {} where _key = 'oven-3' and _timestamp::date = '2021-01-02'"
+
+MEASURED = """
+import json, sys, time
+import duckdb, pyarrow.parquet
+import zbroker, zbroker.bridge.parquet_sink, zbroker.history.query, zbroker.history.session
+from zbroker.cli.root import cli
+
+def bridge(*arguments):
+    try:
+        cli.main(["bridge", *arguments])
+    except SystemExit as end:
+        assert end.code == 0
+
+def query(sql, servers, archive):
+    assert zbroker.query(sql, servers=servers, archive=archive).fetchall() is not None
+
+def alone(sql):
+    duckdb.connect().sql(sql).fetchall()
+
+began = time.process_time()
+globals()[sys.argv[1]](*sys.argv[2:])
+seconds = time.process_time() - began
+peak = next(line for line in open("/proc/self/status") if line.startswith("VmHWM"))
+print(json.dumps([seconds, int(peak.split()[1]) / 1024]))
+"""
+
+
+class Cost(NamedTuple):
+    cpu_s: float
+    memory_mib: float
+
+
+class Figure(NamedTuple):
+    name: str
+    value: float
+    least: float = 0
+    most: float = float("inf")
+
+
+def cost_of(*arguments: object) -> Cost:
+    """Runs a function of `MEASURED` in a new Python."""
+    done = subprocess.run([sys.executable, "-c", MEASURED, *map(str, arguments)], capture_output=True, text=True)
+    if done.returncode:
+        raise RuntimeError(done.stderr)
+    return Cost(*json.loads(done.stdout))
+
+
+def fill(servers: str, topic: str, count: int) -> None:
+    """Sends readings of about 85 bytes, ten seconds apart."""
+    chance = random.Random(1)
+    reading = b'{"sensor":"oven-%d","celsius":%.1f,"humidity":%d,"door_open":false,"state":"baking"}'
+    keys = [b"oven-%d" % (number % 10) for number in range(SEND_AT_ONCE)]
+    values = [reading % (number % 10, chance.gauss(180, 2), chance.randint(30, 60)) for number in range(SEND_AT_ONCE)]
+    with Producer(servers) as producer:
+        for first in range(0, count, SEND_AT_ONCE):
+            size = min(SEND_AT_ONCE, count - first)
+            times = [FIRST_DAY_MS + 10_000 * number for number in range(first, first + size)]
+            producer.send_many(topic, values[:size], keys[:size], timestamps=times).result()
+
+
+def repeat_day(folder: Path, days: int) -> None:
+    """Makes years of files from a topic's only file, as they are once the log has deleted their records."""
+    (path,) = folder.glob("2*.parquet")
+    table = pq.read_table(path)
+    footer = table.schema.metadata[files.FOOTER_KEY]
+    times = table["_timestamp"].cast(pa.int64())
+    column = table.column_names.index("_timestamp")
+    path.unlink()
+    for day in range(days):
+        moved = table.set_column(column, "_timestamp", pc.add(times, day * DAY_MS).cast(table.schema[column].type))
+        name = files.DataFile(files.day_of(FIRST_DAY_MS + day * DAY_MS), 0, day + 1, 1, 0, len(table)).name
+        with open_writer(folder / name, table.schema, footer) as writer:
+            writer.write_table(moved)
+
+
+def measure(folder: Path, servers: str, run: int, records: int, days: int) -> list[Figure]:
+    root = folder / f"archive{run}"
+
+    def archive(topic: str) -> Cost:
+        ends = (f"topic:{topic}", f"parquet:{root}")
+        return cost_of("bridge", *ends, "--group", f"{topic}{run}", "--until-end", "--servers", servers)
+
+    def query(sql: str, topic: str, location: object = "") -> Cost:
+        return cost_of("query", sql.format(topic), servers, location)
+
+    idle = archive("idle")
+    small = archive("small")
+    large = archive("large")
+    idle_query = query(MEAN, "idle")
+    small_query = query(MEAN, "small")
+    large_query = query(MEAN, "large")
+    archive("years")
+    repeat_day(root / "years", days)
+    one_day = query(ONE_DAY, "years", root)
+    alone = cost_of("alone", ONE_DAY.format(f"read_parquet('{root}/years/2*.parquet')"))
+    small_files = query(MEAN, "small", root)
+    large_files = query(MEAN, "large", root)
+    size = sum(path.stat().st_size for path in (root / "large").iterdir())
+    return [
+        Figure("archiving, records for each CPU second", records / (large.cpu_s - idle.cpu_s), least=200_000),
+        Figure("archiving, MiB of memory", large.memory_mib, most=300),
+        Figure("archiving, memory for ten times the data", large.memory_mib / small.memory_mib, most=1.25),
+        Figure("archiving, bytes for each record", size / records),
+        Figure("live query, records for each CPU second", records / (large_query.cpu_s - idle_query.cpu_s), 300_000),
+        Figure("live query, MiB of memory", large_query.memory_mib),
+        Figure("live query, memory for ten times the data", large_query.memory_mib / small_query.memory_mib, most=1.25),
+        Figure("file query, memory for ten times the data", large_files.memory_mib / small_files.memory_mib, most=1.25),
+        Figure("one day of five years, CPU seconds", one_day.cpu_s),
+        Figure("one day of five years, times DuckDB alone", one_day.cpu_s / alone.cpu_s, most=2),
+    ]
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(
+        prog="python -m bench history", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--scale", type=float, default=1.0, help="a factor for the numbers of records and days")
+    parser.add_argument("--runs", type=int, default=3, help="3")
+    args = parser.parse_args(argv)
+    records = max(10, int(RECORDS * args.scale))
+    counts = {"idle": 1, "small": records // 10, "large": records, "years": RECORDS_A_DAY}
+    with tempfile.TemporaryDirectory() as folder, running_node(Path(folder, "node")) as node:
+        with Admin(node.servers) as admin:
+            for topic, count in counts.items():
+                admin.create_topic(topic, fsync="never")
+                fill(node.servers, topic, count)
+        days = max(2, int(DAYS * args.scale))
+        runs = [measure(Path(folder), node.servers, run, records, days) for run in range(args.runs)]
+    status = 0
+    for figures in zip(*runs, strict=True):
+        name, _, least, most = figures[0]
+        value = statistics.median(figure.value for figure in figures)
+        line = f"{name:44} {value:12,.2f}"
+        if least:
+            line += f"   target at least {least:,}"
+        if most < float("inf"):
+            line += f"   target at most {most:,}"
+        if not least <= value <= most:
+            line += "   MISSED"
+            status = 1
+        print(line)
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,249 @@
+"""Writes the files of one partition. Each file begins where the archive ends, as read from the store just before."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import Counter
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+from typing import Any
+
+from zbroker import PartitionDescription, TopicPartition
+from zbroker.bridge.endpoint import Away, Job, Stopped
+from zbroker.bridge.parquet_schedule import Limits, bytes_behind
+from zbroker.bridge.resuming import find_open_topic, resume
+from zbroker.bridge.topic_reader import report_deleted
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.partition_history import PartitionHistory
+from zbroker.errors import UnknownGroup
+from zbroker.history import files
+from zbroker.history.archive import TopicArchive, is_archive
+from zbroker.history.columns import Layout
+from zbroker.history.continuation import ArchiveEnd, Continuation, positions_after
+from zbroker.history.conversion import Converter, describe_misfits
+from zbroker.history.file_writer import Spool
+from zbroker.history.files import DataFile, Footer
+from zbroker.history.log_reader import LogReader, append_time_at
+from zbroker.history.store import Store
+
+CLOCK_TOLERANCE_S = 60.0
+COLUMN_WARNING_S = 3600.0
+
+
+@dataclass
+class NextFile:
+    """Where a partition's next file begins.
+
+    Attributes:
+        offset: where reading begins.
+        first: the first offset that the file covers.
+    """
+
+    history: PartitionHistory
+    continuation: Continuation
+    number: int
+    offset: int
+    first: int
+
+
+class PartitionArchiver:
+    """Methods raise `OSError` if the store fails.
+
+    Args:
+        start: `--from`, for a partition that has no file and no committed offset.
+
+    Attributes:
+        offset: the files have all records before it that they will ever have; None until the store was asked.
+    """
+
+    def __init__(self, job: Job, admin: BatchClient, store: Store, tp: TopicPartition, start: Any) -> None:
+        self.offset: int | None = None
+        self._job = job
+        self._admin = admin
+        self._tp = tp
+        self._start = start
+        self._archive = TopicArchive(store, tp.topic)
+        self._topic_id = ""
+        self._since = 0.0
+        """The monotonic time from which records may be waiting."""
+        self._log_size = 0
+        self._grown = 0
+        """Bytes that the log has got since the last file, as far as looks have shown."""
+        self._warnings: set[str] = set()
+        self._verifying_job = Job(job.settings, job.say, self._warn_once)
+        """Each verification would repeat the warning about a log that has lost records."""
+
+    def is_due(self, topic_id: str, part: PartitionDescription, limits: Limits) -> bool:
+        """Returns whether the next file is to be written now."""
+        if self.offset is None or topic_id != self._topic_id:
+            self._since = time.monotonic() - self._age_of_backlog(self._find_next_file())
+            self._log_size = part.size or 0
+            self._grown = 0
+        assert self.offset is not None
+        self._grown += max(0, (part.size or 0) - self._log_size)
+        self._log_size = part.size or 0
+        is_full = max(self._grown, bytes_behind(part, self.offset)) >= limits.file_bytes
+        return is_full or time.monotonic() >= self._since + limits.every_s
+
+    def write_file(self, end: int | None = None) -> bool:
+        """Writes the next file, if there are records. Returns False if another file has to follow at once.
+
+        Args:
+            end: the offset that has to be reached; if None, the end of the committed records.
+        """
+        began = time.monotonic()
+        planned = self._find_next_file()
+        history = planned.history
+        size_max = Limits.of(history.topic.settings, None).file_bytes
+        target = history.end if end is None else min(end, history.end)
+        reader = LogReader(self._admin, history.topic, history.partition, planned.offset, self._report_damage)
+        with contextlib.closing(Spool()) as spool:
+            if not self._write(planned, reader, spool, target, size_max):
+                return False
+        self.offset = max(reader.offset, planned.first)
+        self._grown = 0
+        if reader.offset >= target:
+            self._since = began
+            return True
+        if reader.size >= size_max:
+            return False
+        # An open transaction holds the other records back.
+        if end is not None:
+            raise Away(f"an open transaction holds back {self._place} at offset {reader.offset}")
+        if reader.offset > planned.offset:
+            self._since = began
+        return True
+
+    @property
+    def _place(self) -> str:
+        return f"{self._tp.topic}/{self._tp.partition}"
+
+    # Where the archive ends ---
+
+    def _find_next_file(self) -> NextFile:
+        archive = self._archive
+        topic, partition = self._tp
+        self._check_mounted()
+        archive.make_folders()
+        found, number = archive.settle(partition, archive.partitions().get(partition, []))
+        self._check_mounted()  # or a share that was lost just now would look like an archive without files
+        history = PartitionHistory(self._admin, find_open_topic(self._admin, topic), partition)
+        archive_end = ArchiveEnd(archive, found, history)
+        continuation = archive_end.continued_at(resume(self._verifying_job, history, archive_end.positions()))
+        if history.topic.topic_id != self._topic_id:
+            self._topic_id = history.topic.topic_id
+            self.offset = None
+        offset = continuation.offset
+        if offset is None:
+            offset = self._first_offset(history, is_new=not found)
+        first = max(offset, continuation.covered)
+        if first < history.start:
+            self._report_deleted(first, history.start)
+        self.offset = max(first, history.start)
+        return NextFile(history, continuation, number, max(offset, history.start), self.offset)
+
+    def _check_mounted(self) -> None:
+        store = self._archive.store
+        if not is_archive(store):
+            raise Away(f"{store.location} no longer holds the archive; mount the share")
+
+    def _first_offset(self, history: PartitionHistory, *, is_new: bool) -> int:
+        """Returns where a topic begins of which the files have nothing."""
+        known = self._known_offset()
+        if not is_new or self._start in (None, "earliest"):
+            return history.start if known is None else min(history.start, known)
+        if known is not None:
+            return known
+        if isinstance(self._start, int):
+            return min(max(self._start, history.start), history.end)
+        return self._admin.offsets(self._tp.topic, self._start, [self._tp.partition])[self._tp.partition]
+
+    def _known_offset(self) -> int | None:
+        """Returns how far this bridge or its group has dealt with the partition."""
+        if self.offset is not None:
+            return self.offset
+        assert self._job.settings.group is not None
+        with contextlib.suppress(UnknownGroup):
+            for one in self._admin.committed(self._job.settings.group):
+                if (one.topic_id, one.partition) == (self._topic_id, self._tp.partition):
+                    return one.offset
+        return None
+
+    def _report_deleted(self, first: int, start: int) -> None:
+        """Reports the records between the files and the log, but not those that were reported before."""
+        known = self._known_offset()
+        if known is not None and first < known <= start:
+            first = known
+        if first < start:
+            report_deleted(self._job, *self._tp, first, start)
+
+    def _age_of_backlog(self, planned: NextFile) -> float:
+        """Returns for how many seconds records have waited, so that a bridge which restarts often still writes."""
+        history = planned.history
+        if planned.first >= history.end:
+            return 0.0
+        append_time = append_time_at(self._admin, history.topic, history.partition, planned.first)
+        if append_time is None:
+            return 0.0
+        age = time.time() - append_time / 1000
+        return inf if age < -CLOCK_TOLERANCE_S else max(0.0, age)
+
+    def _warn_once(self, warning: str) -> None:
+        if warning not in self._warnings:
+            self._warnings.add(warning)
+            self._job.warn(warning)
+
+    # A file ---
+
+    def _write(self, planned: NextFile, reader: LogReader, spool: Spool, end: int, size_max: int) -> bool:
+        """Returns False if another bridge has written the file first."""
+        if planned.offset >= end:
+            return True
+        raw = not self._job.settings.no_raw
+        generation = planned.continuation.generation
+        positions = planned.continuation.positions
+        layout = self._archive.add_columns({}, raw=raw)
+        converter = Converter(layout, self._archive.add_columns, raw=raw)
+        first_record = None
+        count = 0
+        for records in reader.pieces(end, size_max):
+            if self._job.stopping.is_set():
+                raise Stopped
+            for table in converter.tables(records, generation):
+                spool.add(table)
+            positions = positions_after(positions, records, planned.history)
+            first_record = first_record or records[0]
+            count += len(records)
+        if first_record is None:
+            return True
+        file = DataFile(
+            files.day_of(first_record.timestamp),
+            self._tp.partition,
+            planned.number,
+            generation,
+            min(planned.first, first_record.offset),
+            reader.offset,
+            bool(converter.misfits),
+        )
+        footer = files.encode(Footer(positions, planned.history.compacts, dict(converter.misfits)))
+        write = partial(spool.write_to, schema=converter.layout.schema(raw=raw), footer=footer)
+        if not self._archive.add_file(file, converter.layout, write):
+            return False
+        self._job.messages += count
+        self._report_columns(converter.layout, len(layout.columns), converter.misfits)
+        return True
+
+    def _report_columns(self, layout: Layout, known: int, misfits: Counter[str]) -> None:
+        for column in layout.columns[known:]:
+            if column.name != column.field:
+                self._job.warn(f"the field {column.field!r} of {layout.topic} is in the column {column.name!r}")
+        for name, count in misfits.items():
+            self._job.warn_seldom(f"{layout.topic} {name}", describe_misfits(layout, name, count), COLUMN_WARNING_S)
+
+    def _report_damage(self, offsets: range) -> None:
+        warning = f"offsets {offsets.start} to {offsets.stop - 1} of {self._place} are damaged, and are not archived"
+        if warning not in self._warnings:
+            self._job.dropped += len(offsets)
+        self._warn_once(warning)

@@ -1,0 +1,219 @@
+"""The sink `parquet:`: keeps each record of its topics in exactly one file of an archive.
+
+The log is the buffer: a partition is only read when its next file is due, and the bridge holds nothing in between. So
+this is no `Sink` of a `TopicReader`, which reads all the time. The group only shares the partitions and shows the
+backlog. What keeps two bridges from storing the same record is the archive's conditional write.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from functools import partial
+from time import monotonic
+
+from zbroker import Consumer, TopicPartition
+from zbroker.bridge.endpoint import Away, BridgeError, Job, Stopped
+from zbroker.bridge.parquet_partition import PartitionArchiver
+from zbroker.bridge.parquet_schedule import LOOK_S, Limits, watching_retention
+from zbroker.bridge.shared_group import client_id_of, watching_group
+from zbroker.bridge.topic_reader import COMMIT_INTERVAL_S, membership, wait_for_sink
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.topic_patterns import matches
+from zbroker.errors import (
+    Diverged,
+    GroupNotEmpty,
+    InvalidRequest,
+    MemberFenced,
+    NotOwned,
+    OffsetOutOfRange,
+    TopicChanged,
+    UnknownGroup,
+    UnknownPartition,
+    UnknownTopic,
+    ZBrokerError,
+)
+from zbroker.history.archive import check_conditional_writes, create_archive, is_archive, open_store
+
+POLL_S = 0.2
+RETRY_FACTOR = 4
+RETRY_MAX_S = 30.0
+_LOG_CHANGES = (Diverged, OffsetOutOfRange, TopicChanged)
+"""Errors after which a file is begun again, from a position that is verified again."""
+
+
+class ParquetSink:
+    """Runs a bridge into an archive."""
+
+    def __init__(self, job: Job, admin: BatchClient) -> None:
+        assert job.settings.group is not None
+        self._job = job
+        self._admin = admin
+        self._group = job.settings.group
+        self._store = open_store(job.settings.sink.address)
+        self._first_partitions: set[TopicPartition] = set()
+        """The partitions that existed at the start. `--from` is not for later partitions."""
+        self._owned: dict[TopicPartition, PartitionArchiver] = {}
+        self._committed: dict[TopicPartition, int] = {}
+        self._look_at: dict[str, float] = {}
+
+    def run(self) -> None:
+        """Archives until the end, or until the job is stopped."""
+        job = self._job
+        with watching_retention(job, self._admin):
+            wait_for_sink(job, self._open)
+            job.ready()
+            if job.settings.until_end or job.settings.until is not None:
+                self._run_to_end()
+            else:
+                self._run_as_member()
+
+    # The store ---
+
+    def _open(self) -> None:
+        topics = [topic for topic in self._admin.topics() if matches([self._job.settings.source.address], topic.name)]
+        self._first_partitions = {TopicPartition(one.name, part.partition) for one in topics for part in one.partitions}
+        with self._waiting_for_store():
+            try:
+                if not is_archive(self._store):
+                    self._create_archive()
+                check_conditional_writes(self._store)
+            except (PermissionError, FileExistsError, NotADirectoryError) as error:
+                raise BridgeError(f"{self._job.settings.sink} cannot be written: {error}") from None
+
+    def _create_archive(self) -> None:
+        """Creates the archive, unless the group shows that there has been an archive."""
+        with contextlib.suppress(UnknownGroup):
+            committed = self._admin.committed(self._group)
+            if any((one.topic, one.partition) in self._first_partitions for one in committed):
+                raise Away(
+                    f"{self._store.location} holds no archive, although the group {self._group!r} has offsets; mount "
+                    "the share, or begin a new archive with a new --group"
+                )
+        create_archive(self._store)
+
+    @contextlib.contextmanager
+    def _waiting_for_store(self) -> Iterator[None]:
+        try:
+            yield
+        except ZBrokerError:
+            raise
+        except OSError as error:
+            raise Away(f"{self._job.settings.sink} cannot be written: {error}") from None
+
+    def _archiver(self, tp: TopicPartition) -> PartitionArchiver:
+        start = self._job.settings.start if tp in self._first_partitions else None
+        return PartitionArchiver(self._job, self._admin, self._store, tp, start)
+
+    # With an end ---
+
+    def _run_to_end(self) -> None:
+        """Archives all partitions, also those of a running bridge, which writes its files only when they are due."""
+        job = self._job
+        at = "latest" if job.settings.until is None else ("time", job.settings.until)
+        job.unfinished = "the bridge was stopped before the end; the other records stay in their topic"
+        ends: dict[TopicPartition, int] = {}
+        for topic in sorted({tp.topic for tp in self._first_partitions}):
+            offsets = job.persist(partial(self._admin.offsets, topic, at), "cluster")
+            ends |= {TopicPartition(topic, partition): end for partition, end in offsets.items()}
+        reached = {tp: self._archive_to(tp, end) for tp, end in ends.items()}
+        job.unfinished = ""
+        if reached:
+            with contextlib.suppress(GroupNotEmpty):  # its members commit for themselves
+                job.persist(partial(self._admin.reset_group, self._group, reached, list(reached)), "cluster")
+
+    def _archive_to(self, tp: TopicPartition, end: int) -> int:
+        archiver = self._archiver(tp)
+
+        def is_done() -> bool:
+            with self._waiting_for_store(), contextlib.suppress(*_LOG_CHANGES):
+                return archiver.write_file(end)
+            return False
+
+        while not self._job.persist(is_done):
+            pass
+        assert archiver.offset is not None
+        return archiver.offset
+
+    # As a member ---
+
+    def _run_as_member(self) -> None:
+        job = self._job
+        settings = job.settings
+
+        def on_assigned(partitions: list[TopicPartition]) -> None:
+            for tp in partitions:
+                self._owned[tp] = self._archiver(tp)
+                self._look_at.pop(tp.topic, None)
+                with contextlib.suppress(InvalidRequest):  # the group may take a partition at any time
+                    member.pause(*tp)
+
+        member = Consumer(
+            settings.servers,
+            settings.source.address,
+            key=settings.key,
+            start="earliest",
+            on_out_of_range="earliest",
+            client_id=client_id_of(settings),
+            on_assigned=on_assigned,
+            on_revoked=self._forget,
+            on_lost=self._forget,
+            **membership(settings),
+        )
+        try:
+            with watching_group(job, self._admin):
+                while not job.stopping.is_set():
+                    self._step(member)
+        finally:
+            member.close(COMMIT_INTERVAL_S)
+
+    def _forget(self, partitions: list[TopicPartition]) -> None:
+        for tp in partitions:
+            self._owned.pop(tp, None)
+            self._committed.pop(tp, None)
+
+    def _step(self, member: Consumer) -> None:
+        try:
+            with contextlib.suppress(*_LOG_CHANGES):
+                member.poll(POLL_S)
+        except MemberFenced:
+            self._job.warn("the group has removed this bridge, which it had not heard from in time; it joins again")
+        except ZBrokerError as error:
+            self._job.wait_out(error)
+        for topic in sorted({tp.topic for tp in self._owned}):
+            if monotonic() < self._look_at.get(topic, 0.0):
+                continue
+            began = monotonic()
+            try:
+                with self._waiting_for_store(), contextlib.suppress(*_LOG_CHANGES):
+                    self._look(topic, member)
+            except (UnknownTopic, UnknownPartition):
+                self._job.warn_seldom("gone", f"there is no topic {topic!r}; the bridge waits until one is created")
+                self._look_at[topic] = monotonic() + LOOK_S
+            except (Away, ZBrokerError) as error:
+                # An attempt may read a whole file's records before a full store refuses them.
+                self._look_at[topic] = monotonic() + min(RETRY_FACTOR * (monotonic() - began), RETRY_MAX_S)
+                self._job.wait_out(error)
+
+    def _look(self, topic: str, member: Consumer) -> None:
+        """Writes the files of a topic that are due. A partition without a leader does not hold up the others."""
+        description = self._admin.describe_topic(topic)
+        limits = Limits.of(description.settings, self._job.settings.every)
+        is_behind = False
+        for part in description.partitions:
+            tp = TopicPartition(topic, part.partition)
+            archiver = self._owned.get(tp)
+            if archiver is None or part.high_watermark is None:
+                continue
+            if self._job.stopping.is_set():
+                raise Stopped
+            if archiver.is_due(description.id, part, limits):
+                is_behind |= not archiver.write_file()
+            self._commit(member, tp, archiver.offset)
+        self._look_at[topic] = monotonic() + (0.0 if is_behind else limits.look_s)
+
+    def _commit(self, member: Consumer, tp: TopicPartition, offset: int | None) -> None:
+        if offset is not None and self._committed.get(tp) != offset:
+            with contextlib.suppress(NotOwned, MemberFenced):
+                member.commit({tp: offset}, COMMIT_INTERVAL_S)
+                self._committed[tp] = offset

@@ -1,0 +1,98 @@
+"""The source `parquet:`: replays the records of an archived topic, byte for byte."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Generator, Iterator
+from operator import attrgetter
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from zbroker.bridge.endpoint import BridgeError, Job
+from zbroker.bridge.source import Source
+from zbroker.bridge.topic_writer import TopicWriter
+from zbroker.history.archive import TopicFiles, archived_topics, is_archive, open_store
+from zbroker.history.files import DataFile
+from zbroker.protocol.timestamps import LIKELY_SECONDS
+
+BATCH_ROWS = 5000
+
+_COLUMNS = ["_raw_key", "_raw", "_headers", "_timestamp", "_partition"]
+
+
+class ParquetSource(Source):
+    """Each partition's records keep their order. The bridge ends behind the last record."""
+
+    def __init__(self, job: Job) -> None:
+        settings = job.settings
+        self._job = job
+        self._since = settings.start[1] if isinstance(settings.start, tuple) else -(2**63)
+        self._until = 2**63 - 1 if settings.until is None else settings.until
+        self._folder = TopicFiles(open_store(settings.source.address), "")
+        self._writer: TopicWriter | None = None
+        # All files are checked first, so that a replay does not fail halfway.
+        self._batches = self._read([(file, groups) for file in self._files() if (groups := self._row_groups(file))])
+
+    def open(self, writer: TopicWriter) -> None:
+        self._writer = writer
+        self._job.unfinished = "the replay was stopped before its end"
+        self._job.ready()
+
+    def step(self) -> None:
+        assert self._writer is not None
+        batch = next(self._batches, None)
+        if batch is None:
+            self._writer.flush()
+            self._job.unfinished = ""
+            self._job.stop()
+            return
+        columns = [column.to_pylist() for column in batch.columns]
+        for key, value, headers, timestamp, partition in zip(*columns, strict=True):
+            if timestamp in LIKELY_SECONDS:
+                self._job.warn_seldom("timestamp", "records of January 1970 get the time of their replay")
+                timestamp = None
+            pairs = tuple((header["name"], header["value"]) for header in headers or ())
+            self._writer.send(key, value, pairs, timestamp, partition)
+
+    def finish(self) -> None:
+        assert self._writer is not None
+        self._writer.flush()
+
+    def close(self) -> None:
+        self._batches.close()
+
+    def _files(self) -> Iterator[DataFile]:
+        store = self._folder.store
+        partitions = self._folder.partitions()
+        if partitions:
+            return heapq.merge(*partitions.values(), key=attrgetter("day"))
+        if is_archive(store):
+            topics = ", ".join(archived_topics(store))
+            raise BridgeError(f"{store.location} is a whole archive; add the folder of one of its topics: {topics}")
+        raise BridgeError(f"{store.location} has no archived records; name a topic's folder, or mount the share")
+
+    def _row_groups(self, file: DataFile) -> list[int]:
+        """Returns the row groups of a file that may have records of the period."""
+        self._folder.footer(file)  # refuses a later format
+        with self._folder.reading(file.name) as source:
+            column = source.schema.names.index("_timestamp")
+            ranges = [source.metadata.row_group(at).column(column).statistics for at in range(source.num_row_groups)]
+            groups = [at for at, one in enumerate(ranges) if one.max_raw >= self._since and one.min_raw < self._until]
+            if groups and "_raw" not in source.schema_arrow.names:
+                raise BridgeError(
+                    f"{self._folder.describe(file.name)} was written with --no-raw, and lacks the records' bytes; "
+                    "choose another period with --from and --until"
+                )
+        return groups
+
+    def _read(self, plan: list[tuple[DataFile, list[int]]]) -> Generator[Any, None, None]:
+        for file, groups in plan:
+            with self._folder.reading(file.name) as source:
+                for group in groups:
+                    table = source.read_row_group(group, _COLUMNS).select(_COLUMNS)
+                    times = table["_timestamp"].cast(pa.int64())
+                    table = table.set_column(_COLUMNS.index("_timestamp"), "_timestamp", times)
+                    is_wanted = pc.and_(pc.greater_equal(times, self._since), pc.less(times, self._until))
+                    yield from table.filter(is_wanted).to_batches(BATCH_ROWS)

@@ -1,0 +1,174 @@
+"""`zbroker query`: SQL over topics and their archive."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from datetime import datetime
+from functools import partial
+from pathlib import Path
+
+import click
+
+from zbroker.cli import terminal
+from zbroker.cli.parsing import (
+    LocalPath,
+    ParsedText,
+    check_exclusive,
+    client_options,
+    epilog,
+    now_ms,
+    parse_start,
+)
+from zbroker.history.locations import check_location
+from zbroker.units import parse_size
+
+WAIT_S = 0.2
+INTERRUPTS_MAX = 10
+
+
+@click.command(
+    epilog=epilog(
+        'zbroker query "select _key, avg(celsius) from readings group by _key" --from -1h',
+        "zbroker query \"select * from readings where _timestamp::date = '2026-03-03'\" --archive /mnt/nas/plant --csv",
+        'zbroker query "describe readings"',
+    )
+)
+@click.argument("sql")
+@click.option(
+    "--archive",
+    metavar="FOLDER",
+    type=ParsedText(lambda text: text and check_location(text)),
+    envvar="ZBROKER_ARCHIVE",
+    show_envvar=True,
+    help="Also read the files that a bridge to parquet: has written to this folder or S3 URL.",
+)
+@click.option("--from", "start", metavar="TIME", help="Only records from this time on, such as 2026-03-03 or -1h.")
+@click.option("--until", metavar="TIME", help="Only records before this time.")
+@click.option(
+    "--time-zone", metavar="ZONE", help="Read and show times in this zone, such as Europe/Berlin.  [default: local]"
+)
+@click.option("--all-versions", is_flag=True, help="Show all records of a compacted topic, not each key's newest.")
+@click.option(
+    "--memory", metavar="SIZE", type=ParsedText(parse_size), help="Use temporary files above this.  [default: 512MiB]"
+)
+@click.option("--csv", "as_csv", is_flag=True, help="Write CSV.")
+@click.option("--json", "as_json", is_flag=True, help="Write a JSON object for each row.")
+@click.option(
+    "--parquet", metavar="FILE", type=LocalPath(dir_okay=False, readable=False), help="Write this Parquet file."
+)
+@client_options
+def query(
+    sql: str,
+    archive: str | None,
+    start: str | None,
+    until: str | None,
+    time_zone: str | None,
+    all_versions: bool,
+    memory: int | None,
+    as_csv: bool,
+    as_json: bool,
+    parquet: Path | None,
+    servers: str,
+    timeout: float,
+) -> None:
+    """Run SQL over topics and their archive.
+
+    Each topic is a table, with the columns _key, _timestamp, _partition and _offset, and a column for each field of
+    its JSON values. SQL is one query in DuckDB's dialect, or - to read it from standard input.
+    """
+    from zbroker.history.query import check_extra
+
+    check_exclusive(csv=as_csv, json=as_json, parquet=parquet)
+    if parquet is not None and (str(parquet) == "-" or not parquet.parent.is_dir()):
+        raise click.BadParameter(
+            f"found {str(parquet)!r}, expected a file in a folder that exists", param_hint="'--parquet'"
+        )
+    since = _read_time("--from", start, time_zone)
+    before = _read_time("--until", until, time_zone)
+    check_extra()
+    terminal.log_to_stderr()
+    if sql == "-":
+        sql = sys.stdin.read()
+
+    from zbroker.cli import query_output
+    from zbroker.client.admin.batch_client import BatchClient
+    from zbroker.history.session import QuerySession, explaining_errors
+    from zbroker.history.topic_table import Selection
+
+    with contextlib.ExitStack() as stack:
+        bar = stack.enter_context(contextlib.ExitStack())
+        show_progress = bar.enter_context(terminal.progress_bar())
+        session = QuerySession(
+            archive or None,
+            Selection(since, before, all_versions),
+            time_zone=time_zone,
+            memory=memory,
+            note=partial(terminal.print_error, kind="note"),
+            on_progress=show_progress,
+        )
+        stack.callback(session.close)
+        with BatchClient(servers, timeout) as client:
+            result = session.run(client, sql)
+        show_progress("running the query", 0, None)
+        if parquet is not None:
+            write = partial(query_output.write_parquet, result, parquet)
+        elif as_csv:
+            write = partial(query_output.write_csv, result, bar.close)
+        elif as_json:
+            write = partial(query_output.write_json, result, bar.close)
+        else:
+            write = partial(query_output.write_table, result, bar.close)
+        with explaining_errors():
+            _run_interruptibly(write, session.connection.interrupt)
+
+
+def _run_interruptibly(work: Callable[[], None], interrupt: Callable[[], None]) -> None:
+    """Works in a thread, because DuckDB lets no signal through while it computes."""
+    outcome: Future[None] = Future()
+
+    def run() -> None:
+        try:
+            work()
+            outcome.set_result(None)
+        except BaseException as error:
+            outcome.set_exception(error)
+
+    # A daemon, since the output may be a pipe that nobody reads.
+    threading.Thread(target=run, name="zbroker-query", daemon=True).start()
+    try:
+        while not outcome.done():
+            wait([outcome], WAIT_S)  # on Windows, Ctrl-C does not end a wait
+    except KeyboardInterrupt:
+        terminal.discard_output()
+        for _ in range(INTERRUPTS_MAX):  # an interrupt before the query has begun has no effect
+            interrupt()
+            if wait([outcome], WAIT_S).done:
+                break
+        raise
+    outcome.result()
+
+
+def _read_time(option: str, text: str | None, time_zone: str | None) -> int | None:
+    """Returns a time in ms. A time without a zone is in `--time-zone`."""
+    from zbroker.cli.files.times import parse_zone
+
+    try:
+        zone = parse_zone(time_zone or "local")
+    except ValueError as problem:
+        raise click.BadParameter(str(problem), param_hint="'--time-zone'") from None
+    if text is None or (option, text) == ("--from", "earliest"):
+        return None
+    with contextlib.suppress(ValueError):
+        if (moment := datetime.fromisoformat(text)).tzinfo is None:
+            text = moment.replace(tzinfo=zone).isoformat()
+    with contextlib.suppress(ValueError):
+        if isinstance(found := parse_start(text, now_ms()), tuple):
+            return found[1]
+    raise click.BadParameter(
+        f"found {text!r}, expected a time such as 2026-03-03T12:00, or how long ago, such as -1h",
+        param_hint=f"'{option}'",
+    )

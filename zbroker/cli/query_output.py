@@ -1,0 +1,108 @@
+"""Writes the result of `zbroker query`, in memory that does not grow with the result.
+
+DuckDB turns the values into text, so that each of its types is shown, and times are in the query's zone.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import duckdb
+
+from zbroker._util.text import escape_text
+from zbroker.cli import terminal
+from zbroker.cli.files.csv_output import text_cell
+from zbroker.cli.formatting import escape_json
+from zbroker.history.statement import identifier, literal
+
+ROWS_AT_ONCE = 2048
+TABLE_ROWS_MAX = 1000
+"""A table's rows have to be in memory, since all of them decide how wide a column is."""
+
+_NUMBERS = ("TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT", "FLOAT", "DOUBLE", "DECIMAL")
+
+
+def write_table(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None]) -> None:
+    """Writes a table for people. A long result becomes several tables."""
+    names = [escape_text(name) for name in result.columns]
+    numbers = list(itertools.compress(names, _are_numbers(result)))
+    for rows in _pages(_as_texts(result), TABLE_ROWS_MAX, before_output):
+        cells = [["NULL" if cell is None else cell for cell in row] for row in rows]
+        terminal.print_table(names, cells, numbers=numbers)
+
+
+def write_csv(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None]) -> None:
+    """Writes CSV that a spreadsheet can open safely, as `consume --csv` does."""
+    as_cell = _terminal_cell if terminal.on_terminal() else text_cell
+    converters = [str if is_number else as_cell for is_number in _are_numbers(result)]
+    lines = ["\ufeff" * terminal.is_output_a_new_file() + ",".join(map(as_cell, result.columns))]
+    for rows in _pages(_as_texts(result), ROWS_AT_ONCE, before_output):
+        for row in rows:
+            pairs = zip(converters, row, strict=True)
+            lines.append(",".join("" if cell is None else convert(cell) for convert, cell in pairs))
+        terminal.write("".join(f"{line}\n" for line in lines).encode(), [])
+        lines = []
+
+
+def write_json(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None]) -> None:
+    """Writes JSON Lines. JSON has no NaN and no infinity, so these are strings."""
+    pairs = []
+    for number, (name, kind) in enumerate(zip(_distinct(result.columns), result.types, strict=True), 1):
+        value = f"to_json(#{number})"
+        if str(kind) in ("FLOAT", "DOUBLE"):
+            value = f"if(isfinite(#{number}), {value}, to_json(#{number}::varchar))"
+        pairs.append(f"{literal(name)}, {value}")
+    for rows in _pages(result.project(f"json_object({', '.join(pairs)})::varchar"), ROWS_AT_ONCE, before_output):
+        terminal.write(b"".join(escape_json(line.encode()) + b"\n" for (line,) in rows), [])
+
+
+def write_parquet(result: duckdb.DuckDBPyRelation, path: Path) -> None:
+    """Writes a file, which replaces an older file only when it is whole."""
+    unfinished = path.absolute().with_name(f".{path.name}.{os.getpid()}")
+    try:
+        result.write_parquet(str(unfinished), compression="zstd")
+        unfinished.replace(path)
+    finally:
+        unfinished.unlink(missing_ok=True)
+
+
+def _terminal_cell(text: str) -> str:
+    return text_cell(escape_text(text))
+
+
+def _are_numbers(result: duckdb.DuckDBPyRelation) -> list[bool]:
+    names = [str(kind).removeprefix("U") for kind in result.types]
+    return [name.startswith(_NUMBERS) and not name.endswith("]") for name in names]
+
+
+def _distinct(names: list[str]) -> list[str]:
+    """Returns the names, with a number behind each that is repeated."""
+    distinct: list[str] = []
+    for name in names:
+        candidates = itertools.chain([name], (f"{name}_{number}" for number in itertools.count(2)))
+        distinct.append(next(one for one in candidates if one not in distinct))
+    return distinct
+
+
+def _as_texts(result: duckdb.DuckDBPyRelation) -> duckdb.DuckDBPyRelation:
+    numbers = range(1, len(result.columns) + 1)
+    return result.project(", ".join(f"#{number}::varchar as {identifier(str(number))}" for number in numbers))
+
+
+def _pages(result: duckdb.DuckDBPyRelation, size: int, before_output: Callable[[], None]) -> Iterator[list[Any]]:
+    """Yields the rows in lists, and at least one list. Only a reader of Arrow gets them while the query runs."""
+    is_empty = True
+    try:
+        for batch in result.to_arrow_reader(size):
+            is_empty = False
+            before_output()
+            yield list(zip(*(column.to_pylist() for column in batch.columns), strict=True))
+    except OSError as error:  # pyarrow passes on DuckDB's errors so
+        raise duckdb.Error(str(error)) from None
+    if is_empty:
+        before_output()
+        yield []

@@ -1,0 +1,14 @@
+"""Topics as folders of Parquet files, and SQL over those files and the live topic. docs/history.md has the format.
+
+| module | has |
+|---|---|
+| `locations`, `store`, `s3_store` | folders and buckets, with one conditional write |
+| `columns`, `conversion` | a topic's columns and their types; records as Arrow tables |
+| `files`, `file_writer` | the names, footers and encodings of the files |
+| `archive` | a topic's files, and how bridges add a file without overlapping |
+| `continuation`, `log_reader` | where the log continues the files, and its records from there |
+| `topic_table`, `live_files`, `views` | a topic's files and live records as one table |
+| `query`, `session`, `statement` | DuckDB over such tables |
+
+The bridges to and from an archive are `zbroker.bridge.parquet_sink` and `zbroker.bridge.parquet_source`.
+"""

@@ -1,0 +1,159 @@
+"""A topic's columns: their names, their types, and which values fit them. Pure.
+
+Columns are only ever added, so every file of a topic has the same type for the same name.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import Literal
+
+import msgspec
+import pyarrow as pa
+
+from zbroker._util.text import escape_text
+from zbroker.client.record_json import VALUE
+from zbroker.client.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, kind_of, text_of
+
+ColumnType = Literal["double", "integer", "boolean", "text", "json"]
+
+COLUMNS_MAX = 1000
+"""The most fields that get columns. Further fields are data rather than names, and are kept as misfits."""
+NAME_MAX = 200
+
+ARROW_TYPES: dict[ColumnType, pa.DataType] = {
+    "double": pa.float64(),
+    "integer": pa.int64(),
+    "boolean": pa.bool_(),
+    "text": pa.string(),
+    "json": pa.string(),
+}
+FIRST_COLUMNS = {
+    "_key": pa.string(),
+    "_timestamp": pa.timestamp("ms", "UTC"),
+    "_partition": pa.int32(),
+    "_offset": pa.int64(),
+}
+LAST_COLUMNS = {
+    "_headers": pa.list_(pa.struct([("name", pa.string()), ("value", pa.binary())])),
+    "_misfits": pa.string(),
+    "_tombstone": pa.bool_(),
+    "_generation": pa.int32(),
+}
+RAW_COLUMNS = {"_raw_key": pa.binary(), "_raw": pa.binary()}
+
+_ADDED_BY_PYARROW = ("__filename", "__fragment_index", "__batch_index", "__last_in_fragment")
+_RESERVED = frozenset((*OWN_COLUMNS, *LAST_COLUMNS, *RAW_COLUMNS, *_ADDED_BY_PYARROW, VALUE, ""))
+_TYPE_OF_KIND: dict[str, ColumnType] = {
+    "float": "double",
+    "integer": "double",
+    "long": "double",
+    "boolean": "boolean",
+    "text": "text",
+    "json": "json",
+}
+
+
+class Column(msgspec.Struct, frozen=True):
+    """The column of a value's field. Its name is the field's, unless readers would confuse that with another name."""
+
+    field: str
+    name: str
+    type: ColumnType
+
+
+class Layout(msgspec.Struct, frozen=True):
+    """The columns of a topic.
+
+    Attributes:
+        version: grows by one with each change.
+        raw: whether any file has the records' exact bytes.
+    """
+
+    topic: str
+    version: int = 0
+    columns: tuple[Column, ...] = ()
+    raw: bool = False
+
+    def extended(self, types: Mapping[str, ColumnType], *, raw: bool = False) -> Layout:
+        """Returns the next version, with columns for the new fields; or this layout if nothing changes."""
+        columns = {column.field: column for column in self.columns}
+        taken = {column.name.casefold() for column in self.columns}
+        for field, kind in types.items():
+            if field not in columns and len(columns) < COLUMNS_MAX:
+                columns[field] = Column(field, _free_name(field, taken), kind)
+                taken.add(columns[field].name.casefold())
+        if len(columns) == len(self.columns) and (self.raw or not raw):
+            return self
+        return Layout(self.topic, self.version + 1, tuple(columns.values()), self.raw or raw)
+
+    def schema(self, *, raw: bool) -> pa.Schema:
+        """Returns all columns, in their order."""
+        types = FIRST_COLUMNS | {column.name: ARROW_TYPES[column.type] for column in self.columns} | LAST_COLUMNS
+        if raw:
+            types |= RAW_COLUMNS
+        return pa.schema(types)
+
+
+def _free_name(field: str, taken: set[str]) -> str:
+    """Returns a name that differs from all others in more than letter case, which DuckDB and Spark ignore."""
+    base = escape_text(field)[:NAME_MAX]
+    if base.casefold() in _RESERVED and field != VALUE:
+        base = f"value.{base}"
+    name = base
+    number = 1
+    while name.casefold() in taken:
+        number += 1
+        name = f"{base}_{number}"
+    return name
+
+
+def choose_type(values: Iterable[bytes], declared: ColumnType | None = None) -> ColumnType:
+    """Returns the type of a new column: the declared type, or else the type that most of its first values have.
+
+    Numbers are doubles, since a later value may have a fraction, unless a double would round them.
+
+    Args:
+        values: the field's JSON in the first records that have it, without nulls.
+
+    >>> choose_type([b'"n/a"', b"10", b"11"]), choose_type([b"1775217600000000001"]), choose_type([b"1"], "integer")
+    ('double', 'integer', 'integer')
+    """
+    if declared is not None:
+        return declared
+    kinds = Counter(map(_kind_of, values))
+    votes: Counter[ColumnType] = Counter(dict.fromkeys(_TYPE_OF_KIND.values(), 0))  # a tie goes to the first
+    for kind, count in kinds.items():
+        votes[_TYPE_OF_KIND[kind]] += count
+    chosen = max(votes, key=votes.__getitem__)
+    if chosen == "double" and kinds["long"] and not kinds["float"]:
+        return "integer"
+    return chosen
+
+
+def _kind_of(raw: bytes) -> str:
+    return "json" if raw[:1] in b"{[" else kind_of(raw)
+
+
+def convert(raw: bytes, column_type: ColumnType) -> float | int | bool | str | None:
+    """Returns JSON other than null as a value of a column, or None if it does not fit without a change.
+
+    >>> convert(b"10", "double"), convert(b"10.5", "integer"), convert(b'"n/a"', "double"), convert(b"7", "text")
+    (10.0, None, None, None)
+    """
+    kind = _kind_of(raw)
+    match column_type, kind:
+        case "double", "float" | "integer":
+            return float(raw)
+        case "double", "long" if float(raw) == int(raw):
+            return float(raw)
+        case "integer", "integer" | "long":
+            return int(raw)
+        case "integer", "float" if float(raw).is_integer() and abs(float(raw)) < EXACT_IN_FLOAT:
+            return int(float(raw))
+        case "boolean", "boolean":
+            return raw == b"true"
+        case ("text", "text") | ("json", "json"):
+            return text_of(raw)
+    return None

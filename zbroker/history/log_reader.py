@@ -1,0 +1,103 @@
+"""Reads a range of one partition's log, in pieces of a bounded size."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.batch_records import records_of
+from zbroker.client.records import Record
+from zbroker.errors import DataDamaged, OffsetOutOfRange
+from zbroker.protocol import messages
+from zbroker.protocol.batch import iter_batches
+from zbroker.protocol.chunks import Batch, offset_behind
+
+FETCH_BYTES = 1 << 20
+PIECE_RECORDS = 10_000
+PIECE_BYTES = 4 << 20
+"""A piece ends with the batch that reaches one of these limits."""
+
+
+class LogReader:
+    """Reads committed records from an offset on.
+
+    Args:
+        on_damage: gets the offsets that the leader cannot read, which are skipped.
+
+    Attributes:
+        offset: all records before it have been yielded.
+        size: the bytes that they have in the log.
+        stable_end: where the committed records ended at the last fetch.
+    """
+
+    def __init__(
+        self,
+        client: BatchClient,
+        topic: messages.Topic,
+        partition: int,
+        offset: int,
+        on_damage: Callable[[range], None],
+    ) -> None:
+        self.offset = offset
+        self.size = 0
+        self.stable_end = offset
+        self._client = client
+        self._topic = topic
+        self._partition = partition
+        self._on_damage = on_damage
+        self._epoch = -1
+
+    def pieces(self, end: int, size_max: float = float("inf")) -> Iterator[list[Record]]:
+        """Yields the records before an offset, or up to an open transaction, or until `size` has reached a limit.
+
+        Raises:
+            OffsetOutOfRange, Diverged, TopicChanged: the log has changed since the offset was chosen.
+        """
+        piece: list[Record] = []
+        piece_bytes = 0
+        for records in self._batches(end, size_max):
+            piece += records
+            piece_bytes += _payload_size(records)
+            if len(piece) >= PIECE_RECORDS or piece_bytes >= PIECE_BYTES:
+                yield piece
+                piece = []
+                piece_bytes = 0
+        if piece:
+            yield piece
+
+    def _batches(self, end: int, size_max: float) -> Iterator[list[Record]]:
+        while self.offset < end and self.size < size_max:
+            first = self.offset
+            try:
+                size = int(min(FETCH_BYTES, size_max - self.size))
+                fetched = self._client.read(self._topic, self._partition, first, self._epoch, size=size)
+            except DataDamaged as error:
+                self.offset = offset_behind(error, first) or first + 1
+                self._epoch = -1
+                self._on_damage(range(first, self.offset))
+                continue
+            self.stable_end = fetched.high_watermark
+            if fetched.next_offset <= first:
+                return
+            for at, header in iter_batches(fetched.batches):
+                records = list(records_of(Batch(fetched.batches, at, header), self._topic.name, self._partition, first))
+                if header.next_offset > end:
+                    records = [record for record in records if record.offset < end]
+                self.size += header.size
+                yield records
+            self.offset = min(fetched.next_offset, end)
+            self._epoch = fetched.next_epoch if fetched.next_offset <= end else -1
+
+
+def _payload_size(records: list[Record]) -> int:
+    """Returns the bytes of the values, which a compressed batch does not show."""
+    return sum([len(record.value) for record in records if record.value])
+
+
+def append_time_at(client: BatchClient, topic: messages.Topic, partition: int, offset: int) -> int | None:
+    """Returns when the leader got the record at an offset, in ms, or None if there is no such record."""
+    try:
+        fetched = client.read(topic, partition, offset, size=1)
+    except (DataDamaged, OffsetOutOfRange):
+        return None
+    return next((header.append_time for _, header in iter_batches(fetched.batches)), None)

@@ -1,0 +1,213 @@
+"""Runs one query: finds its topics, loads them, and hands the query to DuckDB."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shutil
+import tempfile
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+import duckdb
+
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.errors import InvalidRequest, ServersUnreachable, UnknownTopic
+from zbroker.history.archive import TopicFiles, archived_topics, is_archive, open_store
+from zbroker.history.conversion import NO_COLUMN, describe_misfits
+from zbroker.history.statement import TablePath, literal, may_use, table_paths
+from zbroker.history.store import ArchiveError, Store
+from zbroker.history.topic_table import OnProgress, Selection, TableLoader, TopicTable
+from zbroker.history.views import create_view, select_records
+
+MEMORY_BYTES = 512 << 20
+NAMES_SHOWN = 50
+
+_SHOW_TABLES = re.compile(r"\s*show\s+(all\s+)?tables\s*;?\s*", re.IGNORECASE)
+_WHOLE_HOURS = re.compile(r"([+-])(\d\d?)(?::?00)?")
+
+
+class QuerySession:
+    """A database in memory, with a temporary folder for live records and for what DuckDB spills.
+
+    Args:
+        archive: a location that `check_location` has passed, or None.
+        memory: the bytes above which DuckDB spills.
+        note: gets what the user has to know about the result.
+    """
+
+    def __init__(
+        self,
+        archive: str | None,
+        selection: Selection,
+        *,
+        time_zone: str | None,
+        memory: int | None,
+        note: Callable[[str], None],
+        on_progress: OnProgress,
+    ) -> None:
+        self._store = None if archive is None else _open_archive(archive)
+        self._selection = selection
+        self._note = note
+        self._on_progress = on_progress
+        self._tables: dict[str, TopicTable] = {}
+        self._folder = Path(tempfile.mkdtemp(prefix="zbroker-query-"))
+        self.connection = duckdb.connect(
+            config={
+                "autoinstall_known_extensions": False,
+                "autoload_known_extensions": False,
+                "enable_external_file_cache": False,
+                "memory_limit": f"{memory or MEMORY_BYTES}B",
+                "temp_directory": str(self._folder / "spilled"),
+            }
+        )
+        self._remove_folder = weakref.finalize(self.connection, shutil.rmtree, self._folder, ignore_errors=True)
+        self.connection.execute("set python_enable_replacements = false")
+        self.connection.execute("set enable_progress_bar = false")
+        if time_zone is not None and time_zone != "local":
+            self._set_time_zone(time_zone)
+
+    def run(self, client: BatchClient, sql: str, parameters: Any = None) -> duckdb.DuckDBPyRelation:
+        """Reads the query's topics, and returns its result, which DuckDB computes when it is fetched."""
+        with explaining_errors():
+            self.connection.extract_statements(sql)  # a syntax error does not wait for the cluster
+        live = self._live_topics(client)
+        archived = [] if self._store is None else archived_topics(self._store)
+        topics = sorted({*(live or ()), *archived})
+        if _SHOW_TABLES.fullmatch(sql):
+            return self.connection.sql("select unnest(?::varchar[]) as name", params=[topics])
+        with explaining_errors():
+            paths = {path: _topic_at(path, topics) for path in table_paths(self.connection, sql, topics)}
+            _check_case(filter(None, paths.values()))
+            for path, topic in paths.items():
+                if topic is not None:
+                    self._add_view(path, topic, client, live, archived)
+            result = self._bind(sql, parameters, [path for path, topic in paths.items() if topic is None], topics)
+        for table in self._tables.values():
+            self._report(table, sql)
+        return result
+
+    def close(self) -> None:
+        """Frees everything now. Otherwise that happens when the result is no longer used."""
+        self.connection.close()
+        self._remove_folder()
+
+    def _set_time_zone(self, name: str) -> None:
+        zone = name
+        if offset := _WHOLE_HOURS.fullmatch(name):
+            zone = f"Etc/GMT{-int(offset[1] + offset[2]):+}"  # these names have the opposite sign
+        known = "select name from pg_timezone_names() where lower(name) = lower(?)"
+        if not self.connection.execute(known, [zone]).fetchall():
+            raise InvalidRequest(f"found the time zone {name!r}, expected one such as Europe/Berlin, UTC or +01:00")
+        self.connection.execute(f"set TimeZone = {literal(zone)}")
+
+    def _live_topics(self, client: BatchClient) -> list[str] | None:
+        """Returns the cluster's topics, or None if only the archive can answer."""
+        try:
+            return [topic.name for topic in client.metadata().topics]
+        except ServersUnreachable as error:
+            if self._store is None:
+                raise
+            self._note(f"only the archive answers, so the newest records are missing: {error}")
+            return None
+
+    def _add_view(
+        self, path: TablePath, topic: str, client: BatchClient, live: list[str] | None, archived: list[str]
+    ) -> None:
+        files = self._files_of(topic)
+        if topic not in self._tables:
+            is_live = live is not None and topic in live
+            if live is not None and not is_live:
+                self._note(f"only the archive answers for {topic}, which the cluster lacks or this user may not read")
+            if files is not None and topic not in archived:
+                self._note(f"the archive has no files of {topic}, so only the cluster answers")
+            folder = Path(tempfile.mkdtemp(dir=self._folder))
+            loader = TableLoader(topic, client if is_live else None, files, self._selection, folder, self._on_progress)
+            self._tables[topic] = loader.load()
+        create_view(self.connection, path, select_records(self.connection, self._tables[topic], files, self._selection))
+
+    def _files_of(self, topic: str) -> TopicFiles | None:
+        return None if self._store is None else TopicFiles(self._store, topic)
+
+    def _bind(self, sql: str, parameters: Any, unknown: list[TablePath], topics: list[str]) -> duckdb.DuckDBPyRelation:
+        try:
+            result = self.connection.sql(sql, params=parameters)
+            _ = result.columns  # has DuckDB check all names now
+        except duckdb.CatalogException as error:
+            missing = [".".join(path) for path in unknown if ".".join(path) in str(error)]
+            if not missing:
+                raise
+            raise UnknownTopic(f"there is no topic {missing[0]!r}; choose one of {_listed(topics)}") from None
+        except duckdb.BinderException as error:
+            if "column" not in str(error).partition("\n")[0].lower():
+                raise
+            columns = [
+                f"; {topic} has the columns {_listed(table.layout.schema(raw=True).names)}"
+                for topic, table in self._tables.items()
+            ]
+            raise InvalidRequest(_first_line(error).rstrip("!.") + "".join(columns)) from None
+        return result
+
+    def _report(self, table: TopicTable, sql: str) -> None:
+        layout = table.layout
+        for note in table.notes:
+            self._note(note)
+        misfits = Counter(table.misfits)
+        if (files := self._files_of(layout.topic)) is not None:
+            for file in table.archived:
+                if file.has_misfits:
+                    misfits.update(files.footer(file).misfits)
+        for name, count in sorted(misfits.items()):
+            if name == NO_COLUMN or may_use(sql, name):
+                self._note(describe_misfits(layout, name, count))
+        for column in layout.columns:
+            if column.name != column.field and may_use(sql, column.field):
+                self._note(f"the field {column.field!r} of {layout.topic} is in the column {column.name!r}")
+
+
+@contextlib.contextmanager
+def explaining_errors() -> Iterator[None]:
+    """Turns DuckDB's errors into zbroker's."""
+    try:
+        yield
+    except duckdb.InterruptException:
+        raise KeyboardInterrupt from None
+    except duckdb.OutOfMemoryException as error:
+        raise InvalidRequest(f"{_first_line(error)}; give the query more with --memory") from None
+    except duckdb.Error as error:
+        raise InvalidRequest(" ".join(str(error).partition("\n\nLINE")[0].split("\n"))) from None
+
+
+def _first_line(error: Exception) -> str:
+    return str(error).partition("\n")[0]
+
+
+def _open_archive(location: str) -> Store:
+    store = open_store(location)
+    if not is_archive(store):
+        raise ArchiveError(f"{location} holds no archive; name the folder that the bridge writes, or mount the share")
+    return store
+
+
+def _topic_at(path: TablePath, topics: list[str]) -> str | None:
+    """Returns the topic that a table's name means. As in SQL, letter case counts only if it has to."""
+    name = ".".join(path)
+    if name in topics:
+        return name
+    similar = [topic for topic in topics if topic.casefold() == name.casefold()]
+    return similar[0] if len(similar) == 1 else None
+
+
+def _check_case(topics: Iterable[str]) -> None:
+    seen: dict[str, str] = {}
+    for topic in topics:
+        if seen.setdefault(topic.casefold(), topic) != topic:
+            raise InvalidRequest(f"DuckDB cannot tell {topic} from {seen[topic.casefold()]}; use two queries")
+
+
+def _listed(names: list[str]) -> str:
+    more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
+    return (", ".join(names[:NAMES_SHOWN]) or "(none)") + more

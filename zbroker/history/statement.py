@@ -1,0 +1,77 @@
+"""Finds the tables that a query names, and writes names and texts as SQL."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection, Iterator
+from typing import Any
+
+import duckdb
+
+from zbroker.errors import InvalidRequest
+
+TablePath = tuple[str, ...]
+"""A table's name as DuckDB reads it: `sensors.hall1` without quotes has two parts."""
+
+_PART = r'"(?:[^"]|"")+"|\w+'
+_NAME = re.compile(rf"'(?:[^']|'')*'|((?:{_PART})(?:\.(?:{_PART}))*)")
+_QUERIES = (duckdb.StatementType.SELECT, duckdb.StatementType.EXPLAIN, duckdb.StatementType.MULTI)
+
+
+def identifier(name: str) -> str:
+    """Returns a name in SQL's quotes."""
+    return '"' + name.replace('"', '""') + '"'
+
+
+def literal(text: str) -> str:
+    """Returns a text as a constant."""
+    return "'" + text.replace("'", "''") + "'"
+
+
+def table_paths(connection: duckdb.DuckDBPyConnection, sql: str, topics: Collection[str]) -> list[TablePath]:
+    """Returns the tables that a query reads, apart from those that it defines itself.
+
+    Raises:
+        InvalidRequest: the text is not one query.
+    """
+    statements = connection.extract_statements(sql)
+    if len(statements) != 1 or statements[0].type not in _QUERIES:
+        raise InvalidRequest("expected one query, such as `select * from readings`; a query changes no topic")
+    tree = json.loads(connection.execute("select json_serialize_sql(?)", [sql]).fetchall()[0][0])
+    known = {topic.casefold() for topic in topics}
+    if tree["error"]:  # DuckDB shows no tree for PIVOT and EXPLAIN
+        return [path for path in dict.fromkeys(_names_in(sql)) if ".".join(path).casefold() in known]
+    nodes = list(_nodes(tree))
+    defined = {entry["key"].casefold() for node in nodes if "cte_map" in node for entry in node["cte_map"]["map"]}
+    paths = (tuple(node["qualified_name"]["path"]) for node in nodes if node.get("type") == "BASE_TABLE")
+    return [path for path in dict.fromkeys(paths) if ".".join(path).casefold() not in defined - known]
+
+
+def _nodes(tree: Any) -> Iterator[dict[str, Any]]:
+    waiting = [tree]
+    while waiting:
+        node = waiting.pop()
+        if isinstance(node, dict):
+            yield node
+            waiting += node.values()
+        elif isinstance(node, list):
+            waiting += node
+
+
+def _names_in(sql: str) -> Iterator[TablePath]:
+    for name in filter(None, _NAME.findall(sql)):
+        yield tuple(part.strip('"') for part in re.findall(_PART, name))
+
+
+def may_use(sql: str, column: str) -> bool:
+    """Returns whether a query names a column, or may get it without its name.
+
+    >>> may_use("select avg(V) from t", "v"), may_use("select count(*) from t", "v"), may_use("from t", "v")
+    (True, False, True)
+    """
+    text = re.sub(r"count\s*\(\s*\*\s*\)", "", sql.casefold())
+    name = identifier(column.casefold())[1:-1]
+    is_named = re.search(rf"(?<!\w){re.escape(name)}(?!\w)", text)
+    takes_all = re.search(r"[\s,.(]\*\s*(?:[,)]|$|from|exclude|replace|rename)|columns\s*\(", text)
+    return bool(is_named or takes_all or "select" not in text)
