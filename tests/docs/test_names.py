@@ -39,12 +39,12 @@ def test_paths_that_are_named_are_there(page: Path) -> None:
 
 
 def test_promises_name_their_tests() -> None:
-    for name, least in (("testing.md", 40), ("replication.md", 10)):
+    for name, least in (("test-suite.md", 40), ("replication.md", 10)):
         assert len(set(NAMED.findall((ROOT / "docs" / name).read_text()))) >= least
 
 
 def test_each_fault_of_others_has_a_test() -> None:
-    text = (ROOT / "docs/testing.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/test-suite.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| (.+?) \| (.+?) \|$", text.partition("## Faults of other systems")[2], re.MULTILINE)
     assert rows[0][0] == "what went wrong elsewhere"
     assert len(rows[1:]) >= 36
@@ -52,7 +52,7 @@ def test_each_fault_of_others_has_a_test() -> None:
 
 
 def test_the_rules_of_the_simulator_are_explained() -> None:
-    text = (ROOT / "docs/testing.md").read_text(encoding="utf-8").partition("## The rules")[2]
+    text = (ROOT / "docs/test-suite.md").read_text(encoding="utf-8").partition("## The rules")[2]
     explained = set(re.findall(r"^\| `([a-z-]+)` \|", text, re.MULTILINE))
     checks = [*ROOT.glob("tests/simulation/*.py"), *ROOT.glob("zbroker/testing/simulator/*.py")]
     sources = "\n".join(path.read_text(encoding="utf-8") for path in checks)

@@ -10,7 +10,7 @@ from streams.edited_programs import BASE, CHAINS, CHANGES, JOINS, KEYS, WINDOWS,
 from zbroker.streams import AppFailed
 from zbroker.streams.simulation import START
 
-GUIDE = Path(__file__).parents[2] / "docs" / "streams.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "apps.md"
 EDITS = {edit.name: (change.outcome, edit) for change in CHANGES for edit in change.edits}
 
 
