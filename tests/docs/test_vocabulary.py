@@ -38,6 +38,7 @@ ON_THE_SOURCE = {
     "glossary.md",
     "performance.md",
     "replication.md",
+    "test-suite.md",
     "testing.md",
 }
 
@@ -45,6 +46,7 @@ NOT_OURS = {
     "CHANGELOG.md": "EventSource",
     "README.md": "EventSource",
     "CONTRIBUTING.md": "mypy smoke timed tox",
+    "alternatives.md": "sync_interval",
     "bridges.md": "autosave_on_changes ERROR OK persistence persistence_location plant SSL_CERT_FILE",
     "clients.md": "asyncio.timeout datetime monkey.patch_all os._exit thread timedelta",
     "console.md": "auto celsius created_at HttpOnly oven SameSite",
@@ -56,8 +58,8 @@ NOT_OURS = {
         deleteTopicRecords DeliveryGuarantee.AT_LEAST_ONCE DNS EXACTLY_ONCE exactly_once_v2 fromBeginning
         heartbeat.interval.ms partitioner read_committed resetOffsets SASL_PLAINTEXT security.protocol setOffsets
         socket.timeout.ms topic.heartbeat.prefix transactional.id TransactionalIdAuthorizationException
-        UnsupportedVersionException fetch.max.bytes max.partition.fetch.bytes mm2 properties flink quix
-        send_offsets_to_transaction
+        UnsupportedVersionException fetch.max.bytes max.partition.fetch.bytes mm2 properties
+        send_offsets_to_transaction socket.connection.setup.timeout.ms
         ACCEPT by_duration KafkaShareConsumer read_uncommitted REJECT RELEASE RENEW
     """,
     "monitoring.md": "LimitNOFILE local",
@@ -72,10 +74,11 @@ NOT_OURS = {
     "security.md": "export lab2.x Lab2.X ZMQ_CURVE_PUBLICKEY ZMQ_CURVE_SECRETKEY ZMQ_CURVE_SERVERKEY",
     "services.md": "alarms averages exec PATH python3 PYTHONUNBUFFERED readings rejected simulator TimeoutStopSec",
     "sql.md": "ada avg celsius deviceId deviceid INTEGER NUMERIC oven PGPASSWORD plant REAL SCHEMA TABLE timestamptz",
-    "streams.md": "ann Annotated celsius datetime dumps Field ge Infinity NaN NDArray Struct",
+    "streams.md": "ann Annotated Field ge Infinity NaN NDArray Struct",
+    "test-suite.md": "flink quix",
     "transactions.md": "tx",
     "upgrading.md": "starts",
-    "web.md": "Accept credentials ETag EventSource Expect Host innerHTML Link NaN textContent withCredentials",
+    "windows.md": "celsius datetime",
 }
 """By page: the names of other programs, and the variables of a page's own examples."""
 
