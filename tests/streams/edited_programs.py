@@ -390,8 +390,8 @@ CHANGES = [
         ],
     ),
     Change(
-        "where a later aggregate or join takes a window's [corrections](#corrections-in-later-steps): a shorter "
-        "`allowed_lateness`, `.changes()` on that window, or a `ttl` on the aggregate",
+        "where a later aggregate or join takes a window's [corrections](windows.md#corrections-in-later-steps): "
+        "a shorter `allowed_lateness`, `.changes()` on that window, or a `ttl` on the aggregate",
         "the same, because a correction could count twice",
         "refused",
         [
