@@ -59,7 +59,7 @@ NOT_OURS = {
         heartbeat.interval.ms partitioner read_committed resetOffsets SASL_PLAINTEXT security.protocol setOffsets
         socket.timeout.ms topic.heartbeat.prefix transactional.id TransactionalIdAuthorizationException
         UnsupportedVersionException fetch.max.bytes max.partition.fetch.bytes mm2 properties
-        send_offsets_to_transaction socket.connection.setup.timeout.ms
+        send_offsets_to_transaction socket.connection.setup.timeout.ms enable.idempotence message.timeout.ms
         ACCEPT by_duration KafkaShareConsumer read_uncommitted REJECT RELEASE RENEW
     """,
     "monitoring.md": "LimitNOFILE local",
