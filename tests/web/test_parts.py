@@ -32,22 +32,26 @@ DEEP = b"[" * 201 + b"]" * 201
         (b'{"a": NaN}', '"value":{"a":null}'),
         (msgpack.packb({"a": [1]}), '"value":{"a":[1]}'),
         (b"a\r\n\ndata: 1", r'"value":"a\r\n\ndata: 1"'),
+        ("a\x85\u2028".encode(), r'"value":"a\u0085\u2028"'),
+        ('["\u2029é"]'.encode(), r'"value":["\u2029é"]'),
+        (msgpack.packb([1, 2]), '"value_base64":"kgEC"'),
+        (msgpack.packb(53), '"value":5'),
         (b"007", '"value":"007"'),
         (b"", '"value":""'),
         (None, '"value":null'),
         (b'"\xff"', '"value_base64":"Iv8i"'),
         (DEEP, f'"value":"{DEEP.decode()}"'),
     ],
-    ids=range(10),
+    ids=range(14),
 )
 def test_a_value_in_an_answer(value, expected):
     assert f',{expected},"headers"' in encode_record(Record("t", 0, 0, 0, None, value, ())).decode()
 
 
-@given(st.binary() | st.text('{}[]":, \r\n\\1aud8é').map(str.encode))
+@given(st.binary() | st.text('{}[]":, \r\n\\1aud8é\x85\u2028').map(str.encode))
 def test_any_record_is_one_line_of_json(data):
     line = encode_record(Record("t", 0, 0, 0, data, data, (("a", data),)))
-    assert len(line.splitlines()) == 1
+    assert len(line.decode().splitlines()) == 1
     assert json.loads(line.decode())["topic"] == "t"
 
 

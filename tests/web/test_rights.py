@@ -8,6 +8,7 @@ import trustme
 from click.testing import CliRunner
 from web.callers import Caller, basic
 
+from zbroker import Admin
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import wait_for
 from zbroker.testing.web import WebProcess
@@ -41,6 +42,15 @@ def test_a_request_needs_a_user_of_the_cluster(lab, visit):
             assert answer.status == 401, authorization
             assert answer.headers["www-authenticate"].startswith("Basic")
     assert visit().get("/health").json == {"status": "ok"}
+
+
+def test_a_user_who_may_only_write_is_told_why_each_record_does_not_fit(lab, visit):
+    topic = lab.topic()
+    with Admin(lab.servers, key=lab.key) as admin:
+        admin.set_schema(topic, {"type": "object", "required": ["a", "b"]})
+    body = b'[{"value": {"a": 1}}, {"value": {"b": 1}}]'
+    answer = visit(basic(lab.user(write=topic))).ask("POST", f"/topics/{topic}/records", body)
+    assert [outcome["error"]["field"] for outcome in answer.json["outcomes"]] == ["b", "a"]
 
 
 def test_the_nodes_decide_about_rights(lab, visit):

@@ -1,5 +1,7 @@
 """The routes, at a real node without keys."""
 
+import asyncio
+import itertools
 import json
 import os
 import re
@@ -16,7 +18,11 @@ from web.callers import PATIENCE, parse_events
 
 from zbroker import Producer
 from zbroker.security.keys import cluster_key
+from zbroker.web import pages
 from zbroker.web.bodies import BODY_BYTES_MAX
+from zbroker.web.login import Login, closing
+from zbroker.web.parameters import CHOICES, Parameters, parse_choices
+from zbroker.web.problems import HttpError
 
 pytestmark = pytest.mark.keyless("test_rights.py has the logins")
 
@@ -145,6 +151,27 @@ def test_the_habits_of_small_devices(caller, topic):
     assert stream.partition(b"\r\n\r\n")[2].startswith(b"id: "), "HTTP/1.0 has no chunks"
 
 
+def test_a_body_without_its_true_length_is_not_stored(caller, topic):
+    value = "21.5 °C".encode()
+    for version in ("1.0", "1.1"):
+        head = f"POST /topics/{topic} HTTP/{version}\r\nHost: localhost\r\n".encode()
+        assert caller.raw(head + b"\r\n" + value, finish=True).startswith(b"HTTP/1.1 411")
+        for length, body in [(2, value), (7, value), (12, '{"unit":"°C"}'.encode())]:
+            answer = caller.raw(head + b"Content-Length: %d\r\n\r\n%b" % (length, body), finish=True)
+            assert b"counts bytes" in answer, (version, length)
+    assert caller.post(topic, b"")["offset"] == 0
+
+
+def test_a_whole_url_and_an_offer_of_http_2_are_served(caller, topic):
+    def post(host, more=""):
+        head = f"POST http://{host}/topics/{topic}?key=a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n{more}"
+        return caller.raw(f"{head}\r\n1".encode(), finish=True)
+
+    assert post(f"127.0.0.1:{caller.port}").endswith(b'"offset":0}\n')
+    assert post("localhost", "Connection: Upgrade\r\nUpgrade: h2c\r\n").endswith(b'"offset":1}\n')
+    assert post("stranger.example").startswith(b"HTTP/1.1 403")
+
+
 def test_a_body_that_is_cut_off_is_not_stored(caller, topic):
     caller.raw(f"POST /topics/{topic} HTTP/1.0\r\nContent-Length: 10\r\n\r\n12345".encode(), finish=True)
     assert caller.post(topic, b"")["offset"] == 0
@@ -231,7 +258,41 @@ def test_csv_is_safe_and_says_when_it_is_not_complete(caller, producer, topic):
     link = caller.get(path, format="csv", limit=1).headers["link"]
     assert caller.get(path + link[1 : link.index(">")]).body.endswith(b",0,1,2\n")
     producer.send_many(topic, [b""] * 10_000).result()
-    assert caller.get(path, format="csv").status == 413
+    answer = caller.get(path, format="csv")
+    assert answer.status == 413
+    assert "more records" in answer.json["detail"]
+
+
+def test_a_slow_search_for_csv_goes_on_and_is_not_called_too_many_records(servers, producer, topic, monkeypatch):
+    for _ in range(3):
+        producer.send(topic, os.urandom(300_000)).result()  # each takes a fetch
+    producer.send(topic, b"found", b"wanted").result()
+
+    async def read(fetch_s):
+        monkeypatch.setattr(pages, "monotonic", itertools.count(step=fetch_s).__next__)
+        login = Login([servers], PATIENCE, None)
+        try:
+            choices = parse_choices(Parameters(b"key=wanted", CHOICES), "earliest", START)
+            return await pages.read_whole(login, topic, choices)
+        finally:
+            login.close()
+            await asyncio.gather(*closing)
+
+    assert [entry.record.value for entry in asyncio.run(read(pages.SEARCH_S + 1)).entries] == [b"found"]
+    with pytest.raises(HttpError, match="has not reached the topic's end"):
+        asyncio.run(read(pages.WHOLE_SEARCH_S + 1))
+
+
+def test_accept_chooses_by_weight_and_then_by_order(caller, topic):
+    for accept, chosen in [
+        ("text/csv;q=0", "application/json"),
+        ("text/csv; q=0.1, application/json", "application/json"),
+        ("application/json;q=0.5, TEXT/CSV", "text/csv"),
+        ("text/csv, application/json", "text/csv"),
+        ("application/json, text/csv;q=x", "application/json"),
+        ("application/vnd.kafka.json.v2+json", "application/json"),
+    ]:
+        assert caller.get(f"/topics/{topic}/records", {"Accept": accept}).headers["content-type"].startswith(chosen)
 
 
 def test_only_committed_records_are_shown(caller, servers, topic):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from importlib.resources import files
@@ -30,7 +31,7 @@ from zbroker.web import origins, problems, writing
 from zbroker.web.bodies import Body, BodyMemory
 from zbroker.web.bookmarks import Bookmark
 from zbroker.web.login import Login
-from zbroker.web.pages import LIMIT_DEFAULT, Page, read_page
+from zbroker.web.pages import LIMIT_DEFAULT, Page, read_page, read_whole
 from zbroker.web.parameters import CHOICES, RECORDS_MAX, Parameters, parse_choices
 from zbroker.web.problems import HttpError
 from zbroker.web.spans import encode_record
@@ -48,6 +49,9 @@ API_HEADERS = [
     (b"cross-origin-resource-policy", b"same-origin"),
     (b"x-content-type-options", b"nosniff"),
 ]
+
+_WHOLE_URL = re.compile(rb"https?://([^/]*)/?(.*)", re.IGNORECASE)
+_WEIGHT = re.compile(r";\s*q=([01](?:\.\d*)?)")
 
 
 class WebSettings(msgspec.Struct, frozen=True):
@@ -79,6 +83,10 @@ class _Request:
         self.scope = scope
         self.method: str = scope["method"]
         self.headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in scope["headers"]}
+        if url := _WHOLE_URL.fullmatch(scope["raw_path"]):  # as some modems send it (RFC 9112, section 3.2.2)
+            self.headers["host"] = url[1].decode("latin-1")
+            scope["raw_path"] = b"/" + url[2]
+            scope["path"] = unquote(scope["raw_path"])
         self.body = Body(self.headers, receive, memory)
         self.answer_headers = API_HEADERS
         self.has_answer = False
@@ -250,17 +258,13 @@ class WebApp:
         parameters = request.parameters(*CHOICES, "format")
         choices = parse_choices(parameters, "earliest", now_ms(), RECORDS_MAX)
         is_csv = _wants_csv(parameters.text("format"), request.headers.get("accept", ""))
-        limit = choices.limit or choices.last or (RECORDS_MAX if is_csv else LIMIT_DEFAULT)
         async with login.pages:
-            page = await read_page(login, topic, choices, limit)
+            if is_csv and choices.limit is None:
+                page = await read_whole(login, topic, choices)
+            else:
+                page = await read_page(login, topic, choices, choices.limit or choices.last or LIMIT_DEFAULT)
             if not is_csv:
                 return Response(page.to_json(), media_type=JSON)
-            if page.has_more and choices.limit is None and len(page.entries) != choices.last:
-                raise HttpError(
-                    413,
-                    "there are more records than one answer has, and a spreadsheet would not notice; ask for fewer "
-                    "with `from` and `until`, or pass `limit` and follow the Link header",
-                )
             return Response(await aside(page.to_csv), headers=_csv_headers(topic, page, request), media_type="text/csv")
 
     async def _get_events(self, request: _Request) -> ASGIApp:
@@ -355,8 +359,20 @@ def _wants_csv(form: str | None, accept: str) -> bool:
     if form not in (None, "json", "csv"):
         raise InvalidRequest(f"format: found {form[:40]!r}, expected json or csv")
     if form is None:
-        return "text/csv" in accept and JSON not in accept.partition("text/csv")[0]
+        return _preferred_type(accept) == "text/csv"
     return form == "csv"
+
+
+def _preferred_type(accept: str) -> str:
+    """Returns JSON or CSV, whichever `Accept` gives more weight or else names first."""
+    weights = {}
+    for item in accept.lower().split(","):
+        media_type = item.partition(";")[0].strip()
+        found = _WEIGHT.search(item)
+        weight = float(found[1]) if found else 1.0
+        if media_type in (JSON, "text/csv") and weight > 0:
+            weights[media_type] = weight
+    return max(weights, key=weights.__getitem__, default=JSON)
 
 
 def _csv_headers(topic: str, page: Page, request: _Request) -> dict[str, str]:

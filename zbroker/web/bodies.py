@@ -42,6 +42,9 @@ class Body:
         encoding = self._headers.get("content-encoding", "identity")
         if encoding.lower() != "identity":
             raise HttpError(415, f"found Content-Encoding {encoding[:40]!r}; send the body uncompressed")
+        if "content-length" not in self._headers and "transfer-encoding" not in self._headers:
+            # HTTP takes that for an empty body, so what a device sends behind the head would be lost.
+            raise HttpError(411, "the request needs Content-Length or chunks; for an empty value, use curl -d ''")
         _check_size(int(self._headers.get("content-length", 0)))
         self.is_awaited = False
         parts = []

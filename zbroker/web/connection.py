@@ -17,6 +17,17 @@ SLOWEST_BYTES_A_SECOND = 4 << 10
 UNREAD_S = 30
 """A client that has taken nothing of its answer for so long is dropped."""
 
+_RECEIVING = (h11.IDLE, h11.SEND_BODY)
+_RECEIVED = (h11.DONE, h11.MUST_CLOSE, h11.MIGHT_SWITCH_PROTOCOL)
+"""The last state is that after `Upgrade: h2c`, which Java's client sends by default."""
+_METHODS = (b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTIONS", b"PATCH")
+
+
+def _may_follow_body(data: bytes) -> bool:
+    """Returns whether bytes are only padding, or the beginning of a request as far as it has arrived."""
+    word = data.lstrip(b"\r\n \0").partition(b" ")[0]
+    return any(method.startswith(word) for method in _METHODS)
+
 
 class WebConnection(Connection):
     """See the module."""
@@ -35,7 +46,7 @@ class WebConnection(Connection):
         self._unsent = unsent
         if self._unread_s >= UNREAD_S:
             self.transport.abort()
-        elif self.conn.their_state in (h11.IDLE, h11.SEND_BODY) and not self.transport.is_closing():
+        elif self.conn.their_state in _RECEIVING and not self.transport.is_closing():
             self._waited_s += seconds
             if self._waited_s > REQUEST_S + self._received / SLOWEST_BYTES_A_SECOND:
                 self._refuse(408, f"the request was not complete after {REQUEST_S} s; is its Content-Length right?")
@@ -62,12 +73,21 @@ class WebConnection(Connection):
                 self.conn = h11.Connection(h11.SERVER, REQUEST_HEAD_BYTES_MAX)
                 if request := pending.lstrip(b"\r\n"):
                     self.conn.receive_data(request)
+        was_receiving = self.conn.their_state in _RECEIVING
         super().handle_events()
+        if was_receiving and self.conn.their_state in _RECEIVED and self.conn.our_state is h11.SEND_RESPONSE:
+            self._check_body_end()
+
+    def _check_body_end(self) -> None:
+        """Refuses a request whose body goes on behind its stated length, before the application has seen its end."""
+        pending, _ = self.conn.trailing_data
+        has_sized_body = self.scope["method"] in ("POST", "PUT") and b"content-length" in dict(self.headers)
+        if has_sized_body and not _may_follow_body(pending):
+            self._refuse(400, "the body is longer than its Content-Length, which counts bytes and not characters")
 
     def eof_received(self) -> bool:  # type: ignore[override]
         """Keeps the connection open for the answer if the client has only finished sending, as `nc` does."""
-        is_sent = self.conn.their_state in (h11.DONE, h11.MUST_CLOSE)
-        if not is_sent or self.cycle.response_started or self.scheme == "https":
+        if self.conn.their_state not in _RECEIVED or self.cycle.response_started or self.scheme == "https":
             return False
         self.cycle.keep_alive = False
         return True

@@ -287,8 +287,8 @@ components:
     Refused:
       description: >-
         400 malformed, 401 no or wrong credentials, 403 no right or a foreign origin, 404 no such topic, partition or
-        key, 405 another method, 408 too slow, 412 a condition does not hold, 413 too large, 415 compressed, 422 the
-        topic refuses the record, 429 too many requests, 431 too many headers
+        key, 405 another method, 408 too slow, 411 no Content-Length, 412 a condition does not hold, 413 too large,
+        415 compressed, 422 the topic refuses the record, 429 too many requests, 431 too many headers
       content:
         application/problem+json:
           schema: {$ref: "#/components/schemas/Problem"}
@@ -384,6 +384,8 @@ components:
         code: {type: string, description: The code of zbroker's error}
         detail: {type: string}
         outcome_unknown: {type: boolean}
+        field: {type: string, description: "The field that does not fit the topic's schema; empty for the whole value"}
+        cause: {type: string, description: Why it does not fit}
         outcomes:
           description: For each of many records, its place or its error
           type: array

@@ -15,7 +15,7 @@ from zbroker.errors import InvalidRequest
 from zbroker.web.bookmarks import Gap, Position
 from zbroker.web.cursors import Cursor, for_each, locate, partitions_of
 from zbroker.web.login import Login
-from zbroker.web.parameters import Choices
+from zbroker.web.parameters import RECORDS_MAX, Choices
 from zbroker.web.partitions import FETCH_BYTES
 from zbroker.web.problems import HttpError
 from zbroker.web.spans import Entry, Span
@@ -25,16 +25,24 @@ PAGE_BYTES_MAX = 8 << 20
 FETCH_BYTES_MIN = 4 << 10
 SEARCH_S = 5.0
 """After so long, a page ends with the matches that it has."""
+WHOLE_SEARCH_S = 30.0
+"""The same for CSV without `limit`, which is refused unless it is complete."""
 CSV_COLUMNS_MAX = 500
 
 
 class Page(NamedTuple):
-    """Records, and the bookmark behind them. `has_more`: whether there are offsets left to read now."""
+    """Records, and the bookmark behind them.
+
+    Attributes:
+        has_more: whether there are offsets left to read now.
+        is_full: whether the page has reached its limit of records or of bytes, and not that of time.
+    """
 
     entries: list[Entry]
     gaps: list[Gap]
     bookmark: str
     has_more: bool
+    is_full: bool
 
     def to_json(self) -> bytes:
         """Returns the page as JSON."""
@@ -83,8 +91,8 @@ class _Source:
         return entry
 
 
-async def read_page(login: Login, name: str, choices: Choices, limit: int) -> Page:
-    """Returns up to `limit` records. Raises `ZBrokerError`."""
+async def read_page(login: Login, name: str, choices: Choices, limit: int, search_s: float = SEARCH_S) -> Page:
+    """Returns up to `limit` records, as far as it finds them in `search_s`. Raises `ZBrokerError`."""
     topic = await login.client.find(name)
     bookmark = choices.bookmark
     if bookmark.has_begun and not bookmark.has(name):
@@ -97,14 +105,31 @@ async def read_page(login: Login, name: str, choices: Choices, limit: int) -> Pa
     else:
         await locate(cursors, choices)
     sources = list(map(_Source, cursors))
-    entries = await _merge(sources, limit, gaps)
+    entries = await _merge(sources, limit, search_s, gaps)
     has_more = any(source.entries or source.must_read for source in sources)
-    return Page(entries, gaps, bookmark.format().decode(), has_more)
+    is_full = len(entries) == limit or sum(len(entry.json) for entry in entries) >= PAGE_BYTES_MAX
+    return Page(entries, gaps, bookmark.format().decode(), has_more, is_full)
 
 
-async def _merge(sources: list[_Source], limit: int, gaps: list[Gap]) -> list[Entry]:
+async def read_whole(login: Login, name: str, choices: Choices) -> Page:
+    """Returns all chosen records, or raises `ZBrokerError`. A spreadsheet would not notice a missing rest."""
+    page = await read_page(login, name, choices, choices.last or RECORDS_MAX, WHOLE_SEARCH_S)
+    if not page.has_more or len(page.entries) == choices.last:
+        return page
+    if page.is_full:
+        cause = f"there are more records than the {RECORDS_MAX:,} and {PAGE_BYTES_MAX >> 20} MiB of one answer"
+    else:
+        cause = f"the search has not reached the topic's end after {WHOLE_SEARCH_S:.0f} s"
+    raise HttpError(
+        413,
+        f"{cause}, and a spreadsheet would not notice the missing rest; ask for less with `from` and `until`, or pass "
+        "`limit` and follow the Link header",
+    )
+
+
+async def _merge(sources: list[_Source], limit: int, search_s: float, gaps: list[Gap]) -> list[Entry]:
     fetch_bytes = min(FETCH_BYTES, max(FETCH_BYTES_MIN, PAGE_BYTES_MAX // 2 // len(sources)))
-    deadline = monotonic() + SEARCH_S
+    deadline = monotonic() + search_s
     entries: list[Entry] = []
     size = 0
     oldest: list[tuple[int, int, _Source]] = []

@@ -66,10 +66,14 @@ def problem_of(error: ZBrokerError) -> dict[str, Any]:
     detail = str(error).encode(errors="backslashreplace").decode()
     if error.outcome_unknown:
         detail += "; the write may have been made, so repeating it can store it twice"
-    return {
+    problem = {
         "title": HTTPStatus(status).phrase,
         "status": status,
         "code": error.code,
         "detail": detail,
         "outcome_unknown": error.outcome_unknown,
     }
+    if isinstance(error, errors.InvalidRecord) and "cause" in error.details:
+        problem["field"] = error.details["field"]
+        problem["cause"] = error.details["cause"]
+    return problem

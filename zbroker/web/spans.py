@@ -22,6 +22,8 @@ ENTRY_BYTES = 200
 """What a record counts as, beside its key and value."""
 
 _encode = msgspec.json.Encoder().encode
+_LINE_BREAKS = {character.encode(): b"\\u%04x" % ord(character) for character in "\x85\u2028\u2029"}
+"""JSON needs no escapes for these characters, but clients that use `str.splitlines` would cut an event at them."""
 
 
 def encode_record(record: Record) -> bytes:
@@ -42,7 +44,14 @@ def encode_record(record: Record) -> bytes:
     else:
         _put_text(fields, "value", "value_base64", record.value)
     fields["headers"] = [(name, to_text(value)) for name, value in record.headers]
-    return _encode(fields)
+    return _without_line_breaks(_encode(fields))
+
+
+def _without_line_breaks(text: bytes) -> bytes:
+    if not text.isascii():
+        for character, escape in _LINE_BREAKS.items():
+            text = text.replace(character, escape)
+    return text
 
 
 def _put_text(fields: dict[str, Any], name: str, binary_name: str, data: bytes | None) -> None:

@@ -20,6 +20,7 @@ from zbroker.errors import (
     Overloaded,
     ZBrokerError,
 )
+from zbroker.web import misfits
 from zbroker.web.bodies import BODY_BYTES_MAX
 from zbroker.web.login import Login
 from zbroker.web.parameters import RECORDS_MAX
@@ -42,9 +43,27 @@ async def write(login: Login, topic: str, records: list[InputRecord | ZBrokerErr
         await login.wait_if_away()
         await login.check_exists(topic)
         deliveries = [await _send(login, topic, record) for record in records]
-        return [await _outcome_of(login, delivery) for delivery in deliveries]
+        outcomes = [await _outcome_of(login, delivery) for delivery in deliveries]
+        await _explain_misfits(login, topic, records, outcomes)
+        return outcomes
     finally:
         login.writes -= 1
+
+
+async def _explain_misfits(
+    login: Login, topic: str, records: list[InputRecord | ZBrokerError], outcomes: list[Outcome]
+) -> None:
+    """Replaces the errors of the misfits that the node has not explained."""
+    values = {
+        index: record.value or b""
+        for index, record in enumerate(records)
+        if isinstance(record, InputRecord) and misfits.is_unexplained(outcomes[index])
+    }
+    if not values:
+        return
+    errors = await misfits.explain(login, topic, list(values.values()))
+    for index, error in zip(values, errors, strict=True):
+        outcomes[index] = error
 
 
 async def _send(login: Login, topic: str, record: InputRecord | ZBrokerError) -> AsyncDelivery | ZBrokerError:
