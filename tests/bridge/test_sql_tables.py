@@ -296,3 +296,37 @@ def test_flatten_makes_columns_of_nested_fields(servers, topic, url, load):
     assert load("--flatten")[0] == 0
     assert columns_of(url, topic)[4:] == ["oven.celsius", "oven.door.open", "tags"]
     assert query(url, f'select "oven.celsius", "oven.door.open", tags from {topic}') == [(81.5, True, "[1]")]
+
+
+# Schemas ---
+
+
+def test_a_table_with_a_schemas_types_takes_the_values_that_fit_it(servers, admin, topic, url, load):
+    nullable = {"oneOf": [{"type": "null"}, {"type": "number"}]}
+    at = {"type": "string", "format": "date-time"}
+    properties = {"n": {"type": "integer"}, "celsius": nullable, "at": at, "ok": {"type": "boolean"}}
+    admin.set_schema(topic, {"properties": properties | {"code": {"type": ["integer", "string"]}}})
+    contents = [
+        b'{"n": 1, "celsius": 20, "at": "2026-01-01T01:00:00+01:00", "ok": true, "code": 7}',
+        b'{"n": 2.0, "celsius": 20.5, "at": "2026-01-01t00:00:00z", "code": "E7"}',
+        b'{"n": 3e2, "celsius": null, "at": "2026-01-01T00:00:00.123456789Z"}',
+        b'{"n": 4, "celsius": 1e20, "at": "2016-12-31T23:59:60Z"}',
+    ]
+    fill(servers, topic, contents)
+    status, said = load()
+    assert status == 0, said
+    rows = rows_of(url, topic)
+    assert [(row["n"], row["code"]) for row in rows] == [(1, "7"), (2, "E7"), (300, None), (4, None)]
+    assert [row["celsius"] for row in rows] == [20, 20.5, None, 1e20]
+    if url.startswith("postgres"):
+        types = dict(
+            query(url, f"select column_name, data_type from information_schema.columns where table_name = '{topic}'")
+        )
+        assert [types[name] for name in properties] == [
+            "bigint",
+            "double precision",
+            "timestamp with time zone",
+            "boolean",
+        ]
+        assert rows[0]["at"] == rows[1]["at"] == datetime(2026, 1, 1, tzinfo=UTC)
+        assert rows[3]["at"] == datetime(2017, 1, 1, tzinfo=UTC)

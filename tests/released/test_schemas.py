@@ -1,15 +1,17 @@
 """Schemas beside a node and a producer of a release that has none."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 from released.releases import THIRD
 from released.test_rolling_upgrade import TODAY, MixedCluster
 from schemas.readings import SCHEMA, bad, readings
-from support.bridges import fill, values
+from support.bridges import PATIENCE, count, fill, values
 
 from zbroker import Admin
 from zbroker.backup import backup, restore
 from zbroker.errors import UnsupportedVersion
-from zbroker.testing.nodes import wait_for
+from zbroker.testing.nodes import ClusterProcesses, wait_for
 
 pytestmark = [pytest.mark.tools, pytest.mark.processes, pytest.mark.keyless("it is about feature levels")]
 
@@ -57,3 +59,21 @@ def test_an_old_producer_reports_what_is_not_stored_and_goes_on(install, node):
     assert set(bad(sent)) <= set(failed)
     assert sent[-1] not in failed
     assert values(node.servers, "readings") == [value for value in sent if value not in failed]
+
+
+@pytest.mark.soak
+def test_an_old_producer_reports_what_is_not_stored_while_its_leader_dies(install, tmp_path):
+    release = install(THIRD)
+    sent = readings(0, 3000)
+    with ClusterProcesses(tmp_path, topics={"fsync": "never"}) as cluster, ThreadPoolExecutor() as pool:
+        cluster.admin.create_topic("readings", 1)
+        cluster.admin.set_schema("readings", SCHEMA)
+        victim = cluster.leader_of("readings")
+        running = pool.submit(release.python, "-c", PRODUCER, cluster.servers, given=b"\n".join(sent).decode())
+        wait_for(lambda: count(cluster.admin, "readings") > 100, PATIENCE)
+        cluster.kill(victim)
+        assert not running.done()
+        failed = set(running.result().stdout.encode().splitlines())
+        assert set(bad(sent)) <= failed
+        assert sent[-1] not in failed
+        assert values(cluster.servers, "readings") == [value for value in sent if value not in failed]

@@ -62,7 +62,7 @@ def test_from_records_to_a_schema_and_back(run, servers, admin, plain, tmp_path)
     ("name", "text", "said"),
     [
         ("a.yaml", "properties:\n  celsius: {type: number}\n", "now refuses"),
-        ("a.yaml", "properties:\n  on: {type: boolean}\n", "put it in quotes"),
+        ("a.yaml", "properties:\n  on: {type: [boolean, null]}\n", "in quotes"),
         ("a.yaml", "", "has no schema"),
         ("a.json", '{"type": "object",}', "line 1"),
         ("a.json", '{"type": "float"}', "the types are"),

@@ -146,6 +146,38 @@ def test_librdkafka_reports_what_is_not_stored_and_goes_on(shared_node, topic, i
 
 
 @pytest.mark.soak
+def test_librdkafka_reports_what_is_not_stored_while_leaders_die(tmp_path):
+    with ClusterProcesses(tmp_path, topics={"fsync": "never"}, kafka={}) as cluster:
+        cluster.admin.create_topic("readings", 1)
+        cluster.admin.set_schema("readings", SCHEMA)
+        nodes = list(cluster.nodes.values())
+        settings = rdkafka(",".join(node.kafka for node in nodes), nodes[0].key)
+        producer = confluent_kafka.Producer(settings | {"enable.idempotence": True, "batch.num.messages": 20})
+        sent = []
+        failed = []
+
+        def note(error, message):
+            if error:
+                failed.append(message.value())
+
+        def send_more():
+            for value in readings(len(sent), len(sent) + 500):
+                sent.append(value)
+                producer.produce("readings", value, on_delivery=note)
+
+        for _ in range(2):
+            victim = cluster.leader_of("readings")
+            send_more()
+            producer.poll(PATIENCE)  # the first batch is answered, and others are on their way
+            cluster.kill(victim)
+            send_more()
+            assert producer.flush(PATIENCE) == 0
+            cluster.restart(victim)
+            cluster.wait_until_healed()
+        check_reports(cluster.servers, "readings", sent, failed)
+
+
+@pytest.mark.soak
 @pytest.mark.keyless("the program does not log in")
 def test_java_reports_what_is_not_stored_and_goes_on(shared_node, topic, tmp_path):
     sent = readings(0, 500)

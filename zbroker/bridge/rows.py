@@ -41,6 +41,7 @@ _KINDS: dict[type, Kind] = {bool: "boolean", int: "number", float: "float"}
 _SCHEMA_KINDS: dict[ColumnType, Kind] = {"boolean": "boolean", "integer": "integer", "float": "float", "time": "time"}
 """The others are text."""
 _HOLDS = {"boolean": "true and false", "integer": "whole numbers of 64 bits"}
+_LEAP_SECOND = re.compile(r"(?<=T[0-9]{2}:[0-9]{2}:)60")
 _FRACTION = re.compile(r"[.,]([0-9]+)")
 
 
@@ -344,10 +345,19 @@ def _time(value: Any) -> datetime | None:
     try:
         if type(value) is int:
             return EPOCH + timedelta(milliseconds=value)
-        time = datetime.fromisoformat(value)
+        time = _parse_time(value)
         return time if time.tzinfo is None else time.astimezone(UTC)
     except (TypeError, ValueError, OverflowError):
         return None
+
+
+def _parse_time(text: str) -> datetime:
+    """Also reads what RFC 3339 allows and Python does not: a small `z`, and a leap second, as the second after it."""
+    try:
+        return datetime.fromisoformat(text)
+    except ValueError:
+        usual, leap_seconds = _LEAP_SECOND.subn("59", text.upper(), count=1)
+        return datetime.fromisoformat(usual) + timedelta(seconds=leap_seconds)
 
 
 def _has_time_of_day(text: str) -> bool:

@@ -3,6 +3,9 @@
 Each copy names its original in a header. So the sink's last record says where to go on, however the last bridge ended.
 That holds as long as no copy gets in behind a gap. So the producer fails rather than go on in a log that has lost
 records, and the bridge then looks at the sink again.
+
+For the same reason, a record that does not fit the sink's schema is in `--errors-to` before any later record is sent.
+The bridge checks the records itself. If the leader refuses one all the same, the producer fails, too.
 """
 
 from __future__ import annotations
@@ -20,9 +23,9 @@ from zbroker._util.text import command_line
 from zbroker.bridge.client_links import Upload, disconnects
 from zbroker.bridge.copy_circles import CircleGuard, check_name_circle
 from zbroker.bridge.copy_labels import SOURCE_HEADER, inherited_headers, label_prefix
+from zbroker.bridge.copy_misfits import CopyMisfits
 from zbroker.bridge.copy_positions import CopyPosition
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, Job, PositionsMoved, Sink
-from zbroker.bridge.refused_messages import RefusedMessages
 from zbroker.bridge.resuming import find_open_topic
 from zbroker.bridge.topic_writer import describe_for_writing, open_producer, open_refused_messages
 from zbroker.client.admin.batch_client import BatchClient
@@ -78,7 +81,7 @@ class TopicSink(Sink):
         self._admin = BatchClient(self._servers, settings.timeout, key=self._key)
         self._open_producer()
         self._is_same_cluster = False
-        self._refused: RefusedMessages | None = None
+        self._misfits: CopyMisfits | None = None
         self._prepared: set[str] = set()
         """The ids of the source topics whose sink has existed. A new sink would be in the way of its restore."""
         self._routes: dict[tuple[str, int], _Route] = {}
@@ -108,11 +111,11 @@ class TopicSink(Sink):
     def open(self, topics: Sequence[str]) -> None:
         self._is_same_cluster = self._source.cluster().id == self._admin.cluster().id
         self._sink_name(self._job.settings.source.address.replace("*", "NAME"))
-        self._refused = self._refused or self._open_refused_messages()
+        self._misfits = self._misfits or self._open_misfits()
         for name in topics:
             self._prepare(name)
 
-    def _open_refused_messages(self) -> RefusedMessages:
+    def _open_misfits(self) -> CopyMisfits:
         """The topic of `--errors-to` is in the sink's cluster."""
         settings = self._job.settings
         errors = None
@@ -120,7 +123,7 @@ class TopicSink(Sink):
             if self._is_same_cluster and matches([settings.source.address], settings.errors_to):
                 raise BridgeError(f"{settings.source} reads {settings.errors_to!r} too; choose another --errors-to")
             errors = describe_for_writing(self._admin, settings.errors_to)
-        return open_refused_messages(self._job, errors, self._servers, self._key)
+        return CopyMisfits(self._admin, open_refused_messages(self._job, errors, self._servers, self._key))
 
     def _sink_name(self, source: str) -> str:
         settings = self._job.settings
@@ -193,6 +196,8 @@ class TopicSink(Sink):
                     starts[tp] = offset
                 self._routes[tp] = _Route(sink_topic, source.lineage, guard)
                 self._ends[tp] = sink.end
+            assert self._misfits is not None
+            self._misfits.set_sink(name, sink_topic)
         self._uncommitted_ends.clear()
         self._postpone_check()
         return starts
@@ -269,46 +274,30 @@ class TopicSink(Sink):
 
     def write(self, records: Sequence[Record]) -> int:
         self.idle()
-        with contextlib.suppress(BufferFull):
-            self._send(records[self.in_flight :] if records[0].topic in self._begun else records[self.in_flight : 1])
+        assert self._misfits is not None
+        new = records[self.in_flight :] if records[0].topic in self._begun else records[self.in_flight : 1]
+        if self._misfits.set_aside(new, self._has_come_back):
+            with contextlib.suppress(BufferFull):
+                self._send(new, self._misfits)
         with contextlib.suppress(WaitTimedOut):
             self._producer.flush(TICK_S)
-        if not self._set_misfits_aside(records):
-            return 0
         done = 0
         for delivery in self._deliveries:
             if delivery is not None:
                 if not delivery.done():
                     break
                 if (error := delivery.exception()) is not None:
-                    if not is_schema_refusal(error):  # else it has only just failed, and the next call sets it aside
-                        self._on_failure(records[done], error)
+                    self._on_failure(records, done, error)
                     break
             done += 1
         self._note_arrivals(records[:done])
+        self._misfits.forget(records[:done])
         del self._deliveries[:done]
         self.in_flight -= done
         return done
 
-    def _set_misfits_aside(self, records: Sequence[Record]) -> bool:
-        """Leaves out the records that the sink's schema has refused. Returns whether they are dropped or stored."""
-        assert self._refused is not None
-        for index, delivery in enumerate(self._deliveries[: len(records)]):
-            if delivery is None:
-                continue
-            if not delivery.done():
-                break
-            error = delivery.exception()
-            if error is None:
-                continue
-            if not is_schema_refusal(error):
-                break
-            record = records[index]
-            place = {"topic": record.topic, "partition": record.partition, "offset": record.offset}
-            headers = (*record.headers, *((f"zbroker.{name}", str(fact).encode()) for name, fact in place.items()))
-            self._refused.add(error, record.key, record.value, headers)
-            self._deliveries[index] = None
-        return self._refused.wait()
+    def _has_come_back(self, record: Record) -> bool:
+        return bool(record.headers) and self._routes[record.topic, record.partition].guard.has_come_back(record)
 
     def _note_arrivals(self, records: Sequence[Record]) -> None:
         """Counts the first records in flight, and keeps track of the sinks' ends."""
@@ -337,16 +326,18 @@ class TopicSink(Sink):
         if has_gap:
             self._start_again()
 
-    def _on_failure(self, record: Record, error: ZBrokerError) -> None:
-        if not isinstance(error, SINK_CHANGED):
+    def _on_failure(self, records: Sequence[Record], index: int, error: ZBrokerError) -> None:
+        if not isinstance(error, SINK_CHANGED) and not is_schema_refusal(error):
             # At once: if later records got in, the next bridge would go on behind the gap.
             self._producer.close(0)
-            raise self._failed(record, error)
+            raise self._failed(records[index], error)
         # The sink says where to go on only when nothing is on its way to it.
         if all(delivery is None or delivery.done() for delivery in self._deliveries):
+            assert self._misfits is not None
+            self._misfits.note_refusals(records, self._deliveries)
             self._start_again()
 
-    def _send(self, records: Sequence[Record]) -> None:
+    def _send(self, records: Sequence[Record], misfits: CopyMisfits) -> None:
         send, deliveries, begun = self._producer.send, self._deliveries, self._begun
         topic = ""
         partition = label_end = -1
@@ -361,7 +352,7 @@ class TopicSink(Sink):
                     topic_id = lineage.first_written_in(record.offset)
                     label_end = lineage.shared_ends[topic_id]
                     prefix = label_prefix(topic_id, partition)
-                if record.headers and guard.has_come_back(record):
+                if (record.headers and guard.has_come_back(record)) or (misfits.aside and misfits.is_aside(record)):
                     deliveries.append(None)
                     continue
                 headers: Headers = ((SOURCE_HEADER, b"%b%d" % (prefix, record.offset)),)
@@ -391,8 +382,8 @@ class TopicSink(Sink):
 
     def close(self) -> bool:
         self._close_producer()
-        if self._refused is not None:
-            self._refused.close()
+        if self._misfits is not None:
+            self._misfits.close()
         self._admin.close()
         return True
 

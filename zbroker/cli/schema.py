@@ -163,8 +163,9 @@ def _print_document(document: dict[str, Any]) -> None:
 
 
 def _read_document(name: str) -> dict[str, Any]:
-    """Returns the schema in a file. JSON is tried first, since YAML reads a number such as 1e3 as text."""
+    """Returns the schema in a file."""
     from zbroker._util.encodings import detect_encoding
+    from zbroker.cli.schema_file import parse_schema
 
     try:
         with click.open_file(name, "rb") as file:
@@ -175,39 +176,9 @@ def _read_document(name: str) -> dict[str, Any]:
         raise click.ClickException(f"{name} has more than {format_count(FILE_BYTES_MAX, 'byte')}; is it a schema?")
     try:
         text = data.decode(detect_encoding(data)).removeprefix("\ufeff")
-        document = _parse(text, is_json=name.endswith(".json"))
+        document = parse_schema(text, is_json=name.endswith(".json"))
     except (ValueError, RecursionError) as error:
         raise click.ClickException(f"{name} cannot be read: {' '.join(str(error).split())}") from None
     if not isinstance(document, dict):
         raise click.ClickException(f'{name} has no schema; expected an object such as {{"type": "object"}}')
     return document
-
-
-def _parse(text: str, *, is_json: bool) -> Any:
-    import yaml
-
-    from zbroker.config.yaml_loader import Loader
-
-    try:
-        return json.loads(text)
-    except ValueError:
-        if is_json:
-            raise
-    try:
-        document = yaml.load(text, Loader)
-    except yaml.YAMLError as error:
-        raise ValueError(str(error)) from None
-    _check_keys(document)
-    return document
-
-
-def _check_keys(value: Any) -> None:
-    """Raises `ValueError` for a key such as `on`, which YAML reads as a boolean."""
-    if isinstance(value, dict):
-        for key in value:
-            if not isinstance(key, str):
-                raise ValueError(f"YAML reads a key as {key!r}, and not as text; put it in quotes")
-        value = list(value.values())
-    if isinstance(value, list):
-        for inner in value:
-            _check_keys(inner)

@@ -184,6 +184,13 @@ class ProducerStates:
         except (UnknownProducer, OutOfOrderSequence, ProducerFenced):
             return False
 
+    def last_written(self, producer_id: int) -> tuple[int, int] | None:
+        """Returns the epoch and the sequence of a producer's last record, or None if the producer is not known."""
+        entries = self._producers.get(producer_id)
+        if not entries:
+            return None
+        return entries[-1].epoch, entries[-1].last_sequence
+
     def _check_unknown(self, header: BatchHeader) -> None:
         if header.base_sequence:
             raise UnknownProducer(

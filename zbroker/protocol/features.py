@@ -82,6 +82,7 @@ ADDED: dict[str, int] = {
     "BundleReply": 7,
     "AlterTopic.remove_schema": 7,
     "AlterTopic.schema": 7,
+    "Produce.replaces": 7,
     "SchemaChanged": 7,
     "TopicSchema": 7,
     "TopicState.schema": 7,

@@ -318,6 +318,13 @@ class Produce(Message, tag_field="op", tag="produce"):
     adds: Annotated[bool, Meta(description="adds the partition to the transaction, as `add_to_transaction` does")] = (
         False
     )
+    replaces: Annotated[
+        tuple[Uint, Uint] | None,
+        Meta(
+            description="an earlier producer epoch and a sequence, from which on the records are being sent again; "
+            "`conflict` if the log has them"
+        ),
+    ] = None
 
 
 class ProduceReply(Message, tag_field="op", tag="produce"):

@@ -2,6 +2,8 @@
 
 - `cost`: which schemas a node takes, and how long a check can last.
 - `checker`: whether a value fits, and why not.
+- `typed_decoder`: a faster check for plain schemas.
+- `mistakes`: misspelt keywords, which JSON Schema would ignore.
 - `fields`: a schema's fields as columns.
 - `inference`: a schema from values.
 

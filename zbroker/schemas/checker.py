@@ -5,6 +5,8 @@ By default that library reads files and URLs for a `$ref`, and its patterns back
 
 from __future__ import annotations
 
+from codecs import BOM_UTF8
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -15,6 +17,7 @@ from zbroker.errors import InvalidSchema
 from zbroker.protocol.batch import DECODE_ERRORS
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.cost import Analysis, check_draft, check_literals
+from zbroker.schemas.typed_decoder import typed_decoder
 
 SCHEMA_BYTES_MAX = 32 << 10
 VALUE_BYTES_MAX = 64 << 10
@@ -84,6 +87,7 @@ class Checker:
                 if is_node and len(schema.text) > EXPLAINED_SCHEMA_BYTES_MAX:
                     raise InvalidSchema("this is no valid JSON Schema; `zbroker schema check` says why")
                 jsonschema_rs.meta.validate(document)
+            self._decode_typed = typed_decoder(document) if schema.encoding == "json" else None
             for subschema in analysis.subschemas.values():
                 _hide_alternatives(subschema)
             patterns = jsonschema_rs.RegexOptions(size_limit=PATTERN_BYTES_MAX)
@@ -100,6 +104,8 @@ class Checker:
         try:
             # The usual case runs without a Python loop. A tombstone leaves it with a TypeError.
             if decode := self._decoder_for_all(values):  # type: ignore[arg-type]
+                if decode is _decode_little_json and self._have_plain_types(values):
+                    return []
                 fits = list(map(self._validator.is_valid, map(decode, values)))
                 return [] if all(fits) else [index for index, does_fit in enumerate(fits) if not does_fit]
         except _UNREADABLE:
@@ -124,6 +130,16 @@ class Checker:
             return self._decode
         return None
 
+    def _have_plain_types(self, values: Sequence[Any]) -> bool:
+        """Returns True if the quick check shows that all values fit. False says nothing."""
+        if self._decode_typed is None:
+            return False
+        try:
+            deque(map(self._decode_typed, values), maxlen=0)
+        except _UNREADABLE:
+            return False
+        return True
+
     def _fits(self, value: bytes) -> bool:
         decoded = self._read(value)
         try:
@@ -140,7 +156,8 @@ class Checker:
                 _skip_msgpack(value)  # or room would be made for arrays that only claim to be long
             decoded = self._decode(value)
         except _UNREADABLE as error:
-            return Violation("", f"the value is not {ENCODING_NAMES[self._encoding]}: {_shortened(str(error))}")
+            cause = _describe_prefix(value) or _shortened(str(error))
+            return Violation("", f"the value is not {ENCODING_NAMES[self._encoding]}: {cause}")
         if len(value) > self._small_bytes and self._cost.exceeds(decoded, VALUE_US_MAX):
             return Violation("", "the value would take too long to check; send smaller values, or simplify the schema")
         return decoded
@@ -202,13 +219,22 @@ def _violation_of(error: Any) -> Violation:
     return Violation(_shortened(".".join(map(str, path))), _shortened(cause))
 
 
+def _describe_prefix(value: bytes) -> str:
+    """Returns what is wrong with a value that begins with bytes which its writer does not see, or else nothing."""
+    if value.startswith(BOM_UTF8):
+        return "it begins with a byte order mark; write UTF-8 without one"
+    if value.startswith(b"\0") and value[5:6] in (b"{", b"["):
+        return "it begins with the id of a schema registry; use a plain JSON serializer"
+    return ""
+
+
 def _describe_mistake(error: Any) -> str:
     place = ".".join(map(str, error.instance_path))
     sentence = f"this is no valid JSON Schema: {Violation(_shortened(place), _shortened(error.message))}"
     if error.kind.name == "format":
         return f"{sentence}; patterns have no look-around and no backreferences, and a limit on their size"
     if place.endswith("type"):
-        return f"{sentence}; the types are object, array, string, number, integer, boolean and null"
+        return f"{sentence}; the types are object, array, string, number, integer, boolean and 'null' in quotes"
     return sentence
 
 

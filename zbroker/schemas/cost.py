@@ -57,7 +57,7 @@ _SAME_VALUE_BY_NAME = ("dependentSchemas", "dependencies")
 _EACH_ITEM = ("items", "prefixItems", "additionalItems", "contains")
 _BOUNDS = ("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum")
 _READ_TEXT = ("format", "contentEncoding", "minLength", "maxLength")
-_ANNOTATIONS = frozenset(("title", "description", "unit", "default", "examples", "$comment", "$defs", "definitions"))
+ANNOTATIONS = frozenset(("title", "description", "unit", "default", "examples", "$comment", "$defs", "definitions"))
 _REFERENCE = re.compile(r"#/(\$defs|definitions)/([^/~%]+)")
 _PATTERN_PART = re.compile(r"\\[pP]\{[^}]*\}|\\.|\[\^?(?:\\.|[^\]\\])*\]|\{[\s0-9,]+\}|\(\?[a-zA-Z-]+[:)]|.", re.S)
 
@@ -294,7 +294,7 @@ def _cost_of_keywords(schema: dict[str, Any]) -> Cost:
             names.append(name)
             if isinstance(others, list):
                 names += others
-    cost.visit += STEP_US * (len(schema.keys() - _ANNOTATIONS) + len(names))
+    cost.visit += STEP_US * (len(schema.keys() - ANNOTATIONS) + len(names))
     cost.number += COMPARISON_US * sum(_weight(schema[keyword]) for keyword in _BOUNDS if keyword in schema)
     if "multipleOf" in schema:
         cost.number += DIVISION_US * _weight(schema["multipleOf"])

@@ -105,6 +105,8 @@ def _types_of(document: dict[str, Any], subschema: Any) -> set[str]:
     types = set(_ALL_TYPES)
     if not isinstance(subschema, dict):
         return types
+    if "$ref" in subschema and "draft-0" in document.get("$schema", ""):  # up to draft 7, nothing beside it counts
+        return _types_of(document, resolve(document, subschema["$ref"]))
     if "type" in subschema:
         names = subschema["type"] if isinstance(subschema["type"], list) else [subschema["type"]]
         types &= {each for name in names for each in _BY_NAME.get(name, {name})}

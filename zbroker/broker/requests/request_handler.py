@@ -46,7 +46,7 @@ from zbroker.broker.requests.produce_handler import (
     unpacking_cost,
 )
 from zbroker.broker.requests.queue_changes import QueueChanges
-from zbroker.broker.requests.schema_gate import SchemaGate
+from zbroker.broker.requests.schema_gate import SchemaGate, check_replaceable
 from zbroker.broker.requests.throttled import ThrottledFetch, add_work, add_write, as_slowed
 from zbroker.broker.requests.transactional_produce import describe_producers, produce_in_transaction
 from zbroker.broker.services.directory import ServiceDirectory
@@ -464,7 +464,9 @@ class RequestHandler:
             intake = self._find_intake(request, now, wall)
         partition = intake.partition
         # A client's batches stay in order: behind one that is checked in steps, the others wait too.
-        needs_steps = to.client in self._backlog.jobs or (intake.needs_keys and has_many_keys(batch))
+        needs_steps = (
+            request.replaces or to.client in self._backlog.jobs or (intake.needs_keys and has_many_keys(batch))
+        )
         if needs_steps or (partition.schema is not None and not self._schemas.passes_at_once(partition, batch)):
             self._end_intakes()
             steps = self._produce_in_steps(to, request, partition, batch, now + request.timeout)
@@ -513,6 +515,8 @@ class RequestHandler:
             yield from check_keys(partition, batch, self._batch_limit(request, partition))
         yield from self._schemas.check(to, partition, batch, self._batch_limit(request, partition))
         yield unpacking_cost(batch)
+        if request.replaces is not None:
+            check_replaceable(partition, batch, request.replaces)
         self._produce_alone(to, request, partition, batch, deadline, self._backlog.wall, has_keys=compacts)
 
     def _produce_alone(

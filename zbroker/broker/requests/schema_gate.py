@@ -17,7 +17,7 @@ from zbroker.broker.client_activity import ClientActivity
 from zbroker.broker.health.schema_violations import SchemaViolations
 from zbroker.broker.interfaces import RequestContext
 from zbroker.broker.partitions.partition import Partition
-from zbroker.errors import InvalidRecord, InvalidSchema, MessageTooLarge, ProducerFenced, ZBrokerError
+from zbroker.errors import Conflict, InvalidRecord, InvalidSchema, MessageTooLarge, ProducerFenced, ZBrokerError
 from zbroker.protocol.batch import BatchHeader, read_header, validate_batch
 from zbroker.protocol.compacted_batch import ValueRecord, iter_value_records
 from zbroker.protocol.frames import Frame
@@ -118,6 +118,14 @@ class SchemaGate:
         if partition.schema == schema:
             partition.checker = checker
         return checker
+
+
+def check_replaceable(partition: Partition, batch: Frame, replaced: tuple[int, int]) -> None:
+    """Raises `Conflict` if the records that a batch repeats are in the log. `replaced` is `Produce.replaces`."""
+    header = read_header(batch)
+    last = partition.log.producers.last_written(header.producer_id)
+    if last is not None and last >= replaced and last[0] < header.producer_epoch:
+        raise Conflict("an earlier attempt, which the schema had refused, has reached the log since")
 
 
 def _values_of(records: list[ValueRecord | None]) -> list[bytes | None]:

@@ -21,6 +21,7 @@ from zbroker.protocol.chunks import ChunkReader
 from zbroker.protocol.messages import SchemaEncoding, SchemaMode, TopicSchema
 from zbroker.schemas import inference
 from zbroker.schemas.checker import VALUE_BYTES_MAX, checker_of, parse_document
+from zbroker.schemas.mistakes import check_mistakes
 
 RECENT_RECORDS = 1000
 EXAMPLES = 3
@@ -36,6 +37,7 @@ def topic_schema(schema: Any, encoding: SchemaEncoding, mode: SchemaMode = "refu
         raise InvalidSchema(f"the schema cannot be written as JSON: {error}") from None
     found = TopicSchema(text, encoding, mode)
     checker_of(found)
+    check_mistakes(parse_document(text))
     return found
 
 

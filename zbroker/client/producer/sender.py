@@ -35,10 +35,13 @@ be in the log is never sent with another epoch, which would duplicate it.
 
 *Misfits*: the refused batch stays unacknowledged until it is the first, and all requests are answered. If every attempt
 had its answer, the new batches take the same sequences. Otherwise a copy may still be on its way, and could pass for a
-later batch, so there is an epoch bump.
+later batch, so there is an epoch bump. Until the log has a batch of the new epoch, it would take that copy if the
+schema were loosened. So the new batches name the sequence that they replace, and the leader refuses them if the log has
+that sequence. Their records then fail with an unknown outcome, and are not stored twice.
 
 A transactional producer has neither: only its coordinator changes the epoch, and a failed batch aborts the transaction.
-A *gapless* producer fails a partition for good when its log may have lost acknowledged batches.
+A *gapless* producer fails a partition for good when its log may have lost acknowledged batches, and at a
+misfit.
 """
 
 from __future__ import annotations
@@ -62,6 +65,7 @@ from zbroker.client.producer.stalled_partitions import StalledPartitions
 from zbroker.client.producer.transaction_manager import TransactionManager
 from zbroker.client.records import TopicPartition
 from zbroker.errors import (
+    Conflict,
     DeliveryTimeout,
     InvalidRecord,
     MessageTooLarge,
@@ -190,6 +194,10 @@ class Sender:
         """The requests in flight, by their unacknowledged batch."""
         self._schema_refusals: dict[ProducerBatch, ZBrokerError] = {}
         """For the unacknowledged batches whose last attempt was refused for misfits."""
+        self._replaced: tuple[int, int] | None = None
+        """The epoch and sequence of a refused batch of which a copy may still be appended."""
+        self._replaced_until = -inf
+        """When the newest batch was opened of which such a copy may exist."""
         self._next_sequence = 0
         self._next_send_order = 0
         self._last_count = 0
@@ -359,7 +367,7 @@ class Sender:
         return messages.Produce(
             topic=self.tp.topic, topic_id=self.topic_id, partition=self.tp.partition, acks=self._context.acks(),
             timeout=int(settings.request_timeout * 1000), transaction=settings.transactional_id,
-            adds=settings.transactional_id != "",
+            adds=settings.transactional_id != "", replaces=self._replaced,
         )  # fmt: skip
 
     # For `direct_sender`: these two change nothing here ---
@@ -407,6 +415,7 @@ class Sender:
     def _on_appended(self, batch: ProducerBatch, reply: messages.Reply) -> None:
         """A batch is in the log, or has left the socket if `acks` is none."""
         self.unacked.remove(batch)
+        self._replaced = None
         if self._last_error is not None:
             self._last_error = None
             self._probing = False
@@ -432,6 +441,8 @@ class Sender:
             self._split(batch)
         elif is_schema_refusal(error) and self._context.transactions is None:
             self._schema_refusals[batch] = error
+        elif isinstance(error, Conflict):
+            self._fail_replaced(error)
         elif error.retriable:
             self._retry(error, now)
         else:
@@ -503,16 +514,20 @@ class Sender:
         settings = self._context.settings
         first_sequence = self.unacked[0].sequence
         may_have_copies = self._sequence_gap or any(batch.maybe_appended for batch in self.unacked)
-        if settings.gapless and may_have_copies and first_sequence > 0:
-            self._loss = OutOfOrderSequence("a refused batch may still be on its way, and a new epoch could hide a gap")
-            self.fail_all(self._loss)
+        if settings.gapless:
+            self._stop_at_misfits()
             return
+        if settings.idempotent and may_have_copies:
+            self._replaced = self._replaced or (self.unacked[0].epoch, first_sequence)
+            self._replaced_until = max(self._replaced_until, *(batch.opened_at for batch in self.unacked))
         remaining: list[ProducerBatch] = []
         while self.unacked:
             batch = self.unacked.popleft()
+            refusal = self._schema_refusals.pop(batch, None)
+            if refusal is not None and batch.maybe_appended:
+                refusal = with_unknown_outcome(refusal)
             if settings.idempotent:
                 batch.reset_attempts()
-            refusal = self._schema_refusals.pop(batch, None)
             remaining += [batch] if refusal is None else self._without_misfits(batch, refusal)
         self.unsent.extendleft(reversed(remaining))
         self._last_error = None
@@ -534,8 +549,26 @@ class Sender:
             children = self._context.accumulator.divide(batch, groups, batch.decode())
         errors = _misfit_errors(self.tp.topic, refusal)
         for child, error in zip(children, errors[: len(misfits)], strict=False):
-            self._context.fail(child, with_unknown_outcome(error) if child.maybe_appended else error)
+            self._context.fail(child, with_unknown_outcome(error) if refusal.outcome_unknown else error)
         return children[-1:] if others else []
+
+    def _stop_at_misfits(self) -> None:
+        """Fails the first batch's misfits as such, and all other records too, so that none gets in behind a misfit."""
+        batch = self.unacked.popleft()
+        self.unacked.extendleft(self._without_misfits(batch, self._schema_refusals.pop(batch)))
+        self._loss = OutOfOrderSequence("the topic's schema has refused a record, which leaves a gap")
+        self.fail_all(self._loss)
+
+    def _fail_replaced(self, error: ZBrokerError) -> None:
+        """Fails the records of which a late copy may be in the log. The leader does not say which have got in."""
+        self._replaced = None
+        self.cancel_requests()
+        for batch in self.unacked:
+            if batch.maybe_appended:  # another leader may have taken it
+                self._replaced_until = max(self._replaced_until, batch.opened_at)
+        self._bump_epoch()
+        while self.unsent and self.unsent[0].opened_at <= self._replaced_until:
+            self._context.fail(self.unsent.popleft(), with_unknown_outcome(error))
 
     def _expire_batches(self, now: float) -> None:
         while self.unacked and now >= self.unacked[0].deadline:

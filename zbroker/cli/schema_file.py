@@ -1,0 +1,67 @@
+"""Parses the text of a schema file, and refuses what JSON's or YAML's parser would silently misread."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable
+from typing import Any, ClassVar, NoReturn
+
+import yaml
+
+from zbroker.config.yaml_loader import Loader
+
+_TAG = "tag:yaml.org,2002:"
+_SCALARS = {
+    "null": "~|null|Null|NULL|",
+    "bool": "true|True|TRUE|false|False|FALSE",
+    "int": "[-+]?(0|[1-9][0-9]*)|0x[0-9a-fA-F]+",
+    "float": r"[-+]?(([0-9]+\.[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?|[0-9]+[eE][-+]?[0-9]+)",
+    "merge": "<<",
+}
+
+
+class _SchemaLoader(Loader):
+    """Reads scalars much as JSON does. In YAML 1.1, `on` is true, `010` is 8, `1:30` is 90, and `1e3` is text."""
+
+    yaml_implicit_resolvers: ClassVar[dict[Any, Any]] = {  # type: ignore[misc]
+        None: [(_TAG + name, re.compile(f"(?:{pattern})$")) for name, pattern in _SCALARS.items()]
+    }
+
+    def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
+        node = super().compose_mapping_node(anchor)
+        _check_unique(str(key.value) for key, _ in node.value if isinstance(key, yaml.ScalarNode))
+        for key, _ in node.value:
+            if key.tag != _TAG + "merge" and isinstance(key, yaml.ScalarNode):
+                key.tag = _TAG + "str"  # JSON has no other keys
+        return node
+
+
+def parse_schema(text: str, *, is_json: bool) -> Any:
+    """Returns the document in a text that is JSON, or else YAML. Raises `ValueError`."""
+    try:
+        return json.loads(text, object_pairs_hook=_object_of, parse_constant=_refuse_constant)
+    except json.JSONDecodeError:
+        if is_json:
+            raise
+    try:
+        return yaml.load(text, _SchemaLoader)
+    except yaml.YAMLError as error:
+        raise ValueError(str(error)) from None
+
+
+def _object_of(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    _check_unique(name for name, _ in pairs)
+    return dict(pairs)
+
+
+def _check_unique(names: Iterable[str]) -> None:
+    seen = set()
+    for name in names:
+        if name in seen:
+            raise ValueError(f"an object has the key {name[:100]!r} twice, and only the last would count; remove one")
+        seen.add(name)
+
+
+def _refuse_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is no number in JSON; leave it out")
