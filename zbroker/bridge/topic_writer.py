@@ -74,7 +74,7 @@ def open_refused_messages(
     if errors is None:
         return RefusedMessages(job, None)
     max_batch = parse_size(str(errors.settings["max_batch"]))
-    return RefusedMessages(job, open_producer(servers, key, linger_ms=5, max_batch=max_batch))
+    return RefusedMessages(job, open_producer(servers, key, name=job.name, linger_ms=5, max_batch=max_batch))
 
 
 def is_refusal(error: ZBrokerError | None) -> bool:
