@@ -87,15 +87,18 @@ class _FollowUps(threading.local):
 
 
 class ZBroker(dramatiq.Broker):
-    """Keeps Dramatiq's messages in zbroker. It may be made, and used, before a fork.
+    """A Dramatiq broker that stores messages in zbroker. It is safe to create and use it before a fork.
 
     Args:
-        servers, key: as for `Producer`.
-        namespace: Dramatiq's queue `default` is the topic and the queue `NAMESPACE.default`, made on first use.
-        settings: of the work queues, such as `{"lease": "10s"}`. Their `attempts` count crashes, not exceptions.
+        servers: `"host:port"` of one or more nodes, as for `Producer`.
+        key: the path of a key file, as for `Producer`.
+        namespace: the prefix of topic and queue names. Dramatiq's queue `default` becomes the topic and the queue
+            `NAMESPACE.default`, which are created on first use.
+        settings: the settings of the work queues, such as `{"lease": "10s"}`. `attempts` counts crashes, not
+            exceptions.
         delivery_timeout: seconds for which sending a message waits for its acknowledgement.
-        wait_for_cluster: as for `QueueWorker`. It concerns the workers, not the sending of messages.
-        middleware: as for every broker of Dramatiq's.
+        wait_for_cluster: workers wait for the cluster at the start, as in `QueueWorker`. Sending is not affected.
+        middleware: a list of middleware, as for any Dramatiq broker.
     """
 
     def __init__(
@@ -121,14 +124,14 @@ class ZBroker(dramatiq.Broker):
         super().__init__(middleware)
 
     def declare_queue(self, queue_name: str) -> None:
-        """Uses no network, since actors call this when they are imported."""
+        """Declares a queue locally. This does not use the network, because actors call it at import time."""
         if queue_name not in self.queues:
             self.emit_before("declare_queue", queue_name)
             self.queues[queue_name] = self._name(queue_name)
             self.emit_after("declare_queue", queue_name)
 
     def enqueue(self, message: dramatiq.Message[Any], *, delay: int | None = None) -> dramatiq.Message[Any]:
-        """Returns once the message is committed. `delay` is in milliseconds."""
+        """Sends a message, and returns it once it is committed. `delay` is in milliseconds."""
         try:
             self.emit_before("enqueue", message, delay)
             self._send_patiently(message, delay)
@@ -170,7 +173,7 @@ class ZBroker(dramatiq.Broker):
         super().emit_before(signal, *args, **kwargs)
 
     def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
-        """Calls the middleware's hooks after an event. A message whose follow-up has failed is tried again."""
+        """Calls the middleware's hooks after an event. If a message's follow-up fails, the message is retried."""
         if signal not in ("process_message", "skip_message") or not isinstance(message := args[0], _Held):
             super().emit_after(signal, *args, **kwargs)
             return
@@ -190,7 +193,7 @@ class ZBroker(dramatiq.Broker):
             follow_ups.are_running = False
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 30000) -> dramatiq.Consumer:
-        """A worker of the queue that holds at most `prefetch` messages, and waits `timeout` ms for the next."""
+        """Returns a consumer that holds at most `prefetch` messages, and waits `timeout` ms for the next message."""
         topic = self._name(queue_name)
         waits = self._wait_for_cluster
         if not waits:

@@ -28,7 +28,7 @@ class ZBrokerError(Exception):
         code: the wire code, stable across versions.
         hint: `"retry"`, `"refresh"` or `"give_up"`.
         retriable: whether sending the same request again can succeed.
-        message: a sentence that says what is wrong and what to do.
+        message: the error message, which says what is wrong and how to fix it.
         details: facts for programs, such as the range of offsets in the log; may be empty.
         outcome_unknown: True if the request may have taken effect although it failed.
     """
@@ -79,7 +79,7 @@ class InternalError(ZBrokerError):
 
 
 class MalformedMessage(ZBrokerError):
-    """The frames are not a message of this protocol; the sentence names the field."""
+    """The frames are not a message of this protocol; the error message names the field."""
 
     code = "malformed"
 
@@ -109,7 +109,7 @@ class KeyRefused(ZBrokerError):
 
 
 class Forbidden(ZBrokerError):
-    """The user lacks a right; the sentence has the command that grants it."""
+    """The user lacks a right; the error message includes the command that grants it."""
 
     code = "forbidden"
 
@@ -149,7 +149,7 @@ class UnsupportedAttribute(ZBrokerError):
 
 
 class InvalidRecord(ZBrokerError):
-    """A batch is malformed inside (step over `first` to `next`), or has records that a topic refuses (`reason`)."""
+    """A batch is malformed (skip the offsets `first` to `next`), or has records that a topic refuses (`reason`)."""
 
     code = "invalid_record"
 
@@ -300,13 +300,13 @@ class Conflict(ZBrokerError):
 
 
 class TransactionAborted(ZBrokerError):
-    """The transaction was aborted, and nothing of it counts; details give the `reason`. The producer may go on."""
+    """The transaction was aborted and had no effect; details give the `reason`. The producer can continue."""
 
     code = "transaction_aborted"
 
 
 class InvalidTransactionState(ZBrokerError):
-    """The request does not fit the transaction: none is open, it lacks the partition, or it has the other outcome."""
+    """No transaction is open, the partition was not added to it, or it has ended with the opposite outcome."""
 
     code = "invalid_transaction_state"
 
@@ -390,7 +390,7 @@ class DiskFull(ZBrokerError):
 
 
 class LimitReached(ZBrokerError):
-    """The node cannot write for want of descriptors, permissions or the like; the sentence names the cause."""
+    """The node has reached a limit, such as of file descriptors, or lacks a permission; the message says which."""
 
     code = "limit_reached"
     hint = "retry"
@@ -429,7 +429,7 @@ class Overloaded(ZBrokerError):
 
 
 class ConfigError(ZBrokerError):
-    """A configuration file or a setting on the command line is wrong; the sentence says where."""
+    """A configuration file or a setting on the command line is invalid; the error message says where."""
 
     code = "config"
 
@@ -491,14 +491,14 @@ class SerializationError(ZBrokerError):
 
 
 class WaitTimedOut(ZBrokerError, TimeoutError):
-    """A local wait (`result`, `flush`) timed out; the operation itself goes on."""
+    """A local wait (`result`, `flush`) timed out; the operation itself continues."""
 
     code = "wait_timed_out"
     hint = "retry"
 
 
 class LeaseLost(ZBrokerError):
-    """A lease has run out: a job's `ack` was refused since another worker has the job, or a table's lock is lost."""
+    """A lease has expired: a job's `ack` was refused because another worker has the job, or a table lock was lost."""
 
     code = "lease_lost"
 
@@ -554,10 +554,10 @@ def error_from_code(
     outcome_unknown: bool = False,
     hint: Hint | None = None,
 ) -> ZBrokerError:
-    """The exception for an error reply.
+    """Returns the exception for an error reply.
 
-    A newer node may send a code that this version does not know. It becomes an `InternalError` with the
-    code in its message and in `.details["code"]`, and with the hint that the node gave.
+    A newer node may send a code that this version does not know. It becomes an `InternalError` with the code in its
+    message and in `.details["code"]`, and with the hint that the node gave.
 
     >>> error_from_code("unknown_topic", "there is no topic 'x'", {}).retriable
     True

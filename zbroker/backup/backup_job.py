@@ -49,21 +49,21 @@ def backup(
     timeout: float = 10.0,
     progress: Progress = lambda _size, _done, _count: None,
 ) -> BackupReport:
-    """Saves a cluster's records, topics, offsets, queues, stream apps and users in a folder. Later runs add the rest.
+    """Backs up records, topics, offsets, queues, stream apps and users to a folder. Later runs are incremental.
 
-    The backup on disk is whole at any moment. After an error or Ctrl-C it has what was copied before.
+    The backup on disk is always consistent. After an error or Ctrl-C, it contains what was copied until then.
 
     Args:
-        topics: names, or patterns such as `sensors.*`. All topics, if left out.
-        prune: removes from the folder what the cluster has removed: expired records and deleted topics.
-        timeout: seconds to wait for a server each time, and for an open transaction.
+        topics: names, or patterns such as `sensors.*`. Defaults to all topics.
+        prune: delete expired records and deleted topics from the backup too.
+        timeout: seconds to wait for each answer of a node, and for an open transaction.
 
     Returns:
-        What was saved. `problems` says what was not, and `damaged` names files that are missing or cut short. Damage
-        inside a file is found by `restore` with `dry_run`, which reads everything.
+        A report of what was saved. `problems` lists what could not be saved, and `damaged` lists missing or truncated
+            files. To find damage inside a file, call `restore` with `dry_run`, which reads everything.
 
     Raises:
-        BackupError: the folder is of another cluster, damaged or in use, or its disk is full.
+        BackupError: the folder belongs to another cluster, is damaged or in use, or its disk is full.
         ZBrokerError: the servers cannot be reached.
     """
     with (

@@ -47,17 +47,23 @@ Progress = Callable[[int, int, int], None]
 
 
 class BackupReport(msgspec.Struct):
-    """What a run of `backup` did.
+    """The result of one run of `backup`.
 
     Attributes:
-        topics, partitions: how many this run saved.
-        groups, queues, records, bytes, users: how much is saved in all. The internal records of apps are not counted.
-        apps: the stream apps that can go on from the backup.
-        new_records, new_bytes: how much this run added.
-        removed_bytes: how much of the backup the cluster no longer has. `prune` removes it.
-        notes: sentences about what is worth knowing.
-        problems: a sentence about everything that could not be saved.
-        damaged: a sentence about each file that is missing or cut short.
+        topics: the number of topics that this run saved.
+        partitions: the number of partitions that this run saved.
+        groups: the number of consumer groups in the backup.
+        queues: the number of queues in the backup.
+        records: the number of records in the backup, excluding the internal records of stream apps.
+        bytes: the size of the saved records.
+        users: the number of users in the backup.
+        apps: the stream apps that can continue from the backup.
+        new_records: the number of records that this run added.
+        new_bytes: the number of bytes that this run added.
+        removed_bytes: the size of the saved data that the cluster has since deleted. `prune` removes this data.
+        notes: informational messages.
+        problems: a message for everything that could not be saved.
+        damaged: a message for each missing or truncated file.
     """
 
     topics: int = 0

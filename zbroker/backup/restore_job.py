@@ -90,11 +90,15 @@ class RestoreReport(msgspec.Struct):
     Attributes:
         cluster: the name of the cluster that was backed up.
         saved: when the last complete backup ended, in ms since the epoch. -1 if there was none.
-        groups, queues, records, bytes: how much there is to restore, without topics that are `done`.
-        users: how many are added. `apps`: the stream apps that go on without a reset.
-        notes: sentences about what is worth knowing.
-        damaged: with `dry_run`, a sentence about each file that is damaged or missing.
-        refused: with `dry_run`, why nothing would be restored. Empty if it would be.
+        groups: the number of consumer groups to restore.
+        queues: the number of queues to restore.
+        records: the number of records to restore, excluding topics that are already `done`.
+        bytes: the size of these records.
+        users: the number of users that are added.
+        apps: the stream apps that can continue without a reset.
+        notes: informational messages.
+        damaged: with `dry_run`, a message for each file that is damaged or missing.
+        refused: with `dry_run`, the reason why the restore would be refused. Empty if it would succeed.
     """
 
     cluster: str
@@ -145,25 +149,25 @@ def restore(
     timeout: float = 10.0,
     progress: Progress = lambda _size, _done, _count: None,
 ) -> RestoreReport:
-    """Restores topics as they were at the last backup into a cluster that has no topics of these names.
+    """Restores topics as they were at the last backup. The cluster must not have topics with the same names.
 
-    Records keep their offsets and times, and groups and queues go on where they were. Other clients cannot use a topic
-    until it is whole. After an interruption, the same call goes on with the restore. Stream apps go on if all their
-    topics are restored. Without `topics`, a new cluster gets the users too.
+    Records keep their offsets and timestamps, and groups and queues continue where they were. Other clients cannot use
+    a topic until it is complete. After an interruption, repeat the call to resume. A stream app continues if all its
+    topics are restored. Without `topics`, the users are also restored to a new cluster.
 
     Args:
-        topics: names, or patterns such as `sensors.*`. If left out, all topics that the cluster had at the last backup.
-            A topic that it had deleted before is restored if it is named.
+        topics: names, or patterns such as `sensors.*`. Defaults to all topics that the cluster had at the last backup.
+            To restore a topic that was deleted before that, pass its name.
         removed: also restores deleted topics, and records that the cluster had removed before the last backup.
-        replicas: how many nodes keep each partition. If left out, as many as before, or all nodes if there are fewer.
+        replicas: how many nodes keep each partition. Defaults to as many as before, or all nodes if there are fewer.
         dry_run: changes nothing. Reads and checks every file of the backup, or of the topics that are named. The report
             says what is damaged, and what would be restored or why nothing would be.
-        timeout: seconds to wait for a server each time.
+        timeout: seconds to wait for each answer of a node.
 
     Raises:
-        BackupError: the folder is no backup, or damaged. The sentence names the file.
+        BackupError: the folder is not a backup, or is damaged. The error message names the file.
         TopicExists: the cluster has topics of these names. Nothing was restored.
-        UnknownTopic: the backup has no topic of a name.
+        UnknownTopic: a topic that you passed is not in the backup.
         Forbidden: the user lacks a right on a topic, a group or a queue. Nothing was restored.
         ZBrokerError: the cluster cannot take the topics.
     """

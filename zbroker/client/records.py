@@ -55,7 +55,7 @@ class RecordMetadata(msgspec.Struct, frozen=True, gc=False):
 
 
 class NodeDescription(msgspec.Struct, frozen=True):
-    """A node of the cluster. What only the node itself knows is None if it did not answer."""
+    """A node of the cluster. Figures that come from the node itself are None if the node did not answer."""
 
     name: str
     host: str
@@ -108,7 +108,7 @@ class UnhealthyPartition(msgspec.Struct, frozen=True):
     waiting_for: tuple[str, ...] = ()
     """While there is no leader: the nodes that must come back before one can be elected."""
     lost_disks: tuple[str, ...] = ()
-    """While there is no leader: the nodes that had the records on a disk that they no longer use."""
+    """While there is no leader: the nodes whose disk with the records has been replaced or wiped."""
     lost_from: int | None = None
     """Committed records from this offset on may be missing since an unclean election; None if none are."""
 
@@ -142,19 +142,19 @@ class ClusterDescription(msgspec.Struct, frozen=True):
     findings: tuple[Finding, ...] = ()
     """The problems that the answering node knows of, the worst first."""
     can_lose: int | None = None
-    """How many more machines, whichever they are, can fail now without harm."""
+    """How many more machines can fail without harm, in the worst case."""
     limited_by: str = ""
     """Why the cluster could not survive one more failure."""
     topics: int = 0
     """The number of topics, without internal ones."""
     feature_level: int | None = None
-    """The feature level that the cluster uses; None if no node answered. A node must know it to take part."""
+    """The feature level that the cluster uses, which every node must support. None if no node answered."""
     origin: str = ""
-    """The id of the first cluster that this cluster continues after restores; its own `id` if it was never restored."""
+    """The id of the original cluster, if this cluster was restored from a backup. Otherwise equal to `id`."""
 
 
 class PartitionDescription(msgspec.Struct, frozen=True):
-    """A partition. What only the leader knows is None if the leader did not answer."""
+    """A partition. Figures that come from its leader are None if the leader did not answer."""
 
     partition: int
     leader: str | None
@@ -183,11 +183,11 @@ class PartitionDescription(msgspec.Struct, frozen=True):
     waiting_for: tuple[str, ...] = ()
     """While there is no leader: the nodes that must come back before one can be elected."""
     lost_disks: tuple[str, ...] = ()
-    """While there is no leader: the nodes that had the records on a disk that they no longer use."""
+    """While there is no leader: the nodes whose disk with the records has been replaced or wiped."""
     lost_from: int | None = None
     """Committed records from this offset on may be missing since an unclean election; None if none are."""
     held_back_at: int | None = None
-    """Where the oldest open transaction begins, behind which readers wait; None if none is open."""
+    """The first offset of the oldest open transaction, where readers wait. None if no transaction is open."""
 
     @property
     def missing(self) -> tuple[str, ...]:
@@ -205,7 +205,7 @@ class TopicDescription(msgspec.Struct, frozen=True):
     restoring: bool = False
     """Whether a backup is being restored into the topic. Other clients cannot use it until that is done."""
     insync_later: int | None = None
-    """The new `min_insync`, once every partition has so many replicas in sync; None if no change is pending."""
+    """The pending `min_insync`, which applies once every partition has that many replicas in sync, or None."""
     schema: TopicSchema | None = None
     """The schema's `text`, `encoding` and `mode`; None if the topic has none."""
 
@@ -243,7 +243,7 @@ class SchemaCheck(msgspec.Struct, frozen=True):
 
 
 class GroupSummary(msgspec.Struct, frozen=True):
-    """A consumer group in a list."""
+    """A consumer group, as returned by `Admin.groups`."""
 
     name: str
     state: str
@@ -300,7 +300,7 @@ class GroupDescription(msgspec.Struct, frozen=True):
     coordinator: str
     """The node that coordinates the group."""
     state: str
-    """As in `GroupSummary`."""
+    """`"empty"`, `"stable"` or `"assigning"`, as in `GroupSummary`."""
     epoch: int
     """The group epoch, which grows with each change of members, subscriptions or topics."""
     assignor: str
@@ -326,16 +326,16 @@ class QueueDescription(msgspec.Struct, frozen=True):
     """The node that hands out its jobs."""
     workers: int
     waiting: int
-    """A new record counts as waiting, even with a delay, until a worker's request reaches it."""
+    """Jobs that no worker has taken yet. A new job with a delay counts here until a worker's request reaches it."""
     delayed: int
-    """Jobs that wait for their time, or for their key's turn."""
+    """Jobs that wait for a delay to pass, or for an earlier job with the same key."""
     leased: int
-    """Jobs that workers have."""
+    """Jobs that workers currently hold."""
     dead: int
     lost: int
     """Jobs whose records were deleted or damaged before they were finished."""
     incomplete: bool = False
-    """A partition has no leader that answers, so more jobs may be waiting than are counted."""
+    """Whether the counts may be too low, because a partition's leader did not answer."""
 
 
 class JobDescription(msgspec.Struct, frozen=True):
@@ -348,15 +348,18 @@ class JobDescription(msgspec.Struct, frozen=True):
     """`"delayed"`, `"leased"` or `"dead"`."""
     attempts: int
     due: int | None
-    """When it may run, its lease ends or it is discarded, in milliseconds since the epoch; None if not known."""
+    """When a delayed job may run, a lease expires, or a dead job is discarded.
+
+    In milliseconds since the epoch, or None if unknown.
+    """
     worker: str | None
     """The worker that has a leased job."""
     error: str
-    """Why a dead job is dead."""
+    """The error message of a dead job."""
 
 
 class TransactionDescription(msgspec.Struct, frozen=True):
-    """A transactional id, and its present transaction. Times are seconds."""
+    """A transactional id and its current transaction. Times are in seconds."""
 
     name: str
     state: str
@@ -368,7 +371,7 @@ class TransactionDescription(msgspec.Struct, frozen=True):
     producer_id: int
     producer_epoch: int
     partitions: tuple[TopicPartition, ...]
-    """Those whose readers it holds back. This and `groups` are empty in a list of transactions."""
+    """The partitions in the transaction. In `Admin.transactions()`, this and `groups` are empty."""
     groups: tuple[str, ...]
 
 
@@ -416,15 +419,15 @@ class ClusterOverview(msgspec.Struct, frozen=True):
 
     cluster: ClusterDescription
     topics: tuple[TopicDescription, ...]
-    """By name, including internal topics."""
+    """All topics, including internal topics, sorted by name."""
     user: str = ""
     """The client's user; empty in a cluster without keys."""
     settings: dict[str, str] = {}
-    """From `overview`, for administrators: the `cluster:` settings in the file of the node that answered."""
+    """The `cluster:` settings of the node that answered. Only from `overview`, and only for administrators."""
     events: tuple[ClusterEvent, ...] = ()
     """From `watch`: the events since the previous overview, the oldest first."""
     groups: tuple[GroupDescription, ...] = ()
-    """From `overview(groups=True)`, by name."""
+    """All consumer groups, sorted by name. Only from `overview(groups=True)`."""
     groups_missing: bool = False
     """Whether groups may be missing, because a coordinator did not answer."""
 

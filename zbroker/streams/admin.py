@@ -104,7 +104,7 @@ class AppAdmin(StreamsClient):
     """
 
     def apps(self) -> list[AppSummary]:
-        """All apps, by name. One that cannot be read is listed with its `error`."""
+        """Returns all apps, sorted by name. An app that cannot be read is listed with its `error`."""
         topics = [topic.name for topic in self.topics() if is_internal(topic.name)]
         names = [name for topic in topics if topic == internal_topic(name := topic.split(".")[1], REGISTRY)]
         return [self._summary(name) for name in names]
@@ -120,7 +120,7 @@ class AppAdmin(StreamsClient):
             return AppSummary(name, workers, (), error=str(error))
 
     def describe_app(self, name: str) -> AppDescription:
-        """An app's workers and tasks."""
+        """Returns an app's workers and tasks."""
         registry, group = self._registry(name), self._group(name)
         owners = {
             tuple(task): member.client for member in (group.members if group else ()) for task in member.assignment
@@ -156,9 +156,10 @@ class AppAdmin(StreamsClient):
         return AppDescription(name, _workers(group), tuple(registry), tuple(ClusterHost(self).call(describe_tasks)))
 
     def skip(self, name: str, *, dry_run: bool = False) -> list[str]:
-        """Has stopped tasks give up the records that stop them, at their next start. Returns these tasks' errors.
+        """Makes failed tasks skip the records that stopped them, at their next start. Returns the tasks' errors.
 
-        If deleted input has stopped a task, all tasks give up their deleted input, and the result names that too.
+        If a task has stopped because its input was deleted, all tasks skip their deleted input. The result includes
+        that input too.
         """
         logs = _stages(name, self._registry(name))
         host = ClusterHost(self)
@@ -172,7 +173,7 @@ class AppAdmin(StreamsClient):
         return [f"task {logs[log.topic.name]}/{log.number}: {one}" for log, _, reasons in skips for one in reasons]
 
     def reset_app(self, name: str, pipeline: str | None = None) -> None:
-        """Discards the state and the positions of a stopped app, or of one pipeline. Its results stay."""
+        """Discards the state and the positions of a stopped app, or of one pipeline. Output topics are unchanged."""
         topics = self._topics_of_stopped(name)
         if pipeline is None and internal_topic(name, REGISTRY) not in topics:
             self.delete_app(name)

@@ -118,12 +118,12 @@ def _describe(kind: str, field: Field) -> str:
 
 
 def count() -> Aggregate:
-    """The number of records."""
+    """Counts the records."""
     return Aggregate("count()", None, int, operator.add, operator.add, is_sum=True)
 
 
 def total(field: Field = None) -> Aggregate:
-    """The sum of a field: `total("amount")`. Floats are rounded once, at the end."""
+    """Sums a field: `total("amount")`. Floats are rounded only once, at the end."""
     return Aggregate(
         _describe("total", field),
         getter(field),
@@ -137,7 +137,7 @@ def total(field: Field = None) -> Aggregate:
 
 
 def mean(field: Field = None) -> Aggregate:
-    """The average of a field; None if every record's field is None."""
+    """Computes the average of a field. The result is None if the field is None in every record."""
     return Aggregate(
         _describe("mean", field),
         getter(field),
@@ -150,7 +150,7 @@ def mean(field: Field = None) -> Aggregate:
 
 
 def stddev(field: Field = None) -> Aggregate:
-    """The sample standard deviation of a field, as `statistics.stdev`; None for fewer than two values."""
+    """Computes a field's sample standard deviation, like `statistics.stdev`. It is None for fewer than two values."""
     return Aggregate(
         _describe("stddev", field),
         getter(field),
@@ -162,11 +162,11 @@ def stddev(field: Field = None) -> Aggregate:
 
 
 def quantile(share: float, field: Field = None) -> Aggregate:
-    """The value below which a share of a field's values lie: `quantile(0.99, "latency")`; 0.5 gives the median.
+    """Computes a quantile of a field: `quantile(0.99, "latency")`. 0.5 gives the median.
 
-    With up to 512 different values, it is that of `numpy.quantile`. With more, the two values that it lies between are
-    each off by at most 0.8 % of their size, and by less if the values are close together. It stores 512 counts, or 64
-    for each power of two that has values if that is more.
+    With up to 512 distinct values, the result equals that of `numpy.quantile`. With more, the result is interpolated
+    between two approximate values, each with a relative error of at most 0.8 %. The error is smaller if the values are
+    close together. The state holds up to 512 counts, or 64 per power of two that contains values, whichever is more.
     """
     if isinstance(share, bool) or not isinstance(share, int | float) or not 0 <= share <= 1:
         raise InvalidApp(f"quantile: found {share!r}, expected a share from 0 to 1 first, as in quantile(0.99, 'x')")
@@ -227,30 +227,30 @@ def _by_time(kind: str, field: Field, replaces: Callable[[int, int], bool]) -> A
 
 
 def least(field: Field = None) -> Aggregate:
-    """The smallest value of a field."""
+    """Finds the smallest value of a field."""
     return _extreme("least", field, operator.lt, min)
 
 
 def greatest(field: Field = None) -> Aggregate:
-    """The largest value of a field."""
+    """Finds the largest value of a field."""
     return _extreme("greatest", field, operator.gt, max)
 
 
 def first(field: Field = None) -> Aggregate:
-    """The field of the record with the earliest event time; of several such records, the one that arrived first."""
+    """Takes the field from the record with the earliest event time. In a tie, the first record to arrive wins."""
     return _by_time("first", field, operator.lt)
 
 
 def last(field: Field = None) -> Aggregate:
-    """The field of the record with the latest event time; of several such records, the one that arrived last."""
+    """Takes the field from the record with the latest event time. In a tie, the last record to arrive wins."""
     return _by_time("last", field, operator.ge)
 
 
 def top(n: int, by: Field = None, *, ties: bool = False) -> Aggregate:
-    """A list of the `n` values whose field is largest, the largest first: `top(3, by="price")`.
+    """Lists the `n` values with the largest field, in descending order: `top(3, by="price")`.
 
     Args:
-        ties: also keep all values whose field equals that of the last one.
+        ties: also keep all values whose field ties with the last value in the list.
     """
     if not isinstance(n, int) or n < 1:
         raise InvalidApp(f"top: found {n!r}, expected a number of values first, as in top(3, by='price')")
@@ -279,7 +279,7 @@ def top(n: int, by: Field = None, *, ties: bool = False) -> Aggregate:
 
 
 def distinct(field: Field = None) -> Aggregate:
-    """The exact number of different values of a field. All of them are stored until the window closes."""
+    """Counts the distinct values of a field exactly. All distinct values are stored until the window closes."""
 
     def add(kept: Any, item: Any) -> Any:
         if type(kept) is list:  # see `DistinctSets`
@@ -311,14 +311,14 @@ def fold(
     merge: Callable[[Any, Any], Any] | None = None,
     result: Callable[[Any], Any] = _same,
 ) -> Aggregate:
-    """An aggregate of your own.
+    """Creates a custom aggregate.
 
         median = fold([], lambda seen, reading: [*seen, reading.celsius], result=statistics.median)
 
     Args:
         initial: the accumulator before the first record. Each key and window gets a copy.
         add: takes the accumulator and a value, and returns the next accumulator.
-        merge: takes two accumulators, and returns one. Only session windows need it.
+        merge: takes two accumulators, and returns their combination. Only session windows need it.
         result: takes the last accumulator, and returns the result.
 
     Raises:

@@ -42,7 +42,7 @@ OutOfRange = Literal["raise", "earliest"]
 
 
 class App:
-    """Reads topics, computes, and writes topics. Each record counts exactly once, whatever crashes.
+    """A stream app, which reads topics, computes and writes topics. It processes each record exactly once.
 
         app = App("spending", "localhost:5550")
         app.stream("orders").key("user").window(tumbling("1m")).aggregate(spent=total("amount")).to("spent")
@@ -50,33 +50,40 @@ class App:
         if __name__ == "__main__":
             app.run()
 
-    Effects outside zbroker, such as mails and HTTP calls, may happen more than once. `docs/streams.md` is the guide.
+    This holds across crashes. Side effects outside zbroker, such as emails and HTTP calls, may happen more than once.
+    `docs/streams.md` is the guide.
 
     Args:
         name: up to 64 letters, digits, `_` and `-`. Processes with the same name share the work and the state.
-        servers: `"host:port"` of any nodes; if left out, `ZBROKER_SERVERS`, those in the key file, or `localhost:5550`.
-        key: the path of a key file; that in `ZBROKER_KEY` if left out.
+        servers: `"host:port"` of one or more nodes. Defaults to `ZBROKER_SERVERS`, then to the servers in the key file,
+            then to `localhost:5550`.
+        key: the path of a key file. Defaults to `ZBROKER_KEY`.
 
-        start: where a new pipeline begins: `"earliest"`, `"latest"` or a `datetime`. Tables are always read whole.
-        on_out_of_range: `"earliest"` goes on, with a warning, if records were deleted before they were processed.
-        on_error: a topic for records that raise an exception. If left out, such a record stops the app.
+        start: where a new pipeline begins: `"earliest"`, `"latest"` or a `datetime`. Tables are always read from the
+            beginning.
+        on_out_of_range: with `"earliest"`, the app logs a warning and continues if unprocessed records were deleted.
+        on_error: a topic for records that raise an exception. Without it, such a record stops the app.
         guarantee: `"at_least_once"` lets a pipeline's last stage write without a commit first, if it has no state.
 
         late: a topic for late records. They are counted and logged in any case.
-        idle: after so long without a record, a partition no longer holds event time back.
-        future: a record whose time is so far ahead of the broker's clock is treated as a late one.
+        idle: after this long without a record, a partition no longer holds back event time.
+        future: a record whose time is this far ahead of the broker's clock is treated as late.
 
-        tasks: the number of tasks behind a `.key()`, fixed at the first start. The input's partitions, up to 8.
+        tasks: the number of tasks after a `.key()`, which is fixed at the first start. Defaults to the number of input
+            partitions, up to 8.
         concurrency: how many calls of an async function run at a time.
-        memory: the size of all caches and buffers of a worker. State beyond that stays on disk.
-        state_dir: the folder for the local copy of the state; `ZBROKER_STATE_DIR` or `~/.cache/zbroker/streams`.
-        session_timeout: after so long the tasks of a killed or frozen worker move to others.
-        stuck_after: after so long in one call of a function, a worker gives its tasks to others.
-        commit_interval: how long work may stay uncommitted while no result waits for it. Longer means fewer writes.
+        memory: the size of all caches and buffers of a worker. State that does not fit stays on disk.
+        state_dir: the folder for the local copy of the state. Defaults to `ZBROKER_STATE_DIR`, then to
+            `~/.cache/zbroker/streams`.
+        session_timeout: after this long, the tasks of a killed or frozen worker move to other workers.
+        stuck_after: if one call of a function takes this long, the worker gives its tasks to other workers.
+        commit_interval: how long work may stay uncommitted while no result waits for it. A longer interval means fewer
+            writes.
         http: `"host:port"` at which the worker serves `/metrics`.
 
     Raises:
-        InvalidApp, InvalidRequest: an argument is wrong. The constructor does not touch the network.
+        InvalidApp: an argument is invalid. The constructor does not use the network.
+        InvalidRequest: an argument for the connection, such as `servers`, is invalid.
     """
 
     def __init__(
@@ -139,13 +146,13 @@ class App:
     def stream(
         self, topic: str, value_type: Any = Any, *, time: Field = None, deserializer: Deserializer = "json"
     ) -> Stream:
-        """The records of a topic: `app.stream("orders", Order, time="created")`.
+        """Returns a stream of a topic's records: `app.stream("orders", Order, time="created")`.
 
         Args:
             value_type: a msgspec `Struct`, a dataclass, or any type that msgspec decodes; values are checked against
                 it. `str` is plain text and `bytes` raw bytes. Null values are skipped, unless the type is `… | None`.
             time: the field, or a function, that gives a record's event time in ms since the epoch, in ISO 8601 or as a
-                `datetime`. The record's timestamp if left out.
+                `datetime`. Defaults to the record's timestamp.
             deserializer: `"json"`, `"msgpack"`, or a function of the bytes.
         """
         nullable = type(None) in get_args(value_type)
@@ -165,14 +172,14 @@ class App:
     def table(
         self, topic: str, value_type: Any = Any, *, deserializer: Deserializer = "json", broadcast: bool = False
     ) -> Table:
-        """The newest value of each key of a topic, for `Stream.join`. A null value deletes its key.
+        """Returns a table of the newest value of each key in a topic, for `Stream.join`. A null value deletes its key.
 
-        A table is read to its end before the stream that is joined with it. The other arguments are those of
+        A table is read to its end before the stream that is joined with it. The other arguments are the same as for
         `stream`.
 
         Args:
-            broadcast: each task keeps the whole table. So records need not move to the task of their key, and it does
-                not matter in which partitions the table's keys are. For small tables.
+            broadcast: keep the whole table in every task. Records then do not have to be repartitioned by key, and the
+                table can be partitioned in any way. Use this for small tables.
         """
         decode = self._decoder(value_type, deserializer)
         return Table(Source(check_name(topic), decode, nullable=True, is_table=True, broadcast=broadcast))
@@ -189,7 +196,7 @@ class App:
         serializer: Serializer = "json",
         on_error: str | None = None,
     ) -> Callable[[F], F]:
-        """Has the decorated function called for each record. The values that it yields or returns are its results.
+        """Decorates a function that is called for each record. The values that it yields or returns are the results.
 
             @app.each(faults, to="alarms", key="machine")
             def third_fault(fault: Fault, seen: State[int]):
@@ -199,10 +206,13 @@ class App:
 
         Args:
             to: the topic for the results. They keep the record's key, unless they are `Out(value, key=…)`.
-            key: as in `Stream.key`. If left out, `State` and `Timer` are those of the record's own key.
+            key: a field or a function that gives each record a new key, as in `Stream.key`. Without it, `State` and
+                `Timer` belong to the record's own key.
             on_timer: called when a key's `Timer` is due. It may take the `State` and the `Timer`, and yield results.
-            ttl: a key's `State` is forgotten once the key has had no record for so long, in event time.
-            name, serializer, on_error: as in `Stream.to`. The name is the function's if left out.
+            ttl: delete a key's `State` after the key has had no record for this long, in event time.
+            name: the name of the pipeline, under which its state is stored. Defaults to the function's name.
+            serializer: encodes the results, as in `Stream.to`.
+            on_error: the topic for records that raise an exception, as in `Stream.to`.
         """
         self._builder.use(stream)
 
@@ -224,17 +234,18 @@ class App:
         serializer: Serializer = "json",
         on_error: str | None = None,
     ) -> Callable[[F], F]:
-        """Has the decorated function called with many values as a frame. The rows that it returns are its results.
+        """Decorates a function that is called with many values as a data frame. The rows it returns are the results.
 
             @app.batches(readings, to="hot", key="sensor")
             def hot(frame: polars.DataFrame):
                 return frame.filter(polars.col("celsius") > 80)
 
-        Where one batch ends is a matter of chance. The other arguments are those of `each`.
+        The boundaries between batches are arbitrary. The other arguments are the same as for `each`.
 
         Args:
-            frames: `"polars"` for a `polars.DataFrame`, `"arrow"` for a `pyarrow.Table`. Each is an extra of zbroker.
-            key: the column that has the results' keys. They have none if it is left out.
+            frames: `"polars"` for a `polars.DataFrame`, `"arrow"` for a `pyarrow.Table`. Requires the extra of the same
+                name.
+            key: the column with the keys of the results. Without it, results have no key.
         """
         library, source = load_library(frames), self._builder.use(stream)
 
@@ -249,7 +260,7 @@ class App:
         return decorate
 
     def pipelines(self) -> list[Pipeline]:
-        """The app as it will run. Raises `InvalidApp` if a stream leads nowhere."""
+        """Returns the app's pipelines. Raises `InvalidApp` if a stream has no output."""
         return self._builder.check()
 
     # Running ---
@@ -258,13 +269,15 @@ class App:
         """Runs a worker in this thread. Ctrl-C and SIGTERM make it commit, deliver, and return within 10 seconds.
 
         Args:
-            servers: in place of the app's own.
-            until_end: process the records that are there now, close all windows, and return.
-            wait_for_cluster: if the cluster is not ready, log that and wait for it, in place of raising an error.
+            servers: overrides the app's `servers`.
+            until_end: process the records that exist now, close all windows, and return.
+            wait_for_cluster: if the cluster is not ready, log a message and wait instead of raising an error.
 
         Raises:
-            ServersUnreachable, UnknownTopic, InvalidApp: the app cannot start. Once it runs, it waits out outages.
-            AppFailed: a task has stopped. If a function has raised an exception, that is the `__cause__`.
+            ServersUnreachable: no node answered at the start. A running app waits until an outage is over.
+            UnknownTopic: one of the app's topics does not exist.
+            InvalidApp: the program is invalid, or does not match its topics or its stored state.
+            AppFailed: a task has stopped. If a function has raised an exception, that exception is the `__cause__`.
         """
         startup = self._startup(servers, until_end)
         worker = None
@@ -281,7 +294,7 @@ class App:
     def started(self, servers: str | None = None) -> Iterator[App]:
         """Runs a worker in the background during a `with` block, for tests and notebooks. Sets no signal handlers.
 
-        The errors are those of `run`. A task's error is logged at once, and raised at the end of the block.
+        Raises the same errors as `run`. A task's error is logged at once, and raised at the end of the block.
         """
         startup = self._startup(servers, until_end=False)
         worker = startup.start()
@@ -307,12 +320,12 @@ class App:
                 raise errors[0]
 
     def stop(self) -> None:
-        """Makes this process's workers stop in order, as Ctrl-C does. For any thread; returns at once."""
+        """Stops this process's workers gracefully, as Ctrl-C does. Returns immediately, and is safe in any thread."""
         for startup in list(self._startups):
             startup.stop()
 
     def simulate(self, *, partitions: int | Mapping[str, int] = 1) -> AppSimulation:
-        """The app without a node, with a clock that the test advances; see `AppSimulation`.
+        """Returns an `AppSimulation`, which runs the app in a test without a node and with a simulated clock.
 
         Args:
             partitions: how many partitions the app's topics have: one number for all, or a number by topic.
@@ -322,13 +335,14 @@ class App:
         return test
 
     def state(self, name: str) -> StateView:
-        """The committed state of all workers, by key: `app.state("third_fault")["press-1"]`. For any thread.
+        """Returns a view of all workers' committed state, by key: `app.state("third_fault")["press-1"]`.
 
-        Each lookup asks the cluster for new commits. The first one copies the state into temporary files.
+        Each lookup asks the cluster for new commits. The first lookup copies the state into temporary files. Any thread
+        may use the view.
 
         Args:
-            name: a function with `State`, a table's topic, or a pipeline with an `aggregate`. With windows, a key's
-                value is the list of its open windows.
+            name: the name of a function with `State`, a table's topic, or a pipeline with an `aggregate`. With windows,
+                a key's value is the list of its open windows.
         """
         return StateView(self.pipelines(), name, self._state_reader(self._last_servers, self.settings.key).open_stores)
 

@@ -25,7 +25,7 @@ FIELD = "__zbroker_field__"
 
 
 class State(msgspec.Struct, Generic[T]):
-    """What a function remembers for one key. A parameter with this type gets it.
+    """The stored state of one key. To receive it, give your function a parameter of this type.
 
         @app.each(faults, to="alarms")
         def third_fault(fault, seen: State[int]):
@@ -43,12 +43,14 @@ class State(msgspec.Struct, Generic[T]):
 
 
 class Timer(msgspec.Struct):
-    """The one timer of a key, in event time. A parameter with this type gets it. When it is due, `on_timer` is called.
+    """The timer of one key, in event time. To receive it, give your function a parameter of this type.
+
+    Each key has one timer. When it is due, `on_timer` is called.
 
     Attributes:
-        now: the time of the record, or the time for which the timer was set; ms since the epoch. It never goes back,
+        now: the time of the record, or the time for which the timer was set, in ms since the epoch. It never decreases,
             even for a record that is out of order.
-        due: when the timer fires; None while it is not set.
+        due: when the timer fires, or None if it is not set.
     """
 
     key: bytes = b""
@@ -69,7 +71,7 @@ class Timer(msgspec.Struct):
 
 
 class Out(msgspec.Struct, frozen=True):
-    """A result with another key than its input: `yield Out(alarm, key=alarm.hall)`."""
+    """A result with a different key from its input: `yield Out(alarm, key=alarm.hall)`."""
 
     value: Any
     key: Any = msgspec.UNSET

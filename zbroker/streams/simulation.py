@@ -95,7 +95,7 @@ class MemoryHost:
 
 
 class AppSimulation:
-    """An app in a test.
+    """Runs an app in a test, without a node and with a simulated clock. `App.simulate` creates it.
 
         test = app.simulate()
         test.send("orders", {"user": "ann", "amount": 5})
@@ -141,8 +141,8 @@ class AppSimulation:
 
         Args:
             value: bytes and text are sent as they are, anything else as JSON. None is a tombstone.
-            timestamp: `now` if left out.
-            run: False leaves the record in its topic, as a backlog or for `step`.
+            timestamp: the record's timestamp. Defaults to `now`.
+            run: False only writes the record. Use this to build up a backlog, or together with `step`.
         """
         count, key = len(self._logs(topic)), key_bytes(key)
         if partition is None:
@@ -162,7 +162,7 @@ class AppSimulation:
             self.run()
 
     def read(self, topic: str) -> list[Record]:
-        """The records of a topic that no earlier call has returned, partition by partition.
+        """Returns the records of a topic that no earlier call has returned, partition by partition.
 
         Keys are text, and values are decoded from JSON. A key or value of another kind stays bytes.
         """
@@ -183,7 +183,7 @@ class AppSimulation:
         return found
 
     def state(self, name: str) -> StateView:
-        """As `App.state`."""
+        """Returns a view of the committed state, like `App.state`."""
 
         def open_stores(stage: Stage) -> contextlib.nullcontext[list[LocalStore]]:
             self.run()
@@ -193,7 +193,7 @@ class AppSimulation:
         return StateView(self.pipelines, name, open_stores)
 
     def advance(self, duration: Duration) -> None:
-        """Lets time pass without new records. After the app's `idle`, that closes windows and fires timers."""
+        """Advances the clock without new records. After the app's `idle` time, windows close and timers fire."""
         end = self.host.seconds + milliseconds("advance", duration) / 1000
         self._repeat(self._step)
         while self.host.seconds < end:
@@ -210,11 +210,11 @@ class AppSimulation:
         self.crash()
 
     def crash(self) -> None:
-        """Kills the worker, and starts one with an empty disk. Requests that are on their way still arrive."""
+        """Kills the worker, and starts a new worker with an empty disk. Requests in flight still arrive."""
         self._start(self._settings)
 
     def step(self) -> bool:
-        """Lets the app send its next requests, and the broker take one. False if there is nothing to do."""
+        """Lets the app send its next requests, and the broker handle one. Returns False if there is nothing to do."""
         return self._step() or self._hurry()
 
     def _hurry(self) -> bool:
@@ -232,7 +232,7 @@ class AppSimulation:
         return self._wake_at <= self.host.seconds
 
     def run(self) -> None:
-        """Lets the app do all that it can do without the clock moving."""
+        """Runs the app until it has nothing more to do, without advancing the clock."""
         self._repeat(self.step)
 
     def _repeat(self, step: Callable[[], bool]) -> None:
@@ -241,7 +241,7 @@ class AppSimulation:
                 self.broker.handle(*self.host.requests.popleft())
 
     def close(self) -> None:
-        """Frees the simulation's files and threads now. Otherwise the garbage collector does."""
+        """Frees the simulation's files and threads now, instead of at garbage collection."""
         self._resources.close()
 
     def __enter__(self) -> Self:

@@ -124,19 +124,19 @@ def optional_topic(name: str | None) -> str | None:
 
 
 class Table:
-    """The newest value of each key of a topic, for `Stream.join`. `App.table` makes one."""
+    """The newest value of each key of a topic, for `Stream.join`. `App.table` creates it."""
 
     def __init__(self, source: Source) -> None:
         self._source = source
 
 
 class Stream:
-    """Records on their way from topics to a topic. `App.stream` makes one, and each method returns a new one.
+    """A chain of operations on records. `App.stream` creates a stream, and each method returns a new stream.
 
         orders.filter(lambda order: order.amount > 100).map(lambda order: order.user).to("big-spenders")
 
     A function gets a record's value, or the whole `Record` if its parameter has that type. It may be `async`. Every
-    method raises `InvalidApp` if an argument is wrong.
+    method raises `InvalidApp` if an argument is invalid.
     """
 
     def __init__(self, builder: Builder, node: Node, *, rekeyed: bool = False, changes: Node | None = None) -> None:
@@ -156,24 +156,25 @@ class Stream:
         return Step(inputs, make, is_async=function.is_async, drops=drops, call=name, functions=(call,))
 
     def filter(self, function: Callable[[Any], Any]) -> Stream:
-        """The records for which the function returns a true value."""
+        """Keeps the records for which the function returns a true value."""
         return Stream(self._builder, self._step(Filter, function), rekeyed=self._rekeyed)
 
     def map(self, function: Callable[[Any], Any]) -> Stream:
-        """Each record with the function's result as its value. Key, time and headers stay."""
+        """Replaces each record's value with the function's result. Key, time and headers are unchanged."""
         return Stream(self._builder, self._step(Map, function), rekeyed=self._rekeyed)
 
     def flat_map(self, function: Callable[[Any], Any]) -> Stream:
-        """A record for each value that the function yields, or returns in a list: `lines.flat_map(str.split)`."""
+        """Emits a record for each value that the function yields or returns in a list: `lines.flat_map(str.split)`."""
         return Stream(self._builder, self._step(FlatMap, function), rekeyed=self._rekeyed)
 
     def key(self, field: Field | msgspec.UnsetType = msgspec.UNSET) -> Stream:
-        """Each record with a new key: `.key("user")`, or `.key(lambda order: order.user)`.
+        """Gives each record a new key: `.key("user")`, or `.key(lambda order: order.user)`.
 
         Text becomes UTF-8, and numbers and tuples become JSON. The records move through an internal topic to the task
-        of their key. Leave `.key()` out if the producer has set the right key: that is about twice as fast.
+        of their key. If the producer already sets the right key, omit `.key()`: the app is then about twice as fast.
 
-        Without an argument, each record keeps its key. That is for a topic that has a key in several partitions.
+        Without an argument, records are repartitioned by their existing keys. Use this if the same key occurs in
+        several partitions of a topic.
         """
         if field is msgspec.UNSET:
             return Stream(self._builder, Repartition(self._builder.use(self), "its own key"))
@@ -181,7 +182,7 @@ class Stream:
         return Stream(self._builder, Repartition(step, field_name(field)))
 
     def merge(self, *others: Stream) -> Stream:
-        """The records of this stream and the others."""
+        """Combines the records of this stream and of other streams into one stream."""
         step = Step(tuple(map(self._builder.use, (self, *others))), Operator)
         return Stream(self._builder, step, rekeyed=any(stream._rekeyed for stream in (self, *others)))
 
@@ -189,9 +190,9 @@ class Stream:
         """Groups each key's records by `tumbling`, `hopping` or `session` windows, for `aggregate`.
 
         Args:
-            late: the topic for records whose window has closed; the app's `late` if left out.
-            allowed_lateness: for so long after a window has closed, in event time, it still takes records, and then
-                gives a corrected result. Later windows and joins take these corrections for as long.
+            late: the topic for records whose window has closed. Defaults to the app's `late`.
+            allowed_lateness: how long a closed window still accepts records, in event time. Such records produce a
+                corrected result. Later windows and joins accept these corrections for the same time.
         """
         if not isinstance(windows, Windows):
             raise InvalidApp(
@@ -211,7 +212,7 @@ class Stream:
 
         A result is a dict of the aggregates by name. A key gets one result for each commit that changes it.
 
-        With `ttl="30d"`, a key that has had no record for so long, in event time, is forgotten and starts anew.
+        With `ttl="30d"`, a key's aggregates are deleted after 30 days of event time without a record.
         """
         named: dict[str, Any] = aggregates
         ttl = None if isinstance(named.get("ttl"), Aggregate) else _optional_duration("ttl", named.pop("ttl", None))
@@ -237,7 +238,7 @@ class Stream:
         return Stream(self._builder, step, changes=step)
 
     def changes(self) -> Stream:
-        """After a window's `aggregate`: a result for each commit that changes a window, in place of a final one."""
+        """After `aggregate`, emits a result for each commit that changes a window, instead of one final result."""
         if self._changes is None:
             raise InvalidApp(".changes() comes directly after .aggregate(…)")
         self._builder.use(self)
@@ -255,22 +256,23 @@ class Stream:
         late: str | None = None,
         ttl: Duration | None = None,
     ) -> Stream:
-        """A `Pair` (`.left`, `.right`) for each two records with the same key.
+        """Joins records that have the same key, and emits a `Pair` (`.left`, `.right`) for each match.
 
             orders.key("id").join(payments.key("order"), within="10m", how="left")
             orders.key("user").join(app.table("users", User))
             readings.key("sensor").join(calibrations.key("sensor"), how="asof")
 
         Args:
-            other: a stream, or a table. A table gives its present value for the key, and takes no times.
-            within: how far apart in event time two records may be, in either direction. The limit is included.
-            before, after: how long before and after this stream's record the other may be. `within` or 0 if left out.
-            how: `"left"` also gives `Pair(left, None)` for a record without a match, once `after` and `grace` are over.
-                `"asof"` gives one pair for each record of this stream: with the other's newest record that is not
-                later, or with None. `before` may limit its age.
+            other: a stream or a table. A join with a table uses the key's current value, and takes no time limits.
+            within: how far apart in event time two records may be, in either direction. The limit is inclusive.
+            before: how much earlier than this stream's record the other record may be. Defaults to `within`, or 0.
+            after: how much later than this stream's record the other record may be. Defaults to `within`, or 0.
+            how: `"left"` also emits `Pair(left, None)` for a record without a match, once `after` and `grace` have
+                passed. `"asof"` pairs each record of this stream with the other stream's newest record at or before its
+                time, or with None. `before` can limit the age of that record.
             grace: how long the join waits for records that are out of order.
-            late: the topic for records that come too late for a match; the app's `late` if left out.
-            ttl: how long an as-of join keeps a record of the other stream after a newer one. For ever if left out.
+            late: the topic for records that come too late for a match. Defaults to the app's `late`.
+            ttl: how long an as-of join keeps a record of the other stream after a newer record. Defaults to forever.
         """
         if how not in ("inner", "left", "asof"):
             raise InvalidApp(f"how: found {how!r}, expected 'inner', 'left' or 'asof'")
@@ -341,7 +343,7 @@ class Stream:
     def process(
         self, function: Callable[..., Any], *, on_timer: Callable[..., Any] | None = None, ttl: Duration | None = None
     ) -> Stream:
-        """The values that a function with `State` and `Timer` yields: `App.each` in the middle of a chain."""
+        """Calls a function with `State` and `Timer` for each record, like `App.each`, and emits its results."""
         main = Function(function).check(1, stateful=True)
         if bool(main.timer) != (on_timer is not None):
             raise InvalidApp(f"{main.name} needs both a parameter of the type Timer and on_timer=, or neither")
@@ -376,9 +378,9 @@ class Stream:
         """Ends the chain: writes each record to a topic, which must exist.
 
         Args:
-            name: the pipeline's name, under which its state is kept; the topic's name if left out.
+            name: the pipeline's name, under which its state is kept. Defaults to the topic's name.
             serializer: `"json"` (bytes pass unchanged), `"msgpack"`, a function, or None for plain text and bytes.
-            on_error: the topic for records that raise an exception; the app's `on_error` if left out.
+            on_error: the topic for records that raise an exception. Defaults to the app's `on_error`.
         """
         self._builder.finish(self._builder.use(self), name or topic, topic, serializer, on_error)
 

@@ -192,7 +192,7 @@ def describe_windows(windows: Windows) -> str:
 
 
 def tumbling(size: Duration, *, grace: Duration = GRACE, tz: str | None = None, offset: Duration = "0") -> Windows:
-    """Windows that follow each other, so that each record is in exactly one.
+    """Returns consecutive windows that do not overlap, so each record is in exactly one window.
 
         tumbling("1m", grace="10s")
         tumbling("8h", tz="Europe/Berlin", offset="6h")  # shifts from 6:00, 14:00 and 22:00
@@ -200,11 +200,11 @@ def tumbling(size: Duration, *, grace: Duration = GRACE, tz: str | None = None, 
     Args:
         size: a duration, or months such as `"1mo"`. Weeks begin on Monday.
         grace: how long after its end, in event time, a window still takes records.
-        tz: an IANA time zone whose clocks the windows follow, so that a day may have 23 or 25 hours. UTC if left out.
+        tz: an IANA time zone whose clocks the windows follow, so that a day may have 23 or 25 hours. Defaults to UTC.
         offset: how much later than midnight, or than the full minute or hour, the windows begin.
 
     Raises:
-        InvalidApp: a duration or the time zone is wrong.
+        InvalidApp: a duration or the time zone is invalid.
     """
     shift, wait = milliseconds("offset", offset), milliseconds("grace", grace)
     zone = _zone(tz)
@@ -222,12 +222,12 @@ def tumbling(size: Duration, *, grace: Duration = GRACE, tz: str | None = None, 
 def hopping(
     size: Duration, every: Duration, *, grace: Duration = GRACE, tz: str | None = None, offset: Duration = "0"
 ) -> Windows:
-    """Windows that overlap: `hopping("10m", every="1m")` gives the last ten minutes, once a minute.
+    """Returns overlapping windows: `hopping("10m", every="1m")` covers the last ten minutes, once a minute.
 
         hopping("7d", every="1d", tz="Europe/Berlin")  # the last seven local days, at each midnight
         hopping("12mo", every="1mo", tz="Europe/Berlin")
 
-    `grace`, `tz` and `offset` are those of `tumbling`. Raises `InvalidApp` if `every` is longer than `size`.
+    `grace`, `tz` and `offset` are the same as for `tumbling`. Raises `InvalidApp` if `every` is longer than `size`.
     """
     shift = milliseconds("offset", offset)
     wait = milliseconds("grace", grace)
@@ -274,8 +274,8 @@ def _check_whole_hours(name: str, duration: Duration, length: int) -> None:
 
 
 def session(gap: Duration, *, grace: Duration = GRACE) -> Windows:
-    """A window for each burst of a key's records: with `session("30m")`, a pause of 30 minutes or more ends one.
+    """Returns a window for each burst of a key's records. With `session("30m")`, a 30-minute pause ends a window.
 
-    A session starts at its first record, and ends `gap` after its last. `grace` is that of `tumbling`.
+    A session starts at its first record, and ends `gap` after its last record. `grace` is the same as for `tumbling`.
     """
     return SessionWindows(milliseconds("gap", gap, least=1), milliseconds("grace", grace))

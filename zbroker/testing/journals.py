@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 
 class Run(NamedTuple):
-    """Records that a member was handed together: offsets `first` to before `after`."""
+    """Records that a member received together, from offset `first` up to but excluding `after`."""
 
     at: float
     partition: int
@@ -22,34 +22,34 @@ class Run(NamedTuple):
 
 
 class Journal(NamedTuple):
-    """One member's life: its runs, and its other entries as (kind, when, words)."""
+    """The history of one member: its runs of records, and its other entries as (kind, time, words)."""
 
     name: str
     runs: list[Run]
     entries: list[tuple[str, float, list[str]]]
 
     def when(self, kind: str, after: float = 0.0) -> float | None:
-        """When it first wrote an entry of a kind after a moment."""
+        """Returns the time of the first entry of a kind after a given time, or None."""
         return next((at for name, at, _ in self.entries if name == kind and at > after), None)
 
     def runs_between(self, since: float, until: float) -> list[Run]:
-        """What it was handed in between."""
+        """Returns the runs that the member received between two times."""
         return [run for run in self.runs if since < run.at < until]
 
 
 class Duplicate(NamedTuple):
-    """Offsets that a second member was handed, too, or the same one again."""
+    """Offsets that were delivered twice, to the same member or to different members."""
 
     partition: int
     first: int
     after: int
     by: str
     before: str
-    """Who had been handed them first."""
+    """The member that received the offsets first."""
 
 
 def read_journal(name: str, path: Path) -> Journal:
-    """A member's journal, but for a last line that is not whole."""
+    """Reads a member's journal. An incomplete last line is ignored."""
     journal = Journal(name, [], [])
     text = path.read_text(encoding="utf-8") if path.exists() else ""
     for line in text.split("\n")[:-1]:
@@ -63,7 +63,7 @@ def read_journal(name: str, path: Path) -> Journal:
 
 
 def by_partition(journals: Iterable[Journal]) -> dict[int, list[tuple[Run, str]]]:
-    """Every run of each partition, with who got it, in order of time."""
+    """Returns each partition's runs in order of time, each with the member that received it."""
     found: dict[int, list[tuple[Run, str]]] = {}
     for journal in journals:
         for run in journal.runs:
@@ -74,7 +74,7 @@ def by_partition(journals: Iterable[Journal]) -> dict[int, list[tuple[Run, str]]
 
 
 def missing(journals: Iterable[Journal], ends: Mapping[int, int]) -> list[tuple[int, int, int]]:
-    """Offsets that nobody was handed: (partition, first, after)."""
+    """Returns the offset ranges that no member received, as (partition, first, after)."""
     found = []
     runs = by_partition(journals)
     for partition, end in sorted(ends.items()):
@@ -89,7 +89,7 @@ def missing(journals: Iterable[Journal], ends: Mapping[int, int]) -> list[tuple[
 
 
 def duplicates(journals: Iterable[Journal]) -> list[Duplicate]:
-    """What was handed out more than once, by who had it first."""
+    """Returns the offset ranges that were delivered more than once."""
     found = []
     for partition, runs in by_partition(journals).items():
         had: list[tuple[int, int, str]] = []
@@ -103,7 +103,7 @@ def duplicates(journals: Iterable[Journal]) -> list[Duplicate]:
 
 
 def taken_over(journals: Iterable[Journal], partitions: Iterable[int], name: str, since: float) -> dict[int, float]:
-    """For each partition, when somebody else was first handed some of it after a moment; infinite for never."""
+    """Returns when each partition was first delivered to another member after `since`, or infinity if never."""
     runs = by_partition(journals)
     return {
         partition: next(
@@ -115,7 +115,7 @@ def taken_over(journals: Iterable[Journal], partitions: Iterable[int], name: str
 
 
 def pauses(journals: Iterable[Journal], since: float, until: float) -> dict[int, float]:
-    """The longest pause in each partition that one member had all through, in seconds."""
+    """Returns the longest pause, in seconds, in each partition that stayed with one member for the whole period."""
     found: dict[int, float] = {}
     for partition, runs in by_partition(journals).items():
         first = max((at for at, (run, _) in enumerate(runs) if run.at <= since), default=None)

@@ -284,14 +284,15 @@ class LanNode(NodeProcess):
 
 
 class LanCluster(ClusterProcesses):
-    """A cluster with each node on a machine of its own, for clients that are on the LAN too."""
+    """A cluster with each node on its own machine of a test LAN. Clients must be on that LAN too."""
 
     def __init__(
         self, folder: Path, lan: Lan, nodes: Sequence[str], *, log_format: str = "human", kafka: bool = False
     ) -> None:
-        """
+        """Prepares a cluster without starting it.
+
         Args:
-            nodes: the machines that run a node each; the others are for clients.
+            nodes: the machines that each run a node. The other machines are for clients.
             kafka: whether each node has a Kafka gateway.
         """
         cluster: Mapping[str, Any] = {

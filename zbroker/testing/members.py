@@ -25,19 +25,20 @@ BATCH = 500
 
 
 class MemberProcess:
-    """One member. Its journal is a file of its own, which outlives it.
+    """A group member in a separate process. It logs what it receives to a journal file, which outlives it.
 
     Attributes:
-        name: for journals and descriptions.
-        died_at: when it was killed, monotonic; None while it lives or after an orderly stop.
+        name: the member's name in journals and descriptions.
+        died_at: the monotonic time when it was killed. None while it runs, and after a graceful stop.
         stopped_at: when it was asked to stop.
-        frozen: the times between which it was frozen.
+        frozen: the start and end of each period in which it was frozen.
     """
 
     def __init__(self, name: str, servers: str, topic: str, group: str, folder: Path, **options: Any) -> None:
-        """
+        """Starts the member.
+
         Args:
-            options: of the `Consumer`, numbers and texts.
+            **options: arguments for the `Consumer`. Only numbers and strings are supported.
         """
         self.name = name
         self.died_at: float | None = None
@@ -52,33 +53,33 @@ class MemberProcess:
             self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log)
 
     def journal(self) -> Journal:
-        """What it has written down so far."""
+        """Returns the member's journal so far."""
         return read_journal(self.name, self._journal)
 
     def said(self) -> str:
-        """What it has said on standard error."""
+        """Returns what the member has written to standard error."""
         return self._log.read_text(encoding="utf-8", errors="replace")
 
     def kill(self) -> None:
-        """Ends it as a crash would."""
+        """Kills the member to simulate a crash."""
         if self._process.poll() is None:
             self.died_at = time.monotonic()
             self._process.kill()
         self._reap()
 
     def stop(self, timeout: float = 20.0) -> int:
-        """Asks it to stop, and returns its exit status."""
+        """Stops the member gracefully, and returns its exit status."""
         self.stopped_at = time.monotonic()
         self._process.send_signal(signal.SIGTERM)
         return self._reap(timeout)
 
     def freeze(self) -> None:
-        """Stops it where it is."""
+        """Suspends the member's process."""
         self._process.send_signal(signal.SIGSTOP)
         self.frozen.append((time.monotonic(), float("inf")))
 
     def thaw(self) -> None:
-        """Lets it go on."""
+        """Resumes a frozen member."""
         self.frozen[-1] = (self.frozen[-1][0], time.monotonic())
         self._process.send_signal(signal.SIGCONT)
 

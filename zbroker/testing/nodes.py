@@ -35,10 +35,10 @@ RESERVATIONS_MAX = 64
 
 
 def free_ports(count: int = PORTS_A_NODE, host: str = "127.0.0.1") -> int:
-    """The first of `count` consecutive ports that could all be bound a moment ago.
+    """Finds `count` consecutive free ports, and returns the first.
 
-    Whoever else asks on this machine, in whatever process, gets others for as long as this process lives and does not
-    ask for very many more.
+    The ports are reserved for this process: other callers on this machine get different ports. The reservation ends
+    when this process exits, or after it has made very many newer reservations.
     """
     for _ in range(1000):
         base = random.SystemRandom().randrange(LOWEST_PORT, HIGHEST_PORT - count)  # whatever a test has seeded
@@ -90,10 +90,10 @@ _reservations = _Reservations()
 
 
 def wait_for(condition: Callable[[], Any], timeout: float = 10.0, what: str = "") -> Any:
-    """What `condition` returns once that is true.
+    """Calls `condition` until it returns a true value, and returns that value.
 
     Raises:
-        TimeoutError: it did not become true within `timeout` seconds.
+        TimeoutError: the condition did not become true within `timeout` seconds.
     """
     deadline = time.monotonic() + timeout
     pause = 0.001
@@ -122,16 +122,16 @@ def set_test_key(file: Path | None) -> None:
 
 
 class NodeProcess:
-    """One node as a process of its own, on loopback and with a data folder of its own.
+    """A node that runs in a separate process, on the loopback interface and with its own data folder.
 
     Attributes:
         name: the node's name.
         port: its base port.
-        servers: what clients connect to.
-        kafka: what Kafka's clients connect to; empty without a gateway.
+        servers: the address for clients.
+        kafka: the address for Kafka clients. Empty if the node has no gateway.
         config: its configuration file.
         data: its data folder.
-        log: the file that takes its standard error.
+        log: the file that receives its standard error.
     """
 
     def __init__(
@@ -148,13 +148,14 @@ class NodeProcess:
         key: Path | str | None = None,
         kafka: Mapping[str, Any] | None = None,
     ) -> None:
-        """
+        """Prepares a node without starting it.
+
         Args:
-            topics: defaults for new topics, as in the configuration.
-            http: whether it serves metrics and health, on the port behind its own four.
-            cluster: the whole of `cluster:` in its configuration; a cluster of its own, if left out.
-            key: the cluster's key file, or `""` for none. That in `ZBROKER_TEST_KEY`, if left out.
-            kafka: the settings of a gateway, which gets a free port; `{}` for the defaults.
+            topics: defaults for new topics, as in the configuration file.
+            http: serve metrics and health on the port after the node's four ports.
+            cluster: the `cluster:` section of the configuration. By default the node forms a cluster alone.
+            key: the cluster's key file, or `""` for no key. Defaults to `ZBROKER_TEST_KEY`.
+            kafka: the settings of a Kafka gateway, which gets a free port. Pass `{}` for the defaults.
         """
         folder.mkdir(parents=True, exist_ok=True)
         self.name = name
@@ -185,7 +186,7 @@ class NodeProcess:
         self.config.write_text(json.dumps(config, indent=1), encoding="utf-8")
 
     def start(self, timeout: float = 40.0) -> NodeProcess:
-        """Starts the node and waits until it serves. A node that does not get that far is killed."""
+        """Starts the node and waits until it is ready. If it does not become ready, it is killed."""
         self.spawn()
         try:
             return self.wait_until_serving(timeout)
@@ -194,7 +195,7 @@ class NodeProcess:
             raise
 
     def spawn(self) -> NodeProcess:
-        """Starts the process, and does not wait: a cluster forms only once several nodes are there."""
+        """Starts the process without waiting. Use this if several nodes must run before a cluster can form."""
         assert not self.running, "the node runs already"
         if self._process is not None:
             self._ended()
@@ -212,41 +213,41 @@ class NodeProcess:
         return self
 
     def wait_until_serving(self, timeout: float = 40.0) -> NodeProcess:
-        """Waits until the node says that it serves.
+        """Waits until the node logs that it is ready.
 
         Raises:
-            RuntimeError: it ended instead; the message is what it said.
-            TimeoutError: it does neither.
+            RuntimeError: the node has exited. The error message contains its log.
+            TimeoutError: the node was not ready within `timeout` seconds.
         """
 
         wait_for(self.serves, timeout, f"{self.name} to serve")
         return self
 
     def serves(self) -> bool:
-        """Whether the node has said that it serves.
+        """Returns whether the node has logged that it is ready.
 
         Raises:
-            RuntimeError: it has ended; the message is what it said.
+            RuntimeError: the node has exited. The error message contains its log.
         """
         if not self.running:
             raise RuntimeError(f"{self.name} ended: {self.said()}")
         return "is serving" in self.said()
 
     def said(self) -> str:
-        """What the node has logged since it was last started."""
+        """Returns what the node has logged since it was last started."""
         with self.log.open("rb") as log:
             log.seek(self._log_begins)
             return log.read().decode(errors="replace")
 
     @property
     def pid(self) -> int:
-        """The process's number."""
+        """The process id."""
         assert self._process is not None
         return self._process.pid
 
     @property
     def running(self) -> bool:
-        """Whether the process is there, frozen or not."""
+        """Whether the process is alive. A frozen process counts as alive."""
         return self._process is not None and self._process.poll() is None
 
     def send_signal(self, number: int) -> None:
@@ -255,22 +256,22 @@ class NodeProcess:
         self._process.send_signal(number)
 
     def freeze(self) -> None:
-        """Stops the process where it is (SIGSTOP), as a machine that hangs: its connections stay, and say nothing."""
+        """Suspends the process (SIGSTOP), like a machine that hangs. Its connections stay open but silent."""
         self.send_signal(signal.SIGSTOP)
         os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def thaw(self) -> None:
-        """Lets a frozen process go on (SIGCONT)."""
+        """Resumes a frozen process (SIGCONT)."""
         self.send_signal(signal.SIGCONT)
 
     def kill(self) -> None:
-        """Ends the process as a crash would (SIGKILL), frozen or not."""
+        """Kills the process (SIGKILL) to simulate a crash, even if it is frozen."""
         if self._process is not None:
             self._process.kill()
             self._ended()
 
     def stop(self, timeout: float = 20.0) -> int:
-        """Asks for an orderly stop and returns the exit status."""
+        """Stops the node gracefully, and returns its exit status."""
         assert self._process is not None
         self._process.send_signal(signal.SIGTERM)
         return self._ended(timeout)
@@ -285,13 +286,13 @@ class NodeProcess:
 
 
 class ClusterProcesses:
-    """Several nodes as processes of their own, one cluster of all, on loopback. A context manager.
+    """A cluster whose nodes run in separate processes, on the loopback interface. A context manager.
 
-    Nodes are called `node1`, `node2`, …; whatever takes a node takes its name.
+    The nodes are named `node1`, `node2` and so on. Methods identify a node by its name.
 
     Attributes:
         nodes: each node's process, by name.
-        servers: what clients connect to: all of them, with commas.
+        servers: the addresses of all nodes for clients, separated by commas.
     """
 
     def __init__(
@@ -309,14 +310,19 @@ class ClusterProcesses:
         key: Path | str | None = None,
         kafka: Mapping[str, Any] | None = None,
     ) -> None:
-        """
+        """Prepares a cluster without starting it.
+
         Args:
-            folder: takes a folder of each node's, with its configuration, its data and its log.
-            nodes: how many.
-            topics, limits, voters, session_timeout: as in the configuration.
-            key, kafka: as in `NodeProcess`.
-            racks: where nodes stand, by name.
-            http: whether each serves metrics and health, on the port behind its own four.
+            folder: gets a subfolder for each node, with its configuration, data and log.
+            nodes: the number of nodes.
+            topics: defaults for new topics, as in the configuration file.
+            limits: the `limits:` section of the configuration.
+            voters: the names of the voters, as in the configuration file.
+            racks: the rack of each node, by node name.
+            session_timeout: the cluster's `session_timeout`, as in the configuration file.
+            http: serve metrics and health on the port after each node's four ports.
+            key: the cluster's key file, as for `NodeProcess`.
+            kafka: the settings of a Kafka gateway, as for `NodeProcess`.
         """
         base = free_ports((PORTS_A_NODE + 1) * nodes)
         ports = {f"node{number + 1}": base + (PORTS_A_NODE + 1) * number for number in range(nodes)}
@@ -351,7 +357,7 @@ class ClusterProcesses:
         self.close()
 
     def start(self, timeout: float = 40.0) -> ClusterProcesses:
-        """Starts every node that does not run, and waits until all serve. Where one cannot, none is left running."""
+        """Starts all stopped nodes, and waits until they are ready. If a node fails to start, all are killed."""
         try:
             for node in self.nodes.values():
                 if not node.running:
@@ -367,29 +373,29 @@ class ClusterProcesses:
         return all(serving)
 
     def kill(self, name: str) -> None:
-        """Ends a node as a crash would."""
+        """Kills a node to simulate a crash."""
         self.nodes[name].kill()
 
     def stop(self, name: str, timeout: float = 40.0) -> int:
-        """Asks a node for an orderly stop and returns its exit status."""
+        """Stops a node gracefully, and returns its exit status."""
         return self.nodes[name].stop(timeout)
 
     def restart(self, name: str, timeout: float = 40.0) -> None:
-        """Starts a node anew on its data, killed before if it still runs, and waits until it serves."""
+        """Kills a node if it is running, starts it again with its data, and waits until it is ready."""
         self.nodes[name].kill()
         self.nodes[name].start(timeout)
 
     def freeze(self, name: str) -> None:
-        """Stops a node's process where it is, as a machine that hangs."""
+        """Suspends a node's process, like a machine that hangs."""
         self.nodes[name].freeze()
 
     def thaw(self, name: str) -> None:
-        """Lets a frozen node go on."""
+        """Resumes a frozen node."""
         self.nodes[name].thaw()
 
     @property
     def admin(self) -> Admin:
-        """A client of the cluster's own, closed with it."""
+        """An `Admin` client that is closed together with the cluster."""
         from zbroker import Admin
 
         if self._admin is None:
@@ -397,18 +403,18 @@ class ClusterProcesses:
         return self._admin
 
     def leader_of(self, topic: str, partition: int = 0) -> str | None:
-        """The name of the node that leads a partition, as far as the cluster knows; None while nobody does."""
+        """Returns the name of a partition's leader, or None if it has no leader."""
         return self.admin.describe_topic(topic).partitions[partition].leader
 
     def controller(self) -> str | None:
-        """The controller's name; None while there is none."""
+        """Returns the name of the controller, or None if there is no controller."""
         return self.admin.cluster().controller
 
     def wait_until_healed(self, timeout: float = 40.0) -> None:
         """Waits until every node is up, and every partition has a leader and all of its replicas in sync.
 
         Raises:
-            TimeoutError: it did not come to that; the message says what is still wrong.
+            TimeoutError: the cluster did not recover in time; the message says what is still wrong.
         """
         wrong: list[str] = ["nothing was found out yet"]
 
@@ -439,7 +445,7 @@ class ClusterProcesses:
         return wrong
 
     def close(self) -> None:
-        """Ends every node at once, and the cluster's client."""
+        """Kills all nodes, and closes the `admin` client."""
         if self._admin is not None:
             self._admin.close()
             self._admin = None
@@ -449,7 +455,7 @@ class ClusterProcesses:
 
 @contextlib.contextmanager
 def running_node(folder: Path, **settings: Any) -> Iterator[NodeProcess]:
-    """A node that serves, killed at the end if it still runs. Settings as for `NodeProcess`."""
+    """Runs a node during a `with` block, and kills it at the end. The arguments are those of `NodeProcess`."""
     node = NodeProcess(folder, **settings)
     try:
         yield node.start()

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def zbroker_node(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[NodeProcess]:
-    """A node that serves, as a process. Clients connect to its `.servers`."""
+    """Provides a running node in a separate process. Connect clients to its `.servers`."""
     from zbroker.testing.nodes import running_node
 
     with running_node(tmp_path / "zbroker", **_settings(request)) as node:
@@ -37,7 +37,7 @@ def zbroker_node(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Nod
 
 @pytest.fixture
 def zbroker_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ClusterProcesses]:
-    """A cluster of three nodes that serve, each as a process. Clients connect to its `.servers`."""
+    """Provides a running cluster of three node processes. Connect clients to its `.servers`."""
     from zbroker.testing.nodes import ClusterProcesses
 
     with ClusterProcesses(tmp_path / "zbroker", **_settings(request)) as cluster:
@@ -46,7 +46,7 @@ def zbroker_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[
 
 @pytest.fixture
 def zbroker_simulation(request: pytest.FixtureRequest) -> SimulatedCluster:
-    """A cluster of three nodes that serve, in this thread and in simulated time."""
+    """Provides a simulated cluster of three nodes, which runs in this thread and in simulated time."""
     from zbroker.testing.simulator.cluster import SimulatedCluster
 
     cluster = SimulatedCluster(**_settings(request))

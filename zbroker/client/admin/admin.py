@@ -60,7 +60,7 @@ REPLY_MARGIN = 2.0
 
 
 class BaseAdmin(BaseClient):
-    """What `Admin` and `AsyncAdmin` share: everything but how they wait."""
+    """The base class of `Admin` and `AsyncAdmin`, which differ only in how they wait."""
 
     _new_waiter: Callable[[], Waiter]
     _follows_changes = False
@@ -159,12 +159,13 @@ class Admin(BaseAdmin):
             print(admin.describe_topic("sales").partitions[0].leader)
 
     Args:
-        servers: `"host:port"` of any of the cluster's nodes; several with commas, or as a list. If left out, those
-            in `ZBROKER_SERVERS`, those in the key file, or `localhost:5550`.
-        key: the path of a key file; that in `ZBROKER_KEY` if left out. `""` means no key.
-        timeout: seconds that each call takes at most.
+        servers: `"host:port"` of one or more nodes, as a list or separated by commas. Defaults to `ZBROKER_SERVERS`,
+            then to the servers in the key file, then to `localhost:5550`.
+        key: the path of a key file. Defaults to `ZBROKER_KEY`. `""` means no key.
+        timeout: the longest that a call may take, in seconds.
 
-    Every call raises `ServersUnreachable` if no node answered in time, and the node's error if it refused.
+    Every call raises `ServersUnreachable` if no node answers in time. If a node refuses the request, the call raises
+    the node's error.
     """
 
     _new_waiter = staticmethod(thread_waiter)
@@ -172,13 +173,15 @@ class Admin(BaseAdmin):
     def create_topic(
         self, /, name: str, partitions: int | None = None, replicas: int | None = None, **settings: Any
     ) -> TopicDescription:
-        """Creates a topic. What is left out is taken from the cluster's configuration.
+        """Creates a topic. Omitted settings get their defaults from the cluster's configuration.
 
         Args:
-            settings: such as `fsync="never"`, `retention="7d"` or `max_batch="1MiB"`; None means no limit.
+            **settings: topic settings, such as `fsync="never"` or `retention="7d"`. None means no limit.
 
         Raises:
-            TopicExists, InvalidTopic, InvalidSetting
+            TopicExists: a topic with this name already exists.
+            InvalidTopic: the name is not allowed.
+            InvalidSetting: a setting is unknown or has an invalid value.
         """
         return self._run(operations.create_topic(name, settings | _counts(partitions, replicas)))
 
@@ -192,17 +195,20 @@ class Admin(BaseAdmin):
         exist_ok: bool = False,
         **settings: Any,
     ) -> list[TopicDescription]:
-        """Creates many topics with the same settings, much faster than one by one. Returns the new ones.
+        """Creates many topics with the same settings, much faster than one by one. Returns the new topics.
 
             admin.create_topics([f"sensor-{n}" for n in range(1000)], retention="30d", exist_ok=True)
 
-        A name that is refused does not keep the others from being created. The timeout counts for each 100 topics.
+        If a name is refused, the other topics are still created. The call then raises the first error, whose message
+        says how many topics were created. The timeout applies to each 100 topics.
 
         Args:
-            exist_ok: leave a topic that exists as it is, whatever its settings.
+            exist_ok: skip topics that already exist, even if their settings differ.
 
         Raises:
-            TopicExists, InvalidTopic, InvalidSetting: the first refusal; it says how many topics were created.
+            TopicExists: a topic already exists, and `exist_ok` is False.
+            InvalidTopic: a name is not allowed.
+            InvalidSetting: a setting is unknown or has an invalid value.
         """
         settings |= _counts(partitions, replicas)
         return self._run(operations.create_topics(names, settings, exist_ok), timeout_each_step=True)
@@ -210,12 +216,13 @@ class Admin(BaseAdmin):
     def alter_topic(self, /, name: str, **settings: Any) -> TopicDescription:
         """Changes a topic's settings, adds partitions (`partitions=`), or changes the number of `replicas=`.
 
-        The topic can be written and read meanwhile. Old replicas are removed once the new ones are in sync;
-        `describe_topic` shows the progress. `min_insync` grows with the replicas, unless it is given or was set before:
-        from one replica to three it becomes 2, once every partition has two in sync.
+        The topic stays available. Old replicas are removed once the new replicas are in sync; `describe_topic` shows
+        the progress. Unless you have set `min_insync` yourself, it grows with the replicas. For example, going from one
+        replica to three raises it to 2, once every partition has two replicas in sync.
 
         Raises:
-            UnknownTopic, InvalidSetting
+            UnknownTopic: the topic does not exist.
+            InvalidSetting: a setting is unknown or has an invalid value.
         """
         return self._run(operations.alter_topic(name, settings))
 
@@ -271,46 +278,47 @@ class Admin(BaseAdmin):
         return self._run(schema_operations.remove_schema(topic))
 
     def topics(self, *, internal: bool = False) -> list[TopicDescription]:
-        """All topics, by name, without the offsets and sizes that only leaders know.
+        """Returns all topics, sorted by name, without offsets and sizes. `describe_topic` has those figures.
 
         Args:
-            internal: include the topics of the system itself, whose names begin with `__`.
+            internal: include zbroker's own topics, whose names begin with `__`.
         """
         return self._run(operations.topics(internal))
 
     def describe_topic(self, name: str) -> TopicDescription:
-        """A topic, with offsets, sizes and rates from its leaders."""
+        """Returns a topic's settings and partitions, including offsets, sizes and rates."""
         return self._run(operations.describe_topic(name))
 
     def cluster(self) -> ClusterDescription:
-        """The cluster and its nodes."""
+        """Returns a description of the cluster, its nodes and its current problems."""
         return self._run(operations.cluster())
 
     def overview(self, *, groups: bool = False) -> ClusterOverview:
-        """The cluster and all topics with their offsets, sizes and rates, by one request to each node.
+        """Returns the cluster and all topics with their offsets, sizes and rates. Sends one request to each node.
 
             sizes = {topic.name: sum(one.size or 0 for one in topic.partitions) for topic in admin.overview().topics}
 
-        This is for dashboards. Unlike in `describe_topic`, leaders do not confirm that they still lead, so figures
-        may be old during a fail-over. They are None if the leader does not answer, or the user may not read the topic.
+        Use this for dashboards. Unlike with `describe_topic`, figures can be out of date during a fail-over, because
+        leaders do not confirm that they still lead. A figure is None if the leader does not answer, or if the user may
+        not read the topic.
 
         Args:
-            groups: describe all consumer groups too, which takes one more request for each.
+            groups: also describe all consumer groups. This takes one more request per group.
         """
         return self._run(overview_operations.overview(groups))
 
     def events(self) -> list[ClusterEvent]:
-        """The cluster's history, the oldest event first: nodes that failed or came back, leaders, voters and topics."""
+        """Returns the cluster's history, oldest first: node failures and changes of leaders, voters and topics."""
         return self._run(overview_operations.events())
 
     def watch(self) -> Iterator[ClusterOverview]:
-        """Yields nodes, topics and leaders now, and again whenever a node pushes a change. It never ends.
+        """Yields the current nodes, topics and leaders, and again after every change. The iteration never ends.
 
             for overview in admin.watch():
                 for event in overview.events:  # the first overview has the whole history
                     print(event.time, event.sentence)
 
-        Changes in quick succession may come as one. Offsets, sizes, rates and findings are left out.
+        Changes in quick succession may be merged. Offsets, sizes, rates and findings are not included.
 
         Raises:
             ServersUnreachable: no node has answered for half of the client's timeout.
@@ -321,17 +329,19 @@ class Admin(BaseAdmin):
                 yield changed
 
     def move_partitions(self, name: str, partition: int | None = None, to: Iterable[str] = ()) -> TopicDescription:
-        """Moves a topic's partitions to other nodes. The topic can be written and read meanwhile.
+        """Moves a topic's partitions to other nodes. The topic stays available.
 
-        Returns at once. A partition that moves has its old and its new replicas, until the new ones are in sync.
+        Returns immediately. A moving partition keeps its old replicas until the new replicas are in sync.
         `describe_topic` shows the progress.
 
         Args:
-            partition: its number; None spreads all partitions.
-            to: names of the nodes for its replicas, the preferred leader first; all nodes if left out.
+            partition: the partition to move. None spreads all partitions over the nodes.
+            to: the names of the target nodes, with the preferred leader first. Defaults to all nodes.
 
         Raises:
-            UnknownTopic, UnknownPartition, InvalidRequest
+            UnknownTopic: the topic does not exist.
+            UnknownPartition: the topic has no such partition.
+            InvalidRequest: the partitions cannot be moved to these nodes.
         """
         require(not isinstance(to, str), f"nodes are a list of names, such as [{to!r}]")
         return self._run(operations.move_partitions(name, partition, list(to)))
@@ -339,15 +349,15 @@ class Admin(BaseAdmin):
     def accept_loss(self, name: str, partition: int, node: str | None = None) -> TopicDescription:
         """Elects a leader that was not in sync (unclean election). This cannot be undone.
 
-        For a partition without a leader that waits for a node which is gone for good. The new leader continues with the
-        records that it has. Acknowledged records that it lacks are lost, and consumers that had read them raise
-        `Diverged`.
+        Use this if a partition has no leader because it waits for a node that will never come back. Acknowledged
+        records that the new leader lacks are lost, and consumers that have read them raise `Diverged`.
 
         Args:
-            node: the replica to elect; of those that are up, the one with most records if left out.
+            node: the replica to elect. Defaults to the running replica with the most records.
 
         Raises:
-            UnknownTopic, InvalidRequest: the partition has a leader, or no such replica is up.
+            UnknownTopic: the topic does not exist.
+            InvalidRequest: the partition has a leader, or no suitable replica is running.
         """
         return self._run(operations.accept_loss(name, partition, node))
 
@@ -358,12 +368,12 @@ class Admin(BaseAdmin):
             undo: let the node lead partitions again.
 
         Returns:
-            How many partitions the node still leads, because no other node can.
+            The number of partitions that the node still leads because no other node can.
         """
         return self._run(operations.drain(node, undo))
 
     def finish_upgrade(self) -> int:
-        """Raises the cluster's feature level to the newest level, and returns it. Older versions cannot join then.
+        """Raises the cluster's feature level to the newest level, and returns it. Older nodes can no longer join.
 
         Raises:
             UnsupportedVersion: a node is down or runs an older version; the error names it.
@@ -371,7 +381,7 @@ class Admin(BaseAdmin):
         return self._run(operations.finish_upgrade())
 
     def forget_node(self, node: str) -> None:
-        """Removes a node from the cluster for good. The node must be down, have no replicas and not be a voter.
+        """Removes a node from the cluster permanently. The node must be down, have no replicas and not be a voter.
 
         The cluster then refuses the node's data folder. With an empty folder the node can join again.
 
@@ -381,27 +391,27 @@ class Admin(BaseAdmin):
         return self._run(operations.forget_node(node))
 
     def change_voters(self, node: str, action: VoterAction = "replace") -> tuple[str, ...]:
-        """Changes the voters, which elect the controller, by one node. Returns once the change is committed.
+        """Adds, removes or replaces a voter, which is a node that elects the controller. Waits for the commit.
 
         Args:
             action: `"add"`, `"remove"`, or `"replace"` for a voter that has a new disk.
 
         Returns:
-            The names of the voters. After `"replace"` the node is one of them again once its new disk has caught up.
+            The names of the voters. A replaced node is a voter again once its new disk has caught up.
         """
         return self._run(operations.change_voters(node, action))
 
     def recover_quorum(self, *, accept: bool = False) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Continues with the remaining voters after a majority is gone for good. This cannot be undone.
+        """Continues with the remaining voters after a majority is permanently lost. This cannot be undone.
 
-        Whatever only the lost voters had is lost: the newest changes of topics, and records without another replica.
-        The `servers` of this client must be remaining nodes.
+        Data that only the lost voters had is lost: the newest changes to topics, and records without another replica.
+        The `servers` of this client must be among the remaining nodes.
 
         Args:
-            accept: do it, and wait for a controller. False only returns which voters would be given up.
+            accept: True makes the change, and waits for a controller. False only returns what would happen.
 
         Returns:
-            The names of the remaining voters, and of the lost ones.
+            The names of the remaining voters, and the names of the lost voters.
 
         Raises:
             InvalidRequest: there is a controller, or a majority that can elect one.
@@ -409,7 +419,7 @@ class Admin(BaseAdmin):
         return self._run(operations.recover_quorum(accept=accept))
 
     def delete_records(self, topic: str, partition: int, before: int) -> int:
-        """Deletes a partition's records before an offset, which is at most the high watermark.
+        """Deletes a partition's records before an offset. The offset must not exceed the high watermark.
 
         Returns:
             The partition's new log start offset.
@@ -420,12 +430,12 @@ class Admin(BaseAdmin):
         self, topic: str, at: Any = "latest", partitions: Iterable[int] | None = None,
         isolation: Isolation | None = None,
     ) -> dict[int, int]:  # fmt: skip
-        """An offset of each partition, by the partition's number.
+        """Returns an offset for each partition of a topic, as `{partition: offset}`.
 
         Args:
-            at: `"earliest"`, `"latest"` (the high watermark), or a `datetime` or `("time", milliseconds)` for the first
-                record that is not older.
-            partitions: their numbers; all if left out.
+            at: `"earliest"`, `"latest"` (the high watermark), or a time as a `datetime` or `("time", milliseconds)`. A
+                time selects the first record at or after that time.
+            partitions: the partition numbers. Defaults to all partitions.
             isolation: with `"committed"`, `"latest"` is where the oldest open transaction begins, if there is one.
         """
         if isolation is not None:
@@ -433,14 +443,14 @@ class Admin(BaseAdmin):
         return self._run(operations.offsets(topic, parse_offset_spec(at), _check_partitions(partitions), isolation))
 
     def groups(self) -> list[GroupSummary]:
-        """All consumer groups, by name."""
+        """Returns all consumer groups, sorted by name."""
         return self._run(group_operations.groups())
 
     def describe_group(self, name: str) -> GroupDescription:
-        """A consumer group: its coordinator, its members, and its offsets with their lag.
+        """Returns a consumer group's coordinator, members, committed offsets and lag.
 
         Raises:
-            UnknownGroup
+            UnknownGroup: the group does not exist.
         """
         return self._run(group_operations.describe_group(name))
 
@@ -450,111 +460,123 @@ class Admin(BaseAdmin):
             admin.reset_group("invoices", "earliest", ["sales"], dry_run=True)
 
         Args:
-            to: `"earliest"`, `"latest"`, an offset, a `datetime`, a `timedelta` (so long ago), `("time",
+            to: `"earliest"`, `"latest"`, an offset, a `datetime`, a `timedelta` (that long ago), `("time",
                 milliseconds)`, `("last", N)` for N offsets before the end, `("shift", N)` for N offsets forward (back
-                if negative), or `{(topic, partition): offset}`. Offsets outside a partition's log become its start or
-                its end.
-            topics: names, or (topic, partition) pairs; all that the group has committed if left out. If they are given,
-                the group need not exist.
+                if negative), or `{(topic, partition): offset}`. An offset outside a partition's log is clamped to the
+                log's start or end.
+            topics: topic names, or (topic, partition) pairs. Defaults to all partitions with a committed offset. If you
+                pass topics, the group does not have to exist.
             dry_run: only return what would change.
 
         Returns:
-            The change of each partition, by topic and partition.
+            The old and new offset of each partition, sorted by topic and partition.
 
         Raises:
             GroupNotEmpty: the group has members. A static member counts until its session ends.
-            UnknownGroup, UnknownTopic, UnknownPartition
+            UnknownGroup: the group does not exist, and no topics were passed.
+            UnknownTopic: a topic does not exist.
+            UnknownPartition: a topic has no such partition.
         """
         return self._run(group_operations.reset_group(name, parse_reset_target(to), parse_topics(topics), dry_run))
 
     def delete_offsets(self, name: str, topics: Any) -> list[OffsetChange]:
-        """Deletes a group's committed offsets in topics, or in (topic, partition) pairs. It must have no members."""
+        """Deletes the committed offsets of a group without members, for topics or (topic, partition) pairs."""
         return self._run(group_operations.delete_offsets(name, parse_topics(topics)))
 
     def delete_group(self, name: str) -> None:
         """Deletes a group without members, and its committed offsets.
 
         Raises:
-            GroupNotEmpty, UnknownGroup
+            GroupNotEmpty: the group has members.
+            UnknownGroup: the group does not exist.
         """
         return self._run(group_operations.delete_group(name))
 
     def declare_queue(self, name: str, /, *topics: str, **settings: Any) -> QueueDescription:
-        """Creates a queue, or adds topics to it and changes its settings. What is left out stays as it is.
+        """Creates a queue, or adds topics to it and changes its settings. Omitted settings stay unchanged.
 
             admin.declare_queue("resize", "photos", attempts=3, order="key")
 
         Raises:
-            UnknownTopic, InvalidSetting
+            UnknownTopic: a topic does not exist.
+            InvalidSetting: a setting is unknown or has an invalid value.
         """
         return self._run(queue_operations.declare_queue(name, topics, settings))
 
     def describe_queue(self, name: str) -> QueueDescription:
-        """A queue with the counts of its jobs.
+        """Returns a queue's settings, and the number of jobs in each state.
 
         Raises:
-            UnknownQueue
+            UnknownQueue: the queue does not exist.
         """
         return self._run(queue_operations.describe_queue(name))
 
     def queues(self) -> list[QueueDescription]:
-        """All queues, by name."""
+        """Returns all queues, sorted by name."""
         return self._run(queue_operations.queues(), timeout_each_step=True)
 
     def jobs(self, name: str, state: str = "dead", limit: int = 1000) -> list[JobDescription]:
-        """A queue's first jobs that are `"dead"`, `"delayed"` or `"leased"`, in the order of their offsets."""
+        """Returns a queue's first `limit` jobs in a state (`"dead"`, `"delayed"` or `"leased"`), sorted by offset."""
         return self._run(queue_operations.jobs(name, state, limit), timeout_each_step=True)
 
     def redrive(self, name: str, jobs: Iterable[tuple[str, int, int]] | None = None) -> int:
-        """Lets dead jobs start again, with no attempts used. Returns how many there were.
+        """Requeues dead jobs and resets their attempts. Returns the number of requeued jobs.
 
         Args:
-            jobs: `(topic, partition, offset)` of each; all dead jobs if left out. Jobs that are not dead are skipped.
+            jobs: `(topic, partition, offset)` tuples. Defaults to all dead jobs. Jobs that are not dead are skipped.
         """
         return self._run(queue_operations.alter_jobs(name, "redrive", jobs), timeout_each_step=True)
 
     def discard(self, name: str, jobs: Iterable[tuple[str, int, int]] | None = None) -> int:
-        """Finishes waiting, delayed or dead jobs without running them, and returns how many. Their records stay.
+        """Discards waiting, delayed or dead jobs without running them, and returns their number.
+
+        The records of the jobs stay in their topics.
 
         Args:
-            jobs: as in `redrive`; all dead jobs if left out.
+            jobs: `(topic, partition, offset)` tuples. Defaults to all dead jobs.
         """
         return self._run(queue_operations.alter_jobs(name, "discard", jobs), timeout_each_step=True)
 
     def remove_from_queue(self, name: str, *topics: str) -> QueueDescription:
-        """Takes topics out of a queue, which forgets their jobs. The topics and their records stay.
+        """Removes topics and their jobs from a queue. The topics and their records are not deleted.
 
         Raises:
-            UnknownQueue, UnknownTopic: there is no such queue, or it has no such topic.
+            UnknownQueue: the queue does not exist.
+            UnknownTopic: the queue does not have one of the topics.
         """
         return self._run(queue_operations.remove_topics(name, topics))
 
     def delete_queue(self, name: str) -> None:
-        """Deletes a queue with its jobs. Its workers raise `UnknownQueue`. Its topics stay."""
+        """Deletes a queue and its jobs, but not its topics. The queue's workers raise `UnknownQueue`."""
         return self._run(queue_operations.delete_queue(name))
 
     def transactions(self, *, idle: bool = False) -> list[TransactionDescription]:
-        """Unfinished transactions, by id. With `idle`, also the ids that are between two transactions."""
+        """Returns the unfinished transactions, sorted by id. `idle=True` includes ids with no transaction."""
         return self._run(transaction_operations.transactions(idle))
 
     def describe_transaction(self, name: str) -> TransactionDescription:
-        """A transactional id, with the partitions and groups of its transaction.
+        """Returns the state of a transactional id, and the partitions and groups of its transaction.
 
         Raises:
-            UnknownTransaction
+            UnknownTransaction: the id was never used, or has expired.
         """
         return self._run(transaction_operations.describe_transaction(name))
 
     def abort_transaction(self, which: str | TransactionDescription) -> TransactionDescription:
-        """Aborts an id's open transaction, or the described one and no later one. Returns it as it was before.
+        """Aborts an open transaction, and returns its description from before the abort.
+
+        Args:
+            which: a transactional id, or a `TransactionDescription`. With a description, only that transaction is
+                aborted, and never a later transaction of the same id.
 
         Raises:
-            UnknownTransaction, InvalidTransactionState: it is not open.
+            UnknownTransaction: the id was never used, or has expired.
+            InvalidTransactionState: the transaction is not open.
         """
         return self._run(transaction_operations.abort_transaction(which))
 
     def producers(self, topic: str, partition: int) -> list[ProducerDescription]:
-        """The idempotent and transactional producers that a partition remembers, by id."""
+        """Returns the idempotent and transactional producers that a partition knows, sorted by id."""
         return self._run(transaction_operations.producers(topic, partition))
 
     def services(self) -> list[ServiceDescription]:
@@ -578,19 +600,23 @@ class Admin(BaseAdmin):
         return self._run(service_operations.restart_service(name, node))
 
     def users(self) -> list[User]:
-        """All users, by name. This and the other calls for users take the right `admin`, and a cluster with keys."""
+        """Returns all users, sorted by name.
+
+        Managing users requires the `admin` right and a cluster with keys.
+        """
         return self._run(user_operations.users())
 
     def add_user(
         self, /, name: str, file: str | Path, *, admin: bool = False, rate: str | int | None = None, **rights: Grants
     ) -> User:
-        """Adds a user, and writes its key file, which must not exist.
+        """Adds a user and writes a key file for the user. The file must not exist yet.
 
             admin.add_user("robot7", "robot7.key", write="sensors.*", read=["commands.robot7", "maps"])
 
         Args:
-            rate: how fast it may write, and read, at each node: such as `"1MiB/s"`, or bytes a second.
-            rights: `read`, `write` and `manage` with topics, `group` with groups: names, or prefixes that end in `*`.
+            rate: the user's limit for writing and for reading at each node, such as `"1MiB/s"`, or bytes per second.
+            **rights: `read`, `write` and `manage` take topics, and `group` takes groups. Pass names, or prefixes that
+                end in `*`.
 
         Raises:
             InvalidRequest: the user exists, or a name is malformed.
@@ -599,11 +625,11 @@ class Admin(BaseAdmin):
         return self._run(user_operations.add_key(name, Path(file), new_user(name, admin, rights, rate)))
 
     def allow(self, /, name: str, *, admin: bool = False, rate: str | int | None = None, **rights: Grants) -> User:
-        """Gives a user more rights, or another rate; see `add_user`. `rate="unlimited"` ends its rate."""
+        """Grants a user more rights or a new rate limit, as in `add_user`. `rate="unlimited"` removes the limit."""
         return self._run(user_operations.allow(new_user(name, admin, rights, rate), with_rate=rate is not None))
 
     def deny(self, /, name: str, *, admin: bool = False, **rights: Grants) -> User:
-        """Takes rights from a user. Raises `InvalidRequest` if a wider right would still grant them."""
+        """Revokes rights of a user. Raises `InvalidRequest` if a wider right would still grant them."""
         return self._run(user_operations.deny(new_user(name, admin, rights)))
 
     def remove_user(self, name: str) -> None:
@@ -611,7 +637,7 @@ class Admin(BaseAdmin):
         return self._run(user_operations.remove_user(name))
 
     def apply_users(self, users: Iterable[User]) -> None:
-        """Makes these the only users. Existing users keep their keys, and new ones have none until `add_key`."""
+        """Replaces the list of users. Existing users keep their keys; new users have no key until `add_key`."""
         return self._run(user_operations.apply_users(list(users)))
 
     def add_key(self, name: str, file: str | Path) -> User:
@@ -619,11 +645,11 @@ class Admin(BaseAdmin):
         return self._run(user_operations.add_key(name, Path(file), None))
 
     def retire_keys(self, name: str) -> User:
-        """Removes all keys of a user but the newest."""
+        """Removes all keys of a user except the newest."""
         return self._run(user_operations.retire_keys(name))
 
     def refresh_key(self, file: str | Path) -> None:
-        """Writes the cluster's present public keys and addresses into a user's key file. Any user may do so."""
+        """Writes the cluster's current public keys and addresses into a user's key file. Any user may call this."""
         return self._run(user_operations.refresh_key(read_key(Path(file))))
 
     def _run(self, operation: Operation[Result], timeout_each_step: bool = False) -> Result:

@@ -75,24 +75,27 @@ class BatchClient(Admin):
         return self._timeout
 
     def metadata(self) -> messages.MetadataReply:
-        """The metadata of the cluster and of all topics but the internal ones."""
+        """Returns the metadata of the cluster and of all topics except internal topics."""
         return retry_if_suspended(lambda: self._run(metadata(None)), self._timeout)
 
     def frame_max(self) -> int:
-        """The largest frame, in bytes, that all nodes take to which this client is connected."""
+        """Returns the largest frame size, in bytes, that all connected nodes accept."""
         known = [hello.max_frame_bytes for hello in list(self._requests.network.connected.values())]
         return min(filter(None, known), default=FRAME_MAX)
 
     def read(self, topic: messages.Topic, partition: int, offset: int, epoch: int = -1, *, size: int) -> FetchedBatches:
-        """Committed batches from an offset on.
+        """Returns committed batches, starting at an offset.
 
         Args:
             epoch: the leader epoch of the record before the offset; -1 if it is not known.
             size: about how many bytes to read; one batch always fits.
 
         Raises:
-            OffsetOutOfRange, Diverged, DataDamaged: the offset cannot be read; the details say which ones can.
-            UnknownTopic, TopicChanged: the topic was deleted.
+            OffsetOutOfRange: the offset is outside the log.
+            Diverged: the log no longer has the record before the offset.
+            DataDamaged: the records at the offset are damaged. The details say where to continue.
+            UnknownTopic: the topic was deleted.
+            TopicChanged: the topic was deleted, and possibly created again.
         """
         return retry_if_suspended(lambda: self._run(read_batches(topic, partition, offset, epoch, size)), self._timeout)
 
@@ -137,11 +140,11 @@ class BatchClient(Admin):
         kafka_configs: dict[str, str] | None = None,
         ancestors: tuple[messages.Ancestor, ...] = (),
     ) -> messages.Topic:
-        """Creates a topic that only takes the records of a backup, or returns the one that was created before.
+        """Creates a topic that accepts only the records of a backup. Returns the topic if it already exists.
 
         Args:
             restored_from: the topic's id in the backup.
-            ancestors: the topics that it continues. They need feature level 6.
+            ancestors: the earlier topics that this topic was restored from. Requires feature level 6.
         """
         message = messages.CreateTopic(
             name=name,
@@ -165,11 +168,11 @@ class BatchClient(Admin):
         self._run(ask(message, messages.AlterTopicReply))
 
     def restore_users(self, users: Sequence[messages.User]) -> None:
-        """Adds users with their keys. One whose name exists by now is left out."""
+        """Adds users with their keys. Skips users whose names already exist."""
         self._run(user_operations.alter(lambda known: {user.name: user for user in users} | known))
 
     def committed(self, group: str) -> list[messages.GroupOffset]:
-        """All offsets that a group has committed. Those of a transaction are waited for, unless it stays open."""
+        """Returns a group's committed offsets. Waits for a transaction's offsets, unless it stays open."""
 
         def fetch(partitions: list[messages.TopicPartitions] | None) -> messages.FetchOffsetsReply:
             message, coordinator = messages.FetchOffsets(group=group, partitions=partitions), GroupCoordinator(group)
@@ -205,15 +208,15 @@ class BatchClient(Admin):
             time.sleep(COMMIT_BACKOFF)  # the coordinator may not know the topic yet
 
     def declared_queues(self) -> list[messages.Queue]:
-        """The queues on whose names the user has a right."""
+        """Returns the queues on which the user has a right."""
         return retry_if_suspended(lambda: self._run(queue_operations.declared()), self._timeout)
 
     def queue_cursors(self, queue: str) -> messages.DescribeQueueReply:
-        """A queue with its committed cursors."""
+        """Returns a queue with its committed cursors."""
         return self._ask_queue(messages.DescribeQueue(queue=queue, include_cursors=True), messages.DescribeQueueReply)
 
     def unfinished_jobs(self, queue: str) -> Iterator[list[messages.JobListing]]:
-        """All jobs below a queue's cursors in one pass, page by page. So none is missed that changes its state."""
+        """Yields all jobs before a queue's cursors, page by page. One pass covers all states, so no job is missed."""
         start = None
         while True:
             page = self._ask_queue(messages.ListJobs(queue=queue, state="all", start=start), messages.ListJobsReply)
@@ -222,7 +225,7 @@ class BatchClient(Admin):
                 return
 
     def begin_queue(self, queue: str, topics: list[str], settings: dict[str, str | int]) -> None:
-        """Declares a queue of a backup. One that exists keeps its settings but `order`, which its jobs depend on."""
+        """Declares a queue from a backup. An existing queue keeps its settings, except for `order`."""
         order = {"order": settings["order"]}
         message = messages.DeclareQueue(queue=queue, topics=topics, settings=order, initial_settings=settings)
         self._run(ask(message, messages.DeclareQueueReply))

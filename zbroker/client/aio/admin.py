@@ -28,7 +28,7 @@ def _awaited(call: Callable[Concatenate[Admin, P], T]) -> Callable[Concatenate[A
 
 
 class AsyncAdmin(BaseAdmin):
-    """`Admin` for asyncio: the same calls, awaited."""
+    """The asyncio version of `Admin`. It has the same arguments and methods, and the methods are awaited."""
 
     create_topic = _awaited(Admin.create_topic)
     create_topics = _awaited(Admin.create_topics)
@@ -87,14 +87,14 @@ class AsyncAdmin(BaseAdmin):
     _new_waiter = staticmethod(task_waiter)
 
     async def watch(self) -> AsyncIterator[ClusterOverview]:
-        """`Admin.watch`, for `async for`."""
+        """Yields the cluster's state now and after every change, like `Admin.watch`. Use it with `async for`."""
         watch = ClusterWatch()
         while True:
             if changed := await self._call(watch.next_change()):
                 yield changed
 
     async def close(self) -> None:
-        """Closes at once."""
+        """Closes the client immediately."""
         await asyncio.to_thread(self._stop)
 
     async def __aenter__(self) -> Self:

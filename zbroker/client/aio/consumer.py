@@ -19,10 +19,10 @@ NO_RECORDS: Iterator[Any] = iter(())
 
 
 class AsyncConsumer(BaseConsumer):
-    """`Consumer` for asyncio: the same arguments, `async for` and `await poll(…)`. For one task at a time.
+    """The asyncio version of `Consumer`, with the same arguments. Use it from one task at a time.
 
-    `on_assigned`, `on_revoked` and `on_lost` may be coroutine functions. In a group, a handler that keeps the loop busy
-    does not keep heartbeats from being sent: they are the client's thread's.
+    Read with `async for` or `await poll()`. `on_assigned`, `on_revoked` and `on_lost` may be coroutine functions. A
+    background thread sends a group's heartbeats, so they continue while a handler blocks the event loop.
     """
 
     _new_waiter = staticmethod(task_waiter)
@@ -32,7 +32,7 @@ class AsyncConsumer(BaseConsumer):
     """When the loop is to run others, though there are records."""
 
     async def poll(self, timeout: float | None = 1.0, max_records: int = MAX_RECORDS) -> Any:
-        """As `Consumer.poll`. A cancelled `poll` hands nothing over."""
+        """Returns the next records, like `Consumer.poll`. Cancelling the call does not skip any records."""
         self._cursor = NO_RECORDS
         await self._let_others_run()
         return await self._poll(timeout, max_records)
@@ -65,15 +65,15 @@ class AsyncConsumer(BaseConsumer):
             await asyncio.sleep(0)
 
     async def commit(self, offsets: Any = None, timeout: float | None = None) -> None:
-        """As `Consumer.commit`."""
+        """Commits offsets for the group, like `Consumer.commit`."""
         await self._commit(offsets, timeout)
 
     async def committed(self) -> dict[tuple[str, int], int]:
-        """As `Consumer.committed`."""
+        """Returns the group's committed offsets, like `Consumer.committed`."""
         return await self._committed()
 
     async def close(self, timeout: float = CLOSE_TIMEOUT) -> None:
-        """As `Consumer.close`: records in hand, of a task that was cancelled for instance, are not processed."""
+        """Closes the consumer, like `Consumer.close`. Records of a cancelled task do not count as processed."""
         check_timeout(timeout)
         if self._closed_reason is None and not self._closing:
             self._closing = True

@@ -38,7 +38,7 @@ START_CHECK_INTERVAL = 0.05
 
 
 class AsyncDelivery:
-    """The outcome of a record: `await` it for the `RecordMetadata`. Cancelling the wait does not cancel the record."""
+    """The result of a send. Await it to get the `RecordMetadata`. Cancelling the wait does not cancel the send."""
 
     __slots__ = ("_bridge", "_delivery")
 
@@ -47,7 +47,7 @@ class AsyncDelivery:
         self._delivery = delivery
 
     def done(self) -> bool:
-        """Whether the outcome is known."""
+        """Returns whether the send has succeeded or failed."""
         return self._delivery.done()
 
     def __await__(self) -> Generator[Any, None, Any]:
@@ -69,10 +69,13 @@ async def _wait_settled(bridge: Bridge, batches: Iterable[ProducerBatch]) -> Non
 
 
 class AsyncTransaction(BaseTransaction):
-    """`Transaction` for asyncio. Cancelling the block aborts it; cancelling its commit leaves the outcome unknown."""
+    """The asyncio version of `Transaction`.
+
+    Cancelling the block aborts the transaction. Cancelling during the commit leaves the outcome unknown.
+    """
 
     async def send(self, topic: str, value: Any, key: Any = None, **options: Any) -> AsyncDelivery:
-        """As `Transaction.send`, with the arguments of `AsyncProducer.send`."""
+        """Sends a record in this transaction, like `Transaction.send`."""
         self._has_results = True
         delivery: AsyncDelivery = await self._await_call(SEND_REFUSALS, self._send, topic, value, key, **options)
         return delivery
@@ -80,7 +83,7 @@ class AsyncTransaction(BaseTransaction):
     async def send_many(
         self, topic: str, values: Iterable[Any], keys: Iterable[Any] | None = None, **options: Any
     ) -> AsyncDelivery:
-        """As `AsyncProducer.send_many`."""
+        """Sends many records in this transaction, like `AsyncProducer.send_many`."""
         self._has_results = True
         group: AsyncDelivery = await self._await_call(
             SEND_MANY_REFUSALS, self._send_many, topic, values, keys, **options
@@ -88,7 +91,7 @@ class AsyncTransaction(BaseTransaction):
         return group
 
     async def commit_offsets(self, consumer: AsyncConsumer, offsets: Any = None) -> None:
-        """As `Transaction.commit_offsets`."""
+        """Commits a consumer's offsets with this transaction, like `Transaction.commit_offsets`."""
         await self._await_call((), self._commit_offsets, consumer, offsets)
 
     async def __aenter__(self) -> AsyncTransaction:
@@ -102,7 +105,7 @@ class AsyncTransaction(BaseTransaction):
 
 
 class AsyncProducer:
-    """`Producer` for asyncio, with the same arguments.
+    """The asyncio version of `Producer`, with the same arguments.
 
     async with AsyncProducer("localhost:5550") as producer:
         delivery = await producer.send("sales", b"17.50")  # waits while the buffer is full
@@ -130,7 +133,7 @@ class AsyncProducer:
         *,
         timeout: float | None = None,
     ) -> AsyncTransaction:
-        """As `Producer.transaction`, for `async with`. Blocks of several tasks take turns."""
+        """Returns a transaction for `async with`, like `Producer.transaction`. Tasks take turns."""
         self._producer._check_open()
         consumer_or_none, seconds = split_arguments(consumer, timeout, self._producer._delivery_timeout)
         return AsyncTransaction(self, self._transactions, seconds, consumer_or_none, records)
@@ -146,7 +149,7 @@ class AsyncProducer:
         headers: Any = (),
         on_delivery: OnDelivery | None = None,
     ) -> AsyncDelivery:
-        """Sends a record; waits while the buffer is full. Arguments and errors as in `Producer.send`."""
+        """Sends a record, and waits only while the buffer is full. `Producer.send` describes the arguments."""
         self._sends += 1
         if self._sends >= CLOCK_CHECK_INTERVAL:
             await self._yield_to_loop()
@@ -180,7 +183,7 @@ class AsyncProducer:
         timestamp: int | None = None, headers: Any = (), on_delivery: OnDelivery | None = None,
         timestamps: Iterable[int] | None = None,
     ) -> AsyncDelivery:  # fmt: skip
-        """Sends many records; awaiting the result gives the list of their metadata. See `Producer.send_many`."""
+        """Sends many records, like `Producer.send_many`. Await the result to get a list of their metadata."""
         deadline = None if self._max_block is None else monotonic() + self._max_block
         while not (self._producer._connection.started or wait_for_orphans(0)):
             if not await self._wait_for_free_bytes(deadline):
@@ -215,7 +218,7 @@ class AsyncProducer:
         return True
 
     async def flush(self, timeout: float | None = None) -> None:
-        """Waits until everything sent so far is acknowledged or has failed (`WaitTimedOut`)."""
+        """Waits until every record sent so far is acknowledged or has failed. Raises `WaitTimedOut` on timeout."""
         check_timeout(timeout)
         self._producer._check_open()
         await self._flush(timeout)
@@ -231,7 +234,7 @@ class AsyncProducer:
             await self._transactions.flush(deadline, is_closing=self._producer._closed_reason is not None)
 
     async def close(self, timeout: float | None = None) -> None:
-        """As `Producer.close`."""
+        """Waits for pending records and then closes the producer, like `Producer.close`."""
         deadline, linger = self._producer._begin_close(timeout), 0.0
         if deadline is None:
             return

@@ -21,24 +21,25 @@ from zbroker.errors import InvalidRequest, ZBrokerError, clone_error
 
 
 class AsyncQueueWorker(BaseWorker):
-    """`QueueWorker` for asyncio: the same arguments, and all methods but `stop` are awaited.
+    """The asyncio version of `QueueWorker`, with the same arguments. All methods except `stop` are awaited.
 
-    A handler that blocks the event loop keeps its lease, since the client's thread renews that.
+    A background thread renews leases, so a job keeps its lease even if a handler blocks the event loop.
     """
 
     _new_waiter = staticmethod(task_waiter)
 
     async def take(self, timeout: float | None = 1.0, max_jobs: int = 1) -> list[Job]:
-        """As `QueueWorker.take`. Jobs that arrive for a cancelled call are released."""
+        """Returns the next jobs, like `QueueWorker.take`. Jobs that arrive for a cancelled call are released."""
         return await self._take(timeout, max_jobs)
 
     async def run(
         self, handler: Callable[[Job], object], *, concurrency: int = 1, prefetch: int = 0, until_empty: bool = False
     ) -> None:
-        """As `QueueWorker.run`, with a task for each job. A handler that is not async holds up the loop while it runs.
+        """Calls the handler for each job in its own task, like `QueueWorker.run`.
 
-        `job_timeout` cancels a job's task. Cancelling `run` cancels all of them, and releases their jobs. Signals are
-        left to the program: `loop.add_signal_handler(signal.SIGTERM, worker.stop)` makes one an orderly stop.
+        A handler that is not async blocks the event loop while it runs. `job_timeout` cancels a job's task. Cancelling
+        `run` cancels all tasks and releases their jobs. No signal handlers are installed. To stop gracefully on
+        SIGTERM, call `loop.add_signal_handler(signal.SIGTERM, worker.stop)`.
         """
         self._begin_run(handler, concurrency, prefetch)
         try:
@@ -49,11 +50,11 @@ class AsyncQueueWorker(BaseWorker):
         await self._end_run()
 
     async def flush(self, timeout: float | None = None) -> None:
-        """As `QueueWorker.flush`."""
+        """Waits until all outcomes so far are committed, like `QueueWorker.flush`."""
         await self._flush(timeout)
 
     async def close(self, timeout: float = CLOSE_TIMEOUT) -> None:
-        """As `QueueWorker.close`."""
+        """Commits the outcomes and leaves the queue, like `QueueWorker.close`."""
         try:
             await self._leave(timeout)
         finally:

@@ -63,7 +63,7 @@ Found = TypeVar("Found")
 
 
 class BaseConsumer(BaseClient):
-    """See above; `Consumer` describes the arguments."""
+    """The base class of `Consumer` and `AsyncConsumer`. `Consumer` describes the arguments."""
 
     _new_waiter: Callable[[], Waiter]
 
@@ -327,10 +327,10 @@ class BaseConsumer(BaseClient):
             end_wait()
 
     def wakeup(self) -> None:
-        """Ends one call, from any thread or a signal's handler: the one that waits now, or else the next one.
+        """Interrupts the call that is waiting, or else the next call. Safe in any thread and in a signal handler.
 
-        An iteration ends, after the record that it has handed out; a `poll` returns an empty list. That is so however
-        many records wait, and none is skipped: the next call goes on with them.
+        A `for` loop ends after its current record, and `poll` returns an empty list, even if records are available. No
+        record is skipped: the next call continues with them.
         """
         self._woken = True
         self._subscription.interrupted = True
@@ -339,7 +339,7 @@ class BaseConsumer(BaseClient):
     # Positions ---
 
     def seek(self, topic: str, partition: int, offset: StartOption) -> None:
-        """Sets where a partition is read next: an offset, `"earliest"`, `"latest"` or a time (see `start`)."""
+        """Moves a partition's position to an offset, `"earliest"`, `"latest"` or a time, as with `start`."""
         self._check_open()
         tp, start = self._check_readable(topic, partition), parse_start(offset)
         if self._input is not None:
@@ -348,10 +348,10 @@ class BaseConsumer(BaseClient):
         self._change_position(tp, lambda: self._subscription.seek(tp, start, monotonic()))
 
     def skip_damaged(self) -> None:
-        """After an error that named offsets which cannot be read: goes on behind them.
+        """Skips the unreadable offsets that the last error reported, and continues after them.
 
         Raises:
-            InvalidRequest: the last error named none.
+            InvalidRequest: the last error did not report any unreadable offsets.
         """
         error = self._collector.skippable
         details = error.details if error is not None else {}
@@ -361,9 +361,10 @@ class BaseConsumer(BaseClient):
         self.seek(topic, partition, after)
 
     def position(self, topic: str | None = None, partition: int | None = None) -> Any:
-        """The offset that is handed over next: of one partition, or of all as `{(topic, partition): offset}`.
+        """Returns the offset of the next record that the consumer will return from a partition.
 
-        None (or absent) where it is not known yet.
+        Without arguments, returns `{(topic, partition): offset}` for all partitions. A position that is not known yet
+        is None, or is missing from the dict.
         """
         positions = self._collector.positions()
         if topic is None:
@@ -371,23 +372,26 @@ class BaseConsumer(BaseClient):
         return positions.get(TopicPartition(topic, 0 if partition is None else partition))
 
     def assignment(self) -> list[TopicPartition]:
-        """The partitions that are read, as far as they are known yet; in a group, those that are this member's."""
+        """Returns the partitions that this consumer reads, as far as they are known yet."""
         if self._group is not None:
             return self._subscription.assignment()
         return sorted(self._fetcher.partitions.copy())
 
     def high_watermarks(self) -> dict[TopicPartition, int]:
-        """The first offset that is not committed yet, or that an open transaction holds back, as last heard."""
+        """Returns the last known end of each partition's readable records.
+
+        This is the first offset that is not committed yet, or that an open transaction holds back.
+        """
         return {tp: fetcher.merger.high_watermark for tp, fetcher in self._fetcher.partitions.copy().items()}
 
     def lag(self) -> dict[TopicPartition, int]:
-        """How many offsets of each partition are committed and not handed over yet, as last heard."""
+        """Returns the number of offsets between each partition's position and its last known high watermark."""
         positions = self.position()
         return {tp: max(0, head - positions[tp]) for tp, head in self.high_watermarks().items() if tp in positions}
 
     @property
     def ended(self) -> bool:
-        """With `until_end`: whether everything was handed over, and in a group processed, too."""
+        """Whether a consumer with `until_end` has returned all records. In a group, they must also be processed."""
         if not self._has_ended():
             return False
         if self._input is not None and (self._input.must_rewind or self._input.rewinds_at_end):
@@ -395,18 +399,18 @@ class BaseConsumer(BaseClient):
         return not (self._subscription.grouped and self._subscription.in_hand)
 
     def pause(self, topic: str | None = None, partition: int | None = None) -> None:
-        """Hands over nothing of a partition, a topic or everything until `resume`.
+        """Stops returning records from a partition, a topic or all topics, until `resume` is called.
 
-        In a group, a partition that others have had in between is not paused any more.
+        In a group, a partition is no longer paused after it has been assigned to another member.
         """
         self._set_paused(topic, partition, True)
 
     def resume(self, topic: str | None = None, partition: int | None = None) -> None:
-        """Ends `pause`: goes on where it was; where that is not known yet, it begins as it would have without."""
+        """Resumes a paused partition, a topic or all topics. No records are skipped because of the pause."""
         self._set_paused(topic, partition, False)
 
     def paused(self) -> list[TopicPartition]:
-        """The partitions that are paused."""
+        """Returns the paused partitions."""
         return self._subscription.paused()
 
     def _set_paused(self, topic: str | None, partition: int | None, paused: bool) -> None:
@@ -527,101 +531,105 @@ def _is_block_expected() -> bool:
 
 
 class Consumer(BaseConsumer):
-    """Reads topics: whole, or shared with the other members of a group.
+    """Reads topics, either alone or as a member of a group that shares their partitions.
 
         with Consumer("localhost:5550", "sales", start="earliest") as consumer:
             for record in consumer:
                 print(record.topic, record.partition, record.offset, record.key, record.value)
 
-    A consumer belongs to one thread. Only `wakeup()` and `close()` may be called from others.
+    A consumer belongs to one thread. Only `wakeup()` and `close()` may be called from other threads.
 
     Args:
-        servers: `"host:port"` of any of the cluster's nodes; several with commas, or as a list. If left out, those
-            in `ZBROKER_SERVERS`, those in the key file, or `localhost:5550`.
-        key: the path of a key file; that in `ZBROKER_KEY` if left out. `""` means no key.
-        topics: names, or patterns in which `*` stands for any characters, such as `"sensors.*"`.
+        servers: `"host:port"` of one or more nodes, as a list or separated by commas. Defaults to `ZBROKER_SERVERS`,
+            then to the servers in the key file, then to `localhost:5550`.
+        key: the path of a key file. Defaults to `ZBROKER_KEY`. `""` means no key.
+        *topics: topic names, or patterns in which `*` matches any characters, such as `"sensors.*"`.
 
-        start: where each partition begins: `"earliest"`, `"latest"` (records committed after the first `poll` began),
-            `("last", N)` (N offsets before that), an offset, a `datetime` (naive: local time), a `timedelta` (so long
-            ago), `("time", milliseconds)`, or a dict of these by (topic, partition). Partitions that the dict does not
-            name begin at their first record. So do partitions and topics that are created after the first `poll`.
-        partitions: numbers (of a single topic) or (topic, number) pairs; all if left out. Not in a group.
-        on_out_of_range: what to do about a position that is not in the log. `"raise"`: every call raises
-            `OffsetOutOfRange`, with the range that exists, until `seek` sets another position. `"earliest"` and
-            `"latest"`: go on there, with a warning in the log. Left out: raise, except where retention has deleted the
-            record. Then a group, and a consumer whose `start` is `"earliest"`, a time or `("last", N)`, go on at the
-            earliest record. A position that `seek` has set always raises.
-        until_end: end the iteration at the offsets that were committed at the first `poll`. In a group only this
-            member's partitions count; a member without any ends at once when the others have them all. A
-            transaction that is open then is waited for.
-        until: a `datetime`, a `timedelta` (so long ago) or `("time", milliseconds)`: like `until_end`, but each
-            partition ends before its first record that is not older.
-        isolation: `"committed"`: records of aborted transactions are left out, and nothing is handed out behind the
-            beginning of an open one. `"uncommitted"`: all records, at once.
+        start: where to start in each partition. One of `"earliest"`, `"latest"` (records committed after the first
+            `poll` began), `("last", N)` (N offsets before the latest), an offset, a `datetime` (local time if naive), a
+            `timedelta` (that long ago), `("time", milliseconds)`, or a dict of such values by (topic, partition).
+            Partitions missing from the dict, and partitions created after the first `poll`, start at their first
+            record.
+        partitions: partition numbers of a single topic, or (topic, number) pairs. Defaults to all partitions. Cannot be
+            combined with `group`.
+        on_out_of_range: what to do if a position is outside the log. With `"raise"`, every call raises
+            `OffsetOutOfRange` until you `seek`. With `"earliest"` or `"latest"`, the consumer logs a warning and
+            continues there. The default is to raise, with one exception: if retention has deleted the record, a group
+            member continues at the earliest record, as does a consumer whose `start` is `"earliest"`, a time or
+            `("last", N)`. A position set by `seek` always raises.
+        until_end: stop at the end that the partitions had at the first `poll`. The consumer waits for transactions that
+            were open at that time. In a group only this member's partitions count, and a member without partitions
+            stops as soon as all partitions are assigned to other members.
+        until: stop each partition before its first record at or after this time. A `datetime`, a `timedelta` (that long
+            ago) or `("time", milliseconds)`. Otherwise like `until_end`.
+        isolation: `"committed"` skips the records of aborted transactions, and waits at the start of an open
+            transaction. `"uncommitted"` returns all records immediately.
 
         group: the group's name. Its members share the partitions. Each partition begins at its committed offset, or at
             `start` if there is none.
-        instance: a name that this process keeps (a static member). After a restart or a crash it gets the same
-            partitions back, if it returns within `session_timeout`.
-        auto_commit: commit processed records every `commit_interval` seconds, before partitions are given up, and at
-            `close()`. A record is processed once `poll` is called again, or the iteration is asked for the next record.
-            `close()` and the end of a `with` block do not make records processed.
+        instance: a stable name that makes this process a static member. After a restart or a crash the member gets the
+            same partitions back, if it returns within `session_timeout`.
+        auto_commit: commit processed records every `commit_interval` seconds, before partitions are revoked, and at
+            `close()`. A record counts as processed once you call `poll` again, or your loop asks for the next record.
+            `close()` and the end of a `with` block do not mark records as processed.
         session_timeout: seconds without a heartbeat after which the group gives this member's partitions to others.
         max_poll_interval: seconds without a call after which the member leaves the group, because it may be stuck.
-        assignor: `"sticky"` or `"range"`. The group uses the one that most members name.
-        rack: the node or rack that is near; partitions whose leader is there are preferred.
-        on_assigned, on_revoked, on_lost: called within `poll` or the iteration, with a list of (topic, partition).
-            `on_assigned`: before the first record of new partitions. `on_revoked`: before partitions are given up, when
-            none of their records is in hand, so that a `commit()` covers them. `on_lost`: when other members may have
-            them already. Callbacks may `seek` and `commit`, but not poll. `close()` calls `on_revoked`, too; a
-            `commit()` there leaves out the records in hand.
+        assignor: `"sticky"` or `"range"`. The group uses the assignor that most of its members ask for.
+        rack: the name of a nearby node or rack. The member preferably gets partitions whose leader is there.
+        on_assigned: called with a list of new (topic, partition) pairs, before their first record is returned. All
+            three callbacks run inside `poll` or the iteration. They may call `seek` and `commit`, but not `poll`.
+        on_revoked: called before partitions are given up, when all their returned records are processed, so a
+            `commit()` covers these records. `close()` calls it too; a `commit()` then excludes unprocessed records.
+        on_lost: called with partitions that may already belong to other members.
 
-        buffer_bytes: bytes of records, decompressed, that may wait for the application; beyond that nothing is fetched.
+        buffer_bytes: the size of the buffer for fetched records, after decompression. Fetching pauses when it is full.
         fetch_bytes: approximate size of one fetch.
         request_timeout: seconds that a node has to answer; also the default timeout of `commit()`.
-        deserializer: for values: `"msgpack"`, `"json"` or a function; None leaves bytes.
-        key_deserializer: the same for keys.
-        sub_rcvhwm: messages that ZeroMQ queues for this consumer; messages that it drops beyond that are fetched.
+        deserializer: decodes values: `"msgpack"`, `"json"` or a function. With None, values are bytes.
+        key_deserializer: decodes keys in the same way.
+        sub_rcvhwm: how many pushed messages ZeroMQ queues for this consumer. Dropped messages are fetched instead.
         client_id: a name for this client's thread and log lines, and for `group describe`.
 
-    In a group this loop is right, wherever it is interrupted:
+    In a group, this loop loses no record, wherever it is interrupted:
 
         consumer = Consumer("localhost:5550", "sales", group="invoices")
         try:
-            for record in consumer:  # asking for the next record makes this one processed
+            for record in consumer:  # asking for the next record marks this record as processed
                 handle(record)
         except KeyboardInterrupt:
             pass
         finally:
-            consumer.close()  # a record whose handling was interrupted is handed out again
+            consumer.close()  # a record whose handling was interrupted is delivered again
 
-    A program that breaks out of the loop after it has handled a record calls `commit()` before `close()`.
+    If you break out of the loop after handling a record, call `commit()` before `close()`.
 
     Raises:
-        DataDamaged, InvalidRecord, SerializationError: in place of records that cannot be read. `skip_damaged()` or
-            `seek()` goes on behind them; another call tries again.
-        Diverged: an unclean election has removed records that were handed out. Raised once, with `details["topic"]`,
-            `["partition"]`, and the offsets from `["first"]` to before `["next"]`, which hold other records now, or
-            none. The next call goes on at `first`. Other elections lose nothing, and go unnoticed.
-        TopicChanged: the topic was deleted and created again. The next call reads the new one from its start.
-        ServersUnreachable: a node is up, but its advertised address cannot be reached from here. Only while the
-            consumer is new: once all partitions were reached, it logs a warning and keeps trying.
-        MemberFenced: the member is out of its group. Others may process its records in hand, too, and these cannot be
-            committed. `details["reason"]` is `"session"` (no heartbeat in time), `"max_poll_interval"` (no call in
-            time) or `"replaced"` (another process uses the same `instance`). The next call joins again. Only a member
-            that was replaced stays out, and every call raises.
+        DataDamaged: records are damaged on disk. Call `skip_damaged()` or `seek()` to continue after them. Any other
+            read tries the same records again.
+        InvalidRecord: a batch is malformed. Continue as after `DataDamaged`.
+        SerializationError: a deserializer has failed. Continue as after `DataDamaged`.
+        Diverged: an unclean election has removed records that were already returned. It is raised once. `details` has
+            `"topic"`, `"partition"` and the affected offsets, from `"first"` up to but excluding `"next"`. The next
+            call continues at `"first"`. Other elections lose nothing, and raise no error.
+        TopicChanged: the topic was deleted and created again. The next call reads the new topic from its start.
+        ServersUnreachable: a node is up, but its advertised address cannot be reached from here. This is raised only at
+            the start. Once the consumer has reached all partitions, it logs a warning and keeps trying.
+        MemberFenced: the member was removed from its group. Its uncommitted records can no longer be committed, and
+            other members may process them again. `details["reason"]` is `"session"` (no heartbeat in time),
+            `"max_poll_interval"` (no call in time) or `"replaced"` (another process uses the same `instance`). The next
+            call rejoins the group, except after `"replaced"`: then every call raises.
     """
 
     _new_waiter = staticmethod(thread_waiter)
 
     def poll(self, timeout: float | None = 1.0, max_records: int = MAX_RECORDS) -> list[Record]:
-        """Up to `max_records` records; waits up to `timeout` seconds (None: for ever) while there are none.
+        """Returns up to `max_records` records. Waits up to `timeout` seconds for the first record; None waits forever.
 
-        The records of earlier calls count as processed from now on.
+        Calling `poll` marks the records of earlier calls as processed.
 
         Returns:
             All records that are ready, up to about 8 MiB. An empty list after `timeout`, after `wakeup()`, and at the
-            end with `until_end`.
+                end with `until_end`.
         """
         more = None if self._woken else self._collector.collect_in_hand(max_records)
         return run(self._poll, timeout, max_records) if more is None else more
@@ -640,31 +648,31 @@ class Consumer(BaseConsumer):
                     break
 
     def commit(self, offsets: Any = None, timeout: float | None = None) -> None:
-        """Commits positions for the group; returns once they are on the disks of the in-sync replicas.
+        """Commits offsets for the group. Returns once they are on the disks of the in-sync replicas.
 
-            consumer.commit()  # all records that were handed out so far, those in hand included
+            consumer.commit()  # all records returned so far, including those of the last poll
             consumer.commit(record)  # its partition, up to and including this record
             consumer.commit({("sales", 0): 17})  # the next record to process is at offset 17
 
-        Without arguments it leaves out records that still await a transaction, such as those of an aborted block.
+        Without arguments, it excludes records that a transaction still has to commit, such as after an abort.
 
         Args:
-            offsets: see above.
-            timeout: seconds; `request_timeout` if left out.
+            offsets: a record, or `{(topic, partition): next offset}`. Defaults to all records returned so far.
+            timeout: seconds to wait. Defaults to `request_timeout`.
 
         Raises:
-            NotOwned: partitions are not this member's. `details["partitions"]` names them; the others are committed.
-                Without arguments it also says which partitions went to other members before all their handed-out
-                records were committed: the other members process these records again.
-            MemberFenced: the member is out of its group.
+            NotOwned: this member does not own the partitions in `details["partitions"]`. The other partitions are
+                committed. Without arguments, the error also lists partitions that moved to other members before all
+                their returned records were committed. Those members process these records again.
+            MemberFenced: the member was removed from its group.
             RequestTimedOut: the coordinator did not answer in time.
 
-        Refused positions are not committed. With `outcome_unknown`, an error leaves that open.
+        If an error has `outcome_unknown`, the offsets may have been committed. Otherwise refused offsets are not.
         """
         run(self._commit, offsets, timeout)
 
     def committed(self) -> dict[tuple[str, int], int]:
-        """The offsets that the group's members have committed: `{(topic, partition): offset}`.
+        """Returns the group's committed offsets, as `{(topic, partition): offset}`.
 
         If a transaction has offsets of this member's partitions, the call waits for its outcome.
         """
@@ -673,13 +681,13 @@ class Consumer(BaseConsumer):
     def close(self, timeout: float = CLOSE_TIMEOUT) -> None:
         """Closes the consumer, from any thread. A second call does nothing.
 
-        In a group it commits processed records and leaves, which takes up to `timeout` seconds if the coordinator
-        cannot be reached. Records in hand do not count as processed, and are handed out again. If they are processed,
-        call `commit()` first.
+        A group member commits its processed records and leaves the group. This takes up to `timeout` seconds if the
+        coordinator cannot be reached. The records returned last do not count as processed, and are delivered again. If
+        you have processed them, call `commit()` first.
 
         Raises:
-            InvalidRequest: it has reached the end of `until_end`, and `producer.transaction(consumer, records)` has
-                not committed all of its records. It is closed all the same.
+            InvalidRequest: a consumer with `until_end` has reached its end, but `producer.transaction(consumer,
+                records)` has not committed all of its records. The consumer is still closed.
         """
         check_timeout(timeout)
         if self._closed_reason is None and not self._closing:

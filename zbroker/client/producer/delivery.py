@@ -352,7 +352,7 @@ _first = itemgetter(0)
 
 
 class Delivery(msgspec.Struct, gc=False, eq=False):
-    """The outcome of one record: pending, in the log, or failed.
+    """The result of sending one record, which is pending, delivered or failed.
 
     delivery = producer.send("sales", b"17.50")
     print(delivery.result(timeout=5).offset)
@@ -362,17 +362,17 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
     _index: int
 
     def done(self) -> bool:
-        """Whether the outcome is known."""
+        """Returns whether the send has succeeded or failed."""
         return self._batch.done or self._locate()[0].done
 
     def result(self, timeout: float | None = None) -> RecordMetadata:
-        """Waits for the outcome, for at most `timeout` seconds.
+        """Waits up to `timeout` seconds for the delivery, and returns the record's metadata.
 
         Raises:
             WaitTimedOut: the outcome is not known yet; the producer keeps trying.
-            InvalidRequest: called in an `on_delivery` or a signal's handler, where the wait would be a deadlock.
+            InvalidRequest: called from `on_delivery` or a signal handler, where waiting would deadlock.
             ClientClosed: the process has forked.
-            ZBrokerError: why the record was not delivered; `.outcome_unknown` says whether it may be in the log.
+            ZBrokerError: the delivery has failed. If `outcome_unknown` is True, the record may still be in the log.
         """
         batch, index = self._wait(timeout)
         if batch.error is not None:
@@ -381,7 +381,7 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
         return batch.metadata(index)
 
     def exception(self, timeout: float | None = None) -> ZBrokerError | None:
-        """Waits as `result` does; returns the error, or None if the record is in the log."""
+        """Waits like `result`, and returns the error, or None if the record was delivered."""
         if timeout is None and self._batch.done and self._batch.error is None:
             return None
         batch, _ = self._wait(timeout)
@@ -431,26 +431,26 @@ class DeliveryGroup:
         self._parts: list[tuple[ProducerBatch, int, Sequence[int]]] = []
 
     def add(self, batch: ProducerBatch, first: int, positions: Sequence[int]) -> None:
-        """The values at `positions` are in a batch, at the indexes from `first` on."""
+        """Notes that the values at `positions` are in a batch, from index `first` on. Called by the producer."""
         self._parts.append((batch, first, positions))
 
     def __len__(self) -> int:
         return self._total
 
     def batches(self) -> Iterable[ProducerBatch]:
-        """The batches to which the records were appended."""
+        """Returns the batches that contain the records."""
         return dict.fromkeys(batch for batch, _, _ in self._parts)
 
     def accepted(self) -> int:
-        """How many records the producer has taken."""
+        """Returns the number of records that the producer has accepted."""
         return sum(len(positions) for _, _, positions in self._parts)
 
     def done(self) -> bool:
-        """Whether every outcome is known."""
+        """Returns whether every record is delivered or has failed."""
         return next(unsettled(self.batches()), None) is None
 
     def result(self, timeout: float | None = None) -> list[RecordMetadata]:
-        """Waits for all of them, for at most `timeout` seconds. Raises as `Delivery.result` does."""
+        """Waits up to `timeout` seconds for all records, and returns their metadata. Raises like `Delivery.result`."""
         check_timeout(timeout)
         deadline = None if timeout is None else monotonic() + timeout
         for batch in unsettled(self.batches()):
@@ -471,7 +471,7 @@ class DeliveryGroup:
         return found
 
     def exception(self, timeout: float | None = None) -> ZBrokerError | None:
-        """Waits as `result` does; returns the first error, or None if every record is in the log."""
+        """Waits like `result`, and returns the first error, or None if every record was delivered."""
         try:
             self.result(timeout)
         except WaitTimedOut:
@@ -481,7 +481,7 @@ class DeliveryGroup:
         return None
 
     def outcomes(self) -> tuple[int, list[tuple[int, ZBrokerError]]]:
-        """What is known now, without waiting: how many records are in the log, and (position, error) of failed ones."""
+        """Returns the number of records delivered so far, and `(position, error)` for each failure. Never waits."""
         delivered = 0
         failed: list[tuple[int, ZBrokerError]] = []
         for batch, first, positions in self._parts:

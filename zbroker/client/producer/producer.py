@@ -58,32 +58,34 @@ class Producer(BaseClient):
             print(delivery.result(timeout=5).offset)
 
     Args:
-        servers: `"host:port"` of any of the cluster's nodes; several with commas, or as a list. If left out, those
-            in `ZBROKER_SERVERS`, those in the key file, or `localhost:5550`.
-        key: the path of a key file; that in `ZBROKER_KEY` if left out. `""` means no key.
+        servers: `"host:port"` of one or more nodes, as a list or separated by commas. Defaults to `ZBROKER_SERVERS`,
+            then to the servers in the key file, then to `localhost:5550`.
+        key: the path of a key file. Defaults to `ZBROKER_KEY`. `""` means no key.
         acks: when a record counts as delivered. `"all"`: once it is committed; retries neither duplicate nor reorder
             records. `"leader"`: once it is in the leader's log; a retry may duplicate it. `"none"`: once the socket has
             it.
-        linger_ms: milliseconds that a batch waits for more records; less than `delivery_timeout`. A batch is sent
-            earlier when it is full, or when somebody waits for it (`Delivery.result`, `flush`). It is sent later while
-            five batches of its partition are unacknowledged. With 0 and `acks="all"`, a lone record leaves at once.
+        linger_ms: milliseconds that a batch waits for more records. Must be less than `delivery_timeout`. A batch is
+            sent earlier if it is full, or if you wait for it with `Delivery.result` or `flush`. It is sent later if
+            five batches of its partition are unacknowledged. With 0 and `acks="all"`, a single record is sent
+            immediately.
         batch_bytes: approximate size of a batch; a larger record is sent alone.
         compression: `"none"`, `"lz4"` or `"zstd"`, for each batch as a whole.
-        buffer_bytes: bytes of records that may wait to be sent and acknowledged; beyond that `send` waits.
-        delivery_timeout: seconds after which a record that is not acknowledged fails. Up to an eighth less if it shares
-            its batch with older records. Time in which the process was stopped (Ctrl-Z) does not count.
+        buffer_bytes: the size of the buffer for unacknowledged records. `send` waits while it is full.
+        delivery_timeout: seconds after which a record that is not acknowledged fails. A record can fail up to an eighth
+            sooner if it shares its batch with older records. Time in which the process was stopped (Ctrl-Z) does not
+            count.
         request_timeout: seconds that a node has to answer; then the producer reconnects and sends the request again.
         block_on_full: False makes `send` raise `BufferFull` instead of waiting while the buffer is full.
-        max_block: seconds that `send` waits at most while the buffer is full; None waits for as long as it takes.
-        serializer: for values: `"msgpack"`, `"json"` or a function. None stays None.
-        key_serializer: the same for keys.
+        max_block: the longest that `send` waits for room in the buffer, in seconds. None means no limit.
+        serializer: encodes values: `"msgpack"`, `"json"` or a function. A value of None is not encoded.
+        key_serializer: encodes keys in the same way.
         client_id: a name for this client's thread and log lines.
-        transactional_id: makes this a producer of transactions (`transaction`). It connects at once, and fences the
-            producer that had the id before: keep the id across restarts, and give each running producer its own.
+        transactional_id: enables `transaction`. The producer connects immediately, and fences any earlier producer with
+            the same id. Keep the id across restarts, and give each running producer its own id.
         transaction_timeout: seconds after which the cluster aborts a transaction that is still open.
 
     Raises:
-        InvalidRequest: an argument is wrong. The constructor does not wait for the network.
+        InvalidRequest: an argument is invalid. The constructor does not wait for the network.
     """
 
     _is_gapless = False
@@ -182,24 +184,29 @@ class Producer(BaseClient):
         headers: Any = (),
         on_delivery: OnDelivery | None = None,
     ) -> Delivery:
-        """Sends a record, without waiting for its delivery. Pass what follows `key` by name.
+        """Sends a record, without waiting for its delivery. Pass the arguments after `key` by keyword.
 
             producer.send("sales", b"17.50", key=b"store-7", headers=[("unit", b"EUR")])
 
         Args:
             topic: the topic's name. Sending does not create topics.
-            value: bytes, a str (sent as UTF-8) or None (a tombstone); with a serializer, whatever that takes.
+            value: bytes, a str (sent as UTF-8) or None (a tombstone); with a serializer, any value that the serializer
+                accepts.
             key: bytes, a str or None. Records with the same key go to the same partition, in order.
-            partition: the partition's number; the key's partition if left out.
-            timestamp: milliseconds since the epoch; the current time if left out.
+            partition: the partition number. By default the key determines the partition.
+            timestamp: milliseconds since the epoch. Defaults to the current time.
             headers: (name, bytes or None) pairs, or a dict.
-            on_delivery: called as `on_delivery(metadata, error)` once the outcome is known; one of the two is None. It
-                runs on the client's thread and must not block: in there, `send` raises `BufferFull` instead of waiting.
+            on_delivery: called as `on_delivery(metadata, None)` on success, or `on_delivery(None, error)` on failure.
+                The callback runs on the client's thread and must not block.
 
         Raises:
-            BufferFull: the buffer is full, and `block_on_full` is False or `max_block` has passed. Also if the buffer
-                is full in an `on_delivery` or a signal's handler, where waiting would be a deadlock.
-            MessageTooLarge, UnknownPartition, InvalidTopic, SerializationError: if that is known at once.
+            BufferFull: the buffer is full, and `block_on_full` is False or `max_block` has passed. In `on_delivery` or
+                a signal handler, a full buffer raises immediately, because waiting would deadlock.
+            MessageTooLarge: the record exceeds the size limit. If the producer only learns this later, the `Delivery`
+                fails instead.
+            UnknownPartition: the topic has no such partition. This too may come through the `Delivery`.
+            InvalidTopic: the topic's name is not allowed.
+            SerializationError: the key or the value cannot be encoded.
             ClientClosed: the producer was closed, or the process has forked.
         """
         if partition is None and timestamp is None and on_delivery is None and not headers:
@@ -241,12 +248,12 @@ class Producer(BaseClient):
         on_delivery: OnDelivery | None = None,
         timestamps: Iterable[int] | None = None,
     ) -> DeliveryGroup:
-        """Sends many records, faster than `send` does one by one. Takes the same arguments.
+        """Sends many records, faster than calling `send` for each. The other arguments are the same as for `send`.
 
             offsets = [metadata.offset for metadata in producer.send_many("sales", [b"17.50", b"3.20"]).result()]
 
         Args:
-            timestamps: one for each value, in place of `timestamp`.
+            timestamps: a timestamp for each value, instead of `timestamp`.
 
         Returns:
             The delivery of all records: `result()` is the list of their metadata, in the order of the values.
@@ -286,14 +293,15 @@ class Producer(BaseClient):
         *,
         timeout: float | None = None,
     ) -> Transaction:
-        """Returns a block whose records, and offsets, count together or not at all. It needs a `transactional_id`.
+        """Returns a context manager that commits records and offsets atomically. Requires a `transactional_id`.
 
             with producer.transaction() as tx:
                 tx.send("orders", b"17")
                 tx.send("stock", b"-1")
 
-        Leaving the block commits; an exception or a failed record aborts. Blocks of several threads take turns.
-        A block that names its input also commits the input's offsets, so that each record has its results once:
+        Leaving the block commits the transaction. An exception or a failed record aborts it. Threads take turns.
+
+        Pass a consumer and its records to commit their offsets too. Each record is then processed exactly once:
 
             records = consumer.poll()
             with producer.transaction(consumer, records) as tx:
@@ -301,16 +309,17 @@ class Producer(BaseClient):
                     tx.send("copies", record.value)
 
         Args:
-            consumer: a consumer with a `group` and `auto_commit=False`. A number in this place is `timeout`.
-            records: a list, or one record: in each partition, the consumer's next records that are not committed yet.
+            consumer: a consumer with a `group` and `auto_commit=False`. A number here is taken as `timeout`.
+            records: one record or a list. In each partition, these must be the consumer's next uncommitted records.
                 After an abort, pass them to a new block, or let the next `poll` return them again.
-            timeout: seconds that entering the block, and leaving it, may take; `delivery_timeout` if left out.
+            timeout: seconds that entering the block may take, and likewise leaving it. Defaults to `delivery_timeout`.
 
         Raises:
-            TransactionAborted: nothing of it counts, and the producer can go on.
-            InvalidRequest: `records` leaves out a record that was handed out, or repeats a record.
-            ProducerFenced: a newer producer has the id, and this one cannot go on.
-            ZBrokerError: with `outcome_unknown`, it may be committed. After `WaitTimedOut` the producer keeps trying.
+            TransactionAborted: the transaction had no effect. The producer can begin the next transaction.
+            InvalidRequest: `records` omits a record that the consumer has returned, or repeats a record.
+            ProducerFenced: a newer producer has taken the id. This producer cannot be used any more.
+            ZBrokerError: if the error has `outcome_unknown`, the transaction may be committed. After `WaitTimedOut` the
+                producer keeps trying.
         """
         self._check_open()
         consumer_or_none, seconds = split_arguments(consumer, timeout, self._delivery_timeout)
@@ -319,13 +328,13 @@ class Producer(BaseClient):
     # Waiting ---
 
     def flush(self, timeout: float | None = None) -> None:
-        """Waits until every record sent so far is acknowledged or has failed. Batches do not linger meanwhile.
+        """Sends all batches now, and waits until every record sent so far is acknowledged or has failed.
 
         It also waits for the outcome of a transaction that is being committed.
 
         Raises:
             WaitTimedOut: records are still pending after `timeout` seconds; the producer keeps trying.
-            InvalidRequest: called in an `on_delivery` or a signal's handler, where the wait would be a deadlock.
+            InvalidRequest: called from `on_delivery` or a signal handler, where waiting would deadlock.
         """
         check_timeout(timeout)
         self._check_open()
@@ -346,11 +355,11 @@ class Producer(BaseClient):
         """Waits until all records are acknowledged or have failed, then closes. A second call does nothing.
 
         Args:
-            timeout: seconds to wait at most; `delivery_timeout` if left out. Records that are still pending then fail
-                with `ClientClosed`. A transaction whose block is still open is aborted.
+            timeout: the longest wait, in seconds. Defaults to `delivery_timeout`. Records that are still pending then
+                fail with `ClientClosed`. A transaction whose block is still open is aborted.
 
         Raises:
-            InvalidRequest: called in an `on_delivery` or a signal's handler, where the wait would be a deadlock.
+            InvalidRequest: called from `on_delivery` or a signal handler, where waiting would deadlock.
         """
         deadline, linger = self._begin_close(timeout), 0.0
         if deadline is None:

@@ -140,7 +140,7 @@ class _NamedInput(NamedTuple):
 
 
 class BaseTransaction:
-    """What `Transaction` and `AsyncTransaction` share: everything but how they wait."""
+    """The base class of `Transaction` and `AsyncTransaction`, which differ only in how they wait."""
 
     def __init__(
         self, producer: Any, shared: Transactions | None, timeout: float, consumer: Any = None, records: Any = None
@@ -187,7 +187,7 @@ class BaseTransaction:
 
     @property
     def outcome(self) -> Literal["open", "committed", "aborted", "unknown"]:
-        """What has become of it. `"unknown"` changes as soon as the producer finds out."""
+        """`"open"`, `"committed"` or `"aborted"`, or `"unknown"` until the producer learns the result of a commit."""
         return self._state.outcome or ("unknown" if self._state.wants_commit else "open")
 
     async def _enter(self) -> None:
@@ -383,13 +383,13 @@ def _aborted_by(error: BaseException) -> ZBrokerError:
 
 
 class Transaction(BaseTransaction):
-    """Records and offsets that count together, or not at all; see `Producer.transaction`."""
+    """Records and offsets that are committed together or not at all. `Producer.transaction` creates it."""
 
     def send(self, topic: str, value: Any, key: Any = None, **options: Any) -> Delivery:
         """Sends a record, as `Producer.send` does. If its delivery fails, the transaction is aborted.
 
-        A record that this call refuses, for instance with `SerializationError`, is no part of the transaction. If you
-        catch the error, the block goes on.
+        If this call itself rejects the record, for example with `SerializationError`, the record is not part of the
+        transaction. You can catch the error and continue.
         """
         self._has_results = True
         delivery: Delivery = self._call(SEND_REFUSALS, self._send, topic, value, key, **options)
@@ -404,14 +404,14 @@ class Transaction(BaseTransaction):
         return group
 
     def commit_offsets(self, consumer: Consumer, offsets: Any = None) -> None:
-        """As `consumer.commit(offsets)`, but the offsets count only if the transaction is committed.
+        """Commits a consumer's offsets as part of this transaction. `offsets` is as for `Consumer.commit`.
 
-        The consumer needs a `group` and `auto_commit=False`. After a block that does not end as committed, its next
+        The consumer needs a `group` and `auto_commit=False`. If the transaction is not committed, the consumer's next
         `poll` rewinds to the first uncommitted records. Prefer `producer.transaction(consumer, records)`, which checks
-        that the offsets are those of the block's input.
+        that the offsets match the records that the block has processed.
 
         Raises:
-            TransactionAborted: the offsets were refused, for instance because others have the partitions by now.
+            TransactionAborted: the offsets were refused, for instance because other members now own the partitions.
         """
         run(self._await_call, (), self._commit_offsets, consumer, offsets)
 

@@ -62,8 +62,8 @@ class TableLock:
     """A lock that `KeyValueTable.lock` has taken. It is renewed until it is released or lost. Thread-safe.
 
     Attributes:
-        fencing_number: larger than that of every earlier holder. Pass it to what the lock protects, so that it can
-            refuse a holder that was frozen and has not noticed its loss yet.
+        fencing_number: a number that is larger for each new holder of the lock. Pass it to the protected resource, so
+            that the resource can refuse a former holder that was paused and has not noticed the loss of the lock.
     """
 
     def __init__(self, lease: Lease, run: Run) -> None:
@@ -80,7 +80,7 @@ class TableLock:
 
     @property
     def held(self) -> bool:
-        """Whether the lock is still held. This asks no node, and once it is False it stays so."""
+        """Whether the lock is still held. This sends no request. Once False, it stays False."""
         self._check_expiry()
         return not self._ended.is_set()
 
@@ -97,7 +97,7 @@ class TableLock:
             raise self._lost_error()
 
     def wait_lost(self, timeout: float | None = None) -> bool:
-        """Waits until the lock is no longer held, and returns True; False if it is still held after the timeout."""
+        """Waits until the lock is no longer held, and returns True. Returns False if the timeout passes first."""
         check_timeout(timeout)
         clock = self._lease.clock
         deadline = inf if timeout is None else clock() + timeout
@@ -108,7 +108,7 @@ class TableLock:
         return True
 
     def release(self) -> None:
-        """Frees the lock. If the cluster cannot be told, that is logged, and the lock expires.
+        """Releases the lock. If the cluster cannot be reached, the failure is logged and the lock expires later.
 
         Raises:
             LeaseLost: the lock was lost before, so another program may have held it meanwhile.

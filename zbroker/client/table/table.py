@@ -36,21 +36,23 @@ WATCH_WARNING_INTERVAL = 30.0
 
 
 class KeyValueTable(BaseAdmin):
-    """The newest value of each key in a topic with `cleanup=compact` and one partition. Thread-safe.
+    """A key-value store on a topic with `cleanup=compact` and one partition. Thread-safe.
 
         with KeyValueTable("localhost:5550", "config") as table:
             revision = table.put("oven.limit", b"220")
             table.put("oven.limit", b"230", expected=revision)
 
-    Keys and values are bytes, or a str for its UTF-8. A key's revision is the offset of its record. A read sees every
-    write that had returned before it began, whichever client made it. The whole table is kept in memory.
+    Keys and values are bytes, or strings, which are encoded as UTF-8. A key's revision is the offset of its record. A
+    read sees every write that had returned before it began, whichever client made it. The whole table is kept in
+    memory.
 
     Args:
-        servers, key: as for `Admin`.
-        request_timeout: seconds that the cluster has for each answer, and that a conditional write is tried for.
+        servers: `"host:port"` of one or more nodes, as for `Admin`.
+        key: the path of a key file, as for `Admin`.
+        request_timeout: seconds to wait for each answer. A conditional write is also retried for this long.
 
-    Every call raises `UnknownTopic` if the topic is missing, and `InvalidRequest` if it is of another kind. A write
-    whose error has `outcome_unknown` may have been made, or may still be.
+    Every call raises `UnknownTopic` if the topic is missing, and `InvalidRequest` if the topic is not compacted or has
+    several partitions. If a write fails with `outcome_unknown`, it may have taken effect, or may do so later.
     """
 
     _new_waiter = staticmethod(thread_waiter)
@@ -74,14 +76,14 @@ class KeyValueTable(BaseAdmin):
         return TableReader(topic, self._timeout, time.monotonic, prefix, lambda: network.disconnects)
 
     def get(self, key: bytes | str) -> Record | None:
-        """The key's record, whose `offset` is its revision; None if the key has no value."""
+        """Returns the key's record, or None if the key has no value. The record's `offset` is the revision."""
         wanted = _as_bytes(key, "key")
         with self._turn():
             self._read(self._reader.catch_up)
             return self._reader.copy.records.get(wanted)
 
     def records(self, prefix: bytes | str = b"") -> list[Record]:
-        """The records of the keys that begin with a prefix, as they all were at one moment, sorted by key."""
+        """Returns a consistent snapshot of the records whose keys begin with `prefix`, sorted by key."""
         wanted = _as_bytes(prefix, "prefix")
         with self._turn():
             self._read(self._reader.catch_up)
@@ -89,41 +91,42 @@ class KeyValueTable(BaseAdmin):
             return [records[key] for key in sorted(key for key in records if key.startswith(wanted))]
 
     def items(self, prefix: bytes | str = b"") -> dict[bytes, bytes]:
-        """The keys and values of `records`."""
+        """Returns `{key: value}` for the keys that begin with `prefix`."""
         return {record.key: record.value for record in self.records(prefix)}
 
     def put(self, key: bytes | str, value: bytes | str, *, expected: int | None = None) -> int:
         """Sets a key's value, and returns its new revision.
 
         Raises:
-            Conflict: `expected` is given, and is not the key's revision. `details["revision"]` is, or None.
+            Conflict: the key is not at the `expected` revision. `details["revision"]` is its current revision, or None
+                if the key has no value.
         """
         return self._write(key, _as_bytes(value, "value"), _check_revision(expected))
 
     def create(self, key: bytes | str, value: bytes | str) -> int:
-        """Sets the value of a key that has none (else `Conflict`), and returns its revision."""
+        """Creates a key, and returns its revision. Raises `Conflict` if the key already has a value."""
         return self._write(key, _as_bytes(value, "value"), ABSENT)
 
     def delete(self, key: bytes | str, *, expected: int | None = None) -> int:
-        """Removes a key's value, if it has one. Returns the tombstone's offset, and raises as `put` does."""
+        """Deletes a key's value, if any, and returns the tombstone's offset. Raises `Conflict` like `put`."""
         return self._write(key, None, _check_revision(expected))
 
     def lock(
         self, key: bytes | str, *, ttl: float = 30.0, timeout: float | None = None, holder: str | None = None
     ) -> TableLock:
-        """Waits for the lock that a key stands for, and returns it. A thread renews it until it is released.
+        """Acquires a lock on a key, and returns it. A background thread renews the lock until it is released.
 
             with table.lock("oven.lock", ttl=10) as lock:
                 bake(lock.fencing_number)
 
         Args:
             ttl: seconds without a renewal after which another program may take the lock.
-            timeout: seconds to wait for another holder; 0: try once; None: no limit.
+            timeout: seconds to wait while someone else holds the lock. 0 tries once, and None waits forever.
             holder: the name that others see; by default the host's name and the process id.
 
         Raises:
             WaitTimedOut: the lock is still held by `details["holder"]`.
-            Conflict: the key has a value that is not a lock's.
+            Conflict: the key holds an ordinary value instead of a lock.
         """
         is_ttl = isinstance(ttl, int | float) and not isinstance(ttl, bool) and TTL_MIN <= ttl <= TTL_MAX
         require(is_ttl, f"ttl is {TTL_MIN:g} to {TTL_MAX:g} seconds, not {ttl!r}")
@@ -149,14 +152,14 @@ class KeyValueTable(BaseAdmin):
     def watch(self, prefix: bytes | str = b"", *, mark_ready: bool) -> Iterator[Record | None]: ...
 
     def watch(self, prefix: bytes | str = b"", *, mark_ready: bool = False) -> Iterator[Record | None]:
-        """The records of the keys with a prefix, and then each change, until the table is closed.
+        """Yields the current records of the keys with a prefix, and then every change, until the table is closed.
 
-        A value of None means that the key was deleted. A watch that has missed changes, because they were compacted
-        away or the topic was made again, yields the differences; a deletion then has the offset -1. Once it has begun,
-        it waits for a cluster that is down and for a topic that was deleted, and logs that.
+        A value of None means that the key was deleted. If the watch misses changes, because of compaction or because
+        the topic was recreated, it yields the differences instead. A deletion then has the offset -1. A running watch
+        logs a message and waits if the cluster is down or the topic is deleted.
 
         Args:
-            mark_ready: yield None once, between the current records and the changes, also if there are no records.
+            mark_ready: yield None once, between the current records and the changes, even if there are no records.
         """
         self._check_open()
         reader = self._new_reader(self._reader.topic.name, _as_bytes(prefix, "prefix"))

@@ -34,7 +34,7 @@ from zbroker.units import Address
 
 
 class BaseWorker(BaseClient):
-    """See above; `QueueWorker` describes the arguments."""
+    """The base class of `QueueWorker` and `AsyncQueueWorker`. `QueueWorker` describes the arguments."""
 
     _new_waiter: Callable[[], Waiter]
 
@@ -87,9 +87,9 @@ class BaseWorker(BaseClient):
         return loop, connection
 
     def stop(self) -> None:
-        """Takes no more jobs: `run` returns once those in hand are done, and until then `take` returns nothing.
+        """Stops taking jobs. `run` returns once the running jobs are done; until then, `take` returns no jobs.
 
-        Never waits. Any thread, a handler, or a signal's handler may call it, also before `run` has begun.
+        Returns immediately. You can call it from any thread, a job handler or a signal handler, even before `run`.
         """
         self._is_stopping = True
         self._post(self._loop.end_all)

@@ -30,10 +30,11 @@ class Leases(Protocol):
 
 
 class Job:
-    """A record that this worker has to work on. It has the fields of `Record`, and `attempt`, counted from 1.
+    """A record that is leased to this worker. It has the fields of `Record`, and `attempt`, which starts at 1.
 
-    End it with `ack`, `retry`, `reject` or `release`. They never wait, any thread may call them, and the first call
-    counts. The outcome leaves with the next `take`, or after 5 ms; the worker's `flush` waits until it is committed.
+    Report its outcome with `ack`, `retry`, `reject` or `release`. These methods never wait, and any thread may call
+    them. Only the first call has an effect. The outcome is sent with the next `take`, or after 5 ms. The worker's
+    `flush` waits until it is committed.
     """
 
     __slots__ = (
@@ -67,27 +68,30 @@ class Job:
 
     @property
     def lost(self) -> bool:
-        """Whether another worker may have the job: its lease has run out or was not renewed in time, or `job_timeout`
-        has passed. Nothing interrupts a handler whose lease is lost, so a long one may look here and give up."""
+        """Whether the job may have been given to another worker.
+
+        This is True if the lease has expired or was not renewed in time, or if `job_timeout` has passed. The handler is
+        not interrupted, so a long-running handler can check this and stop early.
+        """
         return self._is_revoked or (not self._is_settled and self._leases.is_overdue())
 
     def ack(self) -> None:
-        """The job is finished."""
+        """Marks the job as finished."""
         self._leases.settle(self, "ack")
 
     def retry(self, delay: float | datetime.timedelta | None = None, error: object = "") -> None:
-        """The attempt has failed. The next one comes after `delay` seconds, or else after the queue's back-off.
+        """Marks this attempt as failed. The job is retried after `delay` seconds, or else after the queue's back-off.
 
         If this was the last attempt, the job is dead, and is listed with the first 1,000 bytes of `error`.
         """
         self._leases.settle(self, "retry", None if delay is None else _delay_ms(delay), error_text(error))
 
     def reject(self, error: object = "") -> None:
-        """No attempt can succeed: the job is dead at once, and is listed with the first 1,000 bytes of `error`."""
+        """Marks the job as dead, without further attempts. It is listed with the first 1,000 bytes of `error`."""
         self._leases.settle(self, "reject", None, error_text(error))
 
     def release(self, delay: float | datetime.timedelta | None = None) -> None:
-        """Gives the job back, without counting the attempt. It comes again after `delay` seconds, or else at once."""
+        """Returns the job to the queue without using an attempt. It runs again after `delay` seconds, if given."""
         self._leases.settle(self, "release", None if delay is None else _delay_ms(delay))
 
     def __reduce__(self) -> NoReturn:
@@ -115,7 +119,7 @@ def error_text(error: object) -> str:
 def job_headers(
     delay: float | datetime.timedelta | None = None, not_before: datetime.datetime | int | None = None
 ) -> list[tuple[str, bytes]]:
-    """The headers of a record that queues are to hand out later. Consumers get the record at once.
+    """Returns the headers that delay a job. They affect only queues: consumers get the record immediately.
 
     >>> job_headers(delay=2.5)
     [('zbroker-delay', b'2500')]
@@ -125,8 +129,8 @@ def job_headers(
         not_before: a `datetime` with a time zone, or ms since the epoch. The coordinator's clock decides.
 
     Raises:
-        InvalidRequest: both are given, or one is no time.
-        InvalidTimestamp: `not_before` is a number in another unit.
+        InvalidRequest: both are given, or one is not a valid time.
+        InvalidTimestamp: `not_before` is a number that does not look like milliseconds.
     """
     require(delay is None or not_before is None, "a job takes `delay` or `not_before`, not both")
     if delay is not None:

@@ -31,67 +31,75 @@ END_CHECK_INTERVAL = 0.1
 
 
 class QueueWorker(BaseWorker):
-    """Takes jobs from a queue, which hands each record of its topics to one of any number of workers.
+    """Takes jobs from a queue. The queue gives each record of its topics to one of its workers.
 
         with QueueWorker("localhost:5550", "photos", queue="resize") as worker:
             worker.run(resize, concurrency=4)
 
-    A thread of its own keeps the leases, however long a job takes. Before its first job, the worker declares the queue
-    if one of its topics or `settings` is missing there. Any number of threads may use it.
+    A background thread renews the leases, however long a job takes. Before its first job, the worker declares the queue
+    if one of its topics or `settings` is missing from the queue. The worker is thread-safe.
 
     Args:
-        servers: as for `Consumer`.
-        topics: the most urgent first; none for all topics of the queue.
+        servers: `"host:port"` of one or more nodes, as for `Consumer`.
+        *topics: topic names, with the most urgent first. Defaults to all topics of the queue.
         queue: the queue's name.
-        settings: of the queue, such as `{"attempts": 3, "lease": "10s"}`.
-        job_timeout: seconds after which a job without an outcome has failed; None for no limit. They count from
-            the job's arrival, or for a prefetched job from the start of its handler.
-        deserializer: `"msgpack"`, `"json"` or a function, for values. A job that it fails on is rejected.
-        key_deserializer: the same for keys.
-        request_timeout: seconds that a node has to answer. After its first contact the worker never gives up.
-        wait_for_cluster: it does not give up before that either. It logs that it waits, and `take` returns no jobs.
-        key: as for `Consumer`.
+        settings: the queue's settings, such as `{"attempts": 3, "lease": "10s"}`.
+        job_timeout: seconds after which a job without an outcome fails. None means no limit. The time starts when the
+            job arrives, or for a prefetched job when its handler starts.
+        deserializer: decodes values: `"msgpack"`, `"json"` or a function. A job that cannot be decoded is rejected.
+        key_deserializer: decodes keys in the same way.
+        request_timeout: seconds that a node has to answer. Once the worker has reached the cluster, it retries forever.
+        wait_for_cluster: also retry forever at the start. Meanwhile the worker logs a message, and `take` returns no
+            jobs.
+        key: the path of a key file, as for `Consumer`.
         client_id: the worker's name in logs and lists.
 
     Raises:
-        InvalidRequest, InvalidSetting, InvalidTopic: an argument is wrong.
+        InvalidRequest: an argument is invalid.
+        InvalidSetting: a queue setting is unknown or has an invalid value.
+        InvalidTopic: a topic's name is not allowed.
     """
 
     _new_waiter = staticmethod(thread_waiter)
 
     def take(self, timeout: float | None = 1.0, max_jobs: int = 1) -> list[Job]:
-        """Up to `max_jobs` jobs, as soon as there is one; none after `timeout` seconds. Give each one an outcome.
+        """Returns up to `max_jobs` jobs as soon as any are available, or an empty list after `timeout` seconds.
 
-        An answer that is on its way is awaited for up to a second more. The first call also waits for the queue to be
-        declared, for up to `request_timeout`. If Ctrl-C interrupts the call, its jobs are released.
+        Report an outcome for each job. The call can take up to a second longer if an answer is on its way. The first
+        call also waits for the queue to be declared, for up to `request_timeout`. If Ctrl-C interrupts the call, its
+        jobs are released.
 
         Raises:
             ServersUnreachable: no node has answered the first call, or the coordinator never has. A later call tries
                 again.
-            UnknownTopic, UnknownQueue: there is no such topic or queue, or the queue was deleted.
-            Forbidden, KeyRefused: the user lacks a right, or the key is not accepted.
+            UnknownTopic: a topic does not exist.
+            UnknownQueue: the queue does not exist, or was deleted.
+            Forbidden: the user lacks a right.
+            KeyRefused: the key is not accepted.
             UnsupportedVersion: a node is too old for queues.
         """
         return run(self._take, timeout, max_jobs)
 
     def run(self, handler: Handler, *, concurrency: int = 1, prefetch: int = 0, until_empty: bool = False) -> None:
-        """Calls `handler(job)` for each job, until `stop`. Returning is an `ack`, and an exception a `retry`.
+        """Calls `handler(job)` for each job, until `stop`. A job is acknowledged if the handler returns.
 
-        In the main thread, Ctrl-C and SIGTERM are a `stop`, unless the program handles them itself. A second signal
-        releases the jobs in hand, and raises `KeyboardInterrupt` or `SystemExit`. An exception that is no `Exception`,
-        as from `sys.exit` in a handler, is a `stop` too, and is raised here afterwards.
+        If the handler raises an `Exception`, the job is retried. Any other exception, such as `SystemExit`, stops the
+        worker and is then raised by `run`.
 
-        A process that a handler has forked ends when the handler returns or raises in it.
+        In the main thread, Ctrl-C and SIGTERM stop the worker gracefully, unless the program has its own signal
+        handlers. A second signal releases the running jobs, and raises `KeyboardInterrupt` or `SystemExit`.
+
+        If a handler forks, the child process exits when the handler returns or raises in the child.
 
         Args:
             concurrency: how many handlers run at a time, each in a thread; with 1, in the calling thread. A thread that
                 exceeds `job_timeout` cannot be stopped, and takes no other job until its handler returns.
-            prefetch: how many more jobs are leased with each request, to wait here for a free handler. It makes short
-                jobs several times faster. They are released at `stop`, or once they have waited for a whole `lease`.
-            until_empty: also ends once the queue has no waiting, delayed or leased job.
+            prefetch: how many extra jobs to lease in advance. This makes short jobs several times faster. Prefetched
+                jobs are released at `stop`, or once they have waited for a whole `lease`.
+            until_empty: return once the queue has no waiting, delayed or leased job.
 
         Raises:
-            ZBrokerError: as `take`, once the handlers have returned.
+            ZBrokerError: any error of `take`. It is raised after the running handlers have returned.
         """
         check_not_client_thread()
         self._begin_run(handler, concurrency, prefetch)
@@ -110,13 +118,13 @@ class QueueWorker(BaseWorker):
         """Waits until all outcomes so far are committed.
 
         Raises:
-            LeaseLost: an `ack` was refused since the last `flush`, so that its job may run again.
-            WaitTimedOut: `timeout` seconds have passed; the worker goes on trying.
+            LeaseLost: an `ack` was refused since the last `flush`, so its job may run again.
+            WaitTimedOut: `timeout` seconds have passed; the worker keeps trying.
         """
         run(self._flush, timeout)
 
     def close(self, timeout: float = CLOSE_TIMEOUT) -> None:
-        """Commits the outcomes and leaves the queue, within `timeout` seconds. Jobs without one count as failed."""
+        """Commits the outcomes and leaves the queue, within `timeout` seconds. Jobs without an outcome fail."""
         try:
             run(self._leave, timeout)
         finally:

@@ -59,11 +59,12 @@ DELIVERY_TIMEOUT = 8.0
 
 
 class SimulatedClient:
-    """A client's sockets and clock, around its core.
+    """The base class of simulated clients. It runs a real client's core with simulated sockets and time.
 
     Attributes:
-        network, metadata: as in every client.
-        connections: how often the socket to each node was opened. Replies to an earlier one are dropped.
+        network: the network state, as in a real client.
+        metadata: the metadata cache, as in a real client.
+        connections: how often the socket to each node was opened. Replies to an earlier socket are dropped.
     """
 
     def __init__(self, name: str, cluster: SimulatedCluster) -> None:
@@ -92,14 +93,14 @@ class SimulatedClient:
     # The core's turn ---
 
     def step(self) -> float | None:
-        """Calls the core. Returns when it wants to be called again, None where it does not."""
+        """Runs the client's core once. Returns the time of the next step, or None if no step is scheduled."""
         return None
 
     def on_push(self, push: messages.Push, body: bytes | None) -> None:
-        """A batch or a beacon was pushed."""
+        """Handles a pushed batch or beacon."""
 
     def run_once(self) -> None:
-        """One turn of the client's thread."""
+        """Runs one iteration of the client's loop."""
         if self.stopped:
             return
         self.network.expire_requests(self.now)
@@ -112,7 +113,7 @@ class SimulatedClient:
             self._wake(max(int(min(times) * SECOND), self.cluster.timeline.now + 100))
 
     def wake_soon(self) -> None:
-        """Has the core called soon."""
+        """Schedules an iteration of the client's loop."""
         self._wake(self.cluster.timeline.now + 10)
 
     def _wake(self, at: int) -> None:
@@ -126,7 +127,7 @@ class SimulatedClient:
             self.run_once()
 
     def stop(self) -> None:
-        """Ends the client at once."""
+        """Stops the client immediately."""
         self.stopped = True
 
     # Sockets ---
@@ -162,18 +163,18 @@ class SimulatedClient:
         self.cluster.network.send(self.name, node, "subscribe", (subject, wanted))
 
     def connection_made(self, node: str) -> None:
-        """See `cluster.Client`."""
+        """Handles a new connection to a node."""
         for subject in self._subscriptions.get(node, ()):
             self._subscribe(node, subject, True)
 
     def connection_lost(self, node: str) -> None:
-        """See `cluster.Client`."""
+        """Handles the loss of the connection to a node."""
         self.connections[node] += 1
         self.network.on_disconnect(self.addresses[node], "the connection was lost", self.now)
         self.wake_soon()
 
     def receive(self, node: str, lane: str, content: Any) -> None:
-        """See `cluster.Client`."""
+        """Handles a message from a node."""
         if self.stopped:
             return
         if lane == "reply":
@@ -191,7 +192,7 @@ class SimulatedClient:
         self.wake_soon()
 
     def on_reply(self, node: str, reply: messages.Reply, body: bytes | None) -> None:
-        """A reply arrives."""
+        """Handles a reply from a node."""
         self.network.on_reply(self.addresses[node], reply, body, self.now)
 
 
@@ -254,8 +255,8 @@ class SimulatedProducer(SimulatedClient):
     """An application that sends unique values to all partitions of its topics, through a real producer's core.
 
     Attributes:
-        interval: least and most microseconds between two sends.
-        sending: whether it sends by itself.
+        interval: the minimum and maximum time between two sends, in microseconds.
+        sending: whether it sends records automatically.
     """
 
     def __init__(
@@ -271,11 +272,12 @@ class SimulatedProducer(SimulatedClient):
         linger: float = 0.005,
         **settings: Any,
     ) -> None:
-        """
+        """Creates the producer.
+
         Args:
-            topics: how many partitions each topic has, by name.
-            linger: seconds. With 0, the application sends lone records itself.
-            settings: further fields of `SenderSettings`.
+            topics: the number of partitions of each topic, by name.
+            linger: seconds that a batch waits for more records. With 0, a single record is sent immediately.
+            **settings: further fields of `SenderSettings`.
         """
         super().__init__(name, cluster)
         self.interruptions = 0.02
@@ -347,18 +349,18 @@ class SimulatedProducer(SimulatedClient):
         return "refused" if is_interrupted else "sent"
 
     def run_once(self) -> None:
-        """See `SimulatedClient`."""
+        """Runs one iteration of the producer's loop."""
         self.sender.reclaim_sockets(self.now)
         super().run_once()
         self.sender.lend_sockets(self._send_frames, self.now)
 
     def connection_lost(self, node: str) -> None:
-        """See `cluster.Client`."""
+        """Handles the loss of the connection to a node."""
         self.sender.reclaim_sockets(self.now)
         super().connection_lost(node)
 
     def receive(self, node: str, lane: str, content: Any) -> None:
-        """See `cluster.Client`."""
+        """Handles a message from a node."""
         self.sender.reclaim_sockets(self.now)
         if self.sender.direct_sender is not None:
             self.wake_soon()  # even if the message is dropped
@@ -367,14 +369,14 @@ class SimulatedProducer(SimulatedClient):
         super().receive(node, lane, content)
 
     def step(self) -> float | None:
-        """See `SimulatedClient`."""
+        """Runs the producer's core once. Returns the time of the next step, or None."""
         wanted = self.sender.step(self.now)
         self.sender.after_step()
         return wanted
 
     @property
     def is_idle(self) -> bool:
-        """Whether every record has its outcome."""
+        """Whether every record is delivered or has failed."""
         return not self.accumulator.incomplete
 
 
@@ -411,7 +413,7 @@ class SimulatedConsumer(SimulatedClient):
         self._pushed = False
 
     def step(self) -> float | None:
-        """See `SimulatedClient`."""
+        """Runs the consumer's core once. Returns the time of the next step, or None."""
         wanted = self.fetcher.step(self.now)
         if self.rng.random() >= self.is_slow:
             self._take_ready()
@@ -421,7 +423,7 @@ class SimulatedConsumer(SimulatedClient):
         return wanted
 
     def on_push(self, push: messages.Push, body: bytes | None) -> None:
-        """See `SimulatedClient`."""
+        """Handles a pushed batch or beacon."""
         self.fetcher.on_push(None, push, body, self.now)
 
     def _take_ready(self) -> None:
@@ -486,7 +488,7 @@ class SimulatedConsumer(SimulatedClient):
 
     @property
     def diverged(self) -> list[Diverged]:
-        """Errors that say that what was read was replaced: never of what is committed and kept."""
+        """The `Diverged` errors so far. They must never concern committed records that the cluster has kept."""
         return [error for error in self.errors if isinstance(error, Diverged)]
 
 
@@ -677,10 +679,10 @@ class SimulatedAdmin(SimulatedClient):
         patience: float = 60.0,
         node: str | None = None,
     ) -> None:
-        """Sends a request to one node after the other until one gives a definite answer.
+        """Sends a request to each node in turn, until a node gives a definite answer.
 
         Args:
-            done: gets the reply, or the first definite error, or the last error after `patience` seconds.
+            done: called with the reply, or the first definite error, or the last error after `patience` seconds.
         """
         give_up = self.now + patience
 
@@ -700,7 +702,7 @@ class SimulatedAdmin(SimulatedClient):
         attempt()
 
     def call(self, message: messages.Request, seconds: float = 30.0, node: str | None = None) -> Any:
-        """Sends a request and returns the reply. Raises the error where there is a definite one."""
+        """Sends a request and returns the reply, or raises the error."""
         found: list[Any] = []
         self.request(message, found.append, patience=seconds, node=node)
         self.cluster.run_until(lambda: found, seconds + 5, f"an answer to {message}")
@@ -716,7 +718,7 @@ class SimulatedAdmin(SimulatedClient):
         return topic_id
 
     def limit_clients(self, **rights: Any) -> None:
-        """Adds a user with these fields of `User`. Later clients, except admin clients, have its key."""
+        """Adds a user with these fields of `User`. Clients created later use its key, except for admin clients."""
         user = messages.User(name="client", keys=(USER_KEY,), **rights)
         self.call(messages.AlterUsers(users=[user], request_id=f"{self.name} user"))
         self.cluster.client_key = USER_KEY

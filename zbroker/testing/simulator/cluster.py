@@ -654,16 +654,16 @@ class Process:
 
 
 class SimulatedCluster:
-    """Machines, the network between them, and time.
+    """A cluster with simulated machines, network and time.
 
     Attributes:
-        seed: decides everything that is left to chance.
-        steady: each message and each request to a disk takes as long as the others, and nothing is lost by chance.
-            What happens then changes only where the brokers do, and reads well.
-        push_loss: how likely a subscriber misses what is pushed.
-        busy: most microseconds that a request waits for its node's next turn, which takes all that have come by then.
-        trace: what has happened.
-        observer: is told of every step.
+        seed: the seed of all random choices.
+        steady: all messages and disk requests take a constant time, and nothing is lost at random. The trace then
+            changes only if the brokers' behaviour changes, and is easy to read.
+        push_loss: the probability that a subscriber misses a pushed message.
+        busy: the longest that a request waits before its node handles all waiting requests, in microseconds.
+        trace: the log of simulated events.
+        observer: an object that is notified of every step.
     """
 
     def __init__(
@@ -678,14 +678,15 @@ class SimulatedCluster:
         keys: bool | None = None,
         **settings: Any,
     ) -> None:
-        """
+        """Creates the machines without starting their nodes.
+
         Args:
-            nodes: how many machines; they are named `n1`, `n2`, …
-            voters: names of the voters; the first three where there are more than three nodes, else all.
-            observer: is told of every step.
-            keep: how many of the trace's last lines to keep, None for all.
-            keys: whether brokers check rights. If left out, whether `ZBROKER_TEST_KEY` is set.
-            settings: fields of `BrokerSettings`, for every node.
+            nodes: the number of machines. They are named `n1`, `n2` and so on.
+            voters: the names of the voters. Defaults to the first three nodes.
+            observer: an object that is notified of every step.
+            keep: how many of the trace's last lines to keep. None keeps all lines.
+            keys: whether brokers check rights. Defaults to True if `ZBROKER_TEST_KEY` is set.
+            **settings: fields of `BrokerSettings`, for every node.
         """
         self.seed = seed
         self.steady = steady
@@ -717,14 +718,14 @@ class SimulatedCluster:
         return self.timeline.now / SECOND
 
     def run(self, seconds: float) -> None:
-        """Lets time pass."""
+        """Advances simulated time."""
         self.timeline.run(self.timeline.now + int(seconds * SECOND))
 
     def run_until(self, condition: Callable[[], object], seconds: float, what: str = "") -> None:
-        """Lets time pass until a condition is true.
+        """Advances simulated time until a condition is true.
 
         Raises:
-            AssertionError: it was not true within so many simulated seconds.
+            AssertionError: the condition was not true within `seconds` of simulated time.
         """
         until = self.timeline.now + int(seconds * SECOND)
         look_at = 0
@@ -741,52 +742,52 @@ class SimulatedCluster:
 
     @property
     def up(self) -> list[Machine]:
-        """Machines with a process, frozen or not."""
+        """The machines whose process is alive, including frozen processes."""
         return [machine for machine in self.machines.values() if machine.is_up]
 
     @property
     def serving(self) -> list[Machine]:
-        """Machines whose brokers serve."""
+        """The machines whose brokers are ready for clients."""
         return [machine for machine in self.up if machine.broker.state == "serving"]
 
     def start(self, *names: str) -> None:
-        """Starts the named nodes that are down, or all nodes that are."""
+        """Starts the given nodes if they are down. Without arguments, starts all nodes that are down."""
         for name in names or self.names:
             if not self.machines[name].is_up:
                 self.machines[name].start()
 
     @property
     def duplicate_nodes_up(self) -> list[Machine]:
-        """The duplicates that run."""
+        """The running nodes that `start_duplicate_node` has started."""
         return [twin for twin in self.duplicate_nodes.values() if twin.is_up]
 
     def start_duplicate_node(self, node: str) -> Machine:
-        """Starts a second node under a name, on a machine with an empty disk and an address of its own."""
+        """Starts a second node with the same name, on a new machine with an empty disk and its own address."""
         number = len(self.names) + len(self.duplicate_nodes)
         twin = self.duplicate_nodes[f"{node}-{number}"] = Machine(self, f"{node}-{number}", number, node)
         twin.start()
         return twin
 
     def machine_at(self, address: Address) -> Machine:
-        """The machine with an address."""
+        """Returns the machine that has an address."""
         every = (*self.machines.values(), *self.duplicate_nodes.values())
         return next(machine for machine in every if machine.host == address.host)
 
     def form(self, seconds: float = 30.0) -> None:
-        """Starts all nodes, and waits until they serve."""
+        """Starts all nodes, and waits until they are ready."""
         self.start()
         self.run_until(lambda: len(self.serving) == len(self.names), seconds, "every node serves")
 
     def new_random(self, purpose: str) -> random.Random:
-        """What decides how long things take, and which are lost."""
+        """Returns a random generator for delays and losses."""
         return SteadyRandom() if self.steady else random.Random(f"{self.seed} {purpose}")
 
     def new_id(self) -> str:
-        """A new identifier."""
+        """Returns a new identifier."""
         return f"{self._ids.getrandbits(128):032x}"
 
     def process_ended(self, process: Process, *, refuses: bool) -> None:
-        """Tells connected nodes and clients soon, unless the machine is off or the link is cut."""
+        """Notifies connected nodes and clients that a process has ended, unless its machine or link is down."""
         if not refuses:
             return
         node = process.machine.node
@@ -808,7 +809,7 @@ class SimulatedCluster:
     # Faults that concern several ---
 
     def isolate(self, *names: str) -> None:
-        """Cuts nodes and clients off from all that are not named."""
+        """Disconnects the given nodes and clients from all others."""
         ends = [*self.names, *self.clients]
         for inside in names:
             for outside in ends:
@@ -817,7 +818,7 @@ class SimulatedCluster:
                     self.network.cut(outside, inside)
 
     def heal(self) -> None:
-        """Mends network, disks and clocks, thaws and starts nodes, and ends duplicates."""
+        """Repairs the network, disks and clocks, resumes and starts all nodes, and stops duplicate nodes."""
         for twin in self.duplicate_nodes_up:
             twin.kill()
         self.network.clear_conditions()

@@ -79,11 +79,11 @@ class ReportedEnd:
 
 @dataclass(slots=True)
 class History:
-    """Everything that clients saw.
+    """A record of everything that the simulated clients have observed.
 
     Attributes:
         excused: partitions that may lose acknowledged records, each with the reason.
-        spared: for such a partition, the offset below which it may not.
+        spared: for each excused partition, the offset below which it must not lose records.
         deleted: for each partition, the offset below which its records were deleted.
     """
 
@@ -95,7 +95,7 @@ class History:
     deleted: dict[str, int] = field(default_factory=dict)
 
     def acknowledged(self) -> Iterator[Send]:
-        """Acknowledged sends that may not be lost."""
+        """Yields the acknowledged sends that must not be lost."""
         for send in self.sends:
             if send.outcome != "ok" or send.offset < 0:
                 continue
@@ -103,17 +103,17 @@ class History:
                 yield send
 
     def may_be_lost(self, partition: str, offset: int) -> bool:
-        """Whether the record at an offset may be lost or replaced."""
+        """Returns whether the record at an offset is allowed to be lost or replaced."""
         return partition in self.excused and offset >= self.spared.get(partition, 0)
 
     def kept(self) -> Iterator[Send]:
-        """Acknowledged sends that may not be lost and were not deleted."""
+        """Yields the acknowledged sends that must not be lost and were not deleted."""
         for send in self.acknowledged():
             if send.offset >= self.deleted.get(send.partition, 0):
                 yield send
 
     def seen(self) -> dict[str, dict[int, bytes]]:
-        """The polled values, by partition and offset; the first poll counts."""
+        """Returns the polled values by partition and offset. If an offset was polled twice, the first value is used."""
         found: dict[str, dict[int, bytes]] = {}
         for poll in self.polls:
             rows = found.setdefault(poll.partition, {})
@@ -285,11 +285,11 @@ SAFETY_CHECKS: tuple[Callable[[History], Problems], ...] = (
 
 
 def check(history: History, *, drained: bool = False, most: int = 10) -> list[str]:
-    """Returns a sentence for each broken promise.
+    """Checks a history, and returns a message for each violated guarantee.
 
     Args:
-        drained: the cluster is healthy again, and a consumer has read every partition to its end.
-        most: how many sentences to return at most.
+        drained: whether the cluster is healthy again, and a consumer has read every partition to its end.
+        most: the maximum number of messages to return.
     """
     checks: Iterable[Callable[[History], Problems]] = (*SAFETY_CHECKS, never_read) if drained else SAFETY_CHECKS
     problems: list[str] = []
