@@ -18,6 +18,23 @@ TAKE_A_CONSUMER_FIRST = ("zbroker.Producer.transaction()", "zbroker.AsyncProduce
 """Their first argument has another name now. That it still takes a timeout is tested with the transactions."""
 
 
+SEND_OPTIONS = "partition timestamp headers on_delivery"
+SPELLED_OUT = {
+    "zbroker.AsyncProducer()": (
+        "acks linger_ms batch_bytes compression buffer_bytes delivery_timeout request_timeout block_on_full max_block "
+        "serializer key_serializer key client_id transactional_id transaction_timeout"
+    ),
+    "zbroker.AsyncProducer.send_and_wait()": SEND_OPTIONS,
+    "zbroker.AsyncProducer.send_many()": SEND_OPTIONS,
+    "zbroker.Transaction.send()": SEND_OPTIONS,
+    "zbroker.Transaction.send_many()": f"{SEND_OPTIONS} timestamps",
+    "zbroker.AsyncTransaction.send()": SEND_OPTIONS,
+    "zbroker.AsyncTransaction.send_many()": f"{SEND_OPTIONS} timestamps",
+    "zbroker.testing.nodes.running_node()": "port topics limits http log_format name cluster key kafka",
+}
+"""Functions that took `**options` in a release, with the keyword arguments that they must still accept."""
+
+
 def parse(listing):
     return {
         thing: set(words.split()) for thing, _, words in (f"{line} ".partition(": ") for line in listing.splitlines())
@@ -45,8 +62,10 @@ def test_everything_of_a_release_is_still_there(commit, today):
     if commit == FIRST:
         for thing in REORDERED:
             released[thing] = {word for word in released[thing] if ":" not in word}
-        released["zbroker.AsyncProducer.send_many()"] -= {"**"}  # the options that it took have names now
-        released["zbroker.AsyncProducer.send_many()"] |= {"partition=", "timestamp=", "headers=", "on_delivery="}
+    for thing, options in SPELLED_OUT.items():
+        if "**" in released.get(thing, ()):
+            released[thing].remove("**")
+            released[thing] |= {f"{option}=" for option in options.split()}
     for thing in released.keys() & TAKE_A_CONSUMER_FIRST:
         released[thing] = {word.replace("0:timeout", "0:consumer") for word in released[thing]}
     assert lost(released, today) == []

@@ -454,9 +454,32 @@ class ClusterProcesses:
 
 
 @contextlib.contextmanager
-def running_node(folder: Path, **settings: Any) -> Iterator[NodeProcess]:
+def running_node(
+    folder: Path,
+    *,
+    port: int | None = None,
+    topics: Mapping[str, Any] | None = None,
+    limits: Mapping[str, Any] | None = None,
+    http: bool = False,
+    log_format: str = "human",
+    name: str = "node1",
+    cluster: Mapping[str, Any] | None = None,
+    key: Path | str | None = None,
+    kafka: Mapping[str, Any] | None = None,
+) -> Iterator[NodeProcess]:
     """Runs a node during a `with` block, and kills it at the end. The arguments are those of `NodeProcess`."""
-    node = NodeProcess(folder, **settings)
+    node = NodeProcess(
+        folder,
+        port=port,
+        topics=topics,
+        limits=limits,
+        http=http,
+        log_format=log_format,
+        name=name,
+        cluster=cluster,
+        key=key,
+        kafka=kafka,
+    )
     try:
         yield node.start()
     finally:

@@ -1,8 +1,8 @@
 """`AsyncProducer`: `Producer` for asyncio.
 
-Same cores, same threads and same arguments as the sync faces. What the client's thread has to tell a loop it collects
-and hands over with one `call_soon_threadsafe` (`LoopQueue`), so any event loop will do, and none per record. Never
-polls a socket.
+It wraps a `Producer`, and never polls a socket itself. The client's thread collects its notifications for the event
+loop, and passes them on with one `call_soon_threadsafe` (see `LoopQueue`) instead of one call per record. This works
+with any event loop.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ import asyncio
 from collections.abc import Collection, Generator, Iterable
 from time import monotonic
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from zbroker.client.aio.bridge import LOOP_SLICE, Bridge, task_waiter
 from zbroker.client.base_client import EXIT_TIMEOUT, wait_for_orphans
 from zbroker.client.latch import check_timeout
 from zbroker.client.producer.delivery import Delivery, DeliveryGroup, OnDelivery, ProducerBatch, unsettled
-from zbroker.client.producer.producer import CLOSE_LINGER, Producer
+from zbroker.client.producer.producer import BATCH_BYTES, BUFFER_BYTES, CLOSE_LINGER, Producer
 from zbroker.client.producer.transaction import (
     SEND_MANY_REFUSALS,
     SEND_REFUSALS,
@@ -26,7 +26,10 @@ from zbroker.client.producer.transaction import (
     split_arguments,
 )
 from zbroker.client.records import Record, RecordMetadata
+from zbroker.client.serializers import Serializer
 from zbroker.errors import BufferFull, WaitTimedOut
+from zbroker.protocol.compression import Compression
+from zbroker.security.keys import KeyOption
 
 if TYPE_CHECKING:
     from zbroker.client.aio.consumer import AsyncConsumer
@@ -74,19 +77,57 @@ class AsyncTransaction(BaseTransaction):
     Cancelling the block aborts the transaction. Cancelling during the commit leaves the outcome unknown.
     """
 
-    async def send(self, topic: str, value: Any, key: Any = None, **options: Any) -> AsyncDelivery:
+    async def send(
+        self,
+        topic: str,
+        value: Any,
+        key: Any = None,
+        *,
+        partition: int | None = None,
+        timestamp: int | None = None,
+        headers: Any = (),
+        on_delivery: OnDelivery | None = None,
+    ) -> AsyncDelivery:
         """Sends a record in this transaction, like `Transaction.send`."""
         self._has_results = True
-        delivery: AsyncDelivery = await self._await_call(SEND_REFUSALS, self._send, topic, value, key, **options)
+        delivery: AsyncDelivery = await self._await_call(
+            SEND_REFUSALS,
+            self._send,
+            topic,
+            value,
+            key,
+            partition=partition,
+            timestamp=timestamp,
+            headers=headers,
+            on_delivery=on_delivery,
+        )
         return delivery
 
     async def send_many(
-        self, topic: str, values: Iterable[Any], keys: Iterable[Any] | None = None, **options: Any
+        self,
+        topic: str,
+        values: Iterable[Any],
+        keys: Iterable[Any] | None = None,
+        *,
+        partition: int | None = None,
+        timestamp: int | None = None,
+        headers: Any = (),
+        on_delivery: OnDelivery | None = None,
+        timestamps: Iterable[int] | None = None,
     ) -> AsyncDelivery:
         """Sends many records in this transaction, like `AsyncProducer.send_many`."""
         self._has_results = True
         group: AsyncDelivery = await self._await_call(
-            SEND_MANY_REFUSALS, self._send_many, topic, values, keys, **options
+            SEND_MANY_REFUSALS,
+            self._send_many,
+            topic,
+            values,
+            keys,
+            partition=partition,
+            timestamp=timestamp,
+            headers=headers,
+            on_delivery=on_delivery,
+            timestamps=timestamps,
         )
         return group
 
@@ -100,7 +141,7 @@ class AsyncTransaction(BaseTransaction):
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:  # fmt: skip
+    ) -> None:
         await self._exit(error)
 
 
@@ -112,15 +153,49 @@ class AsyncProducer:
         print((await delivery).offset)
     """
 
-    def __init__(self, servers: str | Iterable[str] | None = None, **options: Any) -> None:
+    def __init__(
+        self,
+        servers: str | Iterable[str] | None = None,
+        *,
+        acks: Literal["all", "leader", "none"] = "all",
+        linger_ms: float = 5,
+        batch_bytes: int = BATCH_BYTES,
+        compression: Compression = "none",
+        buffer_bytes: int = BUFFER_BYTES,
+        delivery_timeout: float = 120.0,
+        request_timeout: float = 10.0,
+        block_on_full: bool = True,
+        max_block: float | None = None,
+        serializer: Serializer = None,
+        key_serializer: Serializer = None,
+        key: KeyOption = None,
+        client_id: str = "zbroker-producer",
+        transactional_id: str | None = None,
+        transaction_timeout: float = 60.0,
+    ) -> None:
         self._bridge = Bridge()
         self._sends = 0
         """Sends since the last check of the time."""
         self._yield_at = 0.0
-        self._max_block = 0.0 if not options.pop("block_on_full", True) else options.pop("max_block", None)
-        options.pop("max_block", None)
+        self._max_block = max_block if block_on_full else 0.0
         check_timeout(self._max_block, "max_block")
-        self._producer = Producer(servers, block_on_full=False, **options)
+        self._producer = Producer(
+            servers,
+            acks=acks,
+            linger_ms=linger_ms,
+            batch_bytes=batch_bytes,
+            compression=compression,
+            buffer_bytes=buffer_bytes,
+            delivery_timeout=delivery_timeout,
+            request_timeout=request_timeout,
+            block_on_full=False,  # this class waits instead, without blocking the event loop
+            serializer=serializer,
+            key_serializer=key_serializer,
+            key=key,
+            client_id=client_id,
+            transactional_id=transactional_id,
+            transaction_timeout=transaction_timeout,
+        )
         self._transactions: Transactions | None = None
         if (blocking := self._producer._transactions) is not None:
             self._transactions = Transactions(self, blocking.manager, task_waiter(), blocking.stall_reason)
@@ -157,9 +232,14 @@ class AsyncProducer:
         while True:
             try:
                 delivery = self._producer.send(
-                    topic, value, key, partition=partition, timestamp=timestamp, headers=headers,
+                    topic,
+                    value,
+                    key,
+                    partition=partition,
+                    timestamp=timestamp,
+                    headers=headers,
                     on_delivery=on_delivery,
-                )  # fmt: skip
+                )
             except BufferFull:
                 if not await self._wait_for_free_bytes(deadline):
                     raise
@@ -173,16 +253,36 @@ class AsyncProducer:
             await asyncio.sleep(0)
             self._yield_at = monotonic() + LOOP_SLICE
 
-    async def send_and_wait(self, topic: str, value: Any, key: Any = None, **options: Any) -> RecordMetadata:
+    async def send_and_wait(
+        self,
+        topic: str,
+        value: Any,
+        key: Any = None,
+        *,
+        partition: int | None = None,
+        timestamp: int | None = None,
+        headers: Any = (),
+        on_delivery: OnDelivery | None = None,
+    ) -> RecordMetadata:
         """Sends a record and waits until it is delivered."""
-        metadata: RecordMetadata = await (await self.send(topic, value, key, **options))
+        delivery = await self.send(
+            topic, value, key, partition=partition, timestamp=timestamp, headers=headers, on_delivery=on_delivery
+        )
+        metadata: RecordMetadata = await delivery
         return metadata
 
     async def send_many(
-        self, topic: str, values: Iterable[Any], keys: Iterable[Any] | None = None, *, partition: int | None = None,
-        timestamp: int | None = None, headers: Any = (), on_delivery: OnDelivery | None = None,
+        self,
+        topic: str,
+        values: Iterable[Any],
+        keys: Iterable[Any] | None = None,
+        *,
+        partition: int | None = None,
+        timestamp: int | None = None,
+        headers: Any = (),
+        on_delivery: OnDelivery | None = None,
         timestamps: Iterable[int] | None = None,
-    ) -> AsyncDelivery:  # fmt: skip
+    ) -> AsyncDelivery:
         """Sends many records, like `Producer.send_many`. Await the result to get a list of their metadata."""
         deadline = None if self._max_block is None else monotonic() + self._max_block
         while not (self._producer._connection.started or wait_for_orphans(0)):
@@ -258,7 +358,7 @@ class AsyncProducer:
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:  # fmt: skip
+    ) -> None:
         await self.close(None if kind is None else EXIT_TIMEOUT)
 
     def __reduce__(self) -> Any:

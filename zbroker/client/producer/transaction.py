@@ -19,7 +19,7 @@ from zbroker.client.consumer import offset_committer
 from zbroker.client.consumer.consumer import BaseConsumer, Consumer, transaction_inputs
 from zbroker.client.consumer.transaction_input import Claim, TransactionInput
 from zbroker.client.latch import check_not_client_thread, check_timeout
-from zbroker.client.producer.delivery import Delivery, DeliveryGroup
+from zbroker.client.producer.delivery import Delivery, DeliveryGroup, OnDelivery
 from zbroker.client.producer.transaction_manager import TransactionManager, TransactionState
 from zbroker.client.records import Record
 from zbroker.client.waiter import Waiter, run
@@ -385,22 +385,54 @@ def _aborted_by(error: BaseException) -> ZBrokerError:
 class Transaction(BaseTransaction):
     """Records and offsets that are committed together or not at all. `Producer.transaction` creates it."""
 
-    def send(self, topic: str, value: Any, key: Any = None, **options: Any) -> Delivery:
+    def send(
+        self,
+        topic: str,
+        value: Any,
+        key: Any = None,
+        *,
+        partition: int | None = None,
+        timestamp: int | None = None,
+        headers: Any = (),
+        on_delivery: OnDelivery | None = None,
+    ) -> Delivery:
         """Sends a record, as `Producer.send` does. If its delivery fails, the transaction is aborted.
 
         If this call itself rejects the record, for example with `SerializationError`, the record is not part of the
         transaction. You can catch the error and continue.
         """
         self._has_results = True
-        delivery: Delivery = self._call(SEND_REFUSALS, self._send, topic, value, key, **options)
+        delivery: Delivery = self._call(
+            SEND_REFUSALS, self._send, topic, value, key, partition, timestamp, headers, on_delivery
+        )
         return delivery
 
     def send_many(
-        self, topic: str, values: Iterable[Any], keys: Iterable[Any] | None = None, **options: Any
+        self,
+        topic: str,
+        values: Iterable[Any],
+        keys: Iterable[Any] | None = None,
+        *,
+        partition: int | None = None,
+        timestamp: int | None = None,
+        headers: Any = (),
+        on_delivery: OnDelivery | None = None,
+        timestamps: Iterable[int] | None = None,
     ) -> DeliveryGroup:
         """Sends many records, as `Producer.send_many` does."""
         self._has_results = True
-        group: DeliveryGroup = self._call(SEND_MANY_REFUSALS, self._send_many, topic, values, keys, **options)
+        group: DeliveryGroup = self._call(
+            SEND_MANY_REFUSALS,
+            self._send_many,
+            topic,
+            values,
+            keys,
+            partition=partition,
+            timestamp=timestamp,
+            headers=headers,
+            on_delivery=on_delivery,
+            timestamps=timestamps,
+        )
         return group
 
     def commit_offsets(self, consumer: Consumer, offsets: Any = None) -> None:
