@@ -21,6 +21,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zbroker import Admin, Job, Producer, QueueWorker, job_headers
+from zbroker._util.extras import missing_extra
 from zbroker._util.forks import exit_if_forked
 from zbroker.client.worker.job import error_text
 from zbroker.client.worker.shared_connection import SharedConnection
@@ -31,9 +32,7 @@ try:
     from dramatiq.middleware import Callbacks, GroupCallbacks, Interrupt, Pipelines, Retries
     from dramatiq.results import Results
 except ModuleNotFoundError as error:
-    raise ModuleNotFoundError(
-        f"{error}: install zbroker with its extra, 'zbroker[dramatiq]'", name=error.name
-    ) from None
+    raise ModuleNotFoundError(f"{error}: {missing_extra('zbroker.dramatiq', 'dramatiq')}", name=error.name) from None
 
 if TYPE_CHECKING:
     from zbroker.security.keys import KeyOption

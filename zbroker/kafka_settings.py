@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from zbroker._util import listening
+from zbroker._util.extras import missing_extra
 from zbroker.errors import AddressInUse, ConfigError
 from zbroker.units import Address
 
@@ -63,9 +64,7 @@ def default_advertised(listen: Address, own_host: str) -> Address:
 def check_installed() -> None:
     """Raises `ConfigError` if the extra `kafka` is not installed."""
     if not all(map(importlib.util.find_spec, ("aiokafka", "cramjam", "kafka", "re2"))):
-        raise ConfigError(
-            "the Kafka gateway needs the extra `kafka`; in zbroker's folder, run `pip install '.[kafka]'`"
-        )
+        raise ConfigError(missing_extra("the Kafka gateway", "kafka"))
 
 
 def tls_context(settings: GatewaySettings) -> ssl.SSLContext | None:

@@ -89,7 +89,7 @@ def test_a_mistake_in_the_file_is_reported_with_its_line(lines, expected, refusa
 
 def test_a_missing_extra_is_named(refusal, monkeypatch):
     monkeypatch.setattr(importlib.util, "find_spec", lambda _name: None)
-    assert "`pip install '.[mqtt]'`" in refusal("mqtt://127.0.0.1/a", "topic:a")[1]
+    assert "needs the extra `mqtt`; install it with" in refusal("mqtt://127.0.0.1/a", "topic:a")[1]
 
 
 @pytest.mark.parametrize("password", ["s3cret", "s3@c:r/et", "123", "12/s3"])

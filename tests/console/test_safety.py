@@ -131,7 +131,7 @@ def test_ctrl_c_during_a_change_says_that_its_outcome_is_unknown(servers: str, t
 def test_the_command_says_what_it_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "add --tls-cert or --behind-proxy" in CliRunner().invoke(command, ["--listen", "0.0.0.0:5540"]).output
     monkeypatch.setitem(sys.modules, "uvicorn", None)
-    assert "pip install '.[web]'" in CliRunner().invoke(command).output
+    assert "needs the extra `web`; install it with" in CliRunner().invoke(command).output
 
 
 def test_only_a_key_that_the_cluster_knows_signs_in(lab: Lab, shared: ConsoleProcess) -> None:

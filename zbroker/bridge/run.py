@@ -10,6 +10,7 @@ from concurrent.futures import Future, wait
 from typing import Any
 
 from zbroker import TopicDescription
+from zbroker._util.extras import missing_extra
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, Job, Sink, Stopped
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.shared_group import watching_group
@@ -31,7 +32,7 @@ def check_extras(settings: BridgeSettings) -> None:
     """Raises `BridgeError` if a library is missing."""
     kind = settings.outside.kind
     if kind in LIBRARIES and importlib.util.find_spec(LIBRARIES[kind]) is None:
-        raise BridgeError(f"this bridge needs the extra `{kind}`; in zbroker's folder, run `pip install '.[{kind}]'`")
+        raise BridgeError(missing_extra("this bridge", kind))
 
 
 def run_bridge(job: Job) -> None:

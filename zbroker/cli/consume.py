@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from zbroker._util.extras import missing_extra
 from zbroker._util.text import command_line
 from zbroker.cli import terminal
 from zbroker.cli.parsing import (
@@ -289,7 +290,7 @@ def _to_parquet(path: Path, fields: Sequence[str], with_topic: bool, flatten: bo
     try:
         from zbroker.cli.files.parquet_output import ParquetWriter, TooManyColumns
     except ImportError:
-        raise click.ClickException("--parquet needs pyarrow; run pip install '.[arrow]' in zbroker's clone") from None
+        raise click.ClickException(missing_extra("--parquet", "arrow")) from None
     if str(path) == "-" or not path.parent.is_dir() or (path.exists() and not path.is_file()):
         raise click.BadParameter(
             f"found {str(path)!r}, expected a file in a folder that exists", param_hint="'--parquet'"

@@ -20,6 +20,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+from zbroker._util.extras import install_command
 from zbroker.errors import ConfigError
 from zbroker.kafka.errors import CloseConnection
 from zbroker.protocol.batch import Buffer
@@ -124,8 +125,8 @@ def schema(name: str) -> Fields:
         file = Path(package.origin or "").parent / "protocol" / "schemas" / "resources" / file.name
         if not file.exists():
             raise ConfigError(
-                f"the Kafka gateway needs {file}, which this version of kafka-python lacks; in zbroker's folder, run "
-                "`pip install '.[kafka]'`"
+                f"the Kafka gateway needs {file}, which this version of kafka-python lacks; install a supported version "
+                f"with `{install_command('kafka')}`"
             )
     found: Fields = json.loads(re.sub(r"(?m)^\s*//.*", "", file.read_text(encoding="utf-8")))
     return found

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 from typing import Any, Literal
 
+from zbroker._util.extras import missing_extra
 from zbroker.errors import InvalidApp
 from zbroker.streams.events import Events, EventsFailed, Origin
 from zbroker.streams.frames import to_frame
@@ -23,8 +24,7 @@ def load_library(frames: FrameFormat) -> Any:
     try:
         return importlib.import_module(_LIBRARIES[frames])
     except ImportError:
-        advice = f"in zbroker's folder, run `pip install '.[{frames}]'`"
-        raise InvalidApp(f"@app.batches needs {_LIBRARIES[frames]}; {advice}") from None
+        raise InvalidApp(missing_extra("@app.batches", frames)) from None
 
 
 class Batches(Operator):
