@@ -335,7 +335,7 @@ class _Consumer(dramatiq.Consumer):
             message = _Held(job, self)
             delay = message.take_delay()
         except (dramatiq.DecodeError, ValueError, OverflowError) as error:
-            reason = f"it is no message of Dramatiq's: {error.__cause__ or error}"
+            reason = f"it is not a Dramatiq message: {error.__cause__ or error}"
             log.error("%r is rejected: %.300r", job, reason)
             job.reject(reason)
             return None

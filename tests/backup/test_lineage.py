@@ -78,6 +78,6 @@ def test_a_restore_goes_on_if_the_feature_level_cannot_be_raised(node, tmp_path,
     monkeypatch.setattr(BatchClient, "begin_restore", refuse_ancestors)
     report = restore(node.servers, tmp_path / "saved")
     assert report.records == 2
-    assert ["cannot remember all that readings continued" in note for note in report.notes] == [True]
+    assert ["cannot record which topics readings was restored from" in note for note in report.notes] == [True]
     with BatchClient(node.servers) as client:
         assert ancestors_of(client.metadata().topics[0]) == (Ancestor(saved.topics[0].topic_id),)

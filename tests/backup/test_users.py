@@ -46,7 +46,7 @@ def test_a_backup_without_the_right_to_the_users_says_so(old, tmp_path, monkeypa
     kept, lacking = backup(old[0].servers, "saved"), backup(old[0].servers, "other")
     assert (kept.users, kept.problems, lacking.users, lacking.problems) == (2, [], 0, [])
     assert "the users stay in the backup as they were" in kept.notes[0]
-    assert "the users were not saved: that takes the cluster's key" in lacking.notes[0]
+    assert "the users were not saved: that requires the cluster's key" in lacking.notes[0]
 
 
 def test_another_cluster_key_and_a_name_that_is_taken_are_named(old, tmp_path, monkeypatch):

@@ -121,7 +121,7 @@ def test_after_an_old_image_a_copy_finds_its_place_and_a_table_asks(new, site, s
     assert sinks.copied() == expected
 
     status, said = run(*sinks.table, "--until-end")
-    assert (status, "`--on-diverged newer` to go on at offset 5" in said) == (1, True)
+    assert (status, "`--on-diverged newer` to continue at offset 5" in said) == (1, True)
     assert sinks.rows() == list(range(10))
     assert run(*sinks.table, "--until-end", "--on-diverged", "newer")[0] == 0
     assert sinks.rows() == expected

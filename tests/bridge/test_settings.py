@@ -45,7 +45,7 @@ def refusal(capsys, monkeypatch):
         ("pull:tcp://*:5556 topic:a", "add --bind --open"),
         (f"pull:{SOCKET} topic:a --subscribe x", "--subscribe is for a source sub:"),
         (f"pull:{SOCKET} topic:a --from 0", "--from is for a source topic:"),
-        (f"topic:a push:{SOCKET} --partition 0", "--partition is for a source that is no topic"),
+        (f"topic:a push:{SOCKET} --partition 0", "--partition is for a source that is not a topic"),
         (f"topic:a pub:{SOCKET} --last-values --group g", "--last-values and --group cannot be used together"),
         (f"topic:a pub:{SOCKET} --speed 0", "expected a factor above 0"),
         (f"topic:a pub:{SOCKET} --speed nan", "expected a factor above 0"),

@@ -284,7 +284,7 @@ def test_a_bound_socket_names_a_peer_that_it_turns_away(peer, servers, topic, br
         program(zmq.PUSH, connect=address, plain_username=b"ada", plain_password=b"s3cret")
     else:
         program(zmq.PUB, connect=address)
-    source.wait_to_say("the bridge takes a PUSH")
+    source.wait_to_say("the bridge requires a PUSH")
     right.send(b"2")
     wait_for(lambda: values(servers, topic) == [b"1", b"2"], PATIENCE)
     assert source.stop() == 0

@@ -248,7 +248,7 @@ BAD = [
     ("unknown_topic", ["'nowhere'"], AlterTopic(name="nowhere", settings={"retention": "1d"}), None),
     ("unknown_topic", ["'nowhere'"], DeleteTopic(name="nowhere", request_id="1"), None),
     ("unknown_topic", ["id"], Fetch(topic_id="f" * 32, offset=0), None),
-    ("topic_changed", ["made again"], Fetch(topic="t", topic_id="f" * 32, offset=0), None),
+    ("topic_changed", ["created again"], Fetch(topic="t", topic_id="f" * 32, offset=0), None),
     ("unknown_partition", ["0 to 0", "7"], Produce(topic="t", partition=7), batch([b"a"])),
     ("unknown_partition", ["0 to 0", "7"], ListOffsets(topic="t", partition=7), None),
     ("offset_out_of_range", ["offset 5"], Fetch(topic="t", offset=5), None),

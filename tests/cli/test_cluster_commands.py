@@ -380,7 +380,7 @@ def test_a_majority_of_the_voters_is_given_up_only_where_a_person_says_so(
     assert "node1 is the controller" in said(cluster, *arguments, status=1)
     cluster.controller = None
     line = said(cluster, *arguments, status=1)
-    assert "node2, node3 would be given up for good" in line
+    assert "node2, node3 would be given up permanently" in line
     assert line.endswith("use --yes")
     assert cluster.voters == ["node1", "node2", "node3"]
     done = run(cluster, *arguments, "--yes")

@@ -128,7 +128,7 @@ def test_wrong_arguments_are_named(admin, name):
         (lambda: admin.discard(name, [(name, 0, -1)]), "a list of"),
         (lambda: admin.jobs(name, "all"), "state is"),
         (lambda: admin.jobs(name, limit=0), "limit is"),
-        (lambda: admin.declare_queue(name, [name]), "a name of its own"),
+        (lambda: admin.declare_queue(name, [name]), "a separate argument"),
         (lambda: admin.describe_queue(""), "queue name"),
     ):
         with pytest.raises(InvalidRequest, match=sentence):

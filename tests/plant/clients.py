@@ -161,7 +161,7 @@ class Watch(Reader):
         Event.MORE_PARTITIONS: Outcome(
             "A topic with several partitions is no table. It takes a new topic.",
             lost=(Round.BEFORE, Round.MEANWHILE),
-            says="so it is no table",
+            says="so it is not a table",
             remedy=lambda part: part.recreate_topic(),
         ),
     }

@@ -11,7 +11,7 @@ from zbroker.security.keys import TOKENS_MAX, KeyPair, cluster_key, parse_key
 def test_no_more_tokens_are_scanned_than_a_key_file_can_have(monkeypatch, text):
     scanned, fetch = [], yaml.scanner.Scanner.fetch_more_tokens
     monkeypatch.setattr(yaml.scanner.Scanner, "fetch_more_tokens", lambda scanner: scanned.append(1) or fetch(scanner))
-    with pytest.raises(ConfigError, match="no key file"):
+    with pytest.raises(ConfigError, match="not a key file"):
         parse_key(text.encode())
     assert 0 < len(scanned) <= TOKENS_MAX
 

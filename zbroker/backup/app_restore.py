@@ -86,16 +86,16 @@ class AppRestore:
                 self.going_on.append(app)
             except UNREADABLE as error:
                 self.notes.append(
-                    f"stream app {app} cannot go on where it was: {error}; after `{command_line('app reset', app)}` it "
-                    "computes its results again, also those that its topics have"
+                    f"stream app {app} cannot go on where it was: {error}; after `{command_line('app reset', app)}` "
+                    "it computes its results again, including results that are already in its topics"
                 )
         for (topic_id, _), ahead in self._ahead.items():
             self.left_out[topic_id] += sum(ahead.values())
         self.notes += self._note_left_out()
         saved = {app_of(topic.name) for topic in manifest.topics if not topic.deleted}
         self.notes += [
-            f"the backup lacks stream app {app}, since no run has saved it to its end; it starts anew, and computes "
-            "its results again, also those that its topics have"
+            f"the backup lacks stream app {app}, because no run has saved it completely; it starts from the "
+            "beginning, and writes results that are already in its topics again"
             for app in manifest.wanted_apps
             if app not in saved
         ]
@@ -104,7 +104,8 @@ class AppRestore:
         """Raises one of `UNREADABLE` if the app cannot go on; then nothing of it is changed."""
         if app not in self._manifest.apps:
             raise InvalidApp(
-                "the backup lacks a consistent copy of it: an older zbroker made it, or of only some topics"
+                "the backup lacks a consistent copy of it: an older zbroker made the backup, or the backup has only "
+                "some of its topics"
             )
         registry = next(
             (one for one in self._chosen.values() if app_of(one.name) == app and is_registry(one.name)), None

@@ -318,7 +318,7 @@ class _RestoreJob:
             if there is None or (there.restoring and there.restored_from == saved.topic_id):
                 missing.append(saved.name)
         if not missing:
-            return "name another cluster with --servers: this one has all topics of the backup"
+            return "name another cluster with --servers: this cluster already has all topics of the backup"
         command = command_line("restore", self._folder.path, topic=missing)
         return f"restore only what is missing in the cluster ({_join_names(missing)}) with `{command}`"
 
@@ -525,9 +525,9 @@ def _note_changes(topics: list[RestoredTopic]) -> Iterator[str]:
 def _note_missing_ancestors(made: dict[str, messages.Topic]) -> Iterator[str]:
     if names := [topic.name for topic in made.values() if not topic.ancestors]:
         yield (
-            f"the cluster cannot remember all that {_join_names(names)} continued, since a node is down or older than "
-            "0.5.0; a bridge that was ahead of the backup may stop and ask where to go on, and a bridge from MQTT may "
-            "begin a new session"
+            f"the cluster cannot record which topics {_join_names(names)} was restored from, because a node is down "
+            "or older than 0.5.0; a bridge that was ahead of the backup may stop and ask where to continue, and a "
+            "bridge from MQTT may begin a new session"
         )
 
 

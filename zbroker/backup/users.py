@@ -19,7 +19,7 @@ def save_users(client: BatchClient, cluster: MetadataReply, manifest: Manifest, 
         manifest.users = client.users() if cluster.cluster_keys else []
         manifest.cluster_keys = list(cluster.cluster_keys)
     except Forbidden:
-        report.notes.append(f"the users {stays}: that takes the cluster's key, or a user with --admin")
+        report.notes.append(f"the users {stays}: that requires the cluster's key, or a user with --admin")
     except ClientClosed:
         raise
     except ZBrokerError as error:
@@ -40,8 +40,8 @@ def users_to_restore(client: BatchClient, manifest: Manifest, notes: list[str], 
     if manifest.users is None:
         if cluster.cluster_keys:
             notes.append(
-                "the backup lacks the users, since an older zbroker made it, or a user without --admin; their key "
-                "files are refused until `zbroker user add` has made new ones"
+                "the backup lacks the users, because it was made by an older zbroker or by a user without --admin; "
+                "their key files are refused, so create new key files with `zbroker user add`"
             )
         return []
     if not cluster.cluster_keys:

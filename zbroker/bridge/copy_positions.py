@@ -107,7 +107,7 @@ class CopyPosition:
 
     def _warn_of_no_copy(self) -> None:
         """Warns if the source still has records that the sink may have got or not."""
-        problem = f"the sink {self._sink_place} has no copy of a record of {self._source_place} to go on from"
+        problem = f"the sink {self._sink_place} has no copy of a record of {self._source_place} to continue from"
         if self._has_progress:
             reset = command_line("group reset", self._job.settings.group, topic=self._source.topic.name, to="earliest")
             self._job.warn(

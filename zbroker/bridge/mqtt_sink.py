@@ -71,8 +71,8 @@ class MqttSink(Sink):
             if self._suspects:
                 self._job.warn_seldom(
                     "suspect",
-                    f"{self._job.settings.sink} has ended the connection at {_place(records[0])}; if that goes on, "
-                    "the broker's log may say what it has against that message's topic or size",
+                    f"{self._job.settings.sink} has ended the connection at {_place(records[0])}; if this repeats, "
+                    "check the broker's log for a problem with that message's topic or size",
                 )
             self._suspects = max(self._suspects, sent)
             raise
@@ -114,7 +114,7 @@ class MqttSink(Sink):
             try:
                 topic = topic.replace("{key}", record.key.decode())
             except UnicodeDecodeError:
-                return "has a key that is no text"
+                return "has a key that is not text"
         size = len(topic.encode())
         # A broker would end the connection at each attempt.
         if _NOT_IN_A_TOPIC.search(topic) or size > TOPIC_BYTES_MAX:

@@ -82,7 +82,7 @@ def _choose_after_divergence(job: Job, source: PartitionHistory, last: Position)
     advice = f"`--on-diverged earliest` to read all again from offset {source.start}, which repeats records"
     if "newer" in choices:
         advice = (
-            f"`--on-diverged newer` to go on at offset {choices['newer']}, behind the records that are not newer than "
-            f"the sink's, or with {advice}"
+            f"`--on-diverged newer` to continue at offset {choices['newer']}, after the records that are not newer "
+            f"than the sink's, or with {advice}"
         )
     raise BridgeError(f"{problem}, and it is not known where the new records begin; start the bridge with {advice}")

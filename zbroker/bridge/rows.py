@@ -216,7 +216,8 @@ class Columns:
         elif kind == "text" and fields.keys() == {VALUE}:
             # One "online" among readings would make text of all later numbers.
             raise Misfit(
-                f"its value is no JSON object or number, and there is no text column {VALUE}: {_shown(fields[field])}"
+                f"its value is not a JSON object or number, and there is no text column {VALUE}: "
+                f"{_shown(fields[field])}"
             )
         row.new_columns[name] = Column(kind)
         folded_names.add(fold(name))

@@ -168,7 +168,7 @@ class BridgeSettings:
 _OPTIONS: dict[str, tuple[tuple[str, ...], str]] = {
     **dict.fromkeys(("bind", "open", "hwm"), (SOCKETS, "ZeroMQ sockets")),
     "subscribe": (("sub",), "a source sub:"),
-    "partition": ((*SOCKET_SOURCES, "from mqtt", "from parquet"), "a source that is no topic"),
+    "partition": ((*SOCKET_SOURCES, "from mqtt", "from parquet"), "a source that is not a topic"),
     **dict.fromkeys(("group", "until_end", "speed"), (("from topic",), "a source topic:")),
     **dict.fromkeys(("start", "until"), (("from topic", "from parquet"), "a source topic: or parquet:")),
     "on_diverged": (("topic", "sql", "to parquet"), "the sinks topic:, sql: and parquet:"),

@@ -137,9 +137,9 @@ class BridgeSocket:
         if settings.bind:  # libzmq gives no reason for a wrong socket type or version
             self._job.warn_seldom(
                 "kind",
-                f"a program connected to {self._address} and was turned away, or left during the handshake; the bridge "
-                f"takes a {peer} without a password or key that speaks ZMTP 3, as "
-                "libzmq 4 does. An older program has to bind, and the bridge to connect",
+                f"a program connected to {self._address} and was turned away, or left during the handshake; the "
+                f"bridge requires a {peer} without a password or key that speaks ZMTP 3, as libzmq 4 does. An older "
+                "program has to bind, and the bridge to connect",
             )
         elif self._failed_handshakes >= FAILED_HANDSHAKES:
             self._job.warn_seldom(
@@ -236,7 +236,7 @@ def _explain(address: str, number: int, *, binds: bool) -> str:
     if not binds:
         return f"cannot connect to {address}: {zmq.strerror(number)}"
     advice = {
-        errno.EADDRINUSE: "; if it is the program that binds there, leave out --bind",
+        errno.EADDRINUSE: "; if your program binds that address, leave out --bind",
         errno.EADDRNOTAVAIL: "; name an IP address of this machine, or leave out --bind",
         errno.ENODEV: "; name an IP address of this machine, or leave out --bind",
         errno.EEXIST: "; choose another path",

@@ -42,9 +42,10 @@ class FilledColumns:
             self._is_stored = False
             self._job.warn_seldom(
                 FILLED.name,
-                f"--upsert resets every column for which a record has no field, also your own; to keep those, run "
-                f"`CREATE TABLE IF NOT EXISTS {FILLED.name} (table_name TEXT, column_name TEXT)`, and grant the "
-                f"bridge's user SELECT and INSERT on it, and SELECT on {self._table.name!r}",
+                "--upsert resets every column for which a record has no field, including columns that you have "
+                f"added; to keep your columns, run `CREATE TABLE IF NOT EXISTS {FILLED.name} (table_name TEXT, "
+                "column_name TEXT)`, and grant the bridge's user SELECT and INSERT on it, and SELECT on "
+                f"{self._table.name!r}",
             )
 
     def add(self, connection: sa.Connection, rows: Sequence[Row]) -> set[str]:

@@ -305,7 +305,7 @@ class TopicReader:
                 self._place_again([TopicPartition(topic, partition)])
                 return
             raise BridgeError(
-                f"the bridge is to go on at offset {offset} of {topic}/{partition}, which ends at "
+                f"the bridge should continue at offset {offset} of {topic}/{partition}, which ends at "
                 f"{error.details.get('end')}; choose an earlier --from, or a new sink if the topic has lost records"
             )
         report_deleted(self._job, topic, partition, offset, start)

@@ -310,7 +310,7 @@ def skip(servers: str, timeout: float, name: str, yes: bool) -> None:
             raise click.ClickException(f"app {name} has nothing that can be skipped; see `{show}`")
         for error in errors:
             print_info(error)
-        confirm(lambda: "give these records up for good?", yes=yes)
+        confirm(lambda: "skip these records permanently?", yes=yes)
         admin.skip(name)
     print_info(f"app {name} skips them at its next start")
 

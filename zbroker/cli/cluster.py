@@ -479,11 +479,12 @@ def accept_voter_loss(admin: Admin, yes: bool) -> None:
     here, gone = ", ".join(left), ", ".join(lost)
     if not yes:
         raise InvalidRequest(
-            f"{gone} would be given up for good, with all records that {here} does not have, and with the latest "
-            "changes of topics; their data folders could not be used any more. Start them if you can; if not, use --yes"
+            f"{gone} would be given up permanently. You would lose all records that {here} does not have, and the "
+            "latest changes of topics; their data folders could not be used any more. Start them if you can; if not, "
+            "use --yes"
         )
     # The lost nodes get their votes back by themselves, as far as that lets the cluster lose more machines.
     print_info(
         f"{here} went on without {gone}; start {'it' if len(lost) == 1 else 'them'} again on empty data folders, and "
-        "`zbroker cluster status --wait` says when all is well"
+        "`zbroker cluster status --wait` shows when the cluster is healthy"
     )

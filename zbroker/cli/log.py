@@ -295,7 +295,7 @@ def _raise_problems(found: list[VerifiedLog], pairs: list[ReplicaPair]) -> None:
     if different:
         raise DataDamaged(
             f"replicas differ: {_join_names(different)}; start the nodes together, so that they agree on what is "
-            "committed, stop them in order, and verify again"
+            "committed, stop them gracefully, and verify again"
         )
 
 

@@ -285,7 +285,7 @@ def discard(admin: Admin, name: str, places: tuple[Place, ...], every: bool, yes
     what = "all dead jobs" if chosen is None else format_count(len(chosen), "job")
     confirm(lambda: f"discard {what} of queue {name}? This cannot be undone", yes=yes)
     leased = command_line("queue jobs", name, state="leased")
-    why_not = f"finished, unknown or in a worker's hand; `{leased}` lists the jobs in hand"
+    why_not = f"finished, unknown or leased to a worker; `{leased}` lists the leased jobs"
     _report(name, admin.discard(name, chosen), chosen, "discarded", why_not)
 
 

@@ -115,8 +115,8 @@ class BaseClient:
 
     def __reduce__(self) -> NoReturn:
         raise NotPicklable(
-            f"a {type(self).__name__} holds sockets and a thread and cannot be pickled; "
-            "pass its servers and options, and open another one over there"
+            f"a {type(self).__name__} holds sockets and a thread and cannot be pickled; pass its servers and options, "
+            "and create a new client in the other process"
         )
 
     def __repr__(self) -> str:

@@ -100,7 +100,7 @@ def wait_timed_out(what: str, timeout: float | None, reason: str) -> WaitTimedOu
         what: the subject of the error's sentence.
         reason: what is known to be wrong with the cluster; may be empty.
     """
-    sentence = f"{what} not acknowledged within {timeout or 0:g} s, and the client goes on trying"
+    sentence = f"{what} not acknowledged within {timeout or 0:g} s, and the client keeps trying"
     return WaitTimedOut(f"{sentence}; {reason}" if reason else sentence, trouble=reason)
 
 

@@ -27,7 +27,7 @@ def to_bytes(value: Any, what: str = "value") -> bytes | None:
         try:
             return value.encode()
         except UnicodeEncodeError as error:
-            raise SerializationError(f"the {what} is no valid Unicode: {error}") from None
+            raise SerializationError(f"the {what} is not valid Unicode: {error}") from None
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     raise SerializationError(

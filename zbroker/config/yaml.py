@@ -218,7 +218,9 @@ def parse(data: bytes, file: Path) -> YamlValue:
         ) from None
     except (ValueError, OverflowError):  # of chr(), for an escape such as "\U99999999"
         mark = loader.get_mark()
-        problem_text = "not YAML: found an escape that is no character; put a value with backslashes in single quotes"
+        problem_text = (
+            "not YAML: found an escape that is not a character; put a value with backslashes in single quotes"
+        )
         raise _error(file, mark.line, mark.column, problem_text) from None
     if node is None:
         raise _error(file, 0, 0, "found an empty file, expected a mapping of keys to values")

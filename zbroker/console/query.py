@@ -88,7 +88,7 @@ class Query(msgspec.Struct, frozen=True):
         for name in self.field_names if sample else ():
             if all(look_up(one, name) is MISSING for one in found):
                 names = [*dict.fromkeys(other[:60] for one in found for other, _ in islice(flatten(one), 12))][:12]
-                others = f"it has {', '.join(names)}" if names else "its values are no objects in JSON or MessagePack"
+                others = f"it has {', '.join(names)}" if names else "its values are not objects in JSON or MessagePack"
                 return visible(f"A sample of the records has no field {name}; {others}.")
         return ""
 

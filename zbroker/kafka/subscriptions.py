@@ -149,5 +149,5 @@ def _compile(regex: str) -> Any:
         return re2.compile(regex, _OPTIONS)
     except re2.error as error:
         raise KafkaError(
-            Code.INVALID_REGULAR_EXPRESSION, f"{regex!r} is no regular expression of RE2: {error}"
+            Code.INVALID_REGULAR_EXPRESSION, f"{regex!r} is not a valid RE2 regular expression: {error}"
         ) from None

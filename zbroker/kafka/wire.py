@@ -125,8 +125,8 @@ def schema(name: str) -> Fields:
         file = Path(package.origin or "").parent / "protocol" / "schemas" / "resources" / file.name
         if not file.exists():
             raise ConfigError(
-                f"the Kafka gateway needs {file}, which this version of kafka-python lacks; install a supported version "
-                f"with `{install_command('kafka')}`"
+                f"the Kafka gateway needs {file}, which this version of kafka-python lacks; install a supported "
+                f"version with `{install_command('kafka')}`"
             )
     found: Fields = json.loads(re.sub(r"(?m)^\s*//.*", "", file.read_text(encoding="utf-8")))
     return found

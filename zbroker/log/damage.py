@@ -32,7 +32,7 @@ def merge_ranges(ranges: Iterable[tuple[int, int]], start: int = 0, end: int = 1
 def damaged_error(first: int, behind: int) -> DataDamaged:
     """The error for a range of offsets that cannot be read."""
     return DataDamaged(
-        f"the records at offsets {first} to {behind - 1} are damaged on disk; reading can go on at {behind}",
+        f"the records at offsets {first} to {behind - 1} are damaged on disk; reading can continue at {behind}",
         first=first, next=behind,
     )  # fmt: skip
 

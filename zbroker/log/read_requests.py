@@ -212,7 +212,7 @@ def _undecided_error(header: BatchHeader) -> DataDamaged:
     first, behind = header.base_offset, header.next_offset
     return DataDamaged(
         f"the records at offsets {first} to {behind - 1} belong to a transaction whose outcome is lost to damage on "
-        f"disk; reading can go on at {behind}",
+        f"disk; reading can continue at {behind}",
         first=first, next=behind,
     )  # fmt: skip
 

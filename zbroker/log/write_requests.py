@@ -488,7 +488,7 @@ class TruncateFully(StorageRequest):
         try:
             return self._discard_all(files)
         except os_errors.LIMIT_ERRORS as error:
-            raise StorageFailed(f"{self.owner} could not be begun anew: {error}") from error
+            raise StorageFailed(f"{self.owner} could not be reset: {error}") from error
 
     def _discard_all(self, files: Files) -> TruncationResult:
         for base in self.segments:

@@ -216,8 +216,9 @@ def rollback_error(node: str, tokens: Sequence[int], known: int) -> DataFolderEr
     """The error of a node whose data folder the cluster refuses. It says what the operator can do."""
     if known == ABANDONED:
         return DataFolderError(
-            f"the cluster went on without the data folder of {node}, by `zbroker cluster accept-loss`: start {node} on "
-            "an empty one. What only the old one has is not in the cluster any more; `zbroker log show` reads it"
+            f"the cluster went on without the data folder of {node}, by `zbroker cluster accept-loss`: start {node} "
+            "on an empty folder. Data that only the old folder has is no longer in the cluster; `zbroker log show` "
+            "reads it"
         )
     if known == FORGOTTEN:
         return DataFolderError(
@@ -226,13 +227,13 @@ def rollback_error(node: str, tokens: Sequence[int], known: int) -> DataFolderEr
         )
     if is_rolled_back(tokens, known):
         return DataFolderError(
-            f"the data folder of {node} is an older copy, as out of a backup or a snapshot: the cluster knows of votes "
-            f"and records that it lacks. Move it away and start {node} on an empty folder, which the other nodes fill; "
-            f"if it votes, `zbroker cluster replace-voter {node}` lets it vote again. If all nodes were put back from "
-            "copies, run the one with the newest copy, and let it go on by `zbroker cluster accept-loss`"
+            f"the data folder of {node} is an older copy, such as from a backup or a snapshot: the cluster knows of "
+            f"votes and records that it lacks. Move it away and start {node} on an empty folder, which the other "
+            f"nodes fill; if it votes, `zbroker cluster replace-voter {node}` lets it vote again. If all nodes were "
+            "restored from copies, start the node with the newest copy, and run `zbroker cluster accept-loss`"
         )
     return DataFolderError(
-        f"the data folder of {node} is newer than the cluster: the other nodes were put back from an older copy, as "
-        "out of a backup or a snapshot. To go on with what this folder has, stop the others, run this node alone, and "
-        f"let it go on by `zbroker cluster accept-loss`; to give that up, start {node} on an empty folder"
+        f"the data folder of {node} is newer than the cluster: the other nodes were restored from an older copy, such "
+        "as a backup or a snapshot. To keep the data in this folder, stop the other nodes, run this node alone, and "
+        f"run `zbroker cluster accept-loss`; to discard that data, start {node} on an empty folder"
     )

@@ -82,7 +82,7 @@ def split_request(frames: Sequence[Frame]) -> tuple[tuple[bytes, ...], Frame, Se
     if (count := len(rest) + bool(envelope)) > FRAMES_MAX:
         raise MalformedMessage(f"a message has at most {FRAMES_MAX} frames, and this one has {count}")
     if not rest or not len(rest[0]):
-        raise MalformedMessage("a message is a head, one MessagePack map, and bodies behind it; the head is missing")
+        raise MalformedMessage("a message is a head, one MessagePack map, and bodies after it; the head is missing")
     return envelope, rest[0], rest[1:]
 
 

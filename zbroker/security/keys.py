@@ -164,8 +164,9 @@ def read_key(path: Path) -> KeyFile:
         raise ConfigError(f"the key file {path} cannot be read: {error.strerror}", file=str(path)) from None
     if found is None:
         raise ConfigError(
-            f"{path} is no key file, or is damaged: expected user, cluster, and a public and a secret key that belong "
-            "together; copy the file again. If you have edited it, keys and addresses such as [::1]:5550 need quotes",
+            f"{path} is not a key file, or is damaged: expected user, cluster, and a public and a secret key that "
+            "belong together; copy the file again. If you have edited it, keys and addresses such as [::1]:5550 need "
+            "quotes",
             file=str(path),
         )
     return found
@@ -194,7 +195,7 @@ def parse_key(content: bytes) -> KeyFile:
     """A key that stays in memory, from the content of a key file that anybody may have sent. Raises `ConfigError`."""
     found = _parse(_as_written(content), Path("your key file"))
     if found is None:
-        raise ConfigError("that is no key file; expected a file that `zbroker user add` or `zbroker key new` wrote")
+        raise ConfigError("that is not a key file; expected a file that `zbroker user add` or `zbroker key new` wrote")
     return msgspec.structs.replace(found, servers="", in_memory=True)
 
 

@@ -116,7 +116,7 @@ def forbidden(user: str, right: Right | Literal["admin"], name: str) -> Forbidde
     name = name[:260]
     option: str | bool
     if right == "admin":
-        what, option = f"send {name}, which takes the right admin", True
+        what, option = f"send {name}, which requires the right admin", True
     elif name:
         what, option = f"{_VERBS[right]} {name!r}", name
     else:

@@ -80,8 +80,8 @@ def correction_cautions(node: Node, step: str, way_out: str) -> Iterator[str]:
     """Yields the warning for a step that cannot take a result back, if it gets corrections."""
     if has_corrections(node):
         yield (
-            f"{step} gets the corrections of allowed_lateness=, and takes each for a record of its own, so a replay "
-            f"may differ; {way_out}, or {_WAIT}"
+            f"{step} gets the corrections of allowed_lateness=, and treats each as a separate record, so a replay may "
+            f"differ; {way_out}, or {_WAIT}"
         )
 
 
@@ -103,7 +103,7 @@ def update_cautions(node: Node, aggregates: dict[str, Aggregate], topics: Collec
     name = min(doubtful, key=lambda name: doubtful[name].of_updates != "wrong")
     sentence = (
         f"{name}={doubtful[name].description} gets results that replace each other (of an aggregate without a window, "
-        "of .changes(), or corrections that come through a topic), and takes each for a record of its own"
+        "of .changes(), or corrections that come through a topic), and treats each as a separate record"
     )
     advice = "aggregate the original records by this key, or the results of windows without a topic in between"
     if doubtful[name].of_updates == "wrong" and has_updates(node):  # a topic may have other writers

@@ -144,7 +144,7 @@ class TransactionCoordinator:
             advice = RESERVE_ADVICE
         else:
             return
-        raise InvalidRequest(f"{count:,} transactional ids are coordinated here, and no new one is taken; {advice}")
+        raise InvalidRequest(f"{count:,} transactional ids are coordinated here, and no new id is accepted; {advice}")
 
     def add(self, name: str, producer: Producer, targets: Iterable[Target]) -> Transaction:
         """Adds partitions and groups, and opens a transaction if none is open."""

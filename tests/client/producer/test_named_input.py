@@ -129,7 +129,7 @@ def test_after_an_abort_records_are_tried_again_or_come_again(place, producer, c
     records = take(consumer)
     copy(place, producer, consumer, records, fails=True)
     copy(place, producer, consumer, records[:1])
-    with pytest.raises(TransactionAborted, match="forget the records"):
+    with pytest.raises(TransactionAborted, match="discard the current records"):
         copy(place, producer, consumer, records[2:])
     assert not consumer.ended
     assert take(consumer, 3) == records[1:]
@@ -258,7 +258,7 @@ def test_records_of_a_deleted_topic_do_not_commit_those_of_its_successor(place, 
         place.admin.create_topic(place.input)
         place.consumer(b"new").close()
         take(consumer, 1)
-        with pytest.raises(TransactionAborted, match="another record"):
+        with pytest.raises(TransactionAborted, match="a different record"):
             copy(place, producer, consumer, old)
         copy(place, producer, consumer, take(consumer, 1))
     assert place.read() == [b"new"]

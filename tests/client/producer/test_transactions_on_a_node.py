@@ -243,7 +243,7 @@ def test_ctrl_c_anywhere_in_a_block_leaves_a_true_outcome_and_a_usable_producer(
 
 def test_a_successor_fences(place):
     with place.producer() as old, contextlib.ExitStack() as stack:
-        with pytest.raises(ProducerFenced, match="ids of their own") as raised, old.transaction() as tx:
+        with pytest.raises(ProducerFenced, match="need different ids") as raised, old.transaction() as tx:
             tx.send(place.name, b"1").result(WAIT)
             new = stack.enter_context(place.producer())
             place.write(new, b"2")

@@ -288,7 +288,7 @@ def test_a_topic_that_is_changed_is_no_table_any_more(change):
     admin.call(messages.AlterTopic(name="t", settings=change, request_id="alter"))
     cluster.run(1)
     for call in (table.items, watcher.changes, lambda: table.put(b"k", b"2")):
-        with pytest.raises(InvalidRequest, match="so it is no table"):
+        with pytest.raises(InvalidRequest, match="so it is not a table"):
             call()
 
 

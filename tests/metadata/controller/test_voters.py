@@ -70,7 +70,7 @@ def test_a_change_of_voters(
         ("a", "a", "remove", "a", {}, InvalidRequest, "the only voter"),
         ("a", "a", "replace", "", {"a": "new"}, InvalidRequest, "the only voter"),
         ("abc", "c", "replace", "abc", {}, InvalidRequest, "nothing to replace"),
-        ("abc", "x", "replace", "abc", {}, InvalidRequest, "no voter: add it"),
+        ("abc", "x", "replace", "abc", {}, InvalidRequest, "not a voter: add it"),
         ("abc", "b", "remove", "ab", {}, NotReady, "a, c there would be no majority .* c is not"),
         ("abc", "c", "replace", "a", {"c": "new"}, NotReady, "b is not"),
     ],

@@ -170,10 +170,10 @@ def test_what_a_node_finds_by_itself() -> None:
 @pytest.mark.parametrize(
     ("here", "there", "advice"),
     [
-        (0, 3, "which has 3 topics, and this one has none. Leave c as it is."),
-        (3, 0, "which has no topics. To have it in this one, stop b and c, and start c with a new, empty folder"),
-        (3, 1, "which has 1 topic. To have it in this one, save its records (`zbroker backup`), start c with"),
-        (0, -1, "To have it in this one, save its records (`zbroker backup`), start c with"),
+        (0, 3, "which has 3 topics, and this cluster has none. Leave c as it is."),
+        (3, 0, "which has no topics. To add it to this cluster, stop b and c, and start c with a new, empty folder"),
+        (3, 1, "which has 1 topic. To add it to this cluster, save its records (`zbroker backup`), start c with"),
+        (0, -1, "To add it to this cluster, save its records (`zbroker backup`), start c with"),
     ],
 )  # fmt: skip
 def test_nobody_is_told_to_empty_the_folder_that_has_the_topics(here: int, there: int, advice: str) -> None:

@@ -68,7 +68,7 @@ def test_all_addresses_are_of_both_families(host: str) -> None:
 def test_an_address_that_is_not_the_machines_is_refused_with_those_that_are() -> None:
     with pytest.raises(AddressInUse) as refused:
         bind_address.open_server_socket(NOBODYS, 5550, 1)
-    assert f"change `listen`, for {NOBODYS} is no address of this machine" in str(refused.value)
+    assert f"change `listen`, because {NOBODYS} is not an address of this machine" in str(refused.value)
     for own in bind_address.local_addresses():
         assert own in str(refused.value)
         assert bind_address.is_local(own)
@@ -80,9 +80,9 @@ def test_an_address_that_is_not_the_machines_is_refused_with_those_that_are() ->
         ("node1.test", "::", ["::1"], ["::1"], ""),
         ("node1.test", "0.0.0.0", ["10.0.0.1", "fd00::1"], ["10.0.0.1", "fd00::1"], ""),
         ("10.0.0.1", "10.0.0.1", ["10.0.0.1"], ["10.0.0.1"], ""),
-        (NOBODYS, "::", [NOBODYS], [], "no address of this machine, which has 10.0.0.1: right where"),
-        ("node1.test", "0.0.0.0", ["::1"], ["::1"], "which is ::1 here, but listens on 0.0.0.0 alone"),
-        ("10.0.0.1", "127.0.0.1", ["10.0.0.1"], ["10.0.0.1"], "but listens on 127.0.0.1 alone"),
+        (NOBODYS, "::", [NOBODYS], [], "not an address of this machine (10.0.0.1). That is fine if"),
+        ("node1.test", "0.0.0.0", ["::1"], ["::1"], "which is ::1 here, but listens only on 0.0.0.0"),
+        ("10.0.0.1", "127.0.0.1", ["10.0.0.1"], ["10.0.0.1"], "but listens only on 127.0.0.1"),
     ],
 )  # fmt: skip
 def test_an_address_where_others_may_not_get_through_is_doubted(

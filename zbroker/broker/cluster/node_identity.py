@@ -103,10 +103,10 @@ def name_taken_error(settings: BrokerSettings, message: NameInUse) -> NameTaken:
     node, here, there = (settings.node, Address(settings.host, settings.port), Address(message.host, message.port))
     if message.disk_was_copied:
         return NameTaken(
-            f"{node} runs already, at {there}, and this one, at {here}, is on a copy of its data folder. Stop one of "
+            f"{node} runs already, at {there}, and this node, at {here}, is on a copy of its data folder. Stop one of "
             "the two. A second machine needs a name, an address and a data folder of its own"
         )
     return NameTaken(
-        f"another node calls itself {node}, at {there}; this one is at {here}. If this machine is a new one, give it a "
-        f"name of its own, under `node:` and `nodes:`. If it is to take the place of the other, stop that first"
+        f"another node calls itself {node}, at {there}; this node is at {here}. If this machine is new, give it a "
+        "different name under `node:` and `nodes:`. If it replaces the other node, stop the other node first"
     )

@@ -123,7 +123,7 @@ class GroupService(CoordinatorService[GroupShard]):
             self._request_channel.reply(to, self._all_groups())
             return
         if topic is None:
-            raise UnknownTopic(f"there is no topic {TOPIC}: no group has been asked for yet")
+            raise UnknownTopic(f"there is no topic {TOPIC}: no group has been used yet")
         if request.partition >= len(topic.partitions):
             raise UnknownPartition(f"{TOPIC} has {len(topic.partitions)} partitions")
         shard = self._led_shard(topic, request.partition, "the groups")

@@ -106,7 +106,7 @@ class CoordinatorService(Generic[Shard]):
         topic = self._quorum.cluster_state.topic_by_name(self._topic)
         if topic is None:
             self._create_topic(now)
-            raise NotReady(f"{self._topic}, where {self._kind}s are kept, is being made; try again in a moment")
+            raise NotReady(f"{self._topic}, where {self._kind}s are kept, is being created; try again in a moment")
         return self._led_shard(topic, partition_of(name, len(topic.partitions)), f"{self._kind} {name!r}")
 
     def _led_shard(self, topic: TopicState, number: int, what: str) -> Shard:

@@ -59,9 +59,9 @@ class Readiness:
             return f"{self._waiting_for_cluster()}; the data folder of {node} is new, and has no records"
         if self._quorum.cluster_state.voters.get(node, disk) != disk:
             return (
-                f"its replacement: this data folder is new, and the voter {node} had another. If that is there still, "
-                f"start {node} with it as its `data:`; if it is lost for good, `zbroker cluster replace-voter {node}` "
-                "gives the vote to this one"
+                f"its replacement: this data folder is new, and the voter {node} had another. If the old folder still "
+                f"exists, start {node} with it as its `data:`; if it is permanently lost, `zbroker cluster "
+                f"replace-voter {node}` gives the vote to the new folder"
             )
         if self.live_controller() is None:
             return self._waiting_for_controller(waited)
@@ -70,7 +70,7 @@ class Readiness:
         if known is not None and known.disk_id != disk and not replaced:
             return (
                 f"its place: {node} was at {known.host}:{known.port} until a moment ago, on another data folder. This "
-                "one takes its place if it is not back within half a minute"
+                "node takes its place if it is not back within half a minute"
             )
         return "its logs and the controller"
 
@@ -127,10 +127,10 @@ class Readiness:
         voters = sorted(self._quorum.voter_set.voters)
         if not voters:
             return (
-                "a controller, which takes a majority of the voters; this node's disk is new, and will hear from the "
-                f"controller who votes; it hears {heard}"
+                "a controller, which requires a majority of the voters; this node's disk is new, and will hear from "
+                f"the controller who votes; it hears {heard}"
             )
-        wanted = f"a controller, which takes a majority of the voters ({', '.join(voters)}); it hears {heard}"
+        wanted = f"a controller, which requires a majority of the voters ({', '.join(voters)}); it hears {heard}"
         unnamed = [voter for voter in voters if voter not in (*settings.peers, settings.node)]
         if unnamed:
             wanted += f". This node's file does not name {', '.join(unnamed)}: start it with a file that does"
@@ -152,13 +152,13 @@ class Readiness:
         if self._peers.identity_conflicts.first_release:
             return "upgrade the other nodes too", ""
         if any(self._peer_transport.connection_problem(node).endswith(KEY_ADVICE) for node in settings.peers):
-            return "give all nodes the same key file, and restart those that had another", ""
+            return "give all nodes the same key file, and restart the nodes that had a different key", ""
         if settings.node not in self._quorum.voter_set.reachable(()):
             # Only a voter can continue without them, and it gives that advice itself.
             return "start the others with the data folders that they had", ""
         advice = (
-            "start the others with the data folders that they had. If these are gone for good, or refused as older "
-            "copies, this node can go on without them"
+            "start the other nodes with their old data folders. If those folders are permanently lost, or refused as "
+            "older copies, this node can continue without them"
         )
         place = Address(*(settings.advertised or (settings.host, settings.port)))
         return advice, command_line("cluster accept-loss", servers=place)

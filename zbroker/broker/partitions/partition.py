@@ -368,7 +368,7 @@ class Partition:
         """The leadership under which records are taken here. Raises as `check_readable` does."""
         if self.state != "open":
             self.check_readable()
-            raise ShuttingDown("the node is stopping and takes nothing new; another try finds it again")
+            raise ShuttingDown("the node is stopping and accepts no new requests; try again")
         if self.leader is None:
             raise self.not_leader_error()
         return self.leader
@@ -401,8 +401,8 @@ class Partition:
         """Why a request is refused where too few replicas are in sync."""
         isr = [] if self.leader is None else self.leader.isr
         return NotEnoughReplicas(
-            f"{self.name} has {len(isr)} replicas in sync ({', '.join(isr)}), and takes records for "
-            f"acks all from {self.settings.min_insync} on (min_insync)",
+            f"{self.name} has {len(isr)} replicas in sync ({', '.join(isr)}), and acks=all requires at least "
+            f"{self.settings.min_insync} (min_insync)",
             outcome_unknown=outcome_unknown,
         )
 

@@ -130,7 +130,7 @@ def check_room(partition: Partition, size: int) -> None:
     quota = partition.memory_quota
     if quota.used + size > quota.limit:
         raise Overloaded(
-            f"{quota.used} bytes wait for the disk at this node, which takes {quota.limit} (limits: memory)"
+            f"{quota.used} bytes wait for the disk at this node, and the limit is {quota.limit} (limits: memory)"
         )
 
 
@@ -171,8 +171,8 @@ def restore(partition: Partition, chunk: Frame, *, previous_end_offset: int, dea
     log, leader = partition.log, _check_restorable(partition)
     if previous_end_offset > log.end_offset:
         missing = OffsetOutOfRange(
-            f"{partition.name} ends at offset {log.end_offset}, and what is to be restored goes on at "
-            f"{previous_end_offset}; send what lies between first",
+            f"{partition.name} ends at offset {log.end_offset}, and the batches to restore begin at "
+            f"{previous_end_offset}; send the missing batches first",
             start=log.start_offset, end=log.end_offset,
         )  # fmt: skip
         partition.refuse_as_leader(respond, missing)

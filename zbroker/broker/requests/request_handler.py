@@ -294,7 +294,7 @@ class RequestHandler:
     ) -> RequestContext | None:
         """Returns the context with its user, or None if the request is refused."""
         if bodies and wire.has_foreign_body(request, bodies[0]):
-            raise CorruptBatch("the frame behind the head is not the one that was sent with it (body_crc)")
+            raise CorruptBatch("the frame after the head is not the one that was sent with it (body_crc)")
         authorizer, right = self._authorizer, self.apis[type(request)].right
 
         def refuse(_: ZBrokerError | None) -> None:

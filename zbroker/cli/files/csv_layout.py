@@ -109,7 +109,7 @@ def _notes_on_guesses(header: Row, body: list[Row], options: ReadOptions) -> lis
     if options.header_line or options.columns or _has_named_fields(header, options) or is_above_values(header, body):
         return []
     note = (
-        f"line {header.line} is taken for the header, though no column below it has only numbers or times; give "
+        f"line {header.line} is used as the header, although no column below it has only numbers or times; give "
         "--header-line to confirm or change that, --skip-rows for units, or --columns if there is no header"
     )
     return [note]

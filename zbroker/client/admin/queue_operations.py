@@ -25,7 +25,9 @@ PAGE_JOBS = 1000
 
 def declare_queue(name: str, topics: Iterable[str], settings: dict[str, Any]) -> Operation[QueueDescription]:
     """See `Admin.declare_queue`."""
-    require(all(isinstance(topic, str) for topic in topics), f"each topic is a name of its own, not {topics!r}")
+    require(
+        all(isinstance(topic, str) for topic in topics), f"pass each topic name as a separate argument, not {topics!r}"
+    )
     message = messages.DeclareQueue(
         queue=check_queue_name(name), topics=list(topics), settings=settings_to_send(settings)
     )
@@ -37,7 +39,9 @@ def declare_queue(name: str, topics: Iterable[str], settings: dict[str, Any]) ->
 def remove_topics(name: str, topics: tuple[str, ...]) -> Operation[QueueDescription]:
     """See `Admin.remove_from_queue`."""
     require(bool(topics), "name at least one topic; `delete_queue` deletes the whole queue")
-    require(all(isinstance(topic, str) for topic in topics), f"each topic is a name of its own, not {topics!r}")
+    require(
+        all(isinstance(topic, str) for topic in topics), f"pass each topic name as a separate argument, not {topics!r}"
+    )
     present = (yield from describe_queue(name)).topics
     for topic in topics:
         if topic not in present:

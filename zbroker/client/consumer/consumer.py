@@ -209,7 +209,7 @@ class BaseConsumer(BaseClient):
         me = self._waiter.current_caller()
         is_nested = self._caller is not None  # a callback calls, which is refused below
         if is_nested and self._caller != me:
-            raise InvalidRequest("a consumer belongs to one thread, or task; another one is in a call of it now")
+            raise InvalidRequest("a consumer belongs to one thread, or task; another thread or task is using it now")
         self._collector.last_error = None
         in_hand = self._subscription.in_hand
         try:

@@ -202,7 +202,8 @@ class ConsumerCoordinator:
         self.fetcher.check_ended()
         if self.fetcher.is_spare and self.fetcher.ended:
             log.warning(
-                "the other members of group %s have every partition: this one reads nothing more, and ends (until_end)",
+                "the other members of group %s have every partition: this member reads nothing more, and ends "
+                "(until_end)",
                 self.settings.group,
             )
 

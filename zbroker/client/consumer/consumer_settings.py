@@ -154,7 +154,7 @@ def parse_until(until: Any) -> int | None:
         moment = parse_start(until)
         if isinstance(moment, tuple):
             return moment[1]
-    raise InvalidRequest(f'until is a datetime, a timedelta (so long ago) or ("time", milliseconds), not {until!r}')
+    raise InvalidRequest(f'until is a datetime, a timedelta (that long ago) or ("time", milliseconds), not {until!r}')
 
 
 def check_time(time: int) -> int:

@@ -138,8 +138,8 @@ class GroupCalls:
             positions = subscription.to_commit(in_hand=not self.in_callback)
             if self.in_callback and subscription.is_beyond(positions):
                 raise TransactionAborted(
-                    "its consumer closes with records in hand, whose results it may have or not: commit before "
-                    "close(), or name the offsets", reason="input",
+                    "its consumer is closing with records that may not be processed yet: commit before close(), or "
+                    "pass the offsets", reason="input",
                 )  # fmt: skip
             positions |= subscription.unconfirmed()  # it may hold results of these, which need their offsets
         lost = subscription.unsettled(self._coordinator.committer.committed)
@@ -189,7 +189,7 @@ class GroupCalls:
         if partition is not None and not partition.was_handed_out(record.offset):
             raise NotOwned(
                 f"offset {record.offset} of {record.topic}/{record.partition} was handed out before the partition was "
-                "given to another member; it has come back, and goes on behind what is committed",
+                "given to another member; the partition has come back, and continues from its committed offset",
                 partitions=[list(tp)],
             )
 

@@ -231,7 +231,7 @@ class PartitionFetcher:
         self.state = "starting"
         self.emitted_position = -1
         topic, partition = self.tp
-        sentence = f"topic {topic!r} was deleted and made again; the next call reads the new one from its start"
+        sentence = f"topic {topic!r} was deleted and created again; the next call reads the new topic from its start"
         self._stop_with_error(TopicChanged(sentence, topic=topic, partition=partition))
 
     def close(self) -> None:
@@ -313,7 +313,7 @@ class PartitionFetcher:
             try:
                 self._buffer_batches(merger.on_push(push, body))
             except ZBrokerError as error:
-                log.warning("a pushed batch of %s is no good and will be fetched: %s", self.tp, error)
+                log.warning("a pushed batch of %s is invalid and will be fetched: %s", self.tp, error)
         if self.state == "fetching" and self.last_push_at is not None:
             self._go_live_if_caught_up()
 
@@ -718,8 +718,8 @@ class PartitionFetcher:
             self.end_offset, self.awaited_end = None, -1  # it may be beyond what there is now
             self.start, self.start_epoch, self.state = position, epoch, "starting"
         self._stop_with_error(Diverged(
-            f"the log of {topic}/{partition} was rewritten: what is at offsets {position} to {before - 1} "
-            "is no longer what was read there; the next call goes on with what is there now",
+            f"the log of {topic}/{partition} was rewritten: what is at offsets {position} to {before - 1} is no "
+            "longer what was read there; the next call continues with what is there now",
             first=position, next=before, epoch=epoch,
         ))  # fmt: skip
 
@@ -736,8 +736,8 @@ class PartitionFetcher:
 def _rolled_back_error(tp: TopicPartition, position: int) -> Diverged:
     """Returns the error for a log whose leader epochs cannot tell where two histories part."""
     return Diverged(
-        f"the cluster has come back from an old disk image, so {tp.topic}/{tp.partition} may have other records before "
-        f"offset {position} than were read; the next call goes on at that offset",
+        f"the cluster has come back from an old disk image, so {tp.topic}/{tp.partition} may have other records "
+        f"before offset {position} than were read; the next call continues at that offset",
         first=position,
         next=position,
         epoch=-1,

@@ -191,8 +191,8 @@ class TransactionInput:
             mismatch = _find_mismatch(offsets, subscription.first_uncommitted(tp, len(offsets)), place)
             if mismatch and offsets[0] in self._plainly_committed.get(tp, ()):
                 raise InvalidRequest(
-                    f"consumer.commit() has committed offset {offsets[0]} of {place} without its results, so the group "
-                    "does not get the record again. Remove that call, and go back with `zbroker group reset`"
+                    f"consumer.commit() has committed offset {offsets[0]} of {place} without its results, so the "
+                    "group does not get the record again. Remove that call, and rewind with `zbroker group reset`"
                 )
             if subscription.get_owned(tp) is None:
                 if is_outdated or subscription.get(tp) is not None:
@@ -201,7 +201,7 @@ class TransactionInput:
                     f"this consumer has no uncommitted records of {place}, which is not assigned to it"
                 )
             if is_outdated and (replaced := subscription.find_replaced(tp, claim.timestamps[tp])) is not None:
-                self._refuse(claim, f"offset {replaced} of {place} holds another record by now", "input")
+                self._refuse(claim, f"offset {replaced} of {place} now holds a different record", "input")
             if mismatch and (is_outdated or self.state == "aborted"):
                 self._refuse(claim, mismatch, "input")
             if mismatch:

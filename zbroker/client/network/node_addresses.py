@@ -259,6 +259,7 @@ class NodeAddresses:
                 f"change `advertised` to what clients can reach"
             )
         return (
-            f"it does not answer at {advertised}, its address in the cluster's configuration ({reason}); correct that, "
-            f"or give clients another one there: `{name}: {{address: {advertised}, advertised: HOST:PORT}}`"
+            f"it does not answer at {advertised}, its address in the cluster's configuration ({reason}); correct that "
+            f"address, or set a separate address for clients: `{name}: {{address: {advertised}, advertised: "
+            "HOST:PORT}}`"
         )

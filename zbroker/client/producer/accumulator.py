@@ -305,8 +305,8 @@ class Accumulator:
             function, oldest = self.running_callback, next(iter(list(self.incomplete)), None)
             if function and oldest and self._clock() > oldest.deadline + EXPIRY_GRACE:
                 raise WaitTimedOut(
-                    f"on_delivery {function!r} has not returned for longer than a record may take, and holds up the "
-                    "producer; it must not block: have it hand over to another thread"
+                    f"on_delivery {function!r} has not returned within the delivery timeout, and blocks the producer; "
+                    "it must not block: move its work to another thread"
                 )
         return True
 

@@ -223,7 +223,7 @@ class BaseTransaction:
         except BaseException as interruption:
             self._leave(interruption)
             if self.outcome != "aborted":
-                interruption.add_note("This has not aborted the transaction: its `outcome` says what becomes of it.")
+                interruption.add_note("This has not aborted the transaction: its `outcome` has the result.")
             raise
         self._leave(error)
         is_fenced = isinstance(error, TransactionAborted) and shared.manager.fenced  # which the abort has brought out
@@ -249,7 +249,10 @@ class BaseTransaction:
         self._is_open = False
         self._state.calls.discard(self._caller)  # Ctrl-C may have left it there
         if error is None and self._would_skip_input:
-            sentence = "its consumer has to go back to the records of an earlier one: forget the records, and poll"
+            sentence = (
+                "its consumer has to rewind to the records of an earlier transaction: discard the current records, "
+                "and poll again"
+            )
             self._state.abort(TransactionAborted(sentence, reason="input"))
         elif error is None or self._state.wants_commit:
             self._state.commit()
@@ -293,8 +296,8 @@ class BaseTransaction:
         if manager.fenced is not None:
             return ProducerFenced(
                 f"a newer producer has taken the transactional_id {name!r}, or the cluster has lost its last "
-                f"transactions, and this one {fate}. Close this producer; those that are meant to run side by side "
-                "need ids of their own", outcome_unknown=is_unknown,
+                f"transactions, and this one {fate}. Close this producer; producers that run at the same time need "
+                "different ids", outcome_unknown=is_unknown,
             )  # fmt: skip
         if is_unknown:
             return type(cause)(f"the transaction of {name!r} {fate}: {cause}", outcome_unknown=True, **cause.details)

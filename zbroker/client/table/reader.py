@@ -97,8 +97,8 @@ class TableReader:
         cleanup, partitions = topic.settings.get("cleanup"), len(topic.partitions)
         if (cleanup, partitions) != ("compact", 1):
             raise InvalidRequest(
-                f"topic {name!r} has cleanup={cleanup} and partitions={partitions}, so it is no table; make one under "
-                f"another name, as in {create('NAME')}"
+                f"topic {name!r} has cleanup={cleanup} and partitions={partitions}, so it is not a table; create a "
+                f"table under another name, as in {create('NAME')}"
             )
         if topic.topic_id != self.copy.topic_id:
             self.copy = Copy(topic.topic_id)

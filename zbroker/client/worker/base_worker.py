@@ -57,12 +57,12 @@ class BaseWorker(BaseClient):
         require(isinstance(queue, str), f"queue is a name, not {queue!r}")
         require(len(topics) <= QUEUE_TOPICS_MAX, f"a queue has at most {QUEUE_TOPICS_MAX} topics, not {len(topics)}")
         for topic in topics:
-            require(isinstance(topic, str), f"each topic is an argument of its own, and a name; found {topic!r}")
+            require(isinstance(topic, str), f"pass each topic name as a separate argument; found {topic!r}")
             check_name(topic)
         require(isinstance(settings, Mapping | None), f'settings is a dict such as {{"attempts": 3}}, not {settings!r}')
         check_seconds(request_timeout=request_timeout)
         check_timeout(job_timeout, "job_timeout")
-        require(job_timeout != 0, "a job_timeout of 0 would fail every job; None is no limit")
+        require(job_timeout != 0, "a job_timeout of 0 would fail every job; use None for no limit")
         options = WorkerSettings(
             check_queue_name(queue), tuple(dict.fromkeys(topics)), settings_to_send(settings or {}), job_timeout,
             request_timeout, client_id[:255], wait_for_cluster,

@@ -63,9 +63,9 @@ def _too_few(state: ClusterState, replicas: int, min_insync: int) -> NotEnoughRe
     up = ", ".join(filter(state.is_up, sorted(state.nodes))) or "none"
     down = ", ".join(f"{node} is down ({state.fenced[node]})" for node in sorted(state.nodes) if node in state.fenced)
     return NotEnoughReplicas(
-        f"{replicas} replicas with min_insync {min_insync} take {min_insync} nodes that are up, and of the cluster's "
-        f"{len(state.nodes)} only these are: {up} ({down or 'no other is registered'}); "
-        f"start the others, or ask for a smaller min_insync",
+        f"{replicas} replicas with min_insync {min_insync} require {min_insync} nodes that are up, and of the "
+        f"cluster's {len(state.nodes)} only these are: {up} ({down or 'no other is registered'}); start the others, "
+        "or ask for a smaller min_insync",
         outcome_unknown=False,
     )
 

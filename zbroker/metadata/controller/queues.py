@@ -29,7 +29,7 @@ def find_queue(state: ClusterState, name: str) -> QueueState:
     """
     queue = state.queues.get(name)
     if queue is None:
-        raise UnknownQueue(f"there is no queue {name!r}; `zbroker queue list` shows those that there are")
+        raise UnknownQueue(f"there is no queue {name!r}; `zbroker queue list` shows the existing queues")
     return queue
 
 
@@ -57,7 +57,7 @@ def declare_queue(state: ClusterState, request: DeclareQueue, new_id: Callable[[
     if before is not None and before.topics and settings.order != before.settings.order:
         raise InvalidSetting(
             f"order: found {settings.order}, expected {before.settings.order}: it is fixed once a queue has a topic. "
-            f"Declare another queue, or start anew with `{command_line('queue delete', name)}`",
+            f"Declare another queue, or start over with `{command_line('queue delete', name)}`",
             setting="order",
         )
     topics = {} if before is None else dict(before.topics)

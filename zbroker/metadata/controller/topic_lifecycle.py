@@ -166,7 +166,7 @@ def find_topic(state: ClusterState, name: str | None, topic_id: str | None) -> T
             raise UnknownTopic(f"there is no topic with the id {topic_id[:40]!r}; it may be deleted")
         if name in state.topic_ids:
             raise TopicChanged(
-                f"topic {name!r} was deleted and made again: its id is {state.topic_ids[name]} now",
+                f"topic {name!r} was deleted and created again: its id is {state.topic_ids[name]} now",
                 topic_id=state.topic_ids[name],
             )
     elif name is not None:

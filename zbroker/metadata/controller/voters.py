@@ -83,11 +83,11 @@ def _replace(state: ClusterState, node: str, disks: Mapping[str, str]) -> list[M
     if state.replacing_voter == node:
         return []
     if node not in voters:
-        raise InvalidRequest(f"{node} is no voter: add it")
+        raise InvalidRequest(f"{node} is not a voter: add it")
     if disks.get(node) == voters[node]:
         raise InvalidRequest(f"{node} is up on the disk that votes: there is nothing to replace")
     if len(voters) == 1:
-        raise InvalidRequest(f"{node} is the only voter: nobody else has what it decided")
+        raise InvalidRequest(f"{node} is the only voter: no other node has the cluster's metadata")
     return [VoterReplacementChanged(node), VotersChanged(_without(voters, node))]
 
 

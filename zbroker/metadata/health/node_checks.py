@@ -156,8 +156,9 @@ def disk_full(facts: NodeFacts) -> Iterator[Problem]:
     if facts.disk_full:
         yield Problem(
             facts.node,
-            f"the disk of {facts.node} is full: it takes no records until there is room. Free some, or let records "
-            "expire. They go a segment at a time, the newest segment only once all of it has expired",
+            f"the disk of {facts.node} is full: it takes no records until there is room. Free some space, or let "
+            "records expire. Records are deleted a segment at a time, and the newest segment only once all of it has "
+            "expired",
             "zbroker topic alter TOPIC --set retention=TIME",
         )
 
@@ -202,19 +203,19 @@ def foreign_nodes(facts: NodeFacts) -> Iterator[Problem]:
         there = f"{node}, at {at}, belongs to another cluster"
         join = f"start {node} with a new, empty folder as its `data:`"
         if topics == 0:
-            yield Problem(node, f"{there}, which has no topics. To have it in this one, {first}{join}")
+            yield Problem(node, f"{there}, which has no topics. To add it to this cluster, {first}{join}")
         elif topics > 0 and facts.topics == 0:
             yield Problem(
                 node,
-                f"{there}, which has {_topics(topics)}, and this one has none. Leave {node} as it is. To have one "
+                f"{there}, which has {_topics(topics)}, and this cluster has none. Leave {node} as it is. To have one "
                 "cluster, stop all other nodes, and start them with new, empty folders as their `data:`",
             )
         else:
             has = f", which has {_topics(topics)}" if topics > 0 else ""
             yield Problem(
                 node,
-                f"{there}{has}. To have it in this one, save its records (`zbroker backup`), {join}, and bring them "
-                "here (`zbroker restore`)",
+                f"{there}{has}. To add it to this cluster, save its records (`zbroker backup`), {join}, and bring "
+                "them here (`zbroker restore`)",
             )
 
 
@@ -227,8 +228,8 @@ def never_there(facts: NodeFacts) -> Iterator[Problem]:
     for node, found in sorted(facts.never_joined.items()):
         yield Problem(
             node,
-            f"{node} stands in the file of {facts.node}, and is not in the cluster: start it, correct its address, or "
-            "take it out" + (f" ({found})" if found else ""),
+            f"{node} is listed in the file of {facts.node}, but is not in the cluster: start it, correct its address, "
+            "or remove it from the file" + (f" ({found})" if found else ""),
         )
 
 

@@ -52,7 +52,7 @@ def queue_dead_jobs(facts: NodeFacts) -> Iterator[Problem]:
             queue.name,
             f"queue {queue.name!r} has {_jobs(dead, 'dead job')}"
             + (f" (one with the error {queue.dead_error[:200]!r})" if queue.dead_error else "")
-            + ": mend the cause and redrive, or discard",
+            + ": fix the cause and redrive, or discard",
             command_line("queue jobs", queue.name, state="dead"),
         )
         for queue in facts.queues

@@ -103,12 +103,12 @@ class DataFolder:
         except BlockingIOError:
             owner = os.pread(self._lock, 20, 0).decode(errors="replace").strip() or "unknown"
             raise DataFolderError(
-                f"the data folder {self.path} is in use by another node (process {owner}); "
-                "stop that one, or name another folder with `data:`"
+                f"the data folder {self.path} is in use by another node (process {owner}); stop that node, or name "
+                "another folder with `data:`"
             ) from None
         if not self._owns_lock():
             raise DataFolderError(
-                f"the data folder {self.path} was just released by another node; start this one again"
+                f"the data folder {self.path} was just released by another node; start this node again"
             )
         os.ftruncate(self._lock, 0)
         os.pwrite(self._lock, f"{os.getpid()}\n".encode(), 0)

@@ -75,15 +75,15 @@ def find_problem(
         shown += f", which is {' and '.join(hosts)} here"
     if not local:
         return (
-            f"{node.name} is to be reached at {shown}, and that is no address of this machine, which has "
-            f"{', '.join(local_addresses)}: right where it is forwarded here, as by NAT or to a container, else change "
+            f"{node.name} has the address {shown}, which is not an address of this machine "
+            f"({', '.join(local_addresses)}). That is fine if NAT or a container forwards it here; otherwise change "
             "`address`"
         )
     if any(_covers(listen, host) for host in local):
         return ""
     return (
-        f"{node.name} is to be reached at {shown}, but listens on {listen} alone, so that nobody gets through: leave "
-        "out `listen`, which makes it listen there"
+        f"{node.name} has the address {shown}, but listens only on {listen}, so nobody can connect: leave out "
+        "`listen` to make it listen on its address"
     )
 
 

@@ -139,7 +139,7 @@ def bind_error(host: str, port: int, reason: str | None, setting: Setting = "lis
     address = str(Address(host, port))
     if not is_local(host):
         local = ", ".join(local_addresses()) or "none"
-        remedy = f"change `{setting}`, for {host} is no address of this machine, which has {local}"
+        remedy = f"change `{setting}`, because {host} is not an address of this machine, which has {local}"
     elif setting == "listen":
         remedy = "stop what uses it, or change the node's address in its configuration (`zbroker dev --port`)"
     else:

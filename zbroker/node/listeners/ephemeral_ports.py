@@ -32,8 +32,8 @@ def warning(ports: Iterable[int], folder: Path = LINUX) -> str:
         return ""
     which = f"port {at_risk[0]} is" if len(at_risk) == 1 else f"ports {_join(at_risk)} are"
     return (
-        f"{which} among those that this system gives to outgoing connections ({first} to {last}): any program may "
-        f"have it when the node starts. Take ports below {first}, or reserve them with `sysctl net.ipv4.{RESERVED}`"
+        f"{which} among those that this system gives to outgoing connections ({first} to {last}): another program may "
+        f"be using it when the node starts. Use ports below {first}, or reserve them with `sysctl net.ipv4.{RESERVED}`"
     )
 
 

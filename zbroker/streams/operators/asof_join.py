@@ -41,9 +41,9 @@ _VERSION_IS_LATE = (
     "`zbroker app reset` corrects the earlier results; send such records sooner, or raise the join's grace="
 )
 _TIMES_ARE_OLD = (
-    "this pipeline began before 0.5.0, so its as-of join takes a window's result for 1 ms earlier than the same join "
-    "without a window behind it; if the other stream changes exactly at the ends of windows, reset the pipeline with "
-    "`zbroker app reset`"
+    "this pipeline began before 0.5.0, so its as-of join treats a window's result as 1 ms earlier than the same join "
+    "does without a window after it; if the other stream changes exactly at the ends of windows, reset the pipeline "
+    "with `zbroker app reset`"
 )
 
 

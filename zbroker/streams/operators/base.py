@@ -311,7 +311,7 @@ def require_keys(events: Events) -> None:
     if None in events.keys:
         error = InvalidRecord(
             "the record has no key, and state, joins and tables need one; have its producer send a key, or choose "
-            "one with .key(…) behind a filter for records whose field is null"
+            "one with .key(…) after filtering out records whose field is null"
         )
         raise EventsFailed(
             {origin: error for origin, key in zip(events.origins, events.keys, strict=True) if key is None}

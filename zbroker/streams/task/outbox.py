@@ -155,7 +155,7 @@ class Outbox:
                 await self._search(name)
             elif not expected and 0 <= output.offset < (await self._ends(name)).log_start_offset:
                 self._scheduler.host.warn(
-                    f"{name} gets {queued} results that it may have had already, among records that are deleted by now"
+                    f"{name} gets {queued} results that may be duplicates of records that have since been deleted"
                 )
         if not output.queue or output.offset < 0:
             output.offset = (await self._ends(name)).offset
@@ -277,12 +277,12 @@ class Outbox:
             output.offset = (await self._partitions[name].append(batch)).base_offset + read_header(batch).span
         except UnknownProducer:
             if 0 <= (await self._ends(name)).offset < output.offset:
-                self._scheduler.host.warn(f"{name} has lost results that it had acknowledged; going on behind them")
+                self._scheduler.host.warn(f"{name} has lost results that it had acknowledged; continuing after them")
             return False
         except OutOfOrderSequence as error:
             if (lost := output.sequence - error.details["expected"]) > 0:
                 self._scheduler.host.warn(
-                    f"{name} has lost {format_count(lost, 'result')} that it had acknowledged; going on behind them"
+                    f"{name} has lost {format_count(lost, 'result')} that it had acknowledged; continuing after them"
                 )
                 return False
         return True

@@ -198,7 +198,7 @@ class Task:
     def _named(self, error: ZBrokerError) -> AppFailed:
         app = self.stage.pipeline.app
         skip = command_line("app skip", app)
-        advice = f"; to give that up and go on, run `{skip}`" if error.details.get("skip") else ""
+        advice = f"; to skip that and continue, run `{skip}`" if error.details.get("skip") else ""
         named = AppFailed(f"app {app}, task {self.name}: {error}{advice}")
         named.details = {name: value for name, value in error.details.items() if name != "skip"}
         named.__cause__ = error.__cause__ if isinstance(error, AppFailed) else error
@@ -247,7 +247,7 @@ class Task:
             if missing in topics:
                 waiting = f"topic {missing}, which is being restored"
             elif self._settings.cluster_id not in ("", cluster):
-                waiting = "`zbroker restore`, as the cluster is another one than at the app's start"
+                waiting = "`zbroker restore`, because the cluster is not the one on which the app started"
             elif is_internal(missing):
                 reset = command_line("app reset", self.stage.pipeline.app)
                 raise failure(f"the internal topic {missing} was deleted; run `{reset}`")
