@@ -166,7 +166,7 @@ def _read_records(
     from zbroker.client.record_json import record_to_json
     from zbroker.client.records import Record
     from zbroker.log.segment import DamagedRange
-    from zbroker.protocol.batch import APPEND_TIME, decode_records
+    from zbroker.protocol.batch import decode_records
     from zbroker.protocol.markers import plain_header
 
     if isinstance(found, DamagedRange) or found.header.is_marker:
@@ -178,10 +178,8 @@ def _read_records(
         rows = decode_records(files.read(segment, found.position, header.size), 0, header)
     except ZBrokerError as error:
         return str(error)
-    topic, partition, base = folder.topic, folder.partition, header.base_timestamp
-    appended = header.append_time if header.stamp_attributes & APPEND_TIME else None
     return [
-        record_to_json(Record(topic, partition, offset, base + row[0] if appended is None else appended, *row[1:]))
+        record_to_json(Record(folder.topic, folder.partition, offset, header.timestamp_of(row[0]), *row[1:]))
         for offset, row in enumerate(rows, header.base_offset)
         if row is not None
     ]

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from zbroker.client.records import Record
-from zbroker.protocol.batch import APPEND_TIME
+from zbroker.protocol.batch import BatchHeader, PayloadRecord
 from zbroker.protocol.chunks import Batch
 
 
 def records_of(batch: Batch, topic: str, partition: int, first: int) -> Iterator[Record]:
     """Yields a batch's records from an offset on, as a consumer gets them."""
-    header = batch.header
-    if header.is_control:
-        return
-    is_stamped = header.stamp_attributes & APPEND_TIME
-    for offset, row in zip(*batch.records(first), strict=True):
-        timestamp = header.append_time if is_stamped else header.base_timestamp + row.timestamp_delta
-        yield Record(topic, partition, offset, timestamp, row.key, row.value, row.headers)
+    if not batch.header.is_control:
+        offsets, rows = batch.records(first)
+        yield from to_records(batch.header, topic, partition, offsets, rows)
+
+
+def to_records(
+    header: BatchHeader, topic: str, partition: int, offsets: Iterable[int], rows: Iterable[PayloadRecord]
+) -> list[Record]:
+    """Converts decoded rows of a batch to records."""
+    return [
+        Record(topic, partition, offset, header.timestamp_of(row.timestamp_delta), row.key, row.value, row.headers)
+        for offset, row in zip(offsets, rows, strict=True)
+    ]

@@ -8,15 +8,16 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from functools import partial
 from typing import NamedTuple
 
+from zbroker.client.admin.fetching import fetch_batches
 from zbroker.client.admin.operations import Operation, ask, find_topic, optional_request
 from zbroker.client.aio.admin import AsyncAdmin
-from zbroker.client.network.network_client import Body
+from zbroker.client.batch_records import to_records
 from zbroker.client.records import NodeDescription, Record, TopicPartition
 from zbroker.console.search import Chunk
 from zbroker.errors import DataDamaged, InvalidRecord, NotReady, OffsetOutOfRange, ZBrokerError
 from zbroker.protocol import messages
-from zbroker.protocol.batch import APPEND_TIME, BatchHeader, PayloadRecord
-from zbroker.protocol.chunks import SLICE_BYTES, Batch, ChunkReader, offset_behind
+from zbroker.protocol.batch import PayloadRecord
+from zbroker.protocol.chunks import SLICE_BYTES, Batch, offset_behind
 from zbroker.security.keys import KeyFile
 from zbroker.units import Address
 
@@ -79,14 +80,8 @@ class ConsoleClient(AsyncAdmin):
             max_wait=int(self.timeout * 600) if wait else 0,
         )  # fmt: skip
         place = TopicPartition(topic.name, partition)
-        reader, batches = ChunkReader(offset), None
         try:
-            while batches is None:
-                bodies: list[Body] = []
-                reply = await self._call(
-                    ask(message, messages.FetchReply, place, timeout=self.timeout, on_body=bodies.append)
-                )
-                batches = reader.take(bodies[0], reply.next_offset)
+            reply, batches = await self._call(fetch_batches(message, timeout=self.timeout))
         except (OffsetOutOfRange, DataDamaged, InvalidRecord) as error:
             gap = _gap(error, partition, offset)
             return Fetched(True, lambda: gap, are_deleted=isinstance(error, OffsetOutOfRange))
@@ -122,7 +117,7 @@ def _decode(place: TopicPartition, batches: list[Batch], offset: int, reply: mes
             for offsets, rows in batch.slices(first):
                 if work > DECODED_BYTES_MAX and first > offset:
                     return Chunk(records, first, reply.high_watermark, size)
-                records += _records(place, header, offsets, rows)
+                records += to_records(header, place.topic, place.partition, offsets, rows)
                 size += (weight := sum(map(_size_of, rows)))
                 work += max(weight, min(header.uncompressed_size, SLICE_BYTES))
                 first = offsets[-1] + 1 if offsets else first
@@ -138,15 +133,6 @@ def _size_of(row: PayloadRecord) -> int:
     return (
         size + sum(ITEM_BYTES + len(name) + len(value or b"") for name, value in row.headers) if row.headers else size
     )
-
-
-def _records(place: TopicPartition, header: BatchHeader, offsets: list[int], rows: list[PayloadRecord]) -> list[Record]:
-    (topic, partition), base = place, header.base_timestamp
-    stamp = header.append_time if header.stamp_attributes & APPEND_TIME else None
-    return [
-        Record(topic, partition, offset, stamp or base + row.timestamp_delta, row.key, row.value, row.headers)
-        for offset, row in zip(offsets, rows, strict=True)
-    ]
 
 
 class Clients:

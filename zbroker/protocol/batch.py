@@ -198,6 +198,12 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
         """The latest timestamp that a reader sees in the batch, ms since the epoch."""
         return self.append_time if self.stamp_attributes & APPEND_TIME else self.max_timestamp
 
+    def timestamp_of(self, delta: int) -> int:
+        """Returns the timestamp that consumers see for a record: the append time, or else the producer's time."""
+        if self.stamp_attributes & APPEND_TIME:
+            return self.append_time
+        return self.base_timestamp + delta
+
 
 # Making a batch ---
 

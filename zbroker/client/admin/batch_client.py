@@ -13,12 +13,12 @@ from typing import NamedTuple
 
 from zbroker.client.admin import queue_operations, user_operations
 from zbroker.client.admin.admin import Admin
+from zbroker.client.admin.fetching import fetch_batches
 from zbroker.client.admin.operations import (
     Kind,
     Operation,
     ask,
     encode_settings,
-    expect_reply,
     metadata,
     new_request_id,
 )
@@ -30,7 +30,7 @@ from zbroker.client.network.request_size import split_list
 from zbroker.client.records import TopicPartition
 from zbroker.errors import Forbidden, NotReady, UnknownQueue, UnknownTopic, ZBrokerError, error_from_code
 from zbroker.protocol import messages
-from zbroker.protocol.chunks import ChunkReader, joined
+from zbroker.protocol.chunks import joined
 from zbroker.protocol.markers import is_blank
 from zbroker.security.rights import forbidden
 
@@ -291,17 +291,15 @@ def read_batches(
     topic: messages.Topic, partition: int, offset: int, epoch: int, size: int
 ) -> Operation[FetchedBatches]:
     """See `BatchClient.read`."""
-    reader, batches = ChunkReader(offset), None
-    while batches is None:
-        message = messages.Fetch(
-            topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=offset,
-            last_fetched_epoch=epoch, max_bytes=size,
-        )  # fmt: skip
-        received: list[Body] = []
-        tp = TopicPartition(topic.name, partition)
-        (outcome,) = yield [AdminRequest(message, tp, on_body=received.append)]
-        reply = expect_reply(outcome, messages.FetchReply)
-        batches = reader.take(received[0], reply.next_offset)
+    message = messages.Fetch(
+        topic=topic.name,
+        topic_id=topic.topic_id,
+        partition=partition,
+        offset=offset,
+        last_fetched_epoch=epoch,
+        max_bytes=size,
+    )
+    reply, batches = yield from fetch_batches(message)
     records = sum(batch.header.span for batch in batches if not is_blank(batch.header))
     return FetchedBatches(
         joined(batches), records, reply.next_offset, reply.last_fetched_epoch, reply.leader_epoch,

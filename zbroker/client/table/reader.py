@@ -8,19 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
+from zbroker.client.admin.fetching import fetch_batches
 from zbroker.client.admin.operations import Kind, Operation, ask, find_topic
 from zbroker.client.batch_records import records_of
 from zbroker.client.held_back import open_transaction
-from zbroker.client.network.network_client import Body
 from zbroker.client.positions import Position, digest_of
 from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import Diverged, InvalidRequest, OffsetOutOfRange, RequestTimedOut, TopicChanged, UnknownTopic
 from zbroker.protocol import messages
-from zbroker.protocol.chunks import ChunkReader
 from zbroker.security.rights import Right
 
 CHECK_INTERVAL = 1.0
@@ -28,6 +27,8 @@ CHECK_INTERVAL = 1.0
 FETCH_WAIT = 1.0
 """Seconds that a fetch waits for a record."""
 HISTORY_CHANGED = (Diverged, OffsetOutOfRange, TopicChanged)
+
+_Answer = TypeVar("_Answer")
 
 
 class Copy(msgspec.Struct):
@@ -165,8 +166,12 @@ class TableReader:
     ) -> Operation[Kind]:
         """Sends a request to the table's leader; `options` are those of an `AdminRequest`."""
         message = kind(topic=self.topic.name, topic_id=self.topic.topic_id, **fields)
+        return (yield from self._at_leader(ask(message, reply, self.partition, **options or {})))
+
+    def _at_leader(self, operation: Operation[_Answer]) -> Operation[_Answer]:
+        """Runs an operation on the table's partition, and counts its answer."""
         try:
-            answer = yield from ask(message, reply, self.partition, **options or {})
+            answer = yield from operation
         except UnknownTopic as error:  # `check_topic` says whether there is another one by now, or how to make it
             raise TopicChanged(str(error), outcome_unknown=error.outcome_unknown) from None
         self.answers += 1
@@ -218,11 +223,6 @@ class TableReader:
 
     def _read(self, offset: int, **fields: Any) -> Operation[tuple[messages.FetchReply, list[Record]]]:
         """Fetches the records from an offset on."""
-        chunks = ChunkReader(offset)
-        batches = None
-        while batches is None:
-            bodies: list[Body] = []
-            options = {"on_body": bodies.append}
-            reply = yield from self.ask(messages.Fetch, messages.FetchReply, options, offset=offset, **fields)
-            batches = chunks.take(bodies[0], reply.next_offset)
+        message = messages.Fetch(topic=self.topic.name, topic_id=self.topic.topic_id, offset=offset, **fields)
+        reply, batches = yield from self._at_leader(fetch_batches(message))
         return reply, [record for batch in batches for record in records_of(batch, *self.partition, offset)]
