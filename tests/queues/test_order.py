@@ -28,7 +28,7 @@ def test_a_job_behind_100_000_delayed_ones_is_delivered_in_slices():
     written = list(iter(world.step, None))
     assert [job.value for job in world["a"].reply().jobs] == [b"now"]
     assert max(written) < 20
-    assert sum(len(source.behind) for source in world.queue.sources.values()) < 5
+    assert sum(len(source.passed) for source in world.queue.sources.values()) < 5
     assert world.counts() == {"delayed": 100_000, "leased": 1}
     assert sum(map(len, world.queue.ledger.timers)) == 100_000 // 64 + 1
     world.restart()
@@ -238,7 +238,7 @@ def test_more_large_batches_than_fit_in_memory_are_not_read_over_and_over(monkey
         world.produce(*[b"x" * 100] * 100, partition=partition)
     while jobs := world["a"].take(10):
         world["a"].work(ack=jobs)
-        chunks = [chunk for source in world.queue.sources.values() for chunk in source.ahead + source.behind]
+        chunks = [chunk for source in world.queue.sources.values() for chunk in source.ahead + source.passed]
         assert sum(chunk.size for chunk in chunks) <= reader.CACHE_BYTES
     assert world.counts() == {}
     assert world.sent["ahead"] < 4 * 40

@@ -1,8 +1,9 @@
-"""Queues in a backup: their settings, their cursors, and the unfinished jobs below these.
+"""Queues in a backup: their settings, their cursors, and the unfinished jobs before the cursors.
 
-They are read in this order, and before the records. So a job that the backup does not list is finished, or lies behind
-a saved cursor and runs after a restore. The manifest has them at once: records that an interrupted run has saved would
-all be jobs again without them. A restore cuts them to the saved records, and writes them while the topics are closed.
+These are read in that order, and before the records. So a job that the backup does not list is either finished, or is
+at or after a saved cursor and runs after a restore. They are added to the manifest immediately; otherwise all records
+saved by an interrupted run would become jobs again. A restore limits them to the saved records, and writes them while
+the topics are still closed to clients.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from zbroker.errors import ClientClosed, InvalidSetting, UnknownQueue, ZBrokerEr
 from zbroker.protocol import messages
 
 TIMEOUTS_MAX = 3
-"""Queues in a row whose coordinators do not answer. The others are not asked then."""
+"""After this many coordinators in a row have not answered, the remaining queues are skipped."""
 
 
 def save_queues(
@@ -32,7 +33,7 @@ def save_queues(
     chosen: Mapping[str, str],
     is_hidden: Callable[[Callable[[str], object], str], bool],
 ) -> None:
-    """Puts the queues into the manifest: their jobs in the chosen topics are read, and those in others stay.
+    """Adds the queues to the manifest. Jobs are read for the chosen topics, and kept unchanged for other topics.
 
     Args:
         chosen: the ids of the topics that this run saves, by name.
@@ -46,7 +47,9 @@ def save_queues(
     for queue in client.declared_queues():
         old = before.pop(queue.name, None)
         saved = SavedQueue(queue.name, queue.queue_id, dict(queue.settings))
-        known = {one.topic_id: one for one in old.topics} if old and old.queue_id == queue.queue_id else {}
+        known: dict[str, SavedJobs] = {}
+        if old and old.queue_id == queue.queue_id:
+            known = {jobs.topic_id: jobs for jobs in old.topics}
         wanted = {name: chosen[name] for name in queue.topics if name in chosen}
         try:
             if wanted and len(timeouts) >= TIMEOUTS_MAX:
@@ -57,12 +60,14 @@ def save_queues(
         except ClientClosed:
             raise
         except ZBrokerError as error:
-            timeouts += [error] if error.retriable else []
+            if error.retriable:
+                timeouts.append(error)
             stay = "stay in the backup as they were" if known else "were not saved"
             report.problems.append(f"the jobs of queue {queue.name} {stay}: {error}")
         known = {one: SavedJobs(one) for one in wanted.values()} | known
         # In the queue's order, which is the priority for workers that name no topics; then the deleted topics.
-        saved.topics = [known.pop(ids[name]) for name in queue.topics if ids.get(name) in known] + [*known.values()]
+        saved.topics = [known.pop(ids[name]) for name in queue.topics if ids.get(name) in known]
+        saved.topics += known.values()
         if saved.topics or not queue.topics:
             queues.append(saved)
     for old in before.values():
@@ -74,14 +79,14 @@ def save_queues(
 
 
 def _read_jobs(client: BatchClient, queue: messages.Queue, wanted: Mapping[str, str]) -> dict[str, SavedJobs]:
-    """By topic id. A topic that is deleted meanwhile is left out."""
+    """Returns a queue's cursors and jobs by topic id. A topic that is deleted meanwhile is left out."""
     first = client.queue_cursors(queue.name)
     pages: dict[str, list[bytes]] = {name: [] for name in wanted}
     for page in client.unfinished_jobs(queue.name):
         for name, jobs in groupby(page, lambda job: job.topic):
             if name in pages:
                 pages[name].append(zlib.compress(msgspec.msgpack.encode(list(jobs))))
-    last = client.queue_cursors(queue.name)  # after an unclean election a cursor goes back, and drops jobs
+    last = client.queue_cursors(queue.name)  # after an unclean election a cursor is rewound, and drops jobs
     if {first.queue.queue_id, last.queue.queue_id} != {queue.queue_id}:
         raise UnknownQueue("it was deleted and declared again meanwhile")
     ends = {(one.topic_id, one.partition): one.offset for one in last.cursors}
@@ -93,22 +98,26 @@ def _read_jobs(client: BatchClient, queue: messages.Queue, wanted: Mapping[str, 
 
 
 class QueueRestore:
-    """The queues of one run of `restore`: `declare` comes before the topics are made, and `fill` before they open.
+    """Restores queues. Call `declare` before the topics are created, and `fill` before they are opened.
 
     Attributes:
-        queues: those to restore, with only the topics that are restored. `notes`: sentences about them.
+        queues: the queues to restore, with only the topics that are restored.
+        notes: informational messages about the queues.
     """
 
     def __init__(self, client: BatchClient, manifest: Manifest, topics: list[SavedTopic], *, every: bool) -> None:
-        """Changes nothing yet.
+        """Plans the restore, without changing anything.
 
         Args:
-            topics: those that are not open yet. `every`: also restore the queues that have none of them.
+            topics: the topics that are not open yet.
+            every: also restore the queues that have none of these topics.
 
         Raises:
-            InvalidSetting, Forbidden: a queue cannot be restored.
+            InvalidSetting: an existing queue has a different `order`.
+            Forbidden: the user lacks a right on a queue.
         """
-        self._client, self._topics = client, {topic.topic_id: topic for topic in topics}
+        self._client = client
+        self._topics = {topic.topic_id: topic for topic in topics}
         self.queues: list[SavedQueue] = []
         self.notes: list[str] = []
         present = {queue.name: queue for queue in client.declared_queues()} if manifest.queues else {}
@@ -137,7 +146,7 @@ class QueueRestore:
             yield f"no run has saved the jobs of queue {queue.name} in topic {name}, so all its records are jobs again"
 
     def declare(self) -> None:
-        """Declares the queues without topics. Once these exist, a running worker would do so, with its own settings."""
+        """Declares the queues without topics, before a running worker can declare them with its own settings."""
         for queue in self.queues:
             self._client.begin_queue(queue.name, [], queue.settings)
 
@@ -146,10 +155,12 @@ class QueueRestore:
         for queue in self.queues:
             self._client.begin_queue(queue.name, [made[one.topic_id].name for one in queue.topics], queue.settings)
             for saved in queue.topics:
-                topic, copies = made[saved.topic_id], self._topics[saved.topic_id].partitions
+                topic = made[saved.topic_id]
+                copies = self._topics[saved.topic_id].partitions
+                saved_cursors = saved.cursors or {}
                 ends = {
-                    one.partition: min((saved.cursors or {}).get(one.partition, one.start_offset), one.end_offset)
-                    for one in copies
+                    copy.partition: min(saved_cursors.get(copy.partition, copy.start_offset), copy.end_offset)
+                    for copy in copies
                 }
                 cursors = [
                     messages.QueueCursor(topic=topic.name, topic_id=topic.topic_id, partition=number, offset=end)

@@ -21,7 +21,7 @@ _decode_record = msgspec.msgpack.Decoder(PayloadRecord | None).decode
 
 
 class Gap(msgspec.Struct, gc=False):
-    """There is no record before the offset `stop`. If that is the offset asked for, more work is needed: ask again.
+    """A range without records, which ends before `stop`. If `stop` is the requested offset, call `record` again.
 
     Attributes:
         epoch: the leader epoch just before `stop`, or -1.
@@ -42,9 +42,9 @@ class Chunk:
 
     Attributes:
         epoch: the leader epoch just before `stop`, or -1.
-        size: bytes in memory, about.
-        header: that of the batch of the record that was last returned.
-        used_at: monotonic ms.
+        size: the approximate size in memory, in bytes.
+        header: the header of the batch that contains the record returned last.
+        used_at: the monotonic time of the last use, in ms.
     """
 
     header: BatchHeader
@@ -57,8 +57,11 @@ class Chunk:
         Raises:
             ZBrokerError: the data are not intact batches.
         """
-        self.first, self.stop, self.epoch = first, stop, epoch
-        self._data, self._error = memoryview(data), error
+        self.first = first
+        self.stop = stop
+        self.epoch = epoch
+        self._data = memoryview(data)
+        self._error = error
         self._batches = list(iter_batches(data))
         self._stops = [header.next_offset for _, header in self._batches]
         if not error and self._stops[-1:] != [stop]:  # else what is missing would pass for compacted
@@ -72,7 +75,7 @@ class Chunk:
         self._rows_first = 0
 
     def record(self, offset: int, ledger: Ledger) -> PayloadRecord | Gap:
-        """What there is at an offset. The work is charged to the ledger."""
+        """Returns the record or the gap at an offset, and charges the work to the ledger's budget."""
         if not 0 <= offset - self._rows_first < len(self._rows) and (gap := self._seek(offset, ledger)) is not None:
             return gap
         row = self._rows[offset - self._rows_first]
@@ -98,7 +101,10 @@ class Chunk:
         if offset < header.base_offset:
             return Gap(header.base_offset, -1)
         if index != self._open:
-            self._open, self.header, self._rows, self._pieces = index, header, [], []
+            self._open = index
+            self.header = header
+            self._rows = []
+            self._pieces = []
             self._more_pieces = iter_pieces(self._data[at : at + header.size], header)
             ledger.budget -= 5 + header.uncompressed_length // 2000
         piece = (offset - header.base_offset) // CHUNK_RECORDS
@@ -110,7 +116,8 @@ class Chunk:
                     return Gap(offset, -1)
             self._rows = _decode_rows(self._pieces[piece])
         except (InvalidRecord, UnsupportedAttribute, *DECODE_ERRORS) as error:
-            self._open, self._rows = -1, []
+            self._open = -1
+            self._rows = []
             return Gap(header.next_offset, header.leader_epoch, str(error))
         self._rows_first = header.base_offset + piece * CHUNK_RECORDS
         return None

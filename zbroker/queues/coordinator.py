@@ -1,10 +1,10 @@
-"""The coordinator of one queue: loads it, keeps the requests that wait, and lets its parts act in turn.
+"""The coordinator of one queue: loads the queue, holds the waiting requests, and runs the other parts in turn.
 
-A decision is `ledger.begin`, then a request, an answer of a leader or a tick, then `advance`, then `take_records`. It
-does a slice of work at most; while the queue `is_busy`, further decisions are wanted.
+One step is `ledger.begin`, then a request, a leader's answer or a tick, then `advance`, then `take_records`. A step has
+a limited budget of work. While the queue `is_busy`, the caller should run further steps.
 
-The records of a decision may be cut between batches when the node fails. They are pages, then workers, then cursors, so
-that any beginning of them loses no job: loading drops what lies beyond a cursor, and leases that contradict a page.
+If the node fails, only a prefix of a step's records may be stored. They are written as pages, then workers, then
+cursors, so that no prefix loses a job: loading drops jobs at or after a cursor, and leases that contradict a page.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ UPKEEP_MS = 1000
 URGENT_CHECK_MS = 20
 """How long the answer to outcomes may wait for the ends of urgent topics, so that it can bring the next jobs too."""
 STALE_TIMERS_MAX = 1000
-"""Timers beyond twice the pages that may be in a heap before those of pages that are gone are taken out."""
+"""Timers of deleted pages are purged once a heap has this many more timers than twice the number of pages."""
 
 
 class TopicView(NamedTuple):
@@ -58,13 +58,14 @@ class QueueView(NamedTuple):
 
 
 class QueueCoordinator:
-    """See the module.
+    """The coordinator of one queue.
 
     Attributes:
         view: None once the queue is deleted.
-        topics: by stored id, in the queue's order. `named`: the same by name.
+        topics: the topics by stored id, in the queue's order.
+        named: the same topics by name.
         sources: the partitions, by tag.
-        held: requests that wait for a check of the ends or for a task, each with the check and what answers it.
+        held: requests that wait for a check of the end offsets (with the check and its callback), or for a task.
     """
 
     def __init__(self, queue_id: str, view: QueueView | None, stored: StoredQueue, random: Callable[[], float]) -> None:
@@ -83,22 +84,26 @@ class QueueCoordinator:
         self._overdue: dict[Worker, Demand] = {}
         self._silent: list[Worker] = []
         self._check: EndCheck | None = None
-        self._checks = self._next_check = self._next_upkeep = self._until_empty = 0
+        self._checks = 0
+        self._next_check = 0
+        self._next_upkeep = 0
+        self._until_empty = 0
         if view is not None:
-            self.ledger.name, self.ledger.settings = view.name, view.settings
+            self.ledger.name = view.name
+            self.ledger.settings = view.settings
 
     @property
     def is_busy(self) -> bool:
-        """Whether the last decision has left work undone."""
+        """Whether the last step has left work undone."""
         return self.ledger.budget <= 0 and self.ledger.moment.refusal is None
 
     @property
     def is_gone(self) -> bool:
-        """Whether the queue is deleted, and all its records are."""
+        """Whether the queue and all its records are deleted."""
         return self.view is None and not self.tasks
 
     def check_loaded(self) -> None:
-        """That requests are taken."""
+        """Raises an error if the queue is still loading."""
         if not self.is_loaded:
             raise self.ledger.moment.refusal or NotReady(
                 f"this node is loading queue {self.ledger.name!r}; try again in a moment"
@@ -128,10 +133,12 @@ class QueueCoordinator:
         return topic.sources[number]
 
     def update(self, view: QueueView | None) -> None:
-        """The metadata of the queue or of its topics have changed; None: it is deleted."""
-        self.view, ledger = view, self.ledger
+        """Applies new metadata of the queue or its topics. None means that the queue was deleted."""
+        self.view = view
+        ledger = self.ledger
         if view is not None:
-            ledger.name, ledger.settings = view.name, view.settings
+            ledger.name = view.name
+            ledger.settings = view.settings
         if not self.is_loaded:
             return
         views = {} if view is None else {topic.stored_id or topic.topic_id: topic for topic in view.topics}
@@ -145,7 +152,9 @@ class QueueCoordinator:
                     self.reader.invalidate(source)
             topic = self.topics[stored_id] = self.topics.pop(stored_id)
             topic.topic_id = seen.topic_id
-            topic.name, topic.latest, topic.restoring = seen.name, seen.latest, seen.restoring
+            topic.name = seen.name
+            topic.latest = seen.latest
+            topic.restoring = seen.restoring
             topic.compacts = seen.compacts
         self.named = {topic.name: topic for topic in self.topics.values()}
         for demand in self._demands.values():
@@ -169,12 +178,14 @@ class QueueCoordinator:
     # Workers ---
 
     def work(self, requester: Requester, request: Work) -> None:
-        """Takes a worker's request; it is answered by this decision or a later one.
+        """Accepts a worker's request, which is answered in this step or a later step.
 
         Raises:
             ZBrokerError: it is refused, and nothing has changed.
         """
-        ledger, workers, now = self.ledger, self.workers, self.ledger.moment.now
+        ledger = self.ledger
+        workers = self.workers
+        now = self.ledger.moment.now
         self.check_loaded()
         if ledger.moment.refusal is not None:
             raise ledger.moment.refusal
@@ -190,10 +201,12 @@ class QueueCoordinator:
             self._answer(self._demands[worker])
         lost = workers.settle(worker, request)
         demand = self._demands[worker] = Demand(requester, request, worker, topics)
-        demand.lost, demand.checks_before = lost, self._checks
+        demand.lost = lost
+        demand.checks_before = self._checks
         ledger.requests += 1
         demand.number = ledger.requests
-        self._until_empty += request.until_empty
+        if request.until_empty:
+            self._until_empty += 1
         if request.leave:
             self._answer(demand)
             workers.remove(worker, "left with jobs in hand")
@@ -207,7 +220,7 @@ class QueueCoordinator:
             self._overdue[worker] = demand
 
     def topic_named(self, name: str) -> Topic:
-        """A topic of the queue. Raises `UnknownTopic`, which names no other topic: the user may have no right on it."""
+        """Returns a topic of the queue. The error lists no other topics: the user may have no right on them."""
         if name not in self.named:
             raise UnknownTopic(
                 f"queue {self.ledger.name!r} has no topic {name!r}; `zbroker queue list` shows its topics, and "
@@ -222,7 +235,8 @@ class QueueCoordinator:
     def _answer(self, demand: Demand, *, empty: bool = False) -> None:
         del self._demands[demand.worker]
         self._overdue.pop(demand.worker, None)
-        self._until_empty -= demand.request.until_empty
+        if demand.request.until_empty:
+            self._until_empty -= 1
         lease = self.workers.tell_lease(demand.worker)
         reply = WorkReply(lease=lease, lost=demand.lost, jobs=demand.jobs, empty=empty)
         if demand.request.max_wait and not demand.jobs:
@@ -230,7 +244,7 @@ class QueueCoordinator:
         self.ledger.answers.append((demand.requester, reply))
 
     def _find_held_back(self) -> QueueCursor | None:
-        """Returns a cursor that waits behind an open transaction, if there is such a cursor."""
+        """Returns a cursor that waits at an open transaction, or None."""
         for source in self.sources.values():
             if source.is_held_back:
                 return QueueCursor(topic=source.topic.name, partition=source.number, offset=source.held_back_at)
@@ -239,14 +253,22 @@ class QueueCoordinator:
     def take_waiting(self) -> list[Requester]:
         """Returns the requests that are not answered, and forgets them."""
         waiting = [*(demand.requester for demand in self._demands.values()), *self.held]
-        self._demands, self._overdue, self.held, self._until_empty = {}, {}, {}, 0
+        self._demands = {}
+        self._overdue = {}
+        self.held = {}
+        self._until_empty = 0
         return waiting
 
-    # Going on ---
+    # Ticks and background work ---
 
     def on_tick(self, *, is_stalled: bool) -> bool:
-        """About every 100 ms; `is_stalled`: answers are held up. Returns whether `advance` may have work."""
-        ledger, now = self.ledger, self.ledger.moment.now
+        """Advances the clocks, about every 100 ms. Returns whether `advance` may have work.
+
+        Args:
+            is_stalled: the node cannot send answers at present.
+        """
+        ledger = self.ledger
+        now = self.ledger.moment.now
         if not self.is_loaded:
             return True
         self._silent = self.workers.on_tick(is_stalled=is_stalled)
@@ -264,7 +286,7 @@ class QueueCoordinator:
         return any(topic.due or topic.turns for topic in self.topics.values())
 
     def advance(self) -> None:
-        """Does what has become possible, as far as the slice allows."""
+        """Does pending work, as far as the step's budget allows."""
         ledger = self.ledger
         if ledger.moment.refusal is None:
             self._use_slice()
@@ -275,9 +297,12 @@ class QueueCoordinator:
         if self._until_empty:
             self._look_for_empty()
         for requester, waits in list(self.held.items()):
-            if waits is not None and not waits[0].pending and not self._is_repairing():
+            if waits is None:
+                continue
+            check, on_checked = waits
+            if not check.pending and not self._is_repairing():
                 del self.held[requester]
-                waits[1]()
+                on_checked()
         for demand in list(self._overdue.values()):
             is_checked = self._check is not None and demand.request.until_empty
             if ledger.moment.now >= demand.patience or not (demand.is_blocked or is_checked or self.is_busy):
@@ -288,7 +313,7 @@ class QueueCoordinator:
         return self.ledger.moment.refusal is None and any(source.repairs for source in self.sources.values())
 
     def _use_slice(self) -> None:
-        """Requests that wait get half of it at least, so that neither long tasks nor many timers hold them up."""
+        """Spends the budget. Waiting requests get at least half, so tasks and timers cannot starve them."""
         ledger = self.ledger
         kept = SLICE_US // 2 if self._demands else 0
         ledger.budget -= kept
@@ -306,7 +331,8 @@ class QueueCoordinator:
 
     def _expire(self) -> None:
         """Ends the leases that have run out, and looks at the pages whose time has come."""
-        ledger, workers = self.ledger, self.workers
+        ledger = self.ledger
+        workers = self.workers
         while self._silent and ledger.budget > 0:
             worker = self._silent.pop()
             if worker.deadline < workers.clock and workers.by_id.get(worker.worker_id) is worker:
@@ -326,17 +352,16 @@ class QueueCoordinator:
 
     def _dispatch(self) -> None:
         """Serves the requests that wait, the oldest first."""
-        ledger, served = self.ledger, []
+        ledger = self.ledger
+        served = []
         unserved: dict[tuple[object, ...], bool] = {}
         for worker, demand in self._demands.items():
             if ledger.budget <= 0 or not self._may_have_jobs():
                 break
             if not demand.room:
                 continue
-            # What one request did not get, no other gets that asks for the same.
-            request = demand.request
-            wish = (worker.suspect in worker.leases, (request.partitions and worker) or None, *demand.topics)
-            wish += (bool(request.topics),)  # only named topics wait for the ends of the more urgent ones
+            # If a request gets no job, later requests with the same demands need not be tried.
+            wish = _wish_of(demand)
             if wish not in unserved:
                 demand.is_blocked = False
                 self._dispatcher.fill(demand)
@@ -350,21 +375,24 @@ class QueueCoordinator:
             self._answer(demand)
 
     def _keep_up(self) -> None:
-        ledger, pause = self.ledger, UPKEEP_MS
+        ledger = self.ledger
+        pause = UPKEEP_MS
         for source in self.sources.values():
             self.reader.look_after(source)
             if source.cursor is None and not source.topic.restoring:
                 pause = RETRY_MS // 2
-            if source.unreported[0]:
-                (jobs, why), source.unreported = source.unreported, (0, "")
+            jobs, why = source.unreported
+            if jobs:
+                source.unreported = (0, "")
                 ledger.report(
                     "queue_jobs_lost", topic=source.topic.name, partition=source.number, jobs=jobs, reason=why
                 )
         self._next_upkeep = ledger.moment.now + pause
 
     def _look_for_empty(self) -> None:
-        """Tells those who ask that the queue is empty, by ends that were confirmed after they asked."""
-        check, now = self._check, self.ledger.moment.now
+        """Answers `until_empty` requests once end offsets confirmed after their arrival show an empty queue."""
+        check = self._check
+        now = self.ledger.moment.now
         if check is not None and check.pending:
             return
         self._check = None
@@ -386,8 +414,9 @@ class QueueCoordinator:
     # Results ---
 
     def take_records(self) -> list[EncodedRecord]:
-        """The records of what has changed, in the order in which they must be appended."""
-        changed, records = self.ledger.changed, list[EncodedRecord]()
+        """Returns the records of all changes, in the order in which they must be appended."""
+        changed = self.ledger.changed
+        records: list[EncodedRecord] = []
         for source in changed:
             source.write_pages(records)
         self.workers.write(records)
@@ -395,3 +424,12 @@ class QueueCoordinator:
             source.write_cursor(records)
         changed.clear()
         return records
+
+
+def _wish_of(demand: Demand) -> tuple[object, ...]:
+    """Returns a value that is equal for requests that can get the same jobs."""
+    worker = demand.worker
+    has_suspect = worker.suspect in worker.leases
+    restricted_worker = worker if demand.request.partitions else None
+    has_priorities = bool(demand.request.topics)  # only named topics wait for the ends of more urgent topics
+    return (has_suspect, restricted_worker, has_priorities, *demand.topics)

@@ -1,6 +1,6 @@
 """The jobs of one partition that were discarded before the cursor reached them.
 
-Such a job has no entry in a page, so a mark tells the cursor to pass over it. The mark is removed once the cursor has.
+Such a job has no entry in a page, so a mark tells the cursor to skip it. The mark is removed after that.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ DISCARDS_MAX = 50_000
 
 
 class Discards:
-    """See the module.
+    """The discard marks of one partition.
 
     Attributes:
-        offsets: of the marks, sorted.
+        offsets: the offsets of the marks, sorted.
     """
 
     def __init__(self, ledger: Ledger) -> None:
@@ -29,7 +29,7 @@ class Discards:
         self._changed: dict[int, None] = {}
 
     def load(self, marks: dict[int, DiscardValue]) -> None:
-        """Takes over the stored marks."""
+        """Loads the stored marks."""
         self._marks = marks
         self.offsets = sorted(marks)
         self._ledger.discards += len(marks)

@@ -1,4 +1,4 @@
-"""Which jobs a request gets: by the order of its topics, due jobs before new ones, and partitions in turn.
+"""Chooses the jobs for a request: topics by priority, due jobs before new jobs, and partitions in turn.
 
 A new record is looked at only when a request reaches it. It is then leased, or set aside for its delay or its key.
 """
@@ -23,40 +23,62 @@ JOB_BYTES = 100
 RECORD_US = 4
 CHECKED_MAX = 32
 """The most partitions of more urgent topics whose leaders are asked before a request gets a less urgent job."""
-DELAY, NOT_BEFORE = "zbroker-delay", "zbroker-not-before"
+DELAY = "zbroker-delay"
+NOT_BEFORE = "zbroker-not-before"
 
 
 class Demand:
     """A `work` request that is not answered yet.
 
     Attributes:
-        room, room_bytes: how much more it takes.
-        deadline: when it is answered without a job. `patience`: the same while it `is_blocked`.
-        is_blocked: there may be a job for it, once a read or a slice of work is done.
-        checks_before: how many checks for emptiness had begun when it came.
-        number: counts the requests of all workers.
+        room: how many more jobs fit into the reply.
+        room_bytes: how many more bytes fit into the reply.
+        deadline: when the request is answered even without a job.
+        patience: the deadline that applies while the request `is_blocked`.
+        is_blocked: a pending read or unfinished work may still produce a job for the request.
+        checks_before: how many checks for an empty queue had begun when the request arrived.
+        number: the request's position among the requests of all workers.
     """
 
     __slots__ = (
-        "checks_before", "deadline", "is_blocked", "jobs", "lost", "number", "patience", "request", "requester",
-        "room", "room_bytes", "topics", "worker",
-    )  # fmt: skip
+        "checks_before",
+        "deadline",
+        "is_blocked",
+        "jobs",
+        "lost",
+        "number",
+        "patience",
+        "request",
+        "requester",
+        "room",
+        "room_bytes",
+        "topics",
+        "worker",
+    )
 
     def __init__(self, requester: Requester, request: Work, worker: Worker, topics: list[Topic]) -> None:
-        self.requester, self.request, self.worker, self.topics = requester, request, worker, topics
+        self.requester = requester
+        self.request = request
+        self.worker = worker
+        self.topics = topics
         self.room = min(request.max_jobs, LEASES_MAX - len(worker.leases))
         self.room_bytes = min(request.max_bytes, REPLY_BYTES_MAX)
         self.jobs: list[LeasedJob] = []
         self.lost: list[bytes] = []
-        self.deadline = self.patience = self.checks_before = self.number = 0
+        self.deadline = 0
+        self.patience = 0
+        self.checks_before = 0
+        self.number = 0
         self.is_blocked = False
 
 
 class Dispatcher:
-    """See the module."""
+    """Leases jobs to requests."""
 
     def __init__(self, ledger: Ledger, reader: Reader, workers: Workers) -> None:
-        self._ledger, self._reader, self._workers = ledger, reader, workers
+        self._ledger = ledger
+        self._reader = reader
+        self._workers = workers
 
     def fill(self, demand: Demand) -> None:
         """Leases the jobs that a request can have now."""
@@ -100,7 +122,9 @@ class Dispatcher:
                 return
 
     def _take_due(self, demand: Demand, source: Source) -> None:
-        ledger, worker, chunk = self._ledger, demand.worker, None
+        ledger = self._ledger
+        worker = demand.worker
+        chunk = None
         while demand.room and ledger.budget > 0:
             offset = source.next_ready(suspect=worker.suspect not in worker.leases)
             if offset is None:
@@ -115,14 +139,17 @@ class Dispatcher:
             if not isinstance(record, Gap):
                 entry = source.entry(offset)
                 assert entry is not None
-                self._lease(demand, source, chunk.header, offset, record, entry[2], entry[1] & EXPIRED, entry[4])
+                self._lease(
+                    demand, source, chunk.header, offset, record, entry.attempts, entry.flags & EXPIRED, entry.key
+                )
             elif record.stop > offset:
                 source.finish_without_record(offset, record)
 
     # New records ---
 
     def _fill_new(self, demand: Demand, topic: Topic, wanted: set[int] | None) -> None:
-        reader, lacking = self._reader, []
+        reader = self._reader
+        lacking = []
         for _ in range(len(topic.turns)):
             source = next(iter(topic.turns))
             topic.turns.move_to_end(source)
@@ -144,11 +171,13 @@ class Dispatcher:
             demand.is_blocked |= reader.is_awaited(source, "ahead")
 
     def _take_new(self, demand: Demand, source: Source) -> None:
-        ledger, cursor = self._ledger, source.cursor
+        ledger = self._ledger
+        cursor = source.cursor
         assert cursor is not None
         by_key = ledger.settings.order == "key"
         while source.ahead and demand.room and ledger.budget > 0:
-            chunk, offset = source.ahead[0], cursor.offset
+            chunk = source.ahead[0]
+            offset = cursor.offset
             self._reader.touch(chunk)
             while offset < chunk.stop and demand.room and ledger.budget > 0:
                 ledger.budget -= RECORD_US
@@ -160,7 +189,10 @@ class Dispatcher:
                     self._pass_over(source, offset, record)
                     offset = record.stop
                     continue
-                header, key = chunk.header, hash_key(record.key) if by_key and record.key is not None else 0
+                header = chunk.header
+                key = 0
+                if by_key and record.key is not None:
+                    key = hash_key(record.key)
                 is_aside = bool(record.headers or key) and self._set_aside(source, header, offset, record, key)
                 if not (is_aside or self._lease(demand, source, header, offset, record, 0, 0, key)):
                     break
@@ -187,7 +219,7 @@ class Dispatcher:
             source.advance(source.cursor, gap.stop, gap.epoch)
 
     def _set_aside(self, source: Source, header: BatchHeader, offset: int, record: PayloadRecord, key: int) -> bool:
-        """Sets a new job aside unless it can run now. Returns whether it has."""
+        """Sets a new job aside unless it can run now. Returns whether the job was set aside."""
         ledger = self._ledger
         try:
             kind, due = _due_time(record.headers, header)
@@ -197,7 +229,8 @@ class Dispatcher:
         if due <= ledger.reached[kind]:
             if key not in source.keys:
                 return False
-            kind, due = BY_RUN_TIME, 0
+            kind = BY_RUN_TIME
+            due = 0
         source.set_aside(offset, kind, 0, due, key)
         return True
 
@@ -212,8 +245,9 @@ class Dispatcher:
         flags: int,
         key: int,
     ) -> bool:
-        """Adds a job to the reply, unless it is too large for that. Returns whether it has."""
-        topic, moment = source.topic.name, self._ledger.moment
+        """Adds a job to the reply if it fits. Returns whether the job was added."""
+        topic = source.topic.name
+        moment = self._ledger.moment
         size = JOB_BYTES + len(topic) + len(record.key or b"") + len(record.value or b"")
         for name, value in record.headers:
             size += 8 + len(name) + len(value or b"")
@@ -228,18 +262,26 @@ class Dispatcher:
             timestamp = min(header.base_timestamp + record.timestamp_delta, 2**63 - 1)
         receipt = self._workers.grant(demand.worker, source, lease)
         job = LeasedJob(
-            receipt=receipt, topic=topic, partition=source.number, offset=offset, timestamp=timestamp, key=record.key,
-            value=record.value, headers=record.headers, attempt=attempts + 1, suspect=receipt == demand.worker.suspect,
-        )  # fmt: skip
+            receipt=receipt,
+            topic=topic,
+            partition=source.number,
+            offset=offset,
+            timestamp=timestamp,
+            key=record.key,
+            value=record.value,
+            headers=record.headers,
+            attempt=attempts + 1,
+            suspect=receipt == demand.worker.suspect,
+        )
         demand.jobs.append(job)
         return True
 
 
 def _due_time(headers: Headers, batch: BatchHeader) -> tuple[int, int]:
-    """By which clock and when a record's headers let it run.
+    """Returns the clock and the time at which a record's headers allow it to run.
 
     Raises:
-        ValueError: they are malformed.
+        ValueError: the headers are malformed.
     """
     found = None
     for name, value in headers:
@@ -250,5 +292,10 @@ def _due_time(headers: Headers, batch: BatchHeader) -> tuple[int, int]:
                 shown = "no value" if value is None else repr(value[:40])[1:]
                 raise ValueError(f"header {name}: found {shown}, expected milliseconds as 1 to 18 decimal digits")
             time = int(value)
-            found = (BY_WALL, time) if name == NOT_BEFORE else (BY_RUN_TIME, time and batch.run_time + time)
+            if name == NOT_BEFORE:
+                found = (BY_WALL, time)
+            elif time:
+                found = (BY_RUN_TIME, batch.run_time + time)
+            else:
+                found = (BY_RUN_TIME, 0)
     return found or (BY_RUN_TIME, 0)

@@ -1,7 +1,7 @@
-"""The unfinished jobs of one partition of a queue: its cursor, pages and leases, and whose turn it is for each key.
+"""The unfinished jobs of one partition of a queue: its cursor, pages and leases, and the next job of each key.
 
-The only place that changes them, and so the one that knows what is to be written. Pages stay packed as they are stored;
-what else is known of their jobs is in bit masks. A page has one timer for each kind of entry, not one for each job.
+Only this module changes them, so it also tracks what has to be written. Pages stay packed as they are stored, and
+further facts about their jobs are kept in bit masks. A page has one timer per kind of entry, not one per job.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from zbroker.protocol.batch import EncodedRecord
 from zbroker.queues.discards import Discards
 from zbroker.queues.ledger import Ledger
 from zbroker.queues.records import (
-    BY_RUN_TIME,
     DEAD,
     ENTRY,
     EXPIRED,
@@ -32,19 +31,24 @@ from zbroker.queues.records import (
     partition_tag,
 )
 
-ERRORS_MAX, ERROR_BYTES = 10_000, 1000
-"""For how many dead jobs of a queue the error is kept, and how much of it."""
+ERRORS_MAX = 10_000
+"""The most dead jobs of a queue whose error messages are kept."""
+ERROR_BYTES = 1000
+"""The most bytes that are kept of an error message."""
 EPOCHS_KEPT = 8
 NEVER = 1 << 63
-JOB_US, PAGE_US = 8, 30
-"""What it costs to change one entry, and to look at all of a page's."""
+JOB_US = 8
+"""The estimated cost of changing one entry, in microseconds."""
+PAGE_US = 30
+"""The estimated cost of looking at all entries of a page, in microseconds."""
 
 
 class Page(msgspec.Struct, gc=False):
     """The jobs that are set aside among 64 offsets. In a mask, bit n stands for the nth of these offsets.
 
     Attributes:
-        ready, suspect: jobs that a worker can have now. Each is in one of the two.
+        ready: the jobs that any worker can take now.
+        suspect: the jobs that could be taken now, but may have crashed earlier workers. These are not in `ready`.
         wakes: for each kind of entry, the time of the page's timer.
     """
 
@@ -58,7 +62,7 @@ class Page(msgspec.Struct, gc=False):
 
 
 def offsets_in(number: int, mask: int) -> Iterator[int]:
-    """The offsets of a mask of one page, in order."""
+    """Yields the offsets in a page's mask, in ascending order."""
     while mask:
         bit = mask & -mask
         mask ^= bit
@@ -66,17 +70,20 @@ def offsets_in(number: int, mask: int) -> Iterator[int]:
 
 
 class PartitionJobs:
-    """See the module.
+    """The unfinished jobs of one partition.
 
     Attributes:
-        stored_id: stands for the topic in the stored records.
-        cursor: None until the leader has said where the queue begins.
-        leases: by offset, each with its worker.
-        numbers: those of the pages, sorted.
-        ready, suspects: numbers of pages that may have such jobs, in the order in which they got one.
-        due: the partitions of the topic that may have any of those; this one enters itself.
-        keys: by a key's hash, the sorted offsets of its jobs before the cursor that are neither finished nor dead.
-        aside: how many jobs in pages are not leased. Of these, `dead` are dead and `waiting` are ready or suspect.
+        stored_id: identifies the topic in the stored records.
+        cursor: None until the leader has reported where the queue begins.
+        leases: each lease with its worker, by offset.
+        numbers: the page numbers, sorted.
+        ready: the numbers of pages that may have ready jobs, in the order in which they became ready.
+        suspects: the same for suspect jobs.
+        due: the topic's partitions that may have ready or suspect jobs. This partition adds itself.
+        keys: by key hash, the sorted offsets of the jobs before the cursor that are neither finished nor dead.
+        aside: the number of jobs in pages that are not leased.
+        dead: how many of the `aside` jobs are dead.
+        waiting: how many of the `aside` jobs are ready or suspect.
     """
 
     def __init__(self, ledger: Ledger, stored_id: str, number: int) -> None:
@@ -94,7 +101,9 @@ class PartitionJobs:
         self.suspects: OrderedDict[int, None] = OrderedDict()
         self.due: OrderedDict[Any, None] = OrderedDict()
         self.keys: dict[int, list[int]] = {}
-        self.aside = self.dead = self.waiting = 0
+        self.aside = 0
+        self.dead = 0
+        self.waiting = 0
         self._leased_keys: set[int] = set()
         self._changed_pages: dict[int, None] = {}
         self._changed_errors: dict[int, None] = {}
@@ -104,19 +113,21 @@ class PartitionJobs:
     # The cursor ---
 
     def set_cursor(self, cursor: CursorValue | None) -> None:
-        """The cursor is another one, or was changed in place."""
-        self.cursor, self._is_cursor_changed = cursor, True
+        """Sets the cursor and marks it for writing. Also call this after changing the cursor in place."""
+        self.cursor = cursor
+        self._is_cursor_changed = True
         self.ledger.changed[self] = None
 
     def advance(self, cursor: CursorValue, offset: int, epoch: int) -> None:
-        """All before an offset has been looked at; `epoch` is that of the record before it."""
+        """Moves the cursor to an offset. `epoch` is the leader epoch of the record before that offset."""
         if epoch > (cursor.epochs[-1][0] if cursor.epochs else -1):
             cursor.epochs = (*cursor.epochs[1 - EPOCHS_KEPT :], (epoch, cursor.offset))
-        cursor.offset, cursor.epoch = offset, epoch
+        cursor.offset = offset
+        cursor.epoch = epoch
         self.set_cursor(cursor)
 
     def first_aside(self, first: int = 0) -> int:
-        """The lowest offset, from one on, of a job that is in a page and not leased."""
+        """Returns the lowest offset from `first` on whose job is in a page and not leased, or `NEVER`."""
         for at in range(bisect_left(self.numbers, first >> 6), len(self.numbers)):
             page = self.pages[self.numbers[at]]
             for offset in offsets_in(self.numbers[at], page.present & ~page.leased):
@@ -125,50 +136,55 @@ class PartitionJobs:
         return NEVER
 
     def numbers_from(self, number: int, count: int) -> list[int]:
-        """The numbers of so many pages from one on."""
+        """Returns up to `count` page numbers, starting at `number`."""
         at = bisect_left(self.numbers, number)
         return self.numbers[at : at + count]
 
-    # What happens to a job ---
+    # Changes to a job ---
 
     def entry(self, offset: int) -> Entry | None:
-        """A job's entry in its page."""
-        page, bit = self.pages.get(offset >> 6), 1 << (offset & 63)
+        """Returns a job's entry, or None if the job is not in a page."""
+        page = self.pages.get(offset >> 6)
+        bit = 1 << (offset & 63)
         if page is None or not page.present & bit:
             return None
-        return ENTRY.unpack_from(page.data, (page.present & (bit - 1)).bit_count() * ENTRY.size)
+        entries_before = (page.present & (bit - 1)).bit_count()
+        return Entry(*ENTRY.unpack_from(page.data, entries_before * ENTRY.size))
 
     def lease(self, lease: Lease, worker: object) -> None:
-        """A worker has a job now: a new one, or one of a page."""
+        """Records that a worker holds a job. The job is either new or from a page."""
         offset = lease.offset
         self.leases[offset] = lease, worker
         if lease.key:
             self._withdraw_key(lease.key)
             self._enter_key(lease.key, offset)
             self._leased_keys.add(lease.key)
-        page, bit = self.pages.get(offset >> 6), 1 << (offset & 63)
+        page = self.pages.get(offset >> 6)
+        bit = 1 << (offset & 63)
         if page is not None and page.present & bit:
             self._withdraw(page, bit)
             page.leased |= bit
             self.aside -= 1
 
     def can_lease(self, lease: Lease) -> bool:
-        """Whether a stored lease agrees with the rest: a decision may have been cut short."""
+        """Returns whether a stored lease is consistent with the pages. A crash can leave a partial write."""
         entry = self.entry(lease.offset)
         return (
             self.cursor is not None
             and lease.offset < self.cursor.offset
             and lease.offset not in self.leases
-            and (entry is None or (entry[1] & KIND != DEAD and entry[2] == lease.attempt - 1))
+            and (entry is None or (not entry.is_dead and entry.attempts == lease.attempt - 1))
         )
 
     def is_leased(self, key: int) -> bool:
-        """Whether a worker has a job of a key."""
+        """Returns whether a worker holds a job with this key."""
         return key in self._leased_keys
 
     def set_aside(self, offset: int, flags: int, attempts: int, due: int, key: int) -> None:
-        """A job waits in its page, or is dead there, whatever it was before. See `ENTRY` for the arguments."""
-        number, bit, is_dead = offset >> 6, 1 << (offset & 63), flags & KIND == DEAD
+        """Puts a job in any state into its page, as waiting or dead. `Entry` describes the arguments."""
+        number = offset >> 6
+        bit = 1 << (offset & 63)
+        is_dead = flags & KIND == DEAD
         page = self.pages.get(number)
         if page is None:
             page = self._add_page(number, Page())
@@ -179,8 +195,10 @@ class PartitionJobs:
         if is_dead:
             page.dead |= bit
             self.dead += 1
-        if key:
-            (self._leave_key if is_dead else self._enter_key)(key, offset)
+        if key and is_dead:
+            self._leave_key(key, offset)
+        elif key:
+            self._enter_key(key, offset)
         if is_dead or due > self.ledger.reached[flags & KIND]:
             self._set_timer(number, page, flags & KIND, due)
         elif not key:
@@ -189,10 +207,11 @@ class PartitionJobs:
             self._offer_key(key)
 
     def bury(self, offset: int, attempts: int, key: int, error: str, died: int) -> None:
-        """A job is dead since a run time."""
+        """Marks a job as dead since the run time `died`."""
         ledger = self.ledger
         self.set_aside(offset, DEAD, attempts, died, key)
-        ledger.dead_error = error = error.encode(errors="replace")[:ERROR_BYTES].decode(errors="ignore")
+        error = error.encode(errors="replace")[:ERROR_BYTES].decode(errors="ignore")
+        ledger.dead_error = error
         if error and ledger.errors < ERRORS_MAX:
             ledger.errors += 1
             self.errors[offset] = error
@@ -202,11 +221,13 @@ class PartitionJobs:
         """Removes a job in any state, and frees its key."""
         key = self._end_lease(offset)
         if self.pages and (entry := self.entry(offset)) is not None:
-            number, key = offset >> 6, entry[4]
+            number = offset >> 6
+            key = entry.key
             page = self.pages[number]
             self._replace(number, page, offset, b"")
             if not page.present:
-                del self.pages[number], self.numbers[bisect_left(self.numbers, number)]
+                del self.pages[number]
+                del self.numbers[bisect_left(self.numbers, number)]
                 self.ready.pop(number, None)
                 self.suspects.pop(number, None)
                 self.ledger.pages -= 1
@@ -221,9 +242,9 @@ class PartitionJobs:
         return self.discards.add(offset, epoch)
 
     def walk(self, first: int = 0, stop: int = NEVER, *, dead: bool = False) -> Iterator[list[int]]:
-        """The offsets of the jobs in pages that are not leased, or of the dead ones, page by page.
+        """Yields, page by page, the offsets of the jobs in pages that are not leased, or only of the dead jobs.
 
-        Anything may change between two pages.
+        The caller may change any job between two pages.
         """
         number = first >> 6
         while (at := bisect_left(self.numbers, number)) < len(self.numbers) and self.numbers[at] << 6 < stop:
@@ -235,12 +256,13 @@ class PartitionJobs:
             number += 1
 
     def _end_lease(self, offset: int) -> int:
-        """Returns the lease's key, or 0."""
+        """Ends a job's lease, if it has one. Returns the lease's key, or 0."""
         held = self.leases.pop(offset, None)
         if held is None:
             return 0
-        self._leased_keys.discard(held[0].key)
-        return held[0].key
+        lease, _ = held
+        self._leased_keys.discard(lease.key)
+        return lease.key
 
     def _add_page(self, number: int, page: Page) -> Page:
         self.pages[number] = page
@@ -249,11 +271,14 @@ class PartitionJobs:
         return page
 
     def _replace(self, number: int, page: Page, offset: int, entry: bytes) -> None:
-        """Puts an entry, or none, at an offset's place, and leaves the offset in no mask and no count."""
-        ledger, data, bit = self.ledger, page.data, 1 << (offset & 63)
-        at = behind = (page.present & (bit - 1)).bit_count() * ENTRY.size
+        """Replaces or removes the entry of an offset, and clears the offset from all masks and counts."""
+        ledger = self.ledger
+        data = page.data
+        bit = 1 << (offset & 63)
+        at = (page.present & (bit - 1)).bit_count() * ENTRY.size
+        after = at
         if page.present & bit:
-            behind += ENTRY.size
+            after += ENTRY.size
             page.present ^= bit
             self._withdraw(page, bit)
             if page.leased & bit:
@@ -266,26 +291,28 @@ class PartitionJobs:
                 if self.errors.pop(offset, None):
                     ledger.errors -= 1
                     self._changed_errors[offset] = None
-        page.data = data[:at] + entry + data[behind:]
-        ledger.pages_bytes += len(entry) - (behind - at)
+        page.data = data[:at] + entry + data[after:]
+        ledger.pages_bytes += len(entry) - (after - at)
         ledger.budget -= JOB_US
-        ledger.changed[self] = self._changed_pages[number] = None
+        ledger.changed[self] = None
+        self._changed_pages[number] = None
 
-    # Whose turn it is ---
+    # Which job is next ---
 
     def next_ready(self, *, suspect: bool) -> int | None:
-        """The offset of the job in a page that is to be leased next; `suspect`: it may be a suspect."""
+        """Returns the offset of the next job to lease from a page. With `suspect`, suspects come first."""
         for numbers in (self.suspects, self.ready) if suspect else (self.ready,):
             while numbers:
                 number = next(iter(numbers))
                 page = self.pages[number]
-                if mask := page.ready if numbers is self.ready else page.suspect:
+                mask = page.ready if numbers is self.ready else page.suspect
+                if mask:
                     return (number << 6) + (mask & -mask).bit_length() - 1
                 del numbers[number]
         return None
 
     def is_suspect(self, flags: int, attempts: int) -> bool:
-        """Whether a job that has used so many attempts may be what kills its workers."""
+        """Returns whether a job with these flags and attempts may be crashing its workers."""
         return bool(flags & EXPIRED) and attempts >= self.ledger.settings.attempts // 2
 
     def _offer(self, number: int, page: Page, bit: int, flags: int, attempts: int) -> None:
@@ -310,12 +337,12 @@ class PartitionJobs:
         """Offers a key's first job, if it is due and the key is free."""
         offsets = self.keys.get(key)
         if offsets and key not in self._leased_keys and (entry := self.entry(offsets[0])) is not None:
-            slot, flags, attempts, due, _ = entry
             number = offsets[0] >> 6
-            if due <= self.ledger.reached[flags & KIND]:
-                self._offer(number, self.pages[number], 1 << slot, flags, attempts)
-            else:  # its timer may have rung already, if a clock has gone back since
-                self._set_timer(number, self.pages[number], flags & KIND, due)
+            kind = entry.flags & KIND
+            if entry.time <= self.ledger.reached[kind]:
+                self._offer(number, self.pages[number], 1 << entry.slot, entry.flags, entry.attempts)
+            else:  # its timer may have fired already, if a clock was set back since
+                self._set_timer(number, self.pages[number], kind, entry.time)
 
     def _withdraw_key(self, key: int) -> None:
         offsets = self.keys.get(key)
@@ -344,9 +371,12 @@ class PartitionJobs:
 
     def review(self, number: int) -> None:
         """Offers the jobs of a page that are due, discards those that are dead for too long, and sets its timers."""
-        page, reached = self.pages[number], self.ledger.reached
+        page = self.pages[number]
+        reached = self.ledger.reached
         self.ledger.budget -= PAGE_US
-        page.wakes, wakes, busy = (NEVER, NEVER, NEVER), [NEVER, NEVER, NEVER], page.leased | page.ready | page.suspect
+        page.wakes = (NEVER, NEVER, NEVER)
+        wakes = [NEVER, NEVER, NEVER]
+        busy = page.leased | page.ready | page.suspect
         for slot, flags, attempts, due, key in ENTRY.iter_unpack(page.data):
             kind = flags & KIND
             if due > reached[kind]:
@@ -364,16 +394,18 @@ class PartitionJobs:
             self._set_timer(number, page, kind, due)
 
     def _set_timer(self, number: int, page: Page, kind: int, due: int) -> None:
-        """The timer gets into its heap with `write_pages`, so that filling a page sets only one."""
+        """Sets a page's timer. Only `write_pages` adds it to the heap, so filling a page adds one timer."""
         if due < page.wakes[kind]:
             page.wakes = (*page.wakes[:kind], due, *page.wakes[kind + 1 :])
-            self.ledger.changed[self] = self._new_timers[number, kind] = None
+            self.ledger.changed[self] = None
+            self._new_timers[number, kind] = None
 
     # Storing ---
 
     def load(self, stored: StoredPartition) -> Iterator[None]:
-        """Takes over what is stored, in steps, without what lies beyond the cursor. `review` has to follow."""
-        self.cursor, ledger = stored.cursor, self.ledger
+        """Loads the stored state in steps, and drops jobs at or after the cursor. Call `review` afterwards."""
+        self.cursor = stored.cursor
+        ledger = self.ledger
         end = 0 if stored.cursor is None else stored.cursor.offset
         self.errors = stored.errors
         self.discards.load(stored.discards)
@@ -401,16 +433,19 @@ class PartitionJobs:
                 self.finish(offset)
             yield
         for offset in list(self.errors):
-            if (self.entry(offset) or (0, BY_RUN_TIME))[1] & KIND != DEAD:
+            entry = self.entry(offset)
+            if entry is None or not entry.is_dead:
                 del self.errors[offset]
                 ledger.errors -= 1
-                ledger.changed[self] = self._changed_errors[offset] = None
+                ledger.changed[self] = None
+                self._changed_errors[offset] = None
             ledger.budget -= 2
             yield
 
     def write_pages(self, records: list[EncodedRecord]) -> None:
         """Adds the records of the errors and pages that have changed."""
-        ledger, place = self.ledger, (self.stored_id, self.number)
+        ledger = self.ledger
+        place = (self.stored_id, self.number)
         for offset in self._changed_errors:
             text = self.errors.get(offset)
             records.append(ledger.record("error", (*place, offset), ErrorValue(text) if text else None))
@@ -420,12 +455,14 @@ class PartitionJobs:
         for number, kind in self._new_timers:
             if (page := self.pages.get(number)) is not None and page.wakes[kind] != NEVER:
                 heappush(ledger.timers[kind], (page.wakes[kind], self.tag, number))
-        self._changed_errors, self._changed_pages, self._new_timers = {}, {}, {}
+        self._changed_errors = {}
+        self._changed_pages = {}
+        self._new_timers = {}
 
     def write_cursor(self, records: list[EncodedRecord]) -> None:
         """Adds the cursor's record if it has changed, and then those of the discards.
 
-        In the other order, a decision that is cut short could remove a mark that the stored cursor has not passed.
+        In the other order, a partial write could remove a mark that the stored cursor has not passed.
         """
         place = (self.stored_id, self.number)
         if self._is_cursor_changed:

@@ -1,4 +1,4 @@
-"""What all parts of one queue share: the time, its counts and timers, and what has been decided."""
+"""The state that all parts of one queue share: the time, counts, timers, and pending writes and answers."""
 
 from __future__ import annotations
 
@@ -21,21 +21,23 @@ PAGE_BYTES = 550
 KEYED_MAX = 100_000
 """The most jobs that have or wait for their key's turn."""
 SLICE_US = 4000
-"""The work of one decision, as estimated by those who do it. What is left waits for the next."""
+"""The budget of one step of the coordinator, in estimated microseconds. Remaining work waits for the next step."""
 
 Requester = Any
-"""The request to respond to, as the owner knows it."""
+"""Identifies the request to answer. Its type is up to the caller."""
 
 
 class Moment(msgspec.Struct, gc=False):
-    """When a decision is made. Times are ms.
+    """The clocks and conditions at the start of a step. Times are in ms.
 
     Attributes:
-        now, wall: monotonic, and since the epoch.
-        run_time, stamp: how long the cluster has been running, at least and at most.
-        serial: where the log of `__queues` ends.
-        refusal: why nothing can be appended for now.
-        feature_level: the cluster's, which says what kinds of record all nodes can read.
+        now: the monotonic time.
+        wall: the time since the epoch.
+        run_time: a lower bound of how long the cluster has been running.
+        stamp: an upper bound of the same.
+        serial: the end offset of the log of `__queues`.
+        refusal: the reason why nothing can be appended at present, or None.
+        feature_level: the cluster's feature level, which determines the kinds of record that all nodes can read.
     """
 
     now: int = 0
@@ -48,17 +50,21 @@ class Moment(msgspec.Struct, gc=False):
 
 
 class Ledger:
-    """See the module.
+    """The shared state of one queue.
 
     Attributes:
-        budget: µs that are left of this decision's slice.
-        reached: for each kind of entry, the latest time that has come.
+        budget: the microseconds that are left in this step.
+        reached: for each kind of entry, the time up to which entries are due.
         timers: for each kind of entry, a heap of times, each with a partition's tag and a page's number.
-        pages, pages_bytes, keyed, errors, discards: how many there are in all partitions.
+        pages: the number of pages in all partitions.
+        pages_bytes: the size of their entries.
+        keyed: the number of jobs that hold or wait for a key.
+        errors: the number of stored error messages.
+        discards: the number of discard marks.
         requests: how many requests of workers have come. It tells whether a read was sent after a request.
         changed: the partitions that have something to write.
-        answers: to give once what was decided until then is committed.
-        events: for the node's log: names and facts.
+        answers: the replies to send once the records written so far are committed.
+        events: names and facts for the node's log.
     """
 
     def __init__(self, queue_id: str, random: Callable[[], float]) -> None:
@@ -70,7 +76,11 @@ class Ledger:
         self.budget = 0
         self.reached = (0, 0, 0)
         self.timers: list[list[tuple[int, int, int]]] = [[] for _ in range(DEAD + 1)]
-        self.pages = self.pages_bytes = self.keyed = self.errors = self.discards = 0
+        self.pages = 0
+        self.pages_bytes = 0
+        self.keyed = 0
+        self.errors = 0
+        self.discards = 0
         self.requests = 0
         self.outcomes: Counter[str] = Counter()
         self.lost_at: int | None = None
@@ -80,19 +90,20 @@ class Ledger:
         self.events: list[tuple[str, dict[str, Any]]] = []
 
     def begin(self, moment: Moment) -> None:
-        """A decision begins."""
-        self.moment, self.budget = moment, SLICE_US
+        """Begins a step, with a fresh budget."""
+        self.moment = moment
+        self.budget = SLICE_US
         self.reached = (moment.run_time, moment.wall, moment.run_time - self.settings.keep_dead)
 
     @property
     def is_full(self) -> bool:
-        """Whether so much is set aside that no cursor may move."""
+        """Whether the limits on pages or keyed jobs are reached. No cursor may advance then."""
         return self.pages_bytes + self.pages * PAGE_BYTES >= PAGES_BYTES_MAX or self.keyed >= KEYED_MAX
 
     def record(self, kind: str, place: tuple[str | int, ...], value: msgspec.Struct | None) -> EncodedRecord:
-        """A record of this queue."""
+        """Returns a record of this queue for `__queues`."""
         return encode((kind, self.queue_id, *place), value)
 
     def report(self, event: str, **facts: Any) -> None:
-        """Something for the node's log."""
+        """Adds an event for the node's log."""
         self.events.append((event, {"queue": self.name, **facts}))

@@ -37,11 +37,11 @@ SAVED_FORMAT = 1
 """`JobListing.saved` is an `ENTRY` with this in place of the offset, and with a run time relative to the listing."""
 
 
-# Looking ---
+# Counts and lists ---
 
 
 def count_jobs(queue: QueueCoordinator) -> dict[str, int]:
-    """How many jobs are in each state, by the ends that were last heard of."""
+    """Returns the number of jobs in each state, based on the last known end offsets."""
     counts = dict.fromkeys(("waiting", "delayed", "leased", "dead"), 0)
     for source in queue.sources.values():
         counts["waiting"] += source.waiting
@@ -54,12 +54,12 @@ def count_jobs(queue: QueueCoordinator) -> dict[str, int]:
 
 
 def count_lost(queue: QueueCoordinator) -> int:
-    """How many jobs were lost with their records."""
+    """Returns the number of jobs that were lost with their records."""
     return sum(source.cursor.lost for source in queue.sources.values() if source.cursor)
 
 
 def floors(queue: QueueCoordinator) -> dict[tuple[str, int], tuple[int, int]]:
-    """By topic id and partition, the lowest offset that is unfinished or dead, and the cursor's leader epoch.
+    """Returns, by topic id and partition, the lowest unfinished or dead offset and the cursor's leader epoch.
 
     A restore sets cursors before the jobs below them, so a topic has no floors until that has ended.
     """
@@ -71,8 +71,9 @@ def floors(queue: QueueCoordinator) -> dict[tuple[str, int], tuple[int, int]]:
 
 
 def describe(queue: QueueCoordinator, requester: Requester, request: DescribeQueue, node: str) -> None:
-    """Answers once the leaders have said where their partitions end, or have not in time."""
-    ledger, asked_at = queue.ledger, queue.ledger.moment.now
+    """Answers with a queue's counts, once the leaders have reported their end offsets or have timed out."""
+    ledger = queue.ledger
+    asked_at = queue.ledger.moment.now
 
     def ask_leaders(*, is_last: bool) -> None:
         check = queue.reader.check_ends(list(queue.sources.values()))
@@ -92,10 +93,16 @@ def describe(queue: QueueCoordinator, requester: Requester, request: DescribeQue
         )
         counts = count_jobs(queue)
         reply = DescribeQueueReply(
-            queue=declared, coordinator=node, workers=len(queue.workers.by_id), waiting=counts["waiting"],
-            delayed=counts["delayed"], leased=counts["leased"], dead=counts["dead"], lost=count_lost(queue),
+            queue=declared,
+            coordinator=node,
+            workers=len(queue.workers.by_id),
+            waiting=counts["waiting"],
+            delayed=counts["delayed"],
+            leased=counts["leased"],
+            dead=counts["dead"],
+            lost=count_lost(queue),
             incomplete=incomplete,
-        )  # fmt: skip
+        )
         if request.include_cursors:
             reply.cursors = [
                 QueueCursor(topic=each.topic.name, topic_id=each.topic_id, partition=each.number, offset=cursor.offset)
@@ -119,19 +126,26 @@ def _find(queue: QueueCoordinator, place: JobId | QueueCursor) -> Source:
 
 
 def list_jobs(queue: QueueCoordinator, request: ListJobs) -> ListJobsReply:
-    """A page of the jobs in a state."""
-    sources, first, state = _in_order(queue), 0, request.state
+    """Returns a page of the jobs in a state."""
+    sources = _in_order(queue)
+    first = 0
+    state = request.state
     if request.start is not None:
-        sources, first = sources[sources.index(_find(queue, request.start)) :], request.start.offset
+        start = sources.index(_find(queue, request.start))
+        sources = sources[start:]
+        first = request.start.offset
     jobs: list[JobListing] = []
-    limit, searched, no_page = min(request.limit, LISTED_MAX), 0, Page()
+    limit = min(request.limit, LISTED_MAX)
+    searched = 0
+    no_page = Page()
     for source in sources:
         leased: defaultdict[int, int] = defaultdict(int)
         for offset in source.leases if state in ("leased", "all") else ():
             leased[offset >> 6] |= 1 << (offset & 63)
         numbers = [] if state == "leased" else source.numbers_from(first >> 6, PAGES_SEARCHED_MAX + 1)
         for number, _ in groupby(merge(numbers, sorted(each for each in leased if each >= first >> 6))):
-            page, searched = source.pages.get(number, no_page), searched + 1
+            page = source.pages.get(number, no_page)
+            searched += 1
             aside = {"dead": page.dead, "delayed": page.present & ~page.dead & ~page.leased, "all": page.present}
             if searched > PAGES_SEARCHED_MAX:
                 following = JobId(topic=source.topic.name, partition=source.number, offset=number << 6)
@@ -153,13 +167,19 @@ def list_jobs(queue: QueueCoordinator, request: ListJobs) -> ListJobsReply:
 
 
 def _listing(queue: QueueCoordinator, source: Source, offset: int, *, with_saved: bool) -> JobListing:
-    ledger, moment = queue.ledger, queue.ledger.moment
+    ledger = queue.ledger
+    moment = queue.ledger.moment
     job = JobListing(topic=source.topic.name, partition=source.number, offset=offset, state="delayed")
     if offset in source.leases:
         lease, worker = source.leases[offset]
-        job.state, job.attempts, job.worker = "leased", lease.attempt, worker.name
+        job.state = "leased"
+        job.attempts = lease.attempt
+        job.worker = worker.name
         job.due = moment.wall + worker.deadline - queue.workers.clock
-        flags, attempts, time, key = lease.flags, lease.attempt - 1, 0, lease.key
+        flags = lease.flags
+        attempts = lease.attempt - 1
+        time = 0
+        key = lease.key
     else:
         entry = source.entry(offset)
         assert entry is not None
@@ -167,7 +187,8 @@ def _listing(queue: QueueCoordinator, source: Source, offset: int, *, with_saved
         job.attempts = attempts
         if flags & KIND == DEAD:
             time -= moment.run_time
-            job.state, job.error = "dead", source.errors.get(offset, "")
+            job.state = "dead"
+            job.error = source.errors.get(offset, "")
             job.due = moment.wall + time + ledger.settings.keep_dead
         elif flags & KIND == BY_WALL:
             job.due = time
@@ -254,7 +275,7 @@ def _discard_waiting(
             ledger.answers.append((requester, error))
         else:
             _count_and_answer(queue, requester, (_discard(source, offset, check) for source, offset in named))
-            ledger.budget = 0  # so that another decision follows at once
+            ledger.budget = 0  # so that another step follows at once
 
     queue.held[requester] = check, on_checked
 
@@ -274,16 +295,17 @@ def _alter(source: Source, offset: int, action: str) -> int:
         return 0
     if action == "discard":
         source.finish(offset)
-    elif entry[1] & KIND == DEAD:
-        source.set_aside(offset, BY_RUN_TIME, 0, 0, entry[4])
+    elif entry.is_dead:
+        source.set_aside(offset, BY_RUN_TIME, 0, 0, entry.key)
     else:
         return 0
     return 1
 
 
 def _check_restore(queue: QueueCoordinator, request: AlterJobs) -> tuple[dict[Source, int], list[Source]]:
-    """The offsets of the cursors, and the partition of each job."""
-    if queue.ledger.discards + sum(job.discarded for job in request.restored) > 2 * DISCARDS_MAX:
+    """Validates a restore. Returns the offsets of the cursors, and the partition of each job."""
+    discarded = [job for job in request.restored if job.discarded]
+    if queue.ledger.discards + len(discarded) > 2 * DISCARDS_MAX:
         raise LimitReached(f"queue {queue.ledger.name!r} has too many discarded jobs that no worker has reached")
     cursors = {_find(queue, cursor): cursor.offset for cursor in request.cursors}
     sources = [_find(queue, job) for job in request.restored]
@@ -320,12 +342,16 @@ def _restore(
         if job.discarded:
             continue
         _, flags, attempts, time, key = ENTRY.unpack_from(job.saved)
-        time, attempts = max(-DELAY_MAX, min(time, 2 * DELAY_MAX)), min(attempts, 1000)
-        key = key if ledger.settings.order == "key" else 0
+        time = max(-DELAY_MAX, min(time, 2 * DELAY_MAX))
+        attempts = min(attempts, 1000)
+        if ledger.settings.order != "key":
+            key = 0
         source.finish(job.offset)
         if flags & KIND == DEAD:
             source.bury(job.offset, attempts, key, job.error, ledger.moment.stamp + time)
         else:
-            due = ledger.moment.stamp + time if flags & KIND == BY_RUN_TIME and time else time
+            due = time
+            if flags & KIND == BY_RUN_TIME and time:  # it was saved relative to the listing
+                due += ledger.moment.stamp
             source.set_aside(job.offset, flags & (KIND | EXPIRED), attempts, due, key)
         yield 1

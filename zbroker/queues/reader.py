@@ -1,8 +1,8 @@
-"""Reads a queue's records from the leaders of its partitions, and follows when a log has lost some.
+"""Reads a queue's records from the leaders of its partitions, and adjusts the jobs if a log has lost records.
 
-Owns the reads that are under way and the records in memory. Each partition has at most one read at its cursor's end,
-which waits at the leader if there is nothing new, and one for a job that was set aside. Under a new leader nothing is
-handed out until it has agreed that the record before the cursor is the one that was seen there.
+Owns the pending reads and the cached records. Each partition has at most one read for new records, which waits at the
+leader if there are none, and one read for a job that was set aside. After a change of leader, no job is leased until
+the new leader has confirmed the record before the cursor.
 """
 
 from __future__ import annotations
@@ -25,23 +25,24 @@ from zbroker.queues.records import CursorValue
 CACHE_BYTES = 16 << 20
 CACHE_MS = 5000
 """How long records stay in memory without being used."""
-CHUNKS_BEHIND = 32
-READ_BYTES, REREAD_BYTES = 128 << 10, 64 << 10
+PASSED_CHUNKS_MAX = 32
+READ_BYTES = 128 << 10
+REREAD_BYTES = 64 << 10
 LARGE_READS_MAX = 8
 """Reads of a backlog that may be under way at once."""
 POLL_MS = 2000
 """How long a read waits at the leader for a new record."""
 ANSWER_MS = 1000
-"""How much longer an answer may take before the read is repeated. It still counts if it comes later."""
+"""The extra time for an answer before the read is repeated. A later answer is still used."""
 RETRY_MS = 100
 PEEK_MS = 5000
-"""How often a partition's start and end are asked for, at least; and how often it gets an audit's next read."""
+"""The longest interval between two requests for a partition's start and end, and the interval of audit reads."""
 PEEK_AHEAD_MS = 1000
-"""The same while records are read ahead, which must not be handed out for long after they were deleted."""
+"""The interval while records are cached ahead. It is shorter, so that deleted records soon stop being leased."""
 AWAIT_MS = 1000
-"""How long jobs that come later wait for a read."""
+"""How long a worker waits for a read before it takes later jobs."""
 HELD_BACK_MS = 5000
-"""How long a partition waits behind an open transaction before workers are told."""
+"""How long a partition waits at an open transaction before workers are told."""
 
 Kind = Literal["begin", "ahead", "again", "peek", "confirm", "audit"]
 """What a read is for: the first cursor, new records, a job that was set aside, the log's start and end, the same from a
@@ -52,16 +53,18 @@ class Topic:
     """A topic of a queue.
 
     Attributes:
-        topic_id: empty until the metadata have named it.
+        topic_id: empty until the metadata have provided it.
         latest: how many of its first partitions begin at their end.
         turns: partitions that may have new records or need a read, the next one first.
         due: partitions that may have jobs ready in their pages.
     """
 
     def __init__(self) -> None:
-        self.name = self.topic_id = ""
+        self.name = ""
+        self.topic_id = ""
         self.latest = 0
-        self.restoring = self.compacts = False
+        self.restoring = False
+        self.compacts = False
         self.sources: dict[int, Source] = {}
         self.turns: OrderedDict[Source, None] = OrderedDict()
         self.due: OrderedDict[Source, None] = OrderedDict()
@@ -72,31 +75,39 @@ class Source(PartitionJobs):
 
     Attributes:
         leader: the node and its leader epoch, as the metadata have them.
-        generation: grows whenever what was read before must not be used.
-        is_checked: the present leader has agreed with the cursor.
-        repairs: how many cuts of its jobs are still to be made. It is not read until then.
-        end: the highest end that the leader has named, at `heard_at`.
+        generation: increases whenever earlier reads become invalid.
+        is_checked: the current leader has confirmed the cursor.
+        repairs: the number of pending tasks that remove lost jobs. The partition is not read until they are done.
+        end: the highest end offset that the leader has reported, at the time `heard_at`.
         held_back_at: where an open transaction begins, or -1. It was first heard of at `held_back_since`.
         heard_for: the number of the last request of a worker that came before the leader was asked for that end.
-        ahead: the chunks from the cursor on, without a gap. `behind`: others, the newest last.
-        reads: those that are under way, by their kind.
-        awaited: since when a worker lacks a read, by its kind.
-        audit_from, audit_at: where and when the audit goes on. It goes round and round the jobs that are set aside.
+        ahead: the cached chunks from the cursor on, without a gap.
+        passed: the cached chunks before the cursor, the newest last.
+        reads: the pending reads, by kind.
+        awaited: for each kind of read, the time since which a worker has been waiting for it.
+        audit_from: the offset at which the audit continues. It cycles through the jobs that are set aside.
+        audit_at: the time of the audit's next read.
         unreported: how many jobs were lost since that was last logged, and why.
     """
 
     def __init__(self, ledger: Ledger, topic: Topic, stored_id: str, number: int) -> None:
         super().__init__(ledger, stored_id, number)
-        self.topic, self.due = topic, topic.due
+        self.topic = topic
+        self.due = topic.due
         self.leader: tuple[str | None, int] = (None, -1)
-        self.generation = self.repairs = self.end = self.retry_at = self.audit_from = self.audit_at = 0
+        self.generation = 0
+        self.repairs = 0
+        self.end = 0
+        self.retry_at = 0
+        self.audit_from = 0
+        self.audit_at = 0
         self.heard_at = -PEEK_MS
         self.heard_for = 0
         self.held_back_at = -1
         self.held_back_since = 0
         self.is_checked = False
         self.ahead: list[Chunk] = []
-        self.behind: list[Chunk] = []
+        self.passed: list[Chunk] = []
         self.reads: dict[Kind, Read] = {}
         self.awaited: dict[Kind, int] = {}
         self.unreported = (0, "")
@@ -113,7 +124,7 @@ class Source(PartitionJobs):
         return is_at_transaction and self.ledger.moment.now - self.held_back_since >= HELD_BACK_MS
 
     def finish_without_record(self, offset: int, gap: Gap) -> None:
-        """Ends a job that was set aside, and turns out to have no record that can be handed out."""
+        """Ends a job that was set aside, and whose record turns out to be missing or unusable."""
         if isinstance(gap, TooManyHeaders):
             self.finish(offset)  # frees its key
             self.bury(offset, 0, 0, gap.error, self.ledger.moment.stamp)
@@ -125,7 +136,7 @@ class Source(PartitionJobs):
             self.ledger.outcomes["compacted"] += 1
 
     def count_lost(self, count: int, why: str) -> None:
-        """Jobs are gone with their records."""
+        """Counts jobs that were lost together with their records."""
         if count and self.cursor is not None:
             self.cursor.lost += count
             self.set_cursor(self.cursor)
@@ -134,9 +145,13 @@ class Source(PartitionJobs):
 
 
 class EndCheck(msgspec.Struct, eq=False):
-    """Asks the confirmed leader of every partition where it ends. `has_failed`: one of them did not say.
+    """A request to the confirmed leader of every partition for its end offset.
 
-    `is_held_back`: an open transaction lies before one of the ends. `ends`: each with the epoch of its leader.
+    Attributes:
+        pending: the number of leaders that have not answered yet.
+        has_failed: whether a leader failed to report its end.
+        is_held_back: whether a partition has an open transaction.
+        ends: each partition's end offset and leader epoch.
     """
 
     pending: int = 0
@@ -146,7 +161,7 @@ class EndCheck(msgspec.Struct, eq=False):
 
 
 class Read(msgspec.Struct, eq=False):
-    """A question to a partition's leader. The owner sends it, and hands the answer to `Reader.on_answer`."""
+    """A request to a partition's leader. The caller sends it, and passes the answer to `Reader.on_answer`."""
 
     source: Source
     node: str
@@ -160,10 +175,10 @@ class Read(msgspec.Struct, eq=False):
 
 
 class Reader:
-    """See the module.
+    """Sends the reads of one queue, and caches their records.
 
     Attributes:
-        outbox: reads to send. The owner clears it.
+        outbox: reads to send. The caller clears it.
         asked_at: when a worker last asked for jobs.
     """
 
@@ -177,35 +192,48 @@ class Reader:
         """
         self.outbox: list[Read] = []
         self.asked_at = -CACHE_MS
-        self._ledger, self._start_task, self._drop_leases = ledger, start_task, drop_leases
+        self._ledger = ledger
+        self._start_task = start_task
+        self._drop_leases = drop_leases
         self._pending: dict[Read, None] = {}
         self._large: set[Read] = set()
         self._ahead: OrderedDict[Chunk, Source] = OrderedDict()
-        self._behind: OrderedDict[Chunk, Source] = OrderedDict()
-        self._ahead_bytes = self._behind_bytes = 0
+        self._passed: OrderedDict[Chunk, Source] = OrderedDict()
+        self._ahead_bytes = 0
+        self._passed_bytes = 0
 
     # Asking ---
 
     def read_ahead(self, source: Source, *, is_urgent: bool = False, may_wait: bool = False) -> None:
-        """Reads on from the cursor, if there is room or a worker has nothing else.
+        """Reads the next records after the cursor, if the cache has room or a worker has no other job.
 
-        A read may wait at the leader only right after another. Else its silence would pass for an empty partition.
+        A read may wait at the leader only directly after another read. Otherwise a leader that does not answer would
+        look like an empty partition.
         """
-        cursor, ahead = source.cursor, source.ahead
+        cursor = source.cursor
+        ahead = source.ahead
         if cursor is None or "ahead" in source.reads or len(ahead) > 1:
             return
-        offset, epoch = (ahead[-1].stop, ahead[-1].epoch) if ahead else (cursor.offset, cursor.epoch)
+        if ahead:
+            offset = ahead[-1].stop
+            epoch = ahead[-1].epoch
+            room = CACHE_BYTES // 4
+        else:
+            offset = cursor.offset
+            epoch = cursor.epoch
+            room = CACHE_BYTES // 2
         is_large = source.end > offset
-        if not is_urgent and (is_large or ahead) and self._ahead_bytes >= CACHE_BYTES // (4 if ahead else 2):
+        if not is_urgent and (is_large or ahead) and self._ahead_bytes >= room:
             return
         if is_large and len(self._large) >= LARGE_READS_MAX:
             return
-        read = self._send(source, "ahead", offset, epoch, READ_BYTES, POLL_MS if may_wait and not is_large else 0)
+        wait = POLL_MS if may_wait and not is_large else 0
+        read = self._send(source, "ahead", offset, epoch, READ_BYTES, wait)
         if read is not None and is_large:
             self._large.add(read)
 
     def is_polled(self, source: Source) -> bool:
-        """Whether a read waits at the leader, and nothing new is known."""
+        """Returns whether a read is waiting at the leader, and no new records are known."""
         read = source.reads.get("ahead")
         return (
             read is not None
@@ -234,11 +262,11 @@ class Reader:
         return self.is_awaited(source, "peek")
 
     def find(self, source: Source, offset: int) -> Chunk | None:
-        """The chunk with an offset before the cursor. If there is none, it is read."""
+        """Returns the cached chunk for an offset before the cursor. Otherwise starts a read, and returns None."""
         if not source.is_checked:
             self.read_ahead(source, is_urgent=True)
             return None
-        for chunk in (*source.ahead[:1], *reversed(source.behind)):
+        for chunk in (*source.ahead[:1], *reversed(source.passed)):
             if chunk.first <= offset < chunk.stop:
                 self.touch(chunk)
                 return chunk
@@ -249,10 +277,11 @@ class Reader:
         return None
 
     def check_ends(self, sources: list[Source]) -> EndCheck:
-        """Begins a check."""
+        """Asks the leaders for the end offsets of partitions, and returns the pending check."""
         check = EndCheck()
         for source in sources:
-            cursor, source.retry_at = source.cursor, 0
+            cursor = source.cursor
+            source.retry_at = 0
             if cursor is None:
                 read = self._send(source, "begin")
             else:
@@ -265,11 +294,14 @@ class Reader:
         return check
 
     def look_after(self, source: Source) -> None:
-        """Asks where a partition begins if it has no cursor, or for its figures if they are old; and audits it."""
+        """Sends a partition's periodic reads: for its first cursor, for fresh offsets, and for the audit."""
         now = self._ledger.moment.now
         if source.topic.compacts and source.aside and source.is_checked and now >= source.audit_at:
-            source.audit_at, offset = now + PEEK_MS, source.first_aside(source.audit_from)
-            self._send(source, "audit", source.first_aside() if offset == NEVER else offset, -1, READ_BYTES)
+            source.audit_at = now + PEEK_MS
+            offset = source.first_aside(source.audit_from)
+            if offset == NEVER:  # the audit starts over
+                offset = source.first_aside()
+            self._send(source, "audit", offset, -1, READ_BYTES)
         if source.cursor is None:
             if "begin" not in source.reads:
                 self._send(source, "begin")
@@ -279,7 +311,8 @@ class Reader:
     def _send(
         self, source: Source, kind: Kind, offset: int = 0, epoch: int = -1, size: int = 0, wait: int = 0
     ) -> Read | None:
-        node, now = source.leader[0], self._ledger.moment.now
+        node = source.leader[0]
+        now = self._ledger.moment.now
         if node is None or source.repairs or source.topic.restoring or now < source.retry_at:
             return None
         request: Fetch | ListOffsets
@@ -289,9 +322,13 @@ class Reader:
             request.isolation = "committed" if at == "latest" else None
         else:
             request = Fetch(
-                topic_id=source.topic_id, partition=source.number, offset=offset, last_fetched_epoch=epoch,
-                max_bytes=size, max_wait=wait,
-            )  # fmt: skip
+                topic_id=source.topic_id,
+                partition=source.number,
+                offset=offset,
+                last_fetched_epoch=epoch,
+                max_bytes=size,
+                max_wait=wait,
+            )
         read = Read(source, node, kind, request, source.generation, now, now + wait + ANSWER_MS, self._ledger.requests)
         source.reads[kind] = read
         self._pending[read] = None
@@ -301,8 +338,10 @@ class Reader:
     # Answers ---
 
     def on_answer(self, read: Read, answer: object, data: Buffer) -> None:
-        """A leader has answered with a reply or an error."""
-        source, request, moment = read.source, read.request, self._ledger.moment
+        """Handles a leader's reply or error."""
+        source = read.source
+        request = read.request
+        moment = self._ledger.moment
         is_current = read.generation == source.generation
         is_good = isinstance(answer, FetchReply | ListOffsetsReply) and answer.leader_epoch == source.leader[1]
         self._end(read, has_failed=not (is_current and is_good))
@@ -315,20 +354,25 @@ class Reader:
         elif is_good and isinstance(answer, ListOffsetsReply):
             if source.cursor is None:
                 epoch = answer.last_fetched_epoch
-                source.set_cursor(CursorValue(answer.offset, epoch, ((epoch, answer.offset),) if epoch >= 0 else ()))
+                cursor = CursorValue(answer.offset, epoch)
+                if epoch >= 0:
+                    cursor.epochs = ((epoch, answer.offset),)
+                source.set_cursor(cursor)
                 source.awaited.clear()
             source.end = max(source.end, answer.high_watermark)
         elif not (
-            isinstance(answer, ZBrokerError) and isinstance(request, Fetch) and self._mend(read, request, answer)
+            isinstance(answer, ZBrokerError) and isinstance(request, Fetch) and self._follow_loss(read, request, answer)
         ):
             source.retry_at = moment.now + RETRY_MS
 
     def _on_fetched(self, read: Read, request: Fetch, reply: FetchReply, data: Buffer) -> None:
-        source, now = read.source, self._ledger.moment.now
+        source = read.source
+        now = self._ledger.moment.now
         assert source.cursor is not None
         if not source.is_checked:
             source.awaited.clear()
-        source.is_checked, source.heard_at = True, now
+        source.is_checked = True
+        source.heard_at = now
         source.end = max(source.end, reply.high_watermark)
         source.heard_for = max(source.heard_for, read.requests_before)
         source.awaited.pop("peek", None)
@@ -360,8 +404,8 @@ class Reader:
         if read.kind == "ahead" and now - self.asked_at < CACHE_MS:
             self.read_ahead(source, may_wait=True)
 
-    def _mend(self, read: Read, request: Fetch, error: ZBrokerError) -> bool:
-        """Follows a log that has not got what was asked for. Returns whether the error says that."""
+    def _follow_loss(self, read: Read, request: Fetch, error: ZBrokerError) -> bool:
+        """Adjusts the jobs if the error means that the log has lost records. Returns whether it does."""
         source = read.source
         match error:
             case OffsetOutOfRange(details={"start": int(start)}) if request.offset < start:
@@ -390,24 +434,26 @@ class Reader:
         source.topic.turns[source] = None
 
     def on_tick(self) -> None:
-        """Gives up reads that are not answered, and forgets records that nobody uses."""
+        """Abandons reads that have timed out, and evicts unused chunks."""
         now = self._ledger.moment.now
         for read in [each for each in self._pending if each.deadline <= now]:
             self._end(read, has_failed=True)
-        for chunks in self._ahead, self._behind:
+        for chunks in self._ahead, self._passed:
             while chunks and now - (oldest := next(iter(chunks))).used_at >= CACHE_MS:
                 self._evict(oldest)
 
     # Logs that have lost records ---
 
     def invalidate(self, source: Source) -> None:
-        """Nothing counts that was read of a partition, or is being read."""
+        """Discards a partition's cached records and pending reads."""
         source.generation += 1
-        source.is_checked, source.retry_at, source.heard_at = False, 0, self._ledger.moment.now - PEEK_MS
+        source.is_checked = False
+        source.retry_at = 0
+        source.heard_at = self._ledger.moment.now - PEEK_MS
         source.awaited.clear()
         for read in list(source.reads.values()):
             self._end(read, has_failed=True)
-        for chunk in (*reversed(source.ahead), *source.behind):
+        for chunk in (*reversed(source.ahead), *source.passed):
             self._evict(chunk)
         source.topic.turns[source] = None
 
@@ -422,7 +468,7 @@ class Reader:
         self._start_task(task())
 
     def _cut_before(self, source: Source, start: int) -> None:
-        """The records before an offset are deleted. Workers keep the jobs that they have."""
+        """Removes the jobs before `start`, whose records were deleted. Leased jobs stay with their workers."""
 
         def steps() -> Iterator[None]:
             why = f"the records before offset {start} were deleted"
@@ -438,7 +484,7 @@ class Reader:
         self._repair(source, steps())
 
     def _on_diverged(self, source: Source, end: int, epoch: int | None) -> None:
-        """The leader's log agrees with what was seen only up to `end` at most, where it has `epoch`."""
+        """Rewinds the cursor to at most `end`, where the leader's log diverges. `epoch` is its epoch there."""
         cursor = source.cursor
         assert cursor is not None
         if epoch is not None:  # the leader's epoch may go on where a later one was seen
@@ -446,26 +492,33 @@ class Reader:
         source.discards.remove(end, NEVER)
         end = min(end, cursor.offset)
         epochs = tuple(each for each in cursor.epochs if each[1] < end)
-        before = -1 if epoch is None else epochs[-1][0] if epochs else epoch
+        if epoch is None:
+            before = -1
+        elif epochs:
+            before = epochs[-1][0]
+        else:
+            before = epoch
         self._ledger.report(
             "queue_went_back", topic=source.topic.name, partition=source.number, before=cursor.offset, offset=end
         )
         self._repair(source, self.cut_from(source, CursorValue(end, before, epochs)))
 
     def cut_from(self, source: Source, cursor: CursorValue | None) -> Iterator[None]:
-        """Drops the jobs from a new cursor on, or all, and then sets it. The partition must not be read meanwhile."""
-        first = source.end = 0 if cursor is None else cursor.offset
+        """Drops the jobs from a new cursor on (all jobs for None), and sets the cursor. Pause reads meanwhile."""
+        first = 0 if cursor is None else cursor.offset
+        source.end = first
         self._drop_leases(source, first)
         for offsets in source.walk(first):
             for offset in offsets:
                 source.finish(offset)
             yield
         if cursor is not None and source.cursor is not None:
-            cursor.lost, cursor.valid_from = source.cursor.lost, self._ledger.moment.serial
+            cursor.lost = source.cursor.lost
+            cursor.valid_from = self._ledger.moment.serial
         source.set_cursor(cursor)
 
     def _audit(self, source: Source, chunk: Chunk, generation: int) -> Iterator[None]:
-        """Finishes the jobs that a chunk has no records for. Else they would hold keys and the floor until due."""
+        """Finishes jobs whose records were compacted away. Until due, they would block keys and retention."""
         source.audit_from = chunk.stop
         for offset in chain.from_iterable(source.walk(chunk.first, chunk.stop)):
             while isinstance(found := chunk.record(offset, self._ledger), Gap) and found.stop == offset:
@@ -487,7 +540,7 @@ class Reader:
             self._start_task(self._audit(source, chunk, read.generation))
             return
         if read.kind == "again":
-            self._keep_behind(source, chunk)
+            self._keep_passed(source, chunk)
         elif request.offset == (source.ahead[-1].stop if source.ahead else source.cursor.offset):
             source.ahead.append(chunk)
             self._ahead[chunk] = source
@@ -496,38 +549,38 @@ class Reader:
             return
         source.awaited.pop(read.kind, None)
         # The new chunk stays however large it is: somebody waits for it.
-        while self._ahead_bytes + self._behind_bytes > CACHE_BYTES:
-            others = (each for chunks in (self._behind, self._ahead) for each in chunks if each is not chunk)
+        while self._ahead_bytes + self._passed_bytes > CACHE_BYTES:
+            others = (each for chunks in (self._passed, self._ahead) for each in chunks if each is not chunk)
             oldest = next(others, None)
             if oldest is None:
                 break
             self._evict(oldest)
 
-    def _keep_behind(self, source: Source, chunk: Chunk) -> None:
-        source.behind.append(chunk)
-        self._behind[chunk] = source
-        self._behind_bytes += chunk.size
-        if len(source.behind) > CHUNKS_BEHIND:
-            self._evict(source.behind[0])
+    def _keep_passed(self, source: Source, chunk: Chunk) -> None:
+        source.passed.append(chunk)
+        self._passed[chunk] = source
+        self._passed_bytes += chunk.size
+        if len(source.passed) > PASSED_CHUNKS_MAX:
+            self._evict(source.passed[0])
 
     def touch(self, chunk: Chunk) -> None:
-        """A chunk is used."""
+        """Marks a chunk as recently used."""
         chunk.used_at = self._ledger.moment.now
-        (self._ahead if chunk in self._ahead else self._behind).move_to_end(chunk)
+        (self._ahead if chunk in self._ahead else self._passed).move_to_end(chunk)
 
     def on_passed(self, source: Source) -> None:
-        """The cursor has passed its chunk. That is kept a while, for jobs that come back."""
+        """Moves the chunk that the cursor has passed to `passed`, where it stays cached for retries."""
         chunk = source.ahead.pop(0)
         del self._ahead[chunk]
         self._ahead_bytes -= chunk.size
-        self._keep_behind(source, chunk)
-        while self._behind_bytes > CACHE_BYTES // 8 and len(self._behind) > 1:  # most of it is never wanted again
-            self._evict(next(iter(self._behind)))
+        self._keep_passed(source, chunk)
+        while self._passed_bytes > CACHE_BYTES // 8 and len(self._passed) > 1:  # most of it is never wanted again
+            self._evict(next(iter(self._passed)))
 
     def _evict(self, chunk: Chunk) -> None:
-        if (source := self._behind.pop(chunk, None)) is not None:
-            source.behind.remove(chunk)
-            self._behind_bytes -= chunk.size
+        if (source := self._passed.pop(chunk, None)) is not None:
+            source.passed.remove(chunk)
+            self._passed_bytes -= chunk.size
             return
         source = self._ahead[chunk]
         source.topic.turns[source] = None

@@ -1,7 +1,7 @@
 """The records of `__queues`, and the state that replaying them gives.
 
-The topic is compacted, so each value is the whole of what is known under its key, and none means that it is gone. Key
-and value are MessagePack: the key an array that begins with the record's kind and the queue's id, the value a map.
+The topic is compacted, so each value holds the complete state of its key, and a null value deletes the key. Both are
+MessagePack. The key is an array that begins with the record's kind and the queue's id, and the value is a map.
 
 ======================================================= ============================================================
 `["cursor", queue id, topic id, partition]`             `CursorValue`
@@ -14,15 +14,15 @@ and value are MessagePack: the key an array that begins with the record's kind a
 
 A topic that has left the queue and was added again has another id here: see `QueueState.stored_id`.
 
-A later version may add fields to a value, and to the end of a `Lease`: this one ignores them. For what must not be
-ignored it adds a kind of record, which this one refuses.
+A later version may add fields to a value, and to the end of a `Lease`. This version ignores them. A change that must
+not be ignored needs a new kind of record, which this version refuses.
 """
 
 from __future__ import annotations
 
 import struct
 from hashlib import blake2b
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -31,25 +31,52 @@ from zbroker.protocol.batch import DECODE_ERRORS, EncodedRecord
 from zbroker.topics import QUEUES_TOPIC
 
 ENTRY = struct.Struct("<BBHqQ")
-"""A job in a page: its offset modulo 64, flags, the attempts that it has used, a time, and its key's hash or 0."""
-Entry = tuple[int, int, int, int, int]
+"""The packed form of an `Entry`."""
 
-BY_RUN_TIME, BY_WALL, DEAD = 0, 1, 2
-"""The flags' bits 0 and 1: the job is due at that run time or wall time, or has died at that run time; ms."""
 KIND = 3
+"""The mask of the flags' bits 0 and 1, which hold one of the next three values."""
+BY_RUN_TIME = 0
+"""The job is due at the run time `Entry.time`."""
+BY_WALL = 1
+"""The job is due at the wall time `Entry.time`."""
+DEAD = 2
+"""The job died at the run time `Entry.time`."""
 EXPIRED = 4
-"""The flags' bit 2: the job's last lease ran out. The other bits are written as 0, and ignored."""
+"""The flags' bit 2: the job's last lease expired. The other bits are written as 0, and ignored."""
+
+
+class Entry(NamedTuple):
+    """A job that is set aside in a page.
+
+    Attributes:
+        slot: the job's offset modulo 64.
+        flags: its kind (see `KIND`), and `EXPIRED`.
+        attempts: the number of attempts that it has used.
+        time: when it is due, or when it died, in ms. Its kind says by which clock.
+        key: the hash of its key, or 0 if the job is not ordered by key.
+    """
+
+    slot: int
+    flags: int
+    attempts: int
+    time: int
+    key: int
+
+    @property
+    def is_dead(self) -> bool:
+        """Whether the job is dead."""
+        return self.flags & KIND == DEAD
 
 
 class CursorValue(msgspec.Struct, omit_defaults=True, gc=False):
-    """How far a partition was looked at.
+    """How far a partition's records have been examined.
 
     Attributes:
-        offset: the first offset that was not.
-        epoch: the leader epoch of the record before it, -1 if that is not known.
-        epochs: the latest leader epochs that were met, each with its first offset.
-        valid_from: a receipt with a lower serial is from before the cursor last went back.
-        lost: jobs whose records were deleted or unreadable.
+        offset: the first offset that has not been examined.
+        epoch: the leader epoch of the record before `offset`, or -1 if unknown.
+        epochs: the most recent leader epochs, each with its first offset.
+        valid_from: a receipt with a lower serial is from before the cursor was last rewound.
+        lost: the number of jobs whose records were deleted or unreadable.
     """
 
     offset: int
@@ -60,7 +87,7 @@ class CursorValue(msgspec.Struct, omit_defaults=True, gc=False):
 
 
 class PageValue(msgspec.Struct, gc=False):
-    """The jobs that are set aside among 64 offsets: `ENTRY`s, in order. One stays there while it is leased again."""
+    """The jobs that are set aside among 64 offsets, as packed entries. A job stays here while it is leased again."""
 
     jobs: bytes
 
@@ -86,10 +113,11 @@ class Lease(msgspec.Struct, array_like=True, gc=False):
     """One attempt of a job.
 
     Attributes:
-        tag: the partition's; see `partition_tag`.
-        serial: where the log of `__queues` ended when the lease was given, which no other lease of the job shares.
-        flags, key: as in an `ENTRY`.
-        since: the run time when it was given.
+        tag: identifies the partition; see `partition_tag`.
+        serial: the end offset of `__queues` when the lease was granted. It differs for each lease of a job.
+        flags: as in an `Entry`.
+        key: as in an `Entry`.
+        since: the run time when the lease was granted.
     """
 
     tag: int
@@ -108,7 +136,7 @@ class WorkerValue(msgspec.Struct, omit_defaults=True, gc=False):
     leases: list[Lease] = []
     client_id: str = ""
     lease: int = 0
-    """The setting as the worker was last told it, ms; 0: not known."""
+    """The `lease` setting that the worker was last sent, in ms, or 0 if unknown."""
 
 
 class StoredPartition(msgspec.Struct):
@@ -137,25 +165,25 @@ _decode_worker = msgspec.msgpack.Decoder(WorkerValue).decode
 
 
 def hash_key(key: bytes) -> int:
-    """Stands for a key in the stored state, so it never changes. It is not 0."""
+    """Returns the hash that represents a key in the stored state, so it must never change. It is never 0."""
     return int.from_bytes(blake2b(key, digest_size=8).digest(), "little") or 1
 
 
 def partition_tag(queue_id: str, topic_id: str, number: int) -> int:
-    """Stands for a queue's partition in leases and receipts."""
+    """Returns the number that identifies a queue's partition in leases and receipts."""
     return hash_key(f"{queue_id}/{topic_id}/{number}".encode())
 
 
 def encode(key: tuple[str | int, ...], value: msgspec.Struct | None) -> EncodedRecord:
-    """A record as it stands in a batch."""
+    """Returns a record in the form that a batch needs."""
     return 0, _encode(key), None if value is None else _encode(value), ()
 
 
 def replay(queues: dict[str, StoredQueue], record: EncodedRecord) -> None:
-    """Applies a record to the stored queues, which are by id.
+    """Applies a record to the stored queues, which are indexed by id.
 
     Raises:
-        UnsupportedVersion: it is of a kind, or of a form, that this version does not know.
+        UnsupportedVersion: this version does not know the record's kind or form.
     """
     try:
         kind, queue_id, *place = _decode_key(record[1] or b"")
@@ -172,7 +200,9 @@ def replay(queues: dict[str, StoredQueue], record: EncodedRecord) -> None:
 
 def _apply(queue: StoredQueue, kind: str | int, place: list[Any], value: bytes | None) -> None:
     if kind in ("worker", "leases"):
-        worker_id, group = place if kind == "leases" else (*place, 0)
+        if kind == "worker":
+            place = [*place, 0]
+        worker_id, group = place
         _put(queue.workers, (worker_id, group), value and _decode_worker(value))
         return
     topic_id, number, *within = place

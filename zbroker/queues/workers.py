@@ -1,9 +1,9 @@
-"""A queue's workers: their leases, the outcomes that they report, and what follows when one falls silent.
+"""A queue's workers: their leases, the outcomes that they report, and the expiry of silent workers.
 
-Leases go by a clock of their own, which stands still while workers could not be heard or answered.
+Leases use their own clock, which stops while the node cannot receive or answer requests.
 
-A worker's leases are stored in groups of `GROUP_LEASES`, and only a group that has changed is written again. So what a
-job costs on the disk does not grow with the jobs that its worker has in hand.
+A worker's leases are stored in groups of `GROUP_LEASES`, and only a group that has changed is written again. So the
+bytes written per job do not grow with the number of jobs that its worker holds.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from zbroker.queues.records import BY_RUN_TIME, EXPIRED, Lease, WorkerValue
 WORKERS_MAX = 10_000
 GROUP_LEASES = 16
 FORMER_KEPT = 1000
-"""Of how many workers that are gone the last number is kept, to refuse requests that come late."""
+"""For this many removed workers, the last request number is kept in order to refuse late requests."""
 DELAY_MAX = 10**18
 STALL_MS = 250
-"""The most time between two ticks that counts against leases. A longer pause is the node's own."""
+"""The most time between two ticks that counts against leases. A longer pause means that the node has stalled."""
 RECEIPT = struct.Struct("<QQQ")
 """A lease's tag, offset and serial."""
 
@@ -34,10 +34,10 @@ class Worker:
     """One worker.
 
     Attributes:
-        number: of its newest request.
+        number: the number of its newest request.
         deadline: when its leases run out, by the leases' clock.
-        lease: the setting that it goes by, ms. It hears of another one only with an answer.
-        leases: by receipt.
+        lease: the `lease` setting that the worker knows, in ms. It learns of a change only with a reply.
+        leases: its leases, by receipt.
         groups: the same leases as they are stored. A group that is empty stays, since it also stores `number`.
         group_of: the index in `groups`, by receipt.
         filling: the index of the group that got the last lease. The search for room begins there.
@@ -58,8 +58,11 @@ class Worker:
     )
 
     def __init__(self, worker_id: str) -> None:
-        self.worker_id, self.client_id = worker_id, ""
-        self.number, self.deadline, self.lease = -1, 0, 0
+        self.worker_id = worker_id
+        self.client_id = ""
+        self.number = -1
+        self.deadline = 0
+        self.lease = 0
         self.leases: dict[bytes, Lease] = {}
         self.groups: list[dict[bytes, Lease]] = []
         self.group_of: dict[bytes, int] = {}
@@ -68,15 +71,15 @@ class Worker:
 
     @property
     def name(self) -> str:
-        """For people."""
+        """The worker's name in logs and lists."""
         return f"{self.client_id} ({self.worker_id})" if self.client_id else self.worker_id
 
 
 class Workers:
-    """See the module.
+    """The workers of one queue.
 
     Attributes:
-        clock: the leases', ms, as of the monotonic time `ticked_at`.
+        clock: the time of the lease clock in ms, as of the monotonic time `ticked_at`.
     """
 
     def __init__(self, ledger: Ledger, sources: dict[int, Source]) -> None:
@@ -85,8 +88,10 @@ class Workers:
             sources: by tag; changed by the owner.
         """
         self.by_id: dict[str, Worker] = {}
-        self.clock = self.ticked_at = 0
-        self._ledger, self._sources = ledger, sources
+        self.clock = 0
+        self.ticked_at = 0
+        self._ledger = ledger
+        self._sources = sources
         self._former: dict[str, int] = {}
         self._changed: dict[tuple[Worker, int], None] = {}
         """Groups of leases that are to be written."""
@@ -94,10 +99,11 @@ class Workers:
     # Requests ---
 
     def hear(self, request: Work) -> Worker:
-        """The worker of a request, with its leases renewed.
+        """Returns the worker that sent a request, and renews its leases. An error leaves the state unchanged.
 
         Raises:
-            InvalidRequest, LimitReached: nothing has changed.
+            InvalidRequest: the request is out of order, or has no worker id.
+            LimitReached: the queue has too many workers.
         """
         worker = self.by_id.get(request.worker_id)
         newest = self._former.get(request.worker_id, -1) if worker is None else worker.number
@@ -112,18 +118,19 @@ class Workers:
             if len(self.by_id) >= WORKERS_MAX:
                 raise LimitReached(f"queue {self._ledger.name!r} has {WORKERS_MAX} workers, and takes no more")
             worker = self.by_id[request.worker_id] = Worker(request.worker_id)
-        worker.number, worker.client_id = request.number, request.client_id or worker.client_id
+        worker.number = request.number
+        worker.client_id = request.client_id or worker.client_id
         self.renew(worker)
         return worker
 
     def renew(self, worker: Worker) -> None:
-        """A worker's leases begin anew."""
+        """Renews a worker's leases."""
         ledger = self._ledger
         lease = max(worker.lease, ledger.settings.lease)
         worker.deadline = self.clock + min(ledger.moment.now - self.ticked_at, STALL_MS) + lease
 
     def tell_lease(self, worker: Worker) -> int:
-        """The setting `lease`, for an answer. If it is new to the worker, it counts from now on."""
+        """Returns the `lease` setting for a reply. A changed setting applies to the worker from now on."""
         cannot_store = worker.lease and self._ledger.moment.refusal is not None
         if worker.lease != self._ledger.settings.lease and not cannot_store:
             worker.lease = self._ledger.settings.lease
@@ -133,9 +140,13 @@ class Workers:
         return worker.lease
 
     def settle(self, worker: Worker, request: Work) -> list[bytes]:
-        """Applies a request's outcomes, and releases what it does not name. Returns the receipts that are lost."""
-        leases, sources, outcomes = worker.leases, self._sources, self._ledger.outcomes
-        before, late, lost = len(leases), [], []
+        """Applies a request's outcomes, and releases the jobs that it does not list. Returns the lost receipts."""
+        leases = worker.leases
+        sources = self._sources
+        outcomes = self._ledger.outcomes
+        before = len(leases)
+        late = []
+        lost = []
         for receipt in request.ack:
             if (lease := self._take(worker, receipt)) is None:
                 late.append(receipt)
@@ -162,7 +173,7 @@ class Workers:
         return lost
 
     def _acknowledge_late(self, receipt: bytes) -> bool:
-        """Takes an `ack` for a lease that has ended. Returns whether the job is finished, by now or before."""
+        """Handles an `ack` for a lease that has ended. Returns whether the job is now finished."""
         if len(receipt) != RECEIPT.size:
             return False
         tag, offset, serial = RECEIPT.unpack(receipt)
@@ -181,12 +192,13 @@ class Workers:
     # Leases ---
 
     def grant(self, worker: Worker, source: Source, lease: Lease, group: int | None = None) -> bytes:
-        """Gives a worker a lease, and returns its receipt. `group`: where a lease that is loaded is stored."""
+        """Gives a worker a lease, and returns its receipt. Pass `group` for a lease that is loaded from storage."""
         receipt = RECEIPT.pack(lease.tag, lease.offset, lease.serial)
         if group is None:
             group = self._group_with_room(worker)
             self._changed[worker, group] = None
-        worker.leases[receipt] = worker.groups[group][receipt] = lease
+        worker.leases[receipt] = lease
+        worker.groups[group][receipt] = lease
         worker.group_of[receipt] = group
         source.lease(lease, worker)
         if lease.flags and source.is_suspect(lease.flags, lease.attempt - 1):
@@ -229,8 +241,10 @@ class Workers:
         source.set_aside(lease.offset, lease.flags, lease.attempt - 1, self._due_after(delay), lease.key)
 
     def _fail(self, lease: Lease, outcome: str, delay: int | None, error: str) -> None:
-        ledger, source = self._ledger, self._sources[lease.tag]
-        settings, stamp = ledger.settings, ledger.moment.stamp
+        ledger = self._ledger
+        source = self._sources[lease.tag]
+        settings = ledger.settings
+        stamp = ledger.moment.stamp
         ledger.outcomes[outcome] += 1
         if outcome == "reject" or lease.attempt >= settings.attempts:
             source.bury(lease.offset, lease.attempt, lease.key, error, stamp)
@@ -242,16 +256,16 @@ class Workers:
         source.set_aside(lease.offset, flags, lease.attempt, self._due_after(delay), lease.key)
 
     def drop_leases(self, source: Source, first: int) -> None:
-        """Ends a partition's leases from an offset on, and their jobs with them."""
+        """Ends a partition's leases from an offset on, and removes their jobs."""
         for offset, (lease, worker) in list(source.leases.items()):
             if offset >= first:
                 self._take(worker, RECEIPT.pack(lease.tag, offset, lease.serial))
                 source.finish(offset)
 
-    # Workers that go ---
+    # Removing workers ---
 
     def remove(self, worker: Worker, why: str) -> None:
-        """A worker is gone, and the attempts that it has are failed."""
+        """Removes a worker, and fails the attempts that it holds."""
         if worker.leases:
             self._ledger.report("queue_worker_out", client=worker.name, reason=why, jobs=len(worker.leases))
         for lease in worker.leases.values():
@@ -267,14 +281,15 @@ class Workers:
     def on_tick(self, *, is_stalled: bool) -> list[Worker]:
         """Moves the leases' clock, unless answers are held up. Returns the workers whose leases have run out."""
         now = self._ledger.moment.now
-        clock = self.clock = self.clock + (0 if is_stalled else min(now - self.ticked_at, STALL_MS))
+        if not is_stalled:
+            self.clock += min(now - self.ticked_at, STALL_MS)
         self.ticked_at = now
-        return [worker for worker in self.by_id.values() if worker.deadline < clock]
+        return [worker for worker in self.by_id.values() if worker.deadline < self.clock]
 
     # Storing ---
 
     def load(self, stored: dict[tuple[str, int], WorkerValue]) -> Iterator[None]:
-        """Takes over what is stored, in steps, without the leases that contradict the rest."""
+        """Loads the stored workers in steps. Drops leases that contradict the cursors and pages."""
         for (worker_id, group), value in stored.items():
             worker = self.by_id.get(worker_id) or self.by_id.setdefault(worker_id, Worker(worker_id))
             if value.number > worker.number:
@@ -297,7 +312,7 @@ class Workers:
             yield
 
     def write(self, records: list[EncodedRecord]) -> None:
-        """Adds the records of the groups that have changed, in the order in which they first did."""
+        """Adds the records of the changed groups, in the order of their first change."""
         for worker, group in self._changed:
             value = None
             if self.by_id.get(worker.worker_id) is worker:

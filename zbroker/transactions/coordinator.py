@@ -47,7 +47,7 @@ EPOCH_MAX = 32_766
 """The highest epoch of a producer. Kafka's have 16 bits, and a marker needs one more."""
 EXPIRE_IDS_MS = 7 * 86_400_000
 IDS_KEPT = 10_000
-"""An id with at most one transaction is forgotten behind so many newer ones: Flink has one for each checkpoint."""
+"""Beyond this many ids, the oldest that were used at most once are dropped. Flink uses a new id per checkpoint."""
 IDS_MAX = 50_000
 """The most ids in one partition of the internal topic."""
 COMPLETE_MS = 1000
@@ -55,18 +55,18 @@ TARGETS_MAX = 10_000
 """Partitions and groups of one transaction: each of its records lists them all."""
 REQUEST_IDS_KEPT = 4
 TICK_RECORDS_MAX = 100
-"""Ids that one tick aborts, completes or forgets, each."""
+"""The most ids that one tick aborts. The same limit applies to completing ids, and to dropping ids."""
 LISTED_MAX = 1000
 
 
 class TransactionCoordinator:
-    """See the module. A decision changes `transactions` at once, and leaves its record for `take_records`.
+    """Coordinates transactional ids. Each change updates `transactions`, and queues a record for `take_records`.
 
     Attributes:
         transactions: by id, in the order of their last records.
         unfinished: the ids that are not idle.
-        decided: the ids whose markers are to leave once all records so far are committed; the caller empties it.
-        run_time: the cluster's, ms; set by the caller.
+        decided: the ids whose markers must be sent once all records so far are committed. The caller clears it.
+        run_time: the cluster's run time in ms, set by the caller.
         refusal: why no record can be written now; set by the caller.
     """
 
@@ -104,12 +104,13 @@ class TransactionCoordinator:
     # Producers ---
 
     def init(self, request: InitProducerId, *, spares_reserve: bool = False) -> Producer:
-        """Gives the id to a new instance, or a new epoch to the present one.
+        """Registers a new producer instance for the id, or gives the current instance a new epoch.
 
         Args:
             spares_reserve: a new id may not come out of the administrators' reserve.
         """
-        name, request_id = request.transactional_id, request.request_id
+        name = request.transactional_id
+        request_id = request.request_id
         named = (request.producer_id, request.producer_epoch) if request.producer_id >= 0 else None
         old = self.transactions.get(name)
         if old is None:
@@ -127,9 +128,11 @@ class TransactionCoordinator:
             if old.cause == "init":  # the request is repeated
                 return old.producer
         new = replace(
-            self._next_epoch(old, "init"), former=named, timeout=request.transaction_timeout,
+            self._next_epoch(old, "init"),
+            former=named,
+            timeout=request.transaction_timeout,
             request_ids=(*old.request_ids, request_id)[-REQUEST_IDS_KEPT:],
-        )  # fmt: skip
+        )
         if old.state == "open":
             self._decide(name, old, new, commit=False)
             raise _busy(name)  # the new instance is to find the earlier one's transaction ended
@@ -156,7 +159,8 @@ class TransactionCoordinator:
             return old
         if len(added) + len(old.groups) + sum(map(len, old.partitions.values())) > TARGETS_MAX:
             raise InvalidRequest(f"a transaction has at most {TARGETS_MAX} partitions and groups; commit more often")
-        partitions, groups = dict(old.partitions), list(old.groups)
+        partitions = dict(old.partitions)
+        groups = list(old.groups)
         for key, number in added:
             if number == GROUP:
                 groups.append(key)
@@ -167,8 +171,9 @@ class TransactionCoordinator:
         return new
 
     def check(self, request: CheckTransaction) -> int:
-        """Lets a first batch or a pending offset in. Returns the least decision that its transaction can get."""
-        name, producer = request.transactional_id, (request.producer_id, request.producer_epoch)
+        """Admits a first batch or a pending offset. Returns the lowest decision number its transaction can get."""
+        name = request.transactional_id
+        producer = (request.producer_id, request.producer_epoch)
         found = self.add(name, producer, [request.target]) if request.adds else self._find_own(name, producer)
         if found.state != "open" or not found.has(request.target):
             what = "group" if request.target[1] == GROUP else "partition"
@@ -176,18 +181,14 @@ class TransactionCoordinator:
         return self._least_decision + found.number
 
     def end(self, request: EndTransaction) -> Producer:
-        """Commits or aborts, or repeats that this was done. Returns what the producer goes on with."""
-        name, producer = request.transactional_id, (request.producer_id, request.producer_epoch)
+        """Commits or aborts, or confirms a repeated request. Returns the producer id and epoch to use next."""
+        name = request.transactional_id
+        producer = (request.producer_id, request.producer_epoch)
         old = self.find(name)
-        # Whoever has kept its epoch means the next transaction if one is open, or if it asks for a new epoch.
-        is_next = producer == old.producer and (old.state == "open" or not (request.commit or request.keep_epoch))
-        if old.marker is not None and producer == old.decided_for and not is_next:
-            is_own = producer == old.producer or (producer == old.former and old.cause != "init")
-            if old.marker.commit == request.commit and (is_own or request.commit):
-                return old.producer if is_own else producer  # it must not learn its successor's epoch
-            if producer == old.producer or (is_own and old.cause == "end"):
-                outcome = "committed" if old.marker.commit else "aborted"
-                raise InvalidTransactionState(f"the transaction of {name!r} is {outcome} already")
+        if _is_about_last_transaction(old, producer, request):
+            repeated = _repeat_outcome(name, old, producer, commit=request.commit)
+            if repeated is not None:
+                return repeated
         self._find_own(name, producer)
         if old.is_ending:
             raise _busy(name)
@@ -200,13 +201,14 @@ class TransactionCoordinator:
         return new.producer
 
     def _find_own(self, name: str, producer: Producer) -> Transaction:
-        """The id, if this is the producer that may go on with it."""
+        """Returns the state of an id. Raises an error unless `producer` is its current producer."""
         found = self.find(name)
         if producer == found.producer:
             return found
         if producer == found.former and found.cause in ("timeout", "operator"):
-            why = f"because it was open for longer than its timeout of {format_duration(found.timeout)}"
-            why = why if found.cause == "timeout" else "by an operator"
+            why = "by an operator"
+            if found.cause == "timeout":
+                why = f"because it was open for longer than its timeout of {format_duration(found.timeout)}"
             raise TransactionAborted(f"the transaction of {name!r} was aborted {why}", reason=found.cause)
         if producer[0] == found.producer[0] and producer > found.producer:
             raise ProducerFenced(f"the coordinator has lost the last transactions of {name!r}: start a new producer")
@@ -215,7 +217,7 @@ class TransactionCoordinator:
     # Operators and other nodes ---
 
     def find(self, name: str) -> Transaction:
-        """What is known of an id."""
+        """Returns the state of an id. Raises `UnknownTransaction` if there is none."""
         if name not in self.transactions:
             raise UnknownTransaction(
                 f"there is no transactional id {name!r}: no producer has started with it, or it was idle for "
@@ -224,23 +226,29 @@ class TransactionCoordinator:
         return self.transactions[name]
 
     def abort(self, request: AbortTransaction) -> None:
-        """An operator aborts the open transaction."""
-        name, producer = request.transactional_id, (request.producer_id, request.producer_epoch)
-        old, is_any = self.find(name), request.producer_id < 0
-        if old.state == "open" and (is_any or producer == old.producer):
+        """Aborts the open transaction for an operator. Repeating the request is not an error."""
+        name = request.transactional_id
+        producer = (request.producer_id, request.producer_epoch)
+        old = self.find(name)
+        is_any_producer = request.producer_id < 0
+        if old.state == "open" and (is_any_producer or producer == old.producer):
             self._abort(name, old, "operator")
-        elif old.cause != "operator" or old.decided_for != old.former or not (is_any or producer == old.former):
+            return
+        was_aborted_by_operator = old.cause == "operator" and old.decided_for == old.former
+        is_repeated = was_aborted_by_operator and (is_any_producer or producer == old.former)
+        if not is_repeated:
             raise InvalidTransactionState(f"the transaction of {name!r} is not open any more; it may be committed")
 
     def page(self, request: ListTransactions) -> tuple[list[str], int]:
-        """Ids in the order of their producer ids, and where the next page begins."""
+        """Returns a page of ids, sorted by producer id, and the `after` of the next page or -1."""
         names = self.transactions if request.include_idle else self.unfinished
         listed = ((self.transactions[name].producer[0], name) for name in names)
         page = nsmallest(LISTED_MAX, (each for each in listed if each[0] > request.after))
-        return [name for _, name in page], page[-1][0] if len(page) == LISTED_MAX else -1
+        next_after = page[-1][0] if len(page) == LISTED_MAX else -1
+        return [name for _, name in page], next_after
 
     def outcomes(self, asked: list[Unfinished]) -> dict[int, Marker | None]:
-        """Those that are known here, by their place in the list: the marker, or None for one that is open."""
+        """Returns the known outcomes by index in `asked`: the marker, or None for an open transaction."""
         wanted = {each.producer_id for each in asked}
         known = {
             producer: each
@@ -250,18 +258,22 @@ class TransactionCoordinator:
         }
         outcomes: dict[int, Marker | None] = {}
         for place, (producer_id, epoch, target) in enumerate(asked):
-            if (found := known.get(producer := (producer_id, epoch))) is not None:
-                is_open, is_decided = (found.state, found.producer) == ("open", producer), found.decided_for == producer
-                if is_open and (found.has(target) or not is_decided):
-                    outcomes[place] = None
-                elif is_decided:
-                    outcomes[place] = found.marker
+            producer = (producer_id, epoch)
+            found = known.get(producer)
+            if found is None:
+                continue
+            is_open = found.state == "open" and found.producer == producer
+            is_decided = found.decided_for == producer
+            if is_open and (found.has(target) or not is_decided):
+                outcomes[place] = None
+            elif is_decided:
+                outcomes[place] = found.marker
         return outcomes
 
     # Markers and time ---
 
     def complete(self, name: str, marker: Marker) -> None:
-        """Every copy of a marker is committed and flushed."""
+        """Makes an id idle, after its marker is committed and flushed in every partition."""
         old = self.transactions.get(name)
         if old is not None and old.is_ending and old.marker == marker:
             self.transactions[name] = replace(old, state="idle", partitions={}, groups=[])
@@ -269,8 +281,9 @@ class TransactionCoordinator:
             del self.unfinished[name]
 
     def on_tick(self) -> None:
-        """Aborts, completes and forgets what is due. Raises where that has to wait for a later tick."""
-        now, transactions = self.run_time, self.transactions
+        """Aborts, completes and drops the ids that are due. Raises an error if no record can be written now."""
+        now = self.run_time
+        transactions = self.transactions
         opened = ((name, transactions[name]) for name in self.unfinished if transactions[name].state == "open")
         for name in _some(name for name, each in opened if now - each.started >= each.timeout):
             self._abort(name, transactions[name], "timeout")
@@ -285,8 +298,9 @@ class TransactionCoordinator:
     # Records ---
 
     def take_records(self) -> list[EncodedRecord]:
-        """What is to be appended: one record for each id, however many requests have changed it."""
-        changed, self._changed = self._changed, {}
+        """Returns the records to append: one per id, however many requests have changed it."""
+        changed = self._changed
+        self._changed = {}
         return [encode(name, new) for name, new in changed.items()]
 
     def _opened(self, old: Transaction) -> Transaction:
@@ -297,9 +311,8 @@ class TransactionCoordinator:
         if epoch >= EPOCH_MAX or producer_id in self._doubted:
             producer_id = self._new_producer_id()
         # Flink takes epoch 0 for an id that was never used, so a new producer id alone does not begin there.
-        return replace(
-            old, producer=(producer_id, 0 if epoch >= EPOCH_MAX else epoch + 1), former=old.producer, cause=cause
-        )
+        next_epoch = 0 if epoch >= EPOCH_MAX else epoch + 1
+        return replace(old, producer=(producer_id, next_epoch), former=old.producer, cause=cause)
 
     def _abort(self, name: str, old: Transaction, cause: Cause) -> None:
         self._decide(name, old, self._next_epoch(old, cause), commit=False)
@@ -307,9 +320,11 @@ class TransactionCoordinator:
         self._report(event, transactional_id=name, age=format_duration(max(0, self.run_time - old.started)))
 
     def _decide(self, name: str, old: Transaction, new: Transaction, *, commit: bool) -> None:
-        """Ends the open transaction. Its markers keep its producer id, and fence it if `new` has another producer."""
+        """Ends the open transaction. If `new` has another producer, the markers fence the old producer."""
         producer_id, epoch = old.producer
-        marker = Marker(producer_id, epoch + (new.producer != old.producer), commit, self._least_decision + old.number)
+        if new.producer != old.producer:
+            epoch += 1
+        marker = Marker(producer_id, epoch, commit, self._least_decision + old.number)
         self._write(
             name, replace(new, state="committing" if commit else "aborting", marker=marker, decided_for=old.producer)
         )
@@ -321,10 +336,45 @@ class TransactionCoordinator:
         self.transactions.pop(name, None)
         self._completed.pop(name, None)
         if new is not None:
-            new = self.transactions[name] = replace(new, updated=self.run_time)
+            new = replace(new, updated=self.run_time)
+            self.transactions[name] = new
             if new.state != "idle":
                 self.unfinished[name] = None
         self._changed[name] = new
+
+
+def _is_about_last_transaction(old: Transaction, producer: Producer, request: EndTransaction) -> bool:
+    """Returns whether a request to end a transaction refers to the last transaction that was decided."""
+    if old.marker is None or producer != old.decided_for:
+        return False
+    if producer != old.producer:
+        return True
+    # The producer has kept its epoch, so its last and its next transaction look alike.
+    asks_for_new_epoch = not request.commit and not request.keep_epoch
+    is_about_next = old.state == "open" or asks_for_new_epoch
+    return not is_about_next
+
+
+def _repeat_outcome(name: str, old: Transaction, producer: Producer, *, commit: bool) -> Producer | None:
+    """Answers a request to end a transaction that is already decided. Returns None if the producer was fenced.
+
+    Raises:
+        InvalidTransactionState: the producer itself has ended the transaction with the opposite outcome.
+    """
+    assert old.marker is not None
+    has_kept_epoch = producer == old.producer
+    has_previous_epoch = producer == old.former
+    if old.marker.commit == commit:
+        is_current_instance = has_kept_epoch or (has_previous_epoch and old.cause != "init")
+        if is_current_instance:
+            return old.producer
+        if commit:
+            return producer  # a replaced instance learns of its commit, but must not learn its successor's epoch
+    has_ended_it = has_kept_epoch or (has_previous_epoch and old.cause == "end")
+    if has_ended_it:
+        outcome = "committed" if old.marker.commit else "aborted"
+        raise InvalidTransactionState(f"the transaction of {name!r} is {outcome} already")
+    return None
 
 
 def _some(names: Iterable[str]) -> list[str]:

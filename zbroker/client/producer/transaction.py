@@ -55,7 +55,7 @@ class Transactions:
     def __init__(
         self, producer: Any, manager: TransactionManager, waiter: Waiter, stall_reason: Callable[[], str]
     ) -> None:
-        producer.send = producer.send_many = _refuse_send  # so that other producers need no test in theirs
+        producer.send = producer.send_many = _refuse_send  # so that an ordinary `send` needs no check
         self.manager = manager
         self.waiter = waiter
         self.stall_reason = stall_reason
@@ -64,41 +64,47 @@ class Transactions:
         self.has_committed = False
 
     def has_turn(self, state: TransactionState) -> bool:
-        """Returns whether a block may begin. An earlier block must be left first: only then do its consumers know."""
+        """Returns whether a block may begin. The previous block must be left first, which notifies its consumers."""
         return self.manager.is_open(state) and not any(one.error or one.done for one in self.callers.copy().values())
 
     async def wait(self, is_over: Callable[[], object], timeout: float | None) -> bool:
-        """Waits for the client's thread; True if it was in time."""
+        """Waits until the client's thread makes `is_over` true. Returns False on timeout."""
         deadline = None if timeout is None else monotonic() + timeout
         while not is_over():
             event, wake = self.waiter.new_event()
             try:
                 self.manager.listeners.add(wake)
-                if not is_over() and not await self.waiter.wait(event, deadline and max(0, deadline - monotonic())):
+                if not is_over() and not await self.waiter.wait(event, _time_left(deadline)):
                     return bool(is_over())
             finally:
                 self.manager.listeners.discard(wake)
         return True
 
     async def flush(self, deadline: float | None, *, is_closing: bool) -> None:
-        """Waits for a transaction that is ending; closing ends one."""
+        """Waits for a transaction that is ending. With `is_closing`, also waits for an open transaction."""
         state = self.manager.current
         if state is not None and (is_closing or state.is_ending):
-            await self.settle(state, deadline and max(0, deadline - monotonic()), deadline)
+            await self.settle(state, _time_left(deadline), deadline)
 
     async def settle(self, state: TransactionState, timeout: float | None, deadline: float | None) -> None:
-        """Waits for the outcome of a transaction that is ending, and a moment for readers to be rid of an abort."""
-        if not await self.wait(lambda: state.outcome, deadline and max(0, deadline - monotonic())):
+        """Waits for the outcome of an ending transaction, and then briefly for its markers to reach readers."""
+        if not await self.wait(lambda: state.outcome, _time_left(deadline)):
             raise self.timed_out("is still being committed, and may succeed or not", timeout, unknown=True)
         await self.wait(lambda: state.done, EXIT_TIMEOUT if timeout is None else min(timeout, EXIT_TIMEOUT))
 
     def timed_out(self, what: str, timeout: float | None, *, unknown: bool) -> WaitTimedOut:
-        """The error of a wait whose time is up."""
+        """Returns the error for a wait that has timed out."""
         reason = self.manager.trouble or self.stall_reason()
         if not reason and len(self.callers) > 1:
             reason = "another thread or task is in a transaction of this producer, which has one at a time"
         sentence = f"after {timeout or 0:g} s, the transaction of {self.manager.transactional_id!r} {what}"
         return WaitTimedOut(f"{sentence}; {reason}" if reason else sentence, outcome_unknown=unknown, trouble=reason)
+
+
+def _time_left(deadline: float | None) -> float | None:
+    if deadline is None:
+        return None
+    return max(0, deadline - monotonic())
 
 
 def _refuse_send(*_args: Any, **_options: Any) -> NoReturn:
@@ -136,7 +142,7 @@ class _NamedInput(NamedTuple):
     claim: Claim
     records: Collection[Record]
     length: int
-    """Of `records`, when the block was made."""
+    """The length of `records` when the block was created."""
 
 
 class BaseTransaction:
@@ -157,9 +163,9 @@ class BaseTransaction:
         self._is_open = False
         self._has_results = False
         self._claims: dict[TransactionInput, Claim] = {}
-        """The consumers that the block has named."""
+        """The consumers that were passed to the block."""
         self._would_skip_input = False
-        """Whether its offsets would skip the input of an earlier abort. It goes on, to name all its consumers."""
+        """Whether the block's offsets would skip the input of an earlier abort. It still collects its consumers."""
         self._named: _NamedInput | None = None
         if consumer is not None or records is not None:
             source = self._input_of(consumer)
@@ -188,10 +194,14 @@ class BaseTransaction:
     @property
     def outcome(self) -> Literal["open", "committed", "aborted", "unknown"]:
         """`"open"`, `"committed"` or `"aborted"`, or `"unknown"` until the producer learns the result of a commit."""
-        return self._state.outcome or ("unknown" if self._state.wants_commit else "open")
+        if outcome := self._state.outcome:
+            return outcome
+        return "unknown" if self._state.wants_commit else "open"
 
     async def _enter(self) -> None:
-        state, shared, caller = self._state, self._shared, self._shared.waiter.current_caller()
+        state = self._state
+        shared = self._shared
+        caller = self._shared.waiter.current_caller()
         check_not_client_thread()
         require(caller not in shared.callers, "transactions cannot be nested: pass `tx` on, or end the outer one first")
         require(self._caller is None, "a transaction is used once: call producer.transaction() again")
@@ -212,7 +222,8 @@ class BaseTransaction:
             raise
 
     async def _exit(self, error: BaseException | None) -> None:
-        state, shared = self._state, self._shared
+        state = self._state
+        shared = self._shared
         try:
             deadline = monotonic() + self._timeout
             if error is None and state.error is None:
@@ -226,7 +237,7 @@ class BaseTransaction:
                 interruption.add_note("This has not aborted the transaction: its `outcome` has the result.")
             raise
         self._leave(error)
-        is_fenced = isinstance(error, TransactionAborted) and shared.manager.fenced  # which the abort has brought out
+        is_fenced = isinstance(error, TransactionAborted) and shared.manager.fenced  # the abort has revealed it
         if state.error is not None and (error is None or is_fenced):
             raise self._error() from state.error
 
@@ -245,7 +256,7 @@ class BaseTransaction:
             await self._await_call((), self._commit_records, self._named)
 
     def _close(self, error: BaseException | None) -> None:
-        """Commits, or aborts because of an error, unless that is decided. Safe to repeat after Ctrl-C."""
+        """Commits, or aborts after an error, unless the outcome is decided. Safe to repeat after Ctrl-C."""
         self._is_open = False
         self._state.calls.discard(self._caller)  # Ctrl-C may have left it there
         if error is None and self._would_skip_input:
@@ -260,7 +271,7 @@ class BaseTransaction:
             self._state.abort(_aborted_by(error))
 
     def _leave(self, error: BaseException | None) -> None:
-        """Gives up the turn. Unless the transaction is committed, its consumers hand out their records again."""
+        """Lets the next block begin. Unless the transaction is committed, its consumers are rewound."""
         shared = self._shared
         try:
             if self._is_open or not self._state.done:
@@ -277,7 +288,7 @@ class BaseTransaction:
             shared.manager.notify()
 
     def _tell_unnamed_consumers(self) -> None:
-        """Tells the other consumers of the failure: the block may have had their records, without naming them yet."""
+        """Notifies consumers that were not passed to the failed block. It may have processed their records."""
         shared = self._shared
         sources = [one for one in transaction_inputs() if one not in self._claims and one.has_uncommitted]
         own = [one for one in sources if one.owner == self._caller and not self._claims]
@@ -288,8 +299,10 @@ class BaseTransaction:
             source.on_unnamed_failure(shared.manager.transactional_id, lambda: shared.has_committed, whose)
 
     def _error(self) -> ZBrokerError:
-        """Why the transaction is not committed, or not for certain."""
-        manager, cause, is_unknown = self._shared.manager, self._state.error, self.outcome == "unknown"
+        """Returns the error that says why the transaction is not committed, or may not be."""
+        manager = self._shared.manager
+        cause = self._state.error
+        is_unknown = self.outcome == "unknown"
         assert cause is not None
         name = manager.transactional_id
         fate = "may be committed or not" if is_unknown else "is aborted"
@@ -297,14 +310,19 @@ class BaseTransaction:
             return ProducerFenced(
                 f"a newer producer has taken the transactional_id {name!r}, or the cluster has lost its last "
                 f"transactions, and this one {fate}. Close this producer; producers that run at the same time need "
-                "different ids", outcome_unknown=is_unknown,
-            )  # fmt: skip
+                "different ids",
+                outcome_unknown=is_unknown,
+            )
         if is_unknown:
             return type(cause)(f"the transaction of {name!r} {fate}: {cause}", outcome_unknown=True, **cause.details)
         reason = cause.details.get("reason") if isinstance(cause, TransactionAborted) else cause.code
-        advice = ". Keep transactions shorter, or raise transaction_timeout" if reason == "timeout" else ""
-        what = "" if reason in ("timeout", "operator") else f"the transaction of {name!r} {fate}: "  # or the cause does
-        return TransactionAborted(f"{what}{cause}{advice}", reason=reason)
+        if reason == "timeout":
+            message = f"{cause}. Keep transactions shorter, or raise transaction_timeout"
+        elif reason == "operator":
+            message = str(cause)
+        else:
+            message = f"the transaction of {name!r} {fate}: {cause}"
+        return TransactionAborted(message, reason=reason)
 
     def _begin_call(self, caller: object) -> None:
         """Keeps the transaction from ending until `_end_call`, so that nothing slips into the next one."""
@@ -321,7 +339,8 @@ class BaseTransaction:
 
     def _call(self, refusals: Refusals, send: Callable[..., Any], *args: Any, **options: Any) -> Any:
         """Calls a function within the transaction. Any error aborts the transaction, except for `refusals`."""
-        self._begin_call(caller := get_ident())
+        caller = get_ident()
+        self._begin_call(caller)
         try:
             return send(*args, **options)
         except refusals:
@@ -334,7 +353,8 @@ class BaseTransaction:
 
     async def _await_call(self, refusals: Refusals, call: Callable[..., Any], *args: Any, **options: Any) -> Any:
         """As `_call`, for a coroutine function."""
-        self._begin_call(caller := self._shared.waiter.current_caller())
+        caller = self._shared.waiter.current_caller()
+        self._begin_call(caller)
         try:
             return await call(*args, **options)
         except refusals:
@@ -363,8 +383,9 @@ class BaseTransaction:
 
     @contextmanager
     def _sending_offsets(self, claim: Claim) -> Iterator[offset_committer.Transaction]:
-        """Yields the transaction as a consumer knows it. Aborts if the offsets are refused."""
-        state, manager = self._state, self._shared.manager
+        """Yields the transaction's identity for a consumer's commit. Aborts if the offsets are refused."""
+        state = self._state
+        manager = self._shared.manager
         had_offsets = state.has_offsets
         state.has_offsets = True
         state.hurry()  # the records travel meanwhile
@@ -460,7 +481,7 @@ class Transaction(BaseTransaction):
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:  # fmt: skip
+    ) -> None:
         try:
             run(self._exit, error)
         except (KeyboardInterrupt, SystemExit) as interruption:
