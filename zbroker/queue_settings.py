@@ -62,7 +62,10 @@ def settings_to_send(given: Mapping[str, int | str]) -> dict[str, int | str]:
     Raises:
         InvalidSetting: as `QueueSettings.changed`.
     """
-    words = {name: ("no", "yes")[value] if isinstance(value, bool) else value for name, value in given.items()}
+    words = dict(given)
+    for name, value in given.items():
+        if isinstance(value, bool):
+            words[name] = "yes" if value else "no"
     shown = QueueSettings().changed(words).to_strings()
     return {name: shown[name] for name in given}
 
@@ -84,7 +87,7 @@ SETTINGS: dict[str, Setting] = {
     "attempts": Setting(*whole_number(1, 1000), description="how many attempts of a job may fail before it is dead"),
     "backoff": Setting(
         *duration(0, 365 * DAY),
-        description="how long a job waits after its first failure; doubled after each further one, "
+        description="how long a job waits after its first failure; doubled after each further failure, "
         "less a random part of up to a fifth",
     ),
     "backoff_max": Setting(*duration(0, 365 * DAY), description="the longest that a job waits after a failure"),
@@ -97,7 +100,8 @@ SETTINGS: dict[str, Setting] = {
         description="whether unfinished and dead jobs keep their records beyond the topic's `retention`",
     ),
     "start": Setting(
-        *choice("earliest", "latest"), description="where the queue begins in topics that are added from then on"
+        *choice("earliest", "latest"),
+        description="where the queue begins in topics that are added from then on: `earliest` or `latest`",
     ),
     "order": Setting(
         *choice("none", "key"),

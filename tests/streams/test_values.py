@@ -156,7 +156,7 @@ def test_state_comes_back_as_the_class_of_a_cell_that_ran_again():
     assert values(test) == [[True, {"a": 1}], [True, {"a": 1, "b": 3}]]
 
 
-def test_values_have_one_identity_if_a_set_takes_them_for_one():
+def test_equal_values_have_the_same_identity():
     noon = datetime(2026, 1, 1, 12, tzinfo=UTC)
     items = [
         *(1, 1.0, True, Decimal("1.0"), "1", b"1", 0.5, Decimal("0.50"), 0.1, Decimal("0.1"), Decimal("0.10")),

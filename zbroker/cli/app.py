@@ -82,7 +82,7 @@ def _open_admin(servers: str, timeout: float) -> AppAdmin:
 @app.command(epilog=epilog("zbroker app run spending:app --workers 4", "zbroker app run jobs/nightly.py --until-end"))
 @click.argument("target", metavar="MODULE[:NAME]")
 @click.option("--workers", metavar="N", type=WholeNumber(1), default=1, help="Processes to run. Each uses one core.")
-@click.option("--until-end", is_flag=True, help="Process the records that are there, close all windows, and exit.")
+@click.option("--until-end", is_flag=True, help="Process the existing records, close all windows, and exit.")
 @wait_for_cluster_option
 @click.option("--servers", metavar="HOST:PORT[,…]", help="Nodes to connect to, in place of those in the program.")
 @key_option
@@ -217,7 +217,7 @@ def _end(children: list[subprocess.Popen[bytes]]) -> None:
 def list_apps(servers: str, timeout: float, as_json: bool) -> None:
     """List the apps that have run on the cluster.
 
-    The exit status is 1 if an app cannot be read. It is listed all the same.
+    The exit status is 1 if an app cannot be read. That app is still listed.
     """
     with _open_admin(servers, timeout) as admin:
         apps = admin.apps()
@@ -243,7 +243,7 @@ def list_apps(servers: str, timeout: float, as_json: bool) -> None:
 def show(servers: str, timeout: float, name: str, watch: float | None, as_json: bool) -> None:
     """Show an app's tasks: lag, rate, watermark, state and errors.
 
-    The figures are those of each task's last commit, so they are there for a stopped app too.
+    The figures come from each task's last commit, so they are also available for a stopped app.
     """
     with _open_admin(servers, timeout) as admin:
         found = admin.describe_app(name)
@@ -297,11 +297,11 @@ def _print_app(found: AppDescription) -> None:
 @yes_option
 @client_options
 def skip(servers: str, timeout: float, name: str, yes: bool) -> None:
-    """Give up the records that have stopped an app.
+    """Skip the records that have stopped an app.
 
-    These are an input record that raises an exception, input that is deleted or damaged, or a batch of results that its
-    topic refuses. Deleted input is given up in all partitions at once. The app passes over these records at its next
-    start. On a terminal, the command asks first.
+    This skips an input record that raises an exception, input that is deleted or damaged, or a batch of results that
+    the output topic refuses. Deleted input is skipped in all partitions at once. The change takes effect when the app
+    next starts. On a terminal, the command asks first.
     """
     with _open_admin(servers, timeout) as admin:
         errors = admin.skip(name, dry_run=True)
@@ -321,7 +321,7 @@ def skip(servers: str, timeout: float, name: str, yes: bool) -> None:
 @yes_option
 @client_options
 def reset(servers: str, timeout: float, name: str, pipeline: str | None, yes: bool) -> None:
-    """Make a stopped app begin again.
+    """Reset a stopped app, so that it starts over.
 
     Its state and its positions are discarded. Its output topics stay as they are, so they get the results a second time
     unless you empty them. On a terminal, the command asks first.

@@ -44,12 +44,12 @@ def backup(
 ) -> None:
     """Back up a running cluster to a folder.
 
-    DIR gets all records, topics, groups' offsets, queues and stream apps, and from an administrator the users. The next
-    run adds what is new. If a backup is interrupted, `zbroker restore` has everything that was saved by then, and the
-    next run continues. With --prune, the command asks first on a terminal.
+    DIR gets all records, topics, group offsets, queues and stream apps. If an administrator runs the backup, it
+    includes the users. Later runs are incremental. After an interruption, everything saved so far can be restored, and
+    the next run continues. With --prune, the command asks first on a terminal.
 
-    The exit status is 1 if something could not be saved, or if files in DIR are missing or cut short. To check all that
-    is in the files, use `zbroker restore DIR --dry-run`.
+    The exit status is 1 if something could not be saved, or if files in DIR are missing or truncated. To check the
+    contents of the files, use `zbroker restore DIR --dry-run`.
     """
     from zbroker.backup import backup as save
 
@@ -115,7 +115,7 @@ def _print_backup(folder: Path, report: BackupReport) -> None:
     type=WholeNumber(1),
     help="Number of replicas of each partition. Without it, as many as before, or as many as there are nodes.",
 )
-@click.option("--dry-run", is_flag=True, help="Check every file in DIR, and only say what would be restored.")
+@click.option("--dry-run", is_flag=True, help="Check every file in DIR, and only show what would be restored.")
 @json_option
 @client_options
 def restore(
@@ -134,10 +134,10 @@ def restore(
     and groups keep their offsets. DIR is checked first, and topics that exist are never changed. Clients cannot use a
     topic until it is complete. After an interruption, the same command continues.
 
-    Queues and stream apps go on where they were. With the same cluster key, the users' key files work as before.
+    Queues and stream apps continue where they were. With the same cluster key, the users' key files work as before.
 
-    With --dry-run, the exit status is 1 if a file in DIR is damaged. Run that now and then against the cluster that you
-    back up.
+    With --dry-run, the exit status is 1 if a file in DIR is damaged. Run this check regularly against the cluster that
+    you back up.
     """
     from zbroker.backup import restore as fill
 

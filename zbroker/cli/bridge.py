@@ -123,20 +123,21 @@ class _Command(click.Command):
     "--hwm",
     metavar="N",
     type=WholeNumber(1, 2**31 - 1),
-    help="Messages in ZeroMQ's queue for each peer. Choose few for large ones, such as camera frames.  [default: 1000]",
+    help="Messages in ZeroMQ's queue for each peer. Use a small number for large messages, such as camera frames.  "
+    "[default: 1000]",
 )
 @click.option(
     "--subscribe",
     metavar="PREFIX",
     type=ParsedText(unescape),
     multiple=True,
-    help=r"For sub: only messages that begin so. Can be repeated. Escapes: \t \n \0 \xNN.",
+    help=r"For sub: only messages that begin with this prefix. Can be repeated. Escapes: \t \n \0 \xNN.",
 )
 @click.option(
     "--partition",
     metavar="N|key",
     type=ParsedText(_read_partition),
-    help="Store messages in this partition, or in that of their key.  [default: 0; key for MQTT]",
+    help="Store messages in this partition, or in the partition of their key.  [default: 0; key for MQTT]",
 )
 @click.option("--group", metavar="GROUP", type=GroupName(), help="Read as a member of this consumer group.")
 @click.option(
@@ -156,9 +157,9 @@ class _Command(click.Command):
 @click.option(
     "--on-diverged",
     type=click.Choice(["stop", "newer", "earliest"]),
-    help="For topic:, sql: and parquet: sinks, if the source has other records than the sink got and the bridge cannot "
-    "tell from where: stop, go on at the first record that is newer than the sink's, or read all again.  "
-    "[default: stop]",
+    help="For topic:, sql: and parquet: sinks, what to do if the source no longer matches what the sink has received, "
+    "and the bridge cannot tell from which offset. Stop, continue at the first record that is newer than the sink's "
+    "records, or read everything again.  [default: stop]",
 )
 @click.option("--until-end", is_flag=True, help="Stop at the end that the topic has now.")
 @click.option(
@@ -210,28 +211,28 @@ class _Command(click.Command):
 def bridge(ctx: click.Context, /, config: Path | None, **options: Any) -> None:
     """Connect a topic to sockets, a cluster, MQTT, a database or Parquet files.
 
-    SOURCE or SINK is topic:NAME. The other one is topic:NAME too, or mqtt://HOST/TOPIC, or sql:URL, or parquet:FOLDER,
-    or KIND:ADDRESS, where KIND is the bridge's own ZeroMQ socket and ADDRESS begins with tcp:// or ipc://. Of several
-    frames, the first is the record's key and the second its value.
+    One of SOURCE and SINK is topic:NAME. The other is topic:NAME, mqtt://HOST/TOPIC, sql:URL, parquet:FOLDER or
+    KIND:ADDRESS. KIND is the type of the bridge's own ZeroMQ socket, and ADDRESS begins with tcp:// or ipc://. In a
+    message with several frames, the first frame is the record's key and the second is its value.
 
     \b
-    source  its peer  while the cluster is away       if the bridge is killed
+    source  its peer  while the cluster is down       if the bridge is killed
     rep:    REQ       the program waits for its OK    nothing with an OK is lost
-    pull:   PUSH      a buffer, then send blocks      messages on their way are lost
-    sub:    PUB       a buffer, then PUB drops them   also those until the restart
+    pull:   PUSH      a buffer, then send blocks      messages in flight are lost
+    sub:    PUB       a buffer, then PUB drops them   messages are lost until it restarts
     mqtt:   a broker  the broker keeps them (QoS 1)   at least once (QoS 1)
 
     \b
-    sink    its peer  while the peer is slow or away  if the bridge is killed, with --group
+    sink    its peer  while the peer is slow or down  if the bridge is killed, with --group
     req:    REP       waits, and sends again          at least once
     push:   PULL      waits                           queued ones may be lost, others repeated
-    pub:    SUB       waits; who is away misses them  the same
+    pub:    SUB       waits; absent peers miss them   the same
     topic:  a cluster waits                           once and in order
     mqtt:   a broker  waits                           at least once
     sql:    database  waits                           one row for each record
     parquet: files    waits                           each record in one file
 
-    The bridge runs until Ctrl-C or SIGTERM, and waits for nodes that are away. Its exit status is 0 if it has dropped
+    The bridge runs until Ctrl-C or SIGTERM, and waits for nodes that are down. Its exit status is 0 if it has dropped
     nothing and left nothing unsent.
     """
     bridges = read_settings(ctx, config, options)

@@ -79,14 +79,14 @@ cluster.add_command(init)
     is_flag=False,
     flag_value="60",
     type=SECONDS,
-    help="Wait until the cluster is healthy, for at most 60 seconds, or SECONDS. Meanwhile, say what is wrong.",
+    help="Wait until the cluster is healthy, for at most 60 seconds, or SECONDS. Meanwhile, show what is wrong.",
 )
 @json_option
 @with_admin
 def status(admin: Admin, watch: float | None, wait: float | None, as_json: bool) -> None:
     """Show problems, nodes and unhealthy partitions.
 
-    It says how to solve each problem, and how many more machines the cluster can lose.
+    It shows how to fix each problem, and how many more machines the cluster can lose.
 
     The exit status is 0 if the cluster is healthy: all nodes are up and answer, all replicas are in sync, and all
     voters of the configuration vote. Otherwise it is 1.
@@ -350,7 +350,7 @@ def awaited_replicas(part: UnhealthyPartition | PartitionDescription) -> list[st
 
 
 @cluster.command(epilog=epilog("zbroker cluster events", "zbroker cluster events --follow --json"))
-@click.option("--follow", is_flag=True, help="Go on with new events as they happen, until Ctrl-C.")
+@click.option("--follow", is_flag=True, help="Keep showing new events as they happen, until Ctrl-C.")
 @json_option
 @with_admin
 def events(admin: Admin, follow: bool, as_json: bool) -> None:
@@ -395,7 +395,8 @@ def drain(admin: Admin, node: str, undo: bool) -> None:
 def add_voter(admin: Admin, node: str) -> None:
     """Let a node vote for the controller.
 
-    Have an odd number of voters, three or five. One more would not let the cluster lose more machines.
+    Use an odd number of voters: three or five. With an even number, the cluster survives no more failures than with one
+    voter fewer.
     """
     _change_voter(admin, node, "add")
 
@@ -404,7 +405,7 @@ def add_voter(admin: Admin, node: str) -> None:
 @click.argument("node", type=NodeName())
 @with_admin
 def remove_voter(admin: Admin, node: str) -> None:
-    """Take a node's vote for the controller away.
+    """Stop a node from voting for the controller.
 
     The node keeps its partitions.
     """
@@ -439,7 +440,7 @@ def _change_voter(admin: Admin, node: str, action: VoterAction) -> None:
 def finish_upgrade(admin: Admin) -> None:
     """Turn on all features of this version.
 
-    An upgraded cluster keeps its feature level, so that you can go back to the older version. This command raises the
+    An upgraded cluster keeps its feature level, so that you can downgrade to the older version. This command raises the
     level, and cannot be undone. All nodes must be up and upgraded.
     """
     print_info(f"the cluster is at feature level {admin.finish_upgrade()}")
@@ -449,11 +450,11 @@ def finish_upgrade(admin: Admin) -> None:
 @click.argument("node", type=NodeName())
 @with_admin
 def forget_node(admin: Admin, node: str) -> None:
-    """Remove a node from the cluster for good.
+    """Remove a node from the cluster permanently.
 
     The node must be down, keep no partitions (see `zbroker topic move`) and not vote (see `zbroker cluster
-    remove-voter`). Its data folder cannot be used any more, but the node can join again on an empty one. A node that is
-    down is removed automatically if no other node's configuration names it.
+    remove-voter`). Its data folder cannot be used any more, but the node can join again with an empty folder. A node
+    that is down is removed automatically if no other node's configuration lists it.
     """
     admin.forget_node(node)
     print_info(f"removed {node} from the cluster; remove it from the other nodes' configuration, too")
@@ -466,13 +467,13 @@ def forget_node(admin: Admin, node: str) -> None:
         "zbroker cluster accept-loss --servers node1:5550 --yes",
     ),
 )
-@click.option("--yes", is_flag=True, help="Do it. Without this, only say what would be lost.")
+@click.option("--yes", is_flag=True, help="Make the change. Without this, only show what would be lost.")
 @with_admin
 def accept_voter_loss(admin: Admin, yes: bool) -> None:
-    """Go on without voters that are lost for good.
+    """Continue without voters that are permanently lost.
 
-    Use this if the cluster has no controller because a majority of the voters will never come back. --servers names a
-    node that is left. If all nodes were restored from copies, name the one with the newest data. Everything that only
+    Use this if the cluster has no controller because a majority of the voters will never come back. Pass a remaining
+    node as --servers. If all nodes were restored from copies, pass the node with the newest data. Everything that only
     the lost nodes had is lost. Never do this if you can still start them. This cannot be undone.
     """
     left, lost = admin.recover_quorum(accept=yes)

@@ -33,21 +33,22 @@ def _parse_node(text: str) -> tuple[str, Address]:
     type=ParsedText(_parse_node),
     multiple=True,
     required=True,
-    help="A node, and where the others reach it; the port is 5550 by default. Repeat it for each machine.",
+    help="A node, and the address at which other nodes reach it; the port is 5550 by default. Repeat it for each "
+    "machine.",
 )
 @click.option(
     "--processes",
     metavar="N",
     type=WholeNumber(1),
     default=1,
-    help="Run N nodes on each machine, to use more cores. Several are NAME-1 to NAME-N, with base ports 10 apart.",
+    help="Run N nodes on each machine, to use more cores. They are named NAME-1 to NAME-N, with base ports 10 apart.",
 )
-@click.option("--name", help="The cluster's name, for people.  [default: the name of DIR]")
+@click.option("--name", help="The cluster's display name.  [default: the name of DIR]")
 @click.option(
     "--key",
     metavar="FILE",
     type=click.Path(path_type=Path),
-    help="Use this cluster.key instead of a new one, so that key files work again after a restore.",
+    help="Use this cluster.key instead of a new key, so that key files work again after a restore.",
 )
 def init(
     folder: Path, nodes: tuple[tuple[str, Address], ...], processes: int, name: str | None, key: Path | None

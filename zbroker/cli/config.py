@@ -35,8 +35,8 @@ def config() -> None:
 def check(file: Path, only_services: bool) -> None:
     """Check a node's configuration and its data folder.
 
-    Nothing is started. An error names the file, the line and the column. If the data folder of a node that has records
-    is called new, `data:` names the wrong folder.
+    Nothing is started. An error names the file, the line and the column. If the command reports a new data folder
+    although the node has records, `data:` points to the wrong folder.
     """
     check_system()
     from zbroker.config import load
@@ -135,7 +135,7 @@ def _describe_data_folder(folder: Path, node: str) -> str:
 def init(path: Path, force: bool) -> None:
     """Write a configuration file with comments.
 
-    PATH is the new file, or a folder for node1.yaml. It is ./node1.yaml if you leave it out.
+    PATH is the new file, or a folder for node1.yaml. It defaults to ./node1.yaml.
     """
     from zbroker.config import template
 

@@ -141,7 +141,9 @@ def _read_start(text: str) -> Start:
     help="Write that table to a Parquet file, when the command ends.",
 )
 @click.option("--field", "fields", metavar="NAME", multiple=True, help="A field that gets a column.  [default: all]")
-@click.option("--flatten", is_flag=True, help="Give the fields of nested objects columns, such as oven.celsius.")
+@click.option(
+    "--flatten", is_flag=True, help="Give each field of a nested object its own column, such as oven.celsius."
+)
 @client_options
 def consume(
     topics: tuple[str, ...],
@@ -172,7 +174,7 @@ def consume(
     The command runs until Ctrl-C or SIGTERM, and survives restarts of nodes. With --until-end, --until or --max it ends
     earlier.
 
-    With --group, it commits the offsets of the records that it has written, and --from only counts for partitions
+    With --group, it commits the offsets of the records that it has written, and --from only applies to partitions
     without a committed offset. If a signal interrupts a write, the group reads those records again. Records that are
     written to a pipe count as read, even if the next program fails before it has read them.
     """

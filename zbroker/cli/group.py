@@ -63,7 +63,7 @@ def group() -> None:
 def list_groups(admin: Admin, as_json: bool) -> None:
     """List consumer groups.
 
-    On a terminal this is a table, in a pipe only the names, one per line.
+    On a terminal, this prints a table. In a pipe, it prints only the names, one per line.
     """
     print_list(
         admin.groups(),
@@ -99,8 +99,8 @@ def list_groups(admin: Admin, as_json: bool) -> None:
 def describe(admin: Admin, name: str, watch: float | None, max_lag: int | None, as_json: bool) -> None:
     """Show a group's members, offsets and lag.
 
-    It also shows how fast the group reads each partition, and when it will have caught up. For that it compares the
-    committed offsets twice within 2 seconds. JSON has no such estimates.
+    It also shows how fast the group reads each partition, and when it will have caught up. To estimate this, it samples
+    the committed offsets twice within 2 seconds. --json omits these estimates.
     """
     check_exclusive(watch=watch, max_lag=max_lag is not None)
     before = found = admin.describe_group(name)
@@ -279,8 +279,8 @@ def reset(
     The group must not have members. Without --yes, the command only shows the changes. On a terminal, it then asks
     whether to make them.
 
-    If a partition does not have an offset any more, or not yet, the group gets its first or its end offset. Without
-    --topic, the command changes all offsets that the group has committed. A new group is created if you name a topic.
+    An offset outside a partition's log is clamped to the log's start or end. Without --topic, the command changes all
+    offsets that the group has committed. A new group is created if you name a topic.
     """
     if (to is None) == (shift is None):
         raise click.UsageError("give either --to WHERE or --shift N")

@@ -31,24 +31,24 @@ def _parse_listen(text: str) -> Address:
 )
 @click.option(
     "--listen", metavar="HOST:PORT", type=ParsedText(_parse_listen), default="127.0.0.1:9092", show_default=True,
-    help="Where Kafka's clients connect.",
+    help="The address to listen on for Kafka clients.",
 )  # fmt: skip
 @click.option(
     "--advertised", metavar="HOST:PORT", type=ParsedText(parse_address),
-    help="The address that clients are told, if they need another than --listen.",
+    help="The address to advertise to clients, if it differs from --listen.",
 )  # fmt: skip
 @click.option(
     "--auto-create", metavar="PARTITIONS", type=WholeNumber(0, 4096), default=0,
-    help="Create the topics that clients use, with so many partitions.",
+    help="Create the topics that clients use, with this many partitions.",
 )  # fmt: skip
 @click.option(
     "--fetch-compression", type=click.Choice(["none", "lz4", "zstd"]), default="none", show_default=True,
-    help="How records are sent to consumers.",
+    help="The compression of records that are sent to consumers.",
 )  # fmt: skip
 @click.option("--tls-cert", metavar="FILE", default="", help="The certificate for TLS, in PEM.")
-@click.option("--tls-key", metavar="FILE", default="", help="Its private key, unless that is in the same file.")
+@click.option("--tls-key", metavar="FILE", default="", help="The certificate's private key, if it is in another file.")
 @click.option(
-    "--open", is_flag=True, help="Let everybody in, though others can reach the gateway and there are no keys."
+    "--open", is_flag=True, help="Allow access without a login, even though other machines can reach the gateway."
 )
 @click.option("--http", metavar="HOST:PORT", type=ParsedText(_parse_listen), help="Serve /metrics for Prometheus here.")
 @click.option("--for-node", type=(int, str), hidden=True)
@@ -57,11 +57,11 @@ def _parse_listen(text: str) -> Address:
 def kafka(
     for_node: tuple[int, str] | None, servers: str, timeout: float, log_format: LogFormat, log_level: str, **given: Any
 ) -> None:
-    """Serve Kafka's clients and tools, until Ctrl-C.
+    """Serve Kafka clients and tools, until Ctrl-C.
 
-    To them, this is one Kafka broker that has all of the cluster's topics. For fail-over, write `kafka: HOST:PORT` in
-    each node's file instead. If the cluster has keys, clients log in with SASL/PLAIN: the user name and the password
-    are `user` and `secret` of their key file.
+    Clients see a single Kafka broker with all of the cluster's topics. For fail-over, write `kafka: HOST:PORT` in each
+    node's file instead. If the cluster has keys, clients log in with SASL/PLAIN: the user name and the password are
+    `user` and `secret` of their key file.
     """
     check_system()
     http = given.pop("http")

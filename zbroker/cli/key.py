@@ -31,15 +31,15 @@ _file_argument = click.argument("file", type=LocalPath(), default="cluster.key")
 
 @click.group(cls=CommandGroup, epilog=epilog("zbroker key new"))
 def key() -> None:
-    """Make and rotate the cluster's key."""
+    """Create and rotate the cluster's key."""
 
 
 @key.command(epilog=epilog("zbroker key new", "zbroker key new configs/lan/cluster.key"))
 @_file_argument
 def new(file: Path) -> None:
-    """Make the key of a cluster, once for all its nodes.
+    """Create the key that all nodes of a cluster share.
 
-    FILE is ./cluster.key if you leave it out. Whoever has it is the cluster's administrator.
+    FILE defaults to ./cluster.key. Anyone who has this file is an administrator of the cluster.
     """
     from zbroker.security.keys import cluster_key
 
@@ -96,7 +96,7 @@ def retire(file: Path) -> None:
 @click.argument("files", metavar="FILE...", nargs=-1, required=True, type=click.Path(path_type=Path))
 @with_admin
 def refresh(admin: Admin, files: tuple[Path, ...]) -> None:
-    """Write the cluster's present public keys and addresses into users' key files."""
+    """Update the cluster's public keys and addresses in users' key files."""
     from zbroker.security.keys import read_key
 
     for file in files:

@@ -208,13 +208,13 @@ def _record_line(row: OutputRecord) -> str:
 @click.argument("paths", metavar="PATH…", nargs=-1, required=True, type=click.Path(path_type=Path))
 @json_option
 def verify(paths: tuple[Path, ...], as_json: bool) -> None:
-    """Check every batch, and say what is damaged.
+    """Check every batch, and report any damage.
 
     PATH is a .log file, or the folder of a partition, of a topic or of a node. If you give several, the command also
     compares the replicas of each partition byte for byte, over the offsets that both have.
 
     The exit status is 1 if a log is damaged, or if replicas differ. Stop the nodes first: a batch that is being written
-    looks damaged. If a node did not stop in order, replicas may differ in records that were not committed.
+    looks damaged. If a node did not stop gracefully, replicas may differ in records that were not committed.
     """
     found = [VerifiedLog(path, folder, _verify(folder)) for path in paths for folder in find_logs(path)]
     pairs = compare_replicas(found) if len(paths) > 1 else []

@@ -87,7 +87,7 @@ def run(config: Path, log_format: LogFormat, log_level: str, stop_with_stdin: bo
     """Run a node.
 
     CONFIG is the node's YAML file; `zbroker config init` writes one. The node runs in the foreground, and logs when it
-    is ready for clients. Ctrl-C or SIGTERM stops it in order, and a second signal stops it at once. SIGHUP reads
+    is ready for clients. Ctrl-C or SIGTERM stops it gracefully, and a second signal stops it at once. SIGHUP reads
     `services:` again.
     """
     gc.set_threshold(0)  # while modules are loaded there is nothing to collect; the node sets its own thresholds
@@ -121,14 +121,15 @@ def _stop_when_stdin_closes() -> None:
     show_default=True,
     help="First of the four ports of the first node. Further nodes are at +10, +20, …",
 )
-@click.option("--keys", is_flag=True, help="Make a cluster key, and let only users with keys in.")
+@click.option("--keys", is_flag=True, help="Create a cluster key, and accept only clients with keys.")
 @click.option(
     "--kafka",
     metavar="[PORT]",
     type=WholeNumber(1, 65000),
     is_flag=False,
     flag_value="9092",
-    help="Serve Kafka's clients too, on port 9092 or PORT, and create the topics that they use. Further nodes: +1, …",
+    help="Also serve Kafka clients, on port 9092 or PORT, and create the topics that they use. Further nodes use the "
+    "following ports.",
 )
 @click.option(
     "--services",
@@ -150,7 +151,7 @@ def dev(
     """Run a broker to try things out, until Ctrl-C.
 
     It needs no configuration, and listens on this machine only. With --nodes, it runs a cluster with a process for each
-    node, and says how to kill a node and how to start it again.
+    node, and prints how to kill a node and how to start it again.
     """
     highest = port + PORT_STEP * (nodes - 1) + 3
     if highest > 65535:

@@ -373,7 +373,7 @@ key_option = click.option(
     callback=_use_key,
     expose_value=False,
     is_eager=True,
-    help="Your key file, if the cluster has keys. It also names the servers.  [env var: ZBROKER_KEY]",
+    help="Your key file, if the cluster has keys. It also lists the servers.  [env var: ZBROKER_KEY]",
 )
 _servers = click.option(
     "--servers",

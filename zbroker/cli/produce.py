@@ -136,13 +136,13 @@ def _read_not_before(text: str) -> dict[str, Any]:
     "--delay",
     metavar="SECONDS",
     type=ParsedText(_read_delay),
-    help="Queues hand each record out so much later, such as 10s or 2h. Consumers get it at once.",
+    help="Delay each record's job in queues by this long, such as 10s or 2h. Consumers get it at once.",
 )
 @click.option(
     "--not-before",
     metavar="TIME",
     type=ParsedText(_read_not_before),
-    help="The same from a time on, such as 2027-01-04T06:00. Without a zone, it is this machine's.",
+    help="Delay each record's job until this time, such as 2027-01-04T06:00. Without a zone, it is local time.",
 )
 @click.option(
     "--acks",
@@ -197,12 +197,12 @@ def produce(
     Bytes are sent as they are, and an empty line is an empty record, except with --key-separator. With --text, lines
     may end with CR LF or CR, UTF-16 becomes UTF-8, and byte order marks and blank lines are left out.
 
-    With --json, which reads text too, an object has a value, and optionally a key, headers, a timestamp and a
-    partition. Bytes that are not UTF-8 are written as {"base64": …}, any other object as the value is sent as its JSON,
-    and the value null is a tombstone.
+    With --json, each input object has a value, and optionally a key, headers, a timestamp and a partition. Write bytes
+    that are not UTF-8 as {"base64": …}. Any other object as the value is sent as JSON, and a null value is a tombstone.
+    Encodings are handled as with --text.
 
     With --csv and --jsonl, a row or an object is the value, with all its fields. Delimiter, encoding, header and
-    decimal mark are detected; what could mean two things is refused. A file is checked before its first record is sent.
+    decimal mark are detected; ambiguous input is refused. A file is checked before its first record is sent.
 
     At the start, a node must answer within --timeout. After that, the command retries each record for
     --delivery-timeout, so it survives restarts of nodes. The exit status is 0 only if every record was acknowledged.

@@ -89,7 +89,21 @@ def queue() -> None:
     """Manage work queues and their dead jobs."""
 
 
-@queue.command(epilog=epilog("zbroker queue declare resize photos --set attempts=3 --set order=key"))
+class _DeclareCommand(click.Command):
+    """Adds the queue settings to the help. They are imported only then, which keeps other help pages fast."""
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        from zbroker.queue_settings import SETTINGS, QueueSettings
+
+        super().format_options(ctx, formatter)
+        defaults = QueueSettings().to_strings()
+        with formatter.section("Settings, with their defaults"):
+            formatter.write_dl([(f"{name}={defaults[name]}", SETTINGS[name].description) for name in SETTINGS])
+
+
+@queue.command(
+    cls=_DeclareCommand, epilog=epilog("zbroker queue declare resize photos --set attempts=3 --set order=key")
+)
 @_queue_argument
 @click.argument("topics", metavar="[TOPIC]...", nargs=-1, type=TopicName())
 @set_option
@@ -100,8 +114,7 @@ def declare(
 ) -> None:
     """Create a queue, add topics to it, or change its settings.
 
-    What you leave out stays as it is. The settings, with their defaults: attempts=5, backoff=1s, backoff_max=10m,
-    lease=30s, keep_dead=14d, hold_retention=yes (or no), start=earliest (or latest), order=none (or key).
+    Settings that you omit stay unchanged.
     """
     log_to_stderr()
     found = admin.declare_queue(name, *topics, **dict(pairs))
@@ -116,7 +129,7 @@ def declare(
 def list_queues(admin: Admin, as_json: bool) -> None:
     """List queues.
 
-    On a terminal this is a table, in a pipe only the names, one per line.
+    On a terminal, this prints a table. In a pipe, it prints only the names, one per line.
     """
     print_list(
         admin.queues(),
@@ -175,18 +188,29 @@ def _excess(found: QueueDescription, max_waiting: int | None, max_dead: int | No
 @queue.command(epilog=epilog("zbroker queue jobs resize", "zbroker queue jobs resize --state delayed --json"))
 @_queue_argument
 @click.option(
-    "--state", type=click.Choice(["dead", "delayed", "leased"]), default="dead", show_default=True, help="Which jobs."
+    "--state",
+    type=click.Choice(["dead", "delayed", "leased"]),
+    default="dead",
+    show_default=True,
+    help="The state of the jobs to list.",
 )
-@click.option("--limit", metavar="N", type=WholeNumber(1), default=1000, show_default=True, help="The most to list.")
+@click.option(
+    "--limit",
+    metavar="N",
+    type=WholeNumber(1),
+    default=1000,
+    show_default=True,
+    help="The maximum number of jobs to list.",
+)
 @json_option
 @client_options
 def jobs(name: str, state: str, limit: int, as_json: bool, servers: str, timeout: float) -> None:
     """List a queue's dead, delayed or leased jobs.
 
-    The table has the beginning of each key and value. JSON has one object a line, with the whole record.
+    The table shows the beginning of each key and value. --json prints one object per line, with the whole record.
 
-    Waiting jobs are not listed; `zbroker queue describe` counts them. A new job with a delay is waiting too, until a
-    worker's request reaches it.
+    Waiting jobs are not listed; `zbroker queue describe` counts them. A new job with a delay also counts as waiting,
+    until a worker's request reaches it.
     """
     from zbroker.client.admin.batch_client import BatchClient
 
@@ -259,9 +283,9 @@ def _beginning(data: bytes | None) -> str:
 @_all_option
 @with_admin
 def redrive(admin: Admin, name: str, places: tuple[Place, ...], every: bool) -> None:
-    """Let dead jobs start again, with no attempts used.
+    """Requeue dead jobs, and reset their attempts.
 
-    A JOB is TOPIC/PARTITION/OFFSET, as `zbroker queue jobs` shows it. The exit status is 1 if one was not dead.
+    A JOB is TOPIC/PARTITION/OFFSET, as `zbroker queue jobs` shows it. The exit status is 1 if a job was not dead.
     """
     chosen = _choose(places, every)
     why_not = f"not dead; see `{command_line('queue jobs', name)}`"
@@ -275,10 +299,10 @@ def redrive(admin: Admin, name: str, places: tuple[Place, ...], every: bool) -> 
 @yes_option
 @with_admin
 def discard(admin: Admin, name: str, places: tuple[Place, ...], every: bool, yes: bool) -> None:
-    """Finish waiting, delayed or dead jobs without running them.
+    """Discard waiting, delayed or dead jobs without running them.
 
     A JOB is TOPIC/PARTITION/OFFSET, as `zbroker queue jobs` shows it. For a waiting job, `zbroker consume` with --json
-    shows the numbers. The exit status is 1 if a job is in a worker's hand, is finished, or does not exist. The records
+    shows the numbers. The exit status is 1 if a job is leased to a worker, is finished, or does not exist. The records
     stay in their topics. On a terminal, the command asks first.
     """
     chosen = _choose(places, every)
@@ -310,7 +334,7 @@ def _report(name: str, count: int, chosen: list[Place] | None, done: str, why_no
 @yes_option
 @with_admin
 def remove_topic(admin: Admin, name: str, topics: tuple[str, ...], yes: bool) -> None:
-    """Take topics out of a queue.
+    """Remove topics from a queue.
 
     The queue forgets their jobs, finished or not. The topics and their records stay. A worker that is started with one
     of these topics adds it again, and its records are then jobs again. On a terminal, the command asks first.

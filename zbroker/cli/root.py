@@ -166,7 +166,7 @@ def cli() -> None:
 def completion(shell: str) -> None:
     """Write a completion script for your shell.
 
-    The script completes names of topics, groups and nodes. For that it asks a running node, the one at --servers or
+    The script completes names of topics, groups and nodes. It gets these names from the node at --servers or
     ZBROKER_SERVERS.
     """
     from click.shell_completion import get_completion_class

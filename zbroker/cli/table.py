@@ -83,9 +83,9 @@ def table() -> None:
 @_key_argument
 @json_option
 def get(opened: KeyValueTable, name: str, as_json: bool) -> None:
-    """Write a key's value.
+    """Print a key's value.
 
-    The exit status is 1 if it has none. With --json, `offset` is the key's revision.
+    The exit status is 1 if the key has no value. With --json, `offset` is the key's revision.
     """
     _print([_get(opened, name)], as_json, None)
 
@@ -99,9 +99,10 @@ def get(opened: KeyValueTable, name: str, as_json: bool) -> None:
 @_expected_option
 @click.option("--create", is_flag=True, help="Only if the key has no value.")
 def put(opened: KeyValueTable, name: str, value: str, expected: int | None, create: bool) -> None:
-    """Set a key's value, and write its new revision.
+    """Set a key's value, and print its new revision.
 
-    The exit status is 1 if --expected or --create does not hold. Put -- before a value that begins with a minus.
+    The exit status is 1 if the condition of --expected or --create is not met. Put -- before a value that begins with a
+    minus.
     """
     check_exclusive(expected=expected is not None, create=create)
     key, data = os.fsencode(name), os.fsencode(value)
@@ -115,7 +116,7 @@ def put(opened: KeyValueTable, name: str, value: str, expected: int | None, crea
 def delete(opened: KeyValueTable, name: str, expected: int | None) -> None:
     """Remove a key's value.
 
-    The exit status is 1 if it has none, or if --expected does not hold.
+    The exit status is 1 if the key has no value, or is not at the --expected revision.
     """
     opened.delete(_get(opened, name).key, expected=expected)
 
@@ -125,7 +126,7 @@ def delete(opened: KeyValueTable, name: str, expected: int | None) -> None:
 @_prefix_argument
 @json_option
 def list_(opened: KeyValueTable, prefix: str, as_json: bool) -> None:
-    """Write KEY=VALUE for each key that begins with PREFIX."""
+    """Print KEY=VALUE for each key that begins with PREFIX."""
     _print(opened.records(os.fsencode(prefix)), as_json, b"=")
 
 
@@ -135,7 +136,7 @@ def list_(opened: KeyValueTable, prefix: str, as_json: bool) -> None:
 @json_option
 @click.option("--ready-line", metavar="TEXT", help="Write this line between the current keys and the changes.")
 def watch(opened: KeyValueTable, prefix: str, as_json: bool, ready_line: str | None) -> None:
-    """Write the keys that begin with PREFIX, then each change.
+    """Print the keys that begin with PREFIX, then each change.
 
     A line is KEY=VALUE, or KEY alone for a key that was deleted. Ctrl-C ends it.
     """
@@ -163,9 +164,14 @@ def watch(opened: KeyValueTable, prefix: str, as_json: bool, ready_line: str | N
 @_key_argument
 @click.argument("command", metavar="-- COMMAND [ARGUMENT]...", nargs=-1, required=True)
 @click.option(
-    "--ttl", metavar="SECONDS", type=SECONDS, default="30", show_default=True, help="How long a dead holder keeps it."
+    "--ttl",
+    metavar="SECONDS",
+    type=SECONDS,
+    default="30",
+    show_default=True,
+    help="How long the lock stays held after its holder dies.",
 )
-@click.option("--wait", metavar="SECONDS", type=SECONDS, help="Give up if the lock is not free after so long.")
+@click.option("--wait", metavar="SECONDS", type=SECONDS, help="Give up if the lock is not free after this long.")
 @click.option("--no-wait", is_flag=True, help="Give up if the lock is not free now.")
 @click.option("--holder", metavar="NAME", help="The name that others see.  [default: HOST:PID]")
 def lock(
@@ -180,8 +186,9 @@ def lock(
     """Run a command while holding a lock.
 
     The command runs without a shell, reads this standard input, and has ZBROKER_FENCING_NUMBER in its environment. Its
-    exit status is passed on. The status is 75 if the lock was not free in time, or if it was lost; the command is then
-    killed, with whatever it has started. Ctrl-C or SIGTERM is passed on to the command, and a second one kills it.
+    exit status is passed on. The status is 75 if the lock was not free in time, or if it was lost. If the lock is lost,
+    the command and its child processes are killed. Ctrl-C or SIGTERM is passed on to the command, and a second signal
+    kills it.
     """
     from zbroker.client.base_client import REPORT_TIMEOUT
     from zbroker.client.logger import log

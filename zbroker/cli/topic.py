@@ -105,7 +105,7 @@ def topic() -> None:
 @click.option("--partitions", type=WholeNumber(1), help="Number of partitions.")
 @click.option("--replicas", type=WholeNumber(1), help="Number of replicas of each partition.")
 @_set_option
-@click.option("--if-not-exists", is_flag=True, help="Leave a topic that exists as it is.")
+@click.option("--if-not-exists", is_flag=True, help="Skip topics that already exist.")
 @with_admin
 def create(
     admin: Admin,
@@ -117,7 +117,7 @@ def create(
 ) -> None:
     """Create a topic, or several with the same settings.
 
-    The cluster's configuration has the defaults of all settings.
+    Settings that you omit get their defaults from the cluster's configuration.
     """
     settings = _merge_settings(pairs, partitions=partitions, replicas=replicas)
     created = {made.name: made for made in admin.create_topics(names, exist_ok=if_not_exists, **settings)}
@@ -141,14 +141,14 @@ def _missing_nodes(found: TopicDescription) -> list[str]:
 
 
 @topic.command("list", epilog=epilog("zbroker topic list", "zbroker topic list --sizes"))
-@click.option("--sizes", is_flag=True, help="Show each topic's size and rate, in a pipe too.")
+@click.option("--sizes", is_flag=True, help="Show each topic's size and rate, even in a pipe.")
 @click.option("--all", "everything", is_flag=True, help="Include internal topics.")
 @json_option
 @with_admin
 def list_topics(admin: Admin, sizes: bool, everything: bool, as_json: bool) -> None:
     """List topics.
 
-    On a terminal this is a table, in a pipe only the names, one per line.
+    On a terminal, this prints a table. In a pipe, it prints only the names, one per line.
     """
     if sizes:
         _print_sizes([one for one in admin.overview().topics if everything or not one.name.startswith("__")], as_json)
@@ -314,8 +314,8 @@ def alter(
 ) -> None:
     """Change settings, partitions or replicas of topics.
 
-    If you add partitions, records may go to another partition than earlier records of the same key. So a key's order is
-    not kept across the change, in a queue with order=key either.
+    If you add partitions, a key's new records may go to a different partition than its earlier records. So the order of
+    a key is not kept across the change, even in a queue with order=key.
 
     If you change the number of replicas, the topic stays in use while new replicas are copied. min_insync changes with
     it, unless you have set it yourself: from one replica to three, it becomes 2 as soon as two replicas are in sync.
@@ -610,7 +610,7 @@ def _describe_pending(part: PartitionDescription) -> str:
     type=NodeName(),
     help="The new leader. Without it, the running replica with the most records.",
 )
-@click.option("--yes", is_flag=True, help="Do it. Without this, only say what would be lost.")
+@click.option("--yes", is_flag=True, help="Make the change. Without this, only show what would be lost.")
 @with_admin
 def accept_loss(admin: Admin, name: str, partition: int, node: str | None, yes: bool) -> None:
     """Elect a leader that may lack records.

@@ -23,13 +23,13 @@ def transaction() -> None:
 
 
 @transaction.command("list", epilog=epilog("zbroker transaction list", "zbroker transaction list --all --json"))
-@click.option("--all", "idle", is_flag=True, help="Also the ids that are between two transactions.")
+@click.option("--all", "idle", is_flag=True, help="Also list the ids that have no open transaction.")
 @json_option
 @with_admin
 def list_transactions(admin: Admin, idle: bool, as_json: bool) -> None:
     """List unfinished transactions.
 
-    On a terminal this is a table, in a pipe only the transactional ids, one per line.
+    On a terminal, this prints a table. In a pipe, it prints only the transactional ids, one per line.
     """
     # A list has no partitions, and whoever was sent here knows only the topic that is held back.
     listed = admin.transactions(idle=idle)
@@ -56,7 +56,7 @@ def list_transactions(admin: Admin, idle: bool, as_json: bool) -> None:
 @json_option
 @with_admin
 def describe(admin: Admin, name: str, as_json: bool) -> None:
-    """Show a transaction, and whose readers it holds back."""
+    """Show a transaction, with its partitions and groups."""
     found = admin.describe_transaction(name)
     if as_json:
         print_json(found)
@@ -80,9 +80,9 @@ def describe(admin: Admin, name: str, as_json: bool) -> None:
 @json_option
 @with_admin
 def abort(admin: Admin, name: str, yes: bool, as_json: bool) -> None:
-    """Abort an open transaction, so that readers go on.
+    """Abort an open transaction that blocks readers.
 
-    Its records and offsets never count. Its producer gets an error, and can begin the next one.
+    Its records and offsets are discarded. Its producer gets an error, and can begin a new transaction.
     """
     found = admin.describe_transaction(name)
     if found.state == "open":

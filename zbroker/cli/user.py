@@ -19,17 +19,19 @@ if TYPE_CHECKING:
     from zbroker import Admin, User
 
 _OPTIONS = {
-    "read": ("TOPIC", "Read this topic. A * at the end stands for any rest. Each option may be repeated."),
+    "read": ("TOPIC", "Read this topic. A * at the end matches any suffix. Each option may be repeated."),
     "write": ("TOPIC", "Write this topic."),
     "manage": ("TOPIC", "Create, alter, move and delete this topic, and delete its records."),
     "group": ("GROUP", "Join, describe, reset and delete this consumer group."),
-    "app": ("APP", "Run this stream app: stands for the rights on its group and its internal topics."),
+    "app": ("APP", "Run this stream app. Grants the rights on its group and its internal topics."),
 }
 
 _user_argument = click.argument("name", metavar="USER")
 _out_option = click.option("--out", metavar="FILE", type=LocalPath(), help="The new key file; ./USER.key by default.")
 _rate_option = click.option(
-    "--rate", metavar="RATE", help="Slow its writing, and its reading, at each node to this: 1MiB/s, or unlimited."
+    "--rate",
+    metavar="RATE",
+    help="Limit the user's write rate and read rate at each node, such as 1MiB/s, or unlimited.",
 )
 
 
@@ -81,7 +83,7 @@ def user() -> None:
 def add(admin: Admin, name: str, out: Path | None, rate: str | None, rights: dict[str, Any]) -> None:
     """Add a user, and write its key file.
 
-    The secret key is made here. The cluster gets only the public key.
+    The secret key is generated on this machine. The cluster gets only the public key.
     """
     admin.add_user(name, file := out or Path(f"{name}.key"), rate=rate, **rights)
     print_info(f"wrote {file}; give it to {name} and to nobody else")
@@ -99,7 +101,7 @@ def _check_any(rights: dict[str, Any]) -> dict[str, Any]:
 @_rate_option
 @with_admin
 def allow(admin: Admin, name: str, rate: str | None, rights: dict[str, Any]) -> None:
-    """Give a user more rights, or another rate."""
+    """Grant a user more rights, or change the rate limit."""
     if rate is None:
         _check_any(rights)
     print_info(f"rights of {name}: {_describe(admin.allow(name, rate=rate, **rights))}")
@@ -110,9 +112,9 @@ def allow(admin: Admin, name: str, rate: str | None, rights: dict[str, Any]) -> 
 @_rights_options
 @with_admin
 def deny(admin: Admin, name: str, rights: dict[str, Any]) -> None:
-    """Take rights from a user.
+    """Revoke rights of a user.
 
-    This holds within a second, for open connections too. It cannot make an exception to a wider right.
+    This takes effect within a second, even for open connections. It cannot make an exception to a wider right.
     """
     _check_any(rights)
     before, left = admin.users(), admin.deny(name, **rights)
@@ -149,7 +151,7 @@ def list_users(admin: Admin, as_json: bool) -> None:
 @_out_option
 @with_admin
 def rotate(admin: Admin, name: str, out: Path | None) -> None:
-    """Give a user another key. The old ones work until `retire`."""
+    """Give a user a new key. The old keys work until `retire`."""
     has_others = len(admin.add_key(name, file := out or Path(f"{name}.key")).keys) > 1
     advice = f"put it in place of the old file, then run `{command_line('user retire', name)}`"
     print_info(f"wrote {file}; {advice if has_others else f'give it to {name} and to nobody else'}")
@@ -159,7 +161,7 @@ def rotate(admin: Admin, name: str, out: Path | None) -> None:
 @_user_argument
 @with_admin
 def retire(admin: Admin, name: str) -> None:
-    """Remove all keys of a user but the newest."""
+    """Remove all keys of a user except the newest."""
     admin.retire_keys(name)
     print_info(f"only the newest key of {name} works now")
 
@@ -170,10 +172,11 @@ def retire(admin: Admin, name: str) -> None:
 @yes_option
 @with_admin
 def apply(admin: Admin, file: Path, dry_run: bool, yes: bool) -> None:
-    """Make the users and rights those of a file.
+    """Replace the users and their rights with the contents of a file.
 
-    FILE is YAML with an entry for each user, such as `robot7: {write: [sensors.*]}`. Users that it lacks are removed.
-    New users get a key file in the current folder. The command shows the difference first, and on a terminal it asks.
+    FILE is YAML with an entry for each user, such as `robot7: {write: [sensors.*]}`. Users that are not in the file are
+    removed. New users get a key file in the current folder. The command shows the difference first, and on a terminal
+    it asks.
     """
     wanted, known = _read_users(file), admin.users()
     old, new = (

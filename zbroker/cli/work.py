@@ -79,15 +79,23 @@ class _TakesCommand(click.Command):
 @click.argument("topics", metavar="[TOPIC]...", type=TopicName(), nargs=-1)
 @click.option("--queue", metavar="NAME", type=QueueName(), required=True, help="The queue to take jobs from.")
 @set_option
-@click.option("--concurrency", type=WholeNumber(1, JOBS_MAX), default=1, show_default=True, help="Commands at a time.")
+@click.option(
+    "--concurrency",
+    type=WholeNumber(1, JOBS_MAX),
+    default=1,
+    show_default=True,
+    help="How many commands run at a time.",
+)
 @click.option(
     "--prefetch",
     type=WholeNumber(0, JOBS_MAX - 1),
     default=0,
     show_default=True,
-    help="Jobs to lease ahead, which wait for their turn. For short commands.",
+    help="How many extra jobs to lease in advance. This speeds up short commands.",
 )
-@click.option("--job-timeout", metavar="SECONDS", type=SECONDS, help="Kill a command after so long, and retry its job.")
+@click.option(
+    "--job-timeout", metavar="SECONDS", type=SECONDS, help="Kill a command after this long, and retry its job."
+)
 @click.option("--until-empty", is_flag=True, help="End once no job is waiting, delayed or leased.")
 @wait_for_cluster_option
 @client_options
@@ -106,16 +114,16 @@ def work(
 ) -> None:
     """Run a command for each job of a queue.
 
-    The queue is declared if a topic or a setting is missing there. Earlier topics go first; without any, all of the
-    queue's are taken.
+    The queue is declared if it lacks one of the topics or settings. Topics that are listed first have priority. Without
+    topics, the worker takes jobs from all topics of the queue.
 
     The command runs without a shell. Its standard input is the job's value, and its environment has ZBROKER_JOB_TOPIC,
     ZBROKER_JOB_PARTITION, ZBROKER_JOB_OFFSET, ZBROKER_JOB_ATTEMPT and, if the key is text, ZBROKER_JOB_KEY. Exit status
-    0 finishes the job, 65 makes it dead, and any other has it retried.
+    0 finishes the job, 65 marks it as dead, and any other status retries it.
 
-    Ctrl-C or SIGTERM gives prefetched jobs back, and waits for the running commands. A second one kills them, and gives
-    their jobs back. Whatever a command has started is killed when its job fails or times out, and when the worker ends
-    in any way.
+    Ctrl-C or SIGTERM releases prefetched jobs, and waits for the running commands. A second signal kills the commands,
+    and releases their jobs. A command's child processes are killed when its job fails or times out, and when the worker
+    exits for any reason.
     """
     from zbroker import QueueWorker
     from zbroker._util.child_processes import Keeper

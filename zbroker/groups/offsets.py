@@ -259,7 +259,7 @@ def _to_group_offset(topic_id: str, name: str, partition: int, value: OffsetValu
 
 
 def delete_group(group: Group) -> list[Record]:
-    """The end of a group without members, and of its positions."""
+    """Returns the tombstones that delete an empty group and its offsets."""
     records: list[Record] = [
         OffsetRecord(OffsetKey(group.name, topic_id, partition), None)
         for topic_id, positions in group.offsets.items()

@@ -147,7 +147,7 @@ def _merge_moments_of_arrays(one: list[Any], other: list[Any]) -> list[Any]:
 
 
 def merge_moments(one: list[Any], other: list[Any]) -> list[Any]:
-    """The moments of the numbers of both."""
+    """Merges two states of count, scale, sum and sum of squares."""
     if len(one) == _OF_ARRAYS or len(other) == _OF_ARRAYS:
         return _merge_moments_of_arrays(one, other)
     if one[1] < other[1]:

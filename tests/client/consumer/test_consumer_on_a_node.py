@@ -12,7 +12,16 @@ from collections.abc import Iterator
 
 import pytest
 
-from zbroker import Admin, Consumer, OffsetOutOfRange, Producer, Record, UnknownTopic
+from zbroker import (
+    Admin,
+    Consumer,
+    InvalidRequest,
+    OffsetOutOfRange,
+    Producer,
+    Record,
+    SerializationError,
+    UnknownTopic,
+)
 from zbroker.testing.nodes import NodeProcess, wait_for
 
 PARTITIONS = 3
@@ -211,3 +220,18 @@ def test_pause_seek_and_resume(node: NodeProcess) -> None:
         while len(seen) < 2:
             seen += consumer.poll(timeout=10)
         assert [record.value for record in seen] == [b"1", b"2"]
+
+
+def test_skip_damaged_continues_after_a_record_that_cannot_be_read(zbroker_node: NodeProcess) -> None:
+    create(zbroker_node)
+    with Producer(zbroker_node.servers) as producer:
+        producer.send_many("sales", [b"1", b"{", b"3"], partition=0).result()
+    with Consumer(zbroker_node.servers, "sales", start="earliest", deserializer="json") as consumer:
+        with pytest.raises(InvalidRequest, match="nothing to skip"):
+            consumer.skip_damaged()
+        assert [record.value for record in consumer.poll(timeout=30)] == [1]
+        for _ in range(2):  # reading again does not skip the record
+            with pytest.raises(SerializationError):
+                consumer.poll(timeout=30)
+        consumer.skip_damaged()
+        assert [(record.offset, record.value) for record in consumer.poll(timeout=30)] == [(2, 3)]

@@ -76,29 +76,34 @@ _OPTIONS = (
         "--time-format",
         metavar="FORMAT",
         type=ParsedText(_time_format),
-        help="Such as '%d/%m/%Y %H:%M'; s, ms, us or ns since 1970; or excel.",
+        help="The format of --time-field: a pattern such as '%d/%m/%Y %H:%M'; s, ms, us or ns since 1970; or excel.",
     ),
     click.option(
         "--time-zone",
         metavar="ZONE",
         type=ParsedText(_time_zone),
-        help="Of times without one: Europe/Berlin, UTC, +01:00 or local.",
+        help="The zone of times that have no zone: Europe/Berlin, UTC, +01:00 or local.",
     ),
     click.option(
-        "--in-order", is_flag=True, help="Each key's rows are in the order of time, which decides an hour that repeats."
+        "--in-order",
+        is_flag=True,
+        help="Each key's rows are sorted by time. This resolves the hour that repeats when daylight saving time ends.",
     ),
     click.option(
-        "--encoding", metavar="NAME", type=ParsedText(_encoding), help="If not UTF-8, UTF-16 or Windows-1252."
+        "--encoding",
+        metavar="NAME",
+        type=ParsedText(_encoding),
+        help="The input's encoding, if it is not UTF-8, UTF-16 or Windows-1252.",
     ),
-    click.option("--delimiter", metavar="CHAR", type=ParsedText(_delimiter), help="Between the cells of --csv."),
+    click.option(
+        "--delimiter", metavar="CHAR", type=ParsedText(_delimiter), help="The character between the cells of --csv."
+    ),
     click.option("--decimal", metavar="point|comma", type=ParsedText(_decimal), help="The decimal mark of --csv."),
     click.option("--header-line", metavar="N", type=WholeNumber(1), help="The line of --csv with the columns' names."),
     click.option(
         "--columns", metavar="NAME,…", type=ParsedText(_columns), help="The columns' names, if --csv has no header."
     ),
-    click.option(
-        "--skip-rows", metavar="N", type=WholeNumber(0), help="Leave out N rows below the header, such as units."
-    ),
+    click.option("--skip-rows", metavar="N", type=WholeNumber(0), help="Skip N rows below the header, such as units."),
     click.option(
         "--text-field", "text_fields", metavar="NAME", multiple=True, help="A column of --csv that stays text."
     ),

@@ -131,7 +131,7 @@ class OperatorTree:
 
     @property
     def due(self) -> int:
-        """No result comes without further input before the watermark has reached this time."""
+        """The event time of the earliest timer."""
         times = (operator.index.earliest for operator in self._operators if operator.index is not None)
         return min(times, default=END_OF_TIME)
 
