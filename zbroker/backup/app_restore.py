@@ -20,7 +20,7 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from zbroker._util.text import command_line
+from zbroker._util.text import command_line, format_count
 from zbroker.backup.app_logs import (
     UNREADABLE,
     SavedTask,
@@ -178,7 +178,7 @@ class AppRestore:
     def _note_left_out(self) -> Iterator[str]:
         for topic_id, count in self.left_out.items():
             if count and not app_of(name := self._chosen[topic_id].name):
-                results = f"{count:,} result{'s' * (count != 1)}"
+                results = format_count(count, "result")
                 yield f"topic {name} is restored without {results} that its app computes again"
         twice = {
             one.topic

@@ -198,7 +198,13 @@ def without_password(text: str) -> str:
         return text if begin < 0 else f"{text[:begin]}***{text[end:]}"
     # Each form is looked for in the whole text, since one password may look like the start of another form.
     hidden = {at for form in _PASSWORDS for found in form.finditer(text) for at in range(*found.span(1))}
-    return "".join("***" * (at - 1 not in hidden) if at in hidden else one for at, one in enumerate(text))
+    shown = []
+    for at, character in enumerate(text):
+        if at not in hidden:
+            shown.append(character)
+        elif at - 1 not in hidden:
+            shown.append("***")
+    return "".join(shown)
 
 
 def without_passwords(sentence: str) -> str:

@@ -78,7 +78,8 @@ class ClientActivity:
     def _file_write(self, identity: _Identity, write: _Write) -> None:
         if (writes := self._writes.get(identity.user)) is None:
             writes = self._writes[identity.user] = OrderedDict()
-        self._writers += identity not in writes
+        if identity not in writes:
+            self._writers += 1
         writes[identity] = write
         writes.move_to_end(identity)
         if self._writers > WRITERS_MAX:

@@ -274,7 +274,8 @@ def _as_json(job: JobDescription, record: PayloadRecord | None) -> dict[str, Any
 def _beginning(data: bytes | None) -> str:
     if data is None:
         return "-"
-    return data[:SHOWN_BYTES].decode(errors="backslashreplace") + "…" * (len(data) > SHOWN_BYTES)
+    text = data[:SHOWN_BYTES].decode(errors="backslashreplace")
+    return f"{text}…" if len(data) > SHOWN_BYTES else text
 
 
 @queue.command(epilog=epilog("zbroker queue redrive resize photos/0/17", "zbroker queue redrive resize --all"))

@@ -227,7 +227,7 @@ def write_folders(
                 "node.yaml": _NODE.format(name=_scalar(node), plain_name=node, any_host=any_host, **ports[node]),
                 "cluster.yaml": cluster,
                 unit_name(node): _UNIT.format(
-                    name=node, path=path, home=HOME, low_ports=_LOW_PORTS * (address.port < 1024)
+                    name=node, path=path, home=HOME, low_ports=_LOW_PORTS if address.port < 1024 else ""
                 ),
             }
             for file, text in texts.items():

@@ -108,7 +108,7 @@ def _cell(name: str, value: Any) -> Cell:
     return Cell(
         visible(name[: fields.NAME_MAX]),
         "number" if type(value) in (_Digits, int, float) else "text" if isinstance(value, str) else "other",
-        visible(text[:CELL_CHARACTERS]) + "…" * (len(text) > CELL_CHARACTERS),
+        visible(text[:CELL_CHARACTERS]) + ("…" if len(text) > CELL_CHARACTERS else ""),
         fields.time_in(name[: fields.NAME_MAX], value),
     )
 
@@ -124,7 +124,8 @@ def _as_json(value: Any, limit: int) -> str:
         if len(text) >= limit:
             break
         name, inner = (f"{_as_json(item, limit)}: ", value[item]) if isinstance(value, dict) else ("", item)
-        text += f"{', ' * bool(text)}{name}{_as_json(inner, limit - len(text) - 1)}"
+        separator = ", " if text else ""
+        text += f"{separator}{name}{_as_json(inner, limit - len(text) - 1)}"
     return f"{{{text}}}" if isinstance(value, dict) else f"[{text}]"
 
 

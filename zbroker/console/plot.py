@@ -218,7 +218,8 @@ class Plot:
     def _line_of(self, key: bytes | None) -> _Line:
         # Keys are kept, and can have megabytes.
         kept: Any = key if key is None or len(key) <= LABEL_BYTES else hash(key)
-        if kept not in self._lines and len(self._lines) - (_OTHERS in self._lines) >= LINES_MAX:
+        lines_max = LINES_MAX + 1 if _OTHERS in self._lines else LINES_MAX
+        if kept not in self._lines and len(self._lines) >= lines_max:
             kept = _OTHERS
         if kept not in self._lines:
             shown = None if kept is _OTHERS else preview(key, LABEL_BYTES)

@@ -65,7 +65,7 @@ def assign_range(members: Mapping[str, MemberSubscription], catalog: TopicCatalo
         each, more = divmod(len(catalog.by_id[topic_id].leaders), len(named))
         at = 0
         for place, member in enumerate(named):
-            count = each + (place < more)
+            count = each + 1 if place < more else each
             assignment[member] += [(topic_id, number) for number in range(at, at + count)]
             at += count
     return assignment

@@ -79,7 +79,10 @@ def split_request(frames: Sequence[Frame]) -> tuple[tuple[bytes, ...], Frame, Se
         return (), frames[0], frames[1:]
     envelope = envelope_of(frames)
     rest = frames[len(envelope) :]
-    if (count := len(rest) + bool(envelope)) > FRAMES_MAX:
+    count = len(rest)
+    if envelope:
+        count += 1
+    if count > FRAMES_MAX:
         raise MalformedMessage(f"a message has at most {FRAMES_MAX} frames, and this one has {count}")
     if not rest or not len(rest[0]):
         raise MalformedMessage("a message is a head, one MessagePack map, and bodies after it; the head is missing")

@@ -61,7 +61,10 @@ def describable(user: User) -> Callable[[str], bool]:
     if user.admin:
         return lambda _topic: True
     grants = user.read + user.write + user.manage
-    names, prefixes = {*grants, *[GROUPS_TOPIC, TRANSACTIONS_TOPIC] * bool(user.group)}, _prefixes(grants)
+    names = set(grants)
+    if user.group:
+        names |= {GROUPS_TOPIC, TRANSACTIONS_TOPIC}
+    prefixes = _prefixes(grants)
     return lambda topic: topic in names or (topic.startswith(prefixes) and not is_internal(topic))
 
 
@@ -129,7 +132,11 @@ def forbidden(user: str, right: Right | Literal["admin"], name: str) -> Forbidde
 def grants_of(user: User) -> list[str]:
     """A user's rights for people, such as `read orders`."""
     grants = [f"{right} {name}" for right in RIGHTS for name in getattr(user, right)]
-    return ["admin"] * user.admin + grants + [f"rate {format_rate(user.rate)}"] * bool(user.rate)
+    if user.admin:
+        grants.insert(0, "admin")
+    if user.rate:
+        grants.append(f"rate {format_rate(user.rate)}")
+    return grants
 
 
 def check_user(user: User) -> None:

@@ -185,7 +185,11 @@ class Series:
         self._store.put(stored, value)
         inserted = self._store.inserted.setdefault(stored[:-8], [])
         at = bisect_left(inserted, stored)
-        inserted[at : at + (inserted[at : at + 1] == [stored])] = [] if value is None else [stored]
+        is_listed = at < len(inserted) and inserted[at] == stored
+        if value is None and is_listed:
+            del inserted[at]
+        elif value is not None and not is_listed:
+            inserted.insert(at, stored)
 
     def between(self, key: bytes, earliest: int, end: int, limit: int | None = None) -> list[tuple[int, Any]]:
         """The first times and values of a key from one time to before another."""

@@ -222,11 +222,11 @@ def test_pause_seek_and_resume(node: NodeProcess) -> None:
         assert [record.value for record in seen] == [b"1", b"2"]
 
 
-def test_skip_damaged_continues_after_a_record_that_cannot_be_read(zbroker_node: NodeProcess) -> None:
-    create(zbroker_node)
-    with Producer(zbroker_node.servers) as producer:
+def test_skip_damaged_continues_after_a_record_that_cannot_be_read(node: NodeProcess) -> None:
+    create(node)
+    with Producer(node.servers) as producer:
         producer.send_many("sales", [b"1", b"{", b"3"], partition=0).result()
-    with Consumer(zbroker_node.servers, "sales", start="earliest", deserializer="json") as consumer:
+    with Consumer(node.servers, "sales", start="earliest", deserializer="json") as consumer:
         with pytest.raises(InvalidRequest, match="nothing to skip"):
             consumer.skip_damaged()
         assert [record.value for record in consumer.poll(timeout=30)] == [1]

@@ -89,7 +89,8 @@ class Authorizer:
         self._by_key = {key: user for user in self._users.values() for key in user.keys} | self._administrators
         self.throttle.on_users(self._users)
         has_changed = any(self._users.get(name) != user for name, user in before.items())
-        self.revisions += has_changed
+        if has_changed:
+            self.revisions += 1
         return has_changed
 
     def knows(self, key: str) -> bool:

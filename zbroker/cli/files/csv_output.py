@@ -101,7 +101,8 @@ class CsvWriter:
         for name in names:
             if not self._is_chosen and name not in self._known and len(self._known) < len(self._fields) + WARNINGS_MAX:
                 self._known.add(name)
-                more = ", as are any further ones" * (len(self._known) == len(self._fields) + WARNINGS_MAX)
+                is_last_warning = len(self._known) == len(self._fields) + WARNINGS_MAX
+                more = ", as are any further ones" if is_last_warning else ""
                 self._warn(
                     f"the field {shown(name)} first appears after the header, and is left out{more}; name all columns "
                     "with --field, or use --parquet"

@@ -217,7 +217,9 @@ def _parse(text: str) -> datetime:
         )
     hour = int(parts["hour"] or 0)
     if parts["half"] and hour <= 12:
-        hour = hour % 12 + 12 * (parts["half"] == "p")
+        hour %= 12
+        if parts["half"] == "p":
+            hour += 12
     micros = int((parts["fraction"] or "")[:6].ljust(6, "0"))
     zone = parse_zone(parts["zone"]) if parts["zone"] else None
     return datetime(*day, hour, int(parts["minute"] or 0), int(parts["second"] or 0), micros, zone)

@@ -341,7 +341,8 @@ class Compaction:
                                 piece[at] = None
                                 removed += 1
                             else:
-                                tombstones += offset < self.stats.first_dirty_offset
+                                if offset < self.stats.first_dirty_offset:
+                                    tombstones += 1
                     offset += 1
                 rows += piece
         except (InvalidRecord, UnsupportedAttribute):

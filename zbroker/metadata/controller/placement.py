@@ -59,7 +59,8 @@ def place_replicas(
     for chosen in placed:
         for position, node in enumerate(chosen):
             nodes[node].replicas += 1
-            nodes[node].leaderships += position == 0
+            if position == 0:
+                nodes[node].leaderships += 1
     for chosen in placed:
         if not chosen:
             chosen.append(_next_leader(nodes))

@@ -145,7 +145,8 @@ class ThreadedStorage:
         self._is_signalled = False
         for _ in range(min(COMPLETIONS_A_TURN, len(self._completions))):
             completion = self._completions.popleft()
-            self._on_threads -= completion.request.lane != "read"
+            if completion.request.lane != "read":
+                self._on_threads -= 1
             done.append(completion)
         if self._completions:
             self._signal()

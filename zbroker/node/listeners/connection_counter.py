@@ -94,11 +94,13 @@ class ConnectionCounter:
                 self._open[value] = self._handshakes
                 self._on_accepted(value)
             elif event == DISCONNECTED:
-                self.wrong_types += self._open.pop(value, None) == self._handshakes
+                if self._open.pop(value, None) == self._handshakes:
+                    self.wrong_types += 1
                 self._forget(self._routing_ids.pop(value, None))
             else:
                 self._handshakes += 1
-                self.wrong_mechanisms += (event, value) == _OTHER_MECHANISM
+                if (event, value) == _OTHER_MECHANISM:
+                    self.wrong_mechanisms += 1
 
     def close(self) -> None:
         """To be called before the socket that it counts for is closed."""

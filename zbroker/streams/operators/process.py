@@ -197,7 +197,8 @@ class ProcessWithTimer(ProcessFunction):
         called.watermarks = watermarks
         self._emit_results(called, results)
         # Records that still wait may renew their keys.
-        return done + self._lifetimes.clean_up(self.watermark, (limit - done) * (self.index.earliest > until))
+        cleanups_max = limit - done if self.index.earliest > until else 0
+        return done + self._lifetimes.clean_up(self.watermark, cleanups_max)
 
     def _skip_gap(self, timer: Timer) -> None:
         """Moves a timer that has set itself again behind a gap in which it would repeat beyond all reason."""

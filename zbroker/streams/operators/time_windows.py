@@ -346,7 +346,8 @@ class TimeWindowAggregation(WindowAggregation):
             scheduled = []
             while first := local.scan(low, high, 1):
                 window = next(iter(first))[: len(prefix) + 17]
-                scheduled += [window + key] * (self.store.get(window + key) is not None)
+                if self.store.get(window + key) is not None:
+                    scheduled.append(window + key)
                 low = window[:-8] + time_bytes(time_at(window, len(window) - 8) + 1)
         found: dict[bytes, list[Any]] = {}
         for owner, start, end, kept in self._with_members(self._windows_at(scheduled)):
