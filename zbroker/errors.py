@@ -181,7 +181,7 @@ class InvalidTopic(ZBrokerError):
 
 
 class InvalidSchema(ZBrokerError):
-    """A schema is no JSON Schema or too costly to check, or the topic's recent records do not fit it."""
+    """A schema is not a valid JSON Schema, is too costly to check, or does not fit the topic's recent records."""
 
     code = "invalid_schema"
 

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import importlib.util
 import ipaddress
-import shlex
-import sys
 
 import click
 
+from zbroker._util.extras import missing_extra
 from zbroker.cli.parsing import ParsedText
 from zbroker.units import parse_host
 
@@ -34,8 +33,7 @@ def check_tls_options(tls_cert: str | None, tls_key: str | None) -> None:
 def check_web_extra(who: str) -> None:
     """Ends the command if the extra `web` is not installed."""
     if not all(map(importlib.util.find_spec, ("starlette", "uvicorn"))):
-        install = f"{shlex.quote(sys.executable)} -m pip install '.[web]'"
-        raise click.ClickException(f"{who} needs the extra `web`; in zbroker's folder, run `{install}`")
+        raise click.ClickException(missing_extra(who, "web"))
 
 
 def is_loopback(host: str) -> bool:

@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 import click
 
+from zbroker._util.extras import missing_extra
 from zbroker.cli.parsing import GroupName, ParsedText, TopicName, client_options, epilog, open_admin, parse_seconds
 from zbroker.cli.terminal import log_to_stderr, print_error, print_info
 
@@ -72,14 +73,14 @@ def _read_heartbeat(text: str) -> str:
     type=_not_a_url(parse_seconds),
     default="2m",
     show_default=True,
-    help="How long a problem has to last before it is reported, and to be gone before its end is.",
+    help="How long a problem must last before it is reported. Its end is reported after the same delay.",
 )
 @click.option(
     "--silent",
     metavar="TOPIC=DURATION",
     type=_not_a_url(_read_silent),
     multiple=True,
-    help="Report keys that have not written to the topic for so long. May be repeated.",
+    help="Report keys that have not written to the topic for this long. May be repeated.",
 )
 @click.option(
     "--topic",
@@ -90,7 +91,10 @@ def _read_heartbeat(text: str) -> str:
     help="Send this topic's records. Needs --group. May be repeated.",
 )
 @click.option(
-    "--group", metavar="NAME", type=_not_a_url(_read_group), help="The consumer group that keeps the place in --topic."
+    "--group",
+    metavar="NAME",
+    type=_not_a_url(_read_group),
+    help="The consumer group that stores the position in --topic.",
 )
 @click.option(
     "--heartbeat",
@@ -98,7 +102,7 @@ def _read_heartbeat(text: str) -> str:
     type=ParsedText(_read_heartbeat),
     help="Make a GET request to this URL each minute while all is well.",
 )
-@click.option("--test", is_flag=True, help="Send one message now, and exit with 0 if every URL has taken it.")
+@click.option("--test", is_flag=True, help="Send one message now, and exit with 0 if every URL has accepted it.")
 @client_options
 def notify(
     urls: tuple[str, ...],
@@ -113,11 +117,12 @@ def notify(
 ) -> None:
     """Report problems by mail, chat or phone, until Ctrl-C.
 
-    It reports findings and their ends, and a cluster that does not answer or has no majority. Findings require an
-    administrator's key. Run a copy on each machine: while the cluster works, only one copy sends each message.
+    It reports when a finding begins and ends, and reports a cluster that does not answer or has no majority. Findings
+    require an administrator's key. Run a copy on each machine: while the cluster works, only one copy sends each
+    message.
 
-    A URL is one of Apprise's, and names a service and a recipient. If there is none, those in ZBROKER_NOTIFY are used,
-    which keeps passwords out of the list of processes.
+    Each URL is an Apprise URL, which names a service and a recipient. Without arguments, the URLs are taken from
+    ZBROKER_NOTIFY, which keeps passwords out of the process list.
     """
     if bool(topics) != bool(group):
         raise click.UsageError("--topic and --group need each other: the group keeps the place in the topic")
@@ -144,7 +149,7 @@ def notify(
 
 def _open_destinations(urls: Sequence[str]) -> list[Destination]:
     if importlib.util.find_spec("apprise") is None:
-        raise click.ClickException("this needs the extra `notify`; in zbroker's folder, run `pip install '.[notify]'`")
+        raise click.ClickException(missing_extra("this command", "notify"))
 
     from zbroker.notify.destination import BadUrl, open_destinations
 

@@ -33,7 +33,7 @@ _encoding_option = click.option(
     epilog=epilog("zbroker schema infer readings > reading.json", "zbroker schema set readings reading.json"),
 )
 def schema() -> None:
-    """Have a topic refuse values that do not fit a JSON Schema."""
+    """Validate a topic's values against a JSON Schema."""
 
 
 @schema.command(epilog=epilog("zbroker schema infer readings > reading.json"))
@@ -41,9 +41,9 @@ def schema() -> None:
 @_encoding_option
 @with_admin
 def infer(admin: Admin, name: str, encoding: SchemaEncoding | None) -> None:
-    """Write a schema that the topic's last 1,000 records fit.
+    """Print a schema that fits the topic's last 1,000 records.
 
-    A type that a field rarely has is taken for a mistake, and the records with it are named.
+    If a field only rarely has some type, that type is treated as a mistake, and the affected records are listed.
     """
     encoding = encoding or _present_encoding(admin, name)
     document = admin.infer_schema(name, encoding=encoding)
@@ -65,14 +65,14 @@ def infer(admin: Admin, name: str, encoding: SchemaEncoding | None) -> None:
     show_default=True,
     help="Whether records that do not fit are refused, or stored. Both raise the finding schema_violations.",
 )
-@click.option("--force", is_flag=True, help="Do not try the topic's last records first.")
+@click.option("--force", is_flag=True, help="Do not check the topic's last records first.")
 @with_admin
 def set_schema(
     admin: Admin, name: str, file: str, encoding: SchemaEncoding | None, mode: SchemaMode, force: bool
 ) -> None:
     """Give a topic the schema in a JSON or YAML file.
 
-    The last 1,000 records are tried first, and --mode refuse needs all of them to fit.
+    The last 1,000 records are checked first. With --mode refuse, they must all fit.
     """
     document = _read_document(file)
     encoding = encoding or _present_encoding(admin, name)
@@ -97,9 +97,9 @@ def set_schema(
 @json_option
 @with_admin
 def show(admin: Admin, name: str, as_json: bool) -> None:
-    """Write a topic's schema.
+    """Print a topic's schema.
 
-    Its mode and encoding go to standard error, or with --json into one object with the schema.
+    The mode and the encoding go to standard error. --json prints them in one object with the schema.
     """
     found = admin.describe_topic(name).schema
     if found is None:
@@ -121,9 +121,9 @@ def show(admin: Admin, name: str, as_json: bool) -> None:
 @json_option
 @with_admin
 def check(admin: Admin, name: str, file: str, encoding: SchemaEncoding | None, as_json: bool) -> None:
-    """Try a schema on the topic's last 1,000 records.
+    """Check the topic's last 1,000 records against a schema.
 
-    This changes nothing. The exit status is 1 if some do not fit.
+    This changes nothing. The exit status is 1 if any records do not fit.
     """
     document = _read_document(file)
     found = admin.check_schema(name, document, encoding=encoding or _present_encoding(admin, name))
@@ -138,7 +138,7 @@ def check(admin: Admin, name: str, file: str, encoding: SchemaEncoding | None, a
 @_topic_argument
 @with_admin
 def remove(admin: Admin, name: str) -> None:
-    """Let a topic take any value again."""
+    """Remove a topic's schema, so that it accepts any value."""
     admin.remove_schema(name)
     print_info(f"topic {name} has no schema now")
 

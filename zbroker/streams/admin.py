@@ -83,7 +83,7 @@ class _MayBeUnreadable(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
 
 
 class AppSummary(_MayBeUnreadable, frozen=True):
-    """An app in a list. `error` says why its workers or pipelines are not known; it is empty if they are."""
+    """An app, as returned by `AppAdmin.apps`. `error` is empty unless its workers or pipelines cannot be read."""
 
     name: str
     workers: tuple[str, ...]
@@ -91,16 +91,18 @@ class AppSummary(_MayBeUnreadable, frozen=True):
 
 
 class AppDescription(AppSummary, frozen=True):
-    """An app with its tasks; senders come before their receivers."""
+    """An app with its tasks. Each task is listed before the tasks that it sends records to."""
 
     tasks: tuple[TaskDescription, ...]
 
 
 class AppAdmin(StreamsClient):
-    """An `Admin` that also manages stream apps. Its methods raise `InvalidApp` for an app that has never run.
+    """An `Admin` that also manages stream apps.
 
-    with AppAdmin("localhost:5550") as admin:
-        print(sum(task.lag or 0 for task in admin.describe_app("spending").tasks))
+        with AppAdmin("localhost:5550") as admin:
+            print(sum(task.lag or 0 for task in admin.describe_app("spending").tasks))
+
+    Its methods raise `InvalidApp` for an app that has never run.
     """
 
     def apps(self) -> list[AppSummary]:

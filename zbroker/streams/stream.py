@@ -397,7 +397,7 @@ class WindowedStream:
         builder.begin(self)
 
     def aggregate(self, **aggregates: Aggregate) -> Stream:
-        """One result for each key and window, when the window closes.
+        """Emits one result for each key and window, when the window closes.
 
         The result is a dict of the aggregates by name, with the window's `start` and `end` in ms since the epoch. Its
         timestamp is the window's end.

@@ -163,6 +163,7 @@ class Admin(BaseAdmin):
             then to the servers in the key file, then to `localhost:5550`.
         key: the path of a key file. Defaults to `ZBROKER_KEY`. `""` means no key.
         timeout: the longest that a call may take, in seconds.
+        client_id: a name for this client's thread and log lines.
 
     Every call raises `ServersUnreachable` if no node answers in time. If a node refuses the request, the call raises
     the node's error.
@@ -244,11 +245,12 @@ class Admin(BaseAdmin):
         Args:
             schema: a dict, or the class of a msgspec Struct or of a pydantic model.
             encoding: how the values are encoded: `"json"` or `"msgpack"`.
-            mode: `"refuse"`, or `"warn"` to store the values that do not fit. Both raise a finding.
-            force: do not try the last 1,000 records first, all of which have to fit for `"refuse"`.
+            mode: `"refuse"`, or `"warn"` to store the values that do not fit. In both modes, such values cause a
+                finding.
+            force: skip the check of the last 1,000 records. Without it, `"refuse"` requires that they all fit.
 
         Raises:
-            InvalidSchema: the schema is wrong or too costly to check, or recent records do not fit it.
+            InvalidSchema: the schema is invalid or too costly to check, or recent records do not fit it.
             UnsupportedVersion: a node is down or runs a version before 0.6; the error names it.
         """
         checked = schema_operations.topic_schema(schema, encoding, mode)
@@ -261,12 +263,12 @@ class Admin(BaseAdmin):
     def check_schema(
         self, topic: str, schema: Mapping[str, Any] | type, *, encoding: SchemaEncoding = "json"
     ) -> SchemaCheck:
-        """Tries a schema on a topic's last 1,000 records, and changes nothing. Raises `InvalidSchema`."""
+        """Checks a topic's last 1,000 records against a schema, and changes nothing. May raise `InvalidSchema`."""
         checked = schema_operations.topic_schema(schema, encoding)
         return self._run(schema_operations.check_schema(topic, checked), timeout_each_step=True)
 
     def infer_schema(self, topic: str, *, encoding: SchemaEncoding = "json") -> dict[str, Any]:
-        """Returns a JSON Schema that a topic's last 1,000 records fit, but for those with rare types.
+        """Returns a JSON Schema that fits a topic's last 1,000 records, except for records with rare types.
 
         Raises:
             InvalidSchema: the topic has no values in this encoding.
@@ -274,7 +276,7 @@ class Admin(BaseAdmin):
         return self._run(schema_operations.infer_schema(topic, encoding), timeout_each_step=True)
 
     def remove_schema(self, topic: str) -> None:
-        """Lets a topic take any value again."""
+        """Removes a topic's schema, so that the topic accepts any value."""
         return self._run(schema_operations.remove_schema(topic))
 
     def topics(self, *, internal: bool = False) -> list[TopicDescription]:

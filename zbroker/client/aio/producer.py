@@ -146,11 +146,13 @@ class AsyncTransaction(BaseTransaction):
 
 
 class AsyncProducer:
-    """The asyncio version of `Producer`, with the same arguments.
+    """The asyncio version of `Producer`.
 
-    async with AsyncProducer("localhost:5550") as producer:
-        delivery = await producer.send("sales", b"17.50")  # waits while the buffer is full
-        print((await delivery).offset)
+        async with AsyncProducer("localhost:5550") as producer:
+            delivery = await producer.send("sales", b"17.50")  # waits while the buffer is full
+            print((await delivery).offset)
+
+    `Producer` describes the arguments.
     """
 
     def __init__(

@@ -352,10 +352,12 @@ _first = itemgetter(0)
 
 
 class Delivery(msgspec.Struct, gc=False, eq=False):
-    """The result of sending one record, which is pending, delivered or failed.
+    """The result of sending one record, as returned by `Producer.send`.
 
-    delivery = producer.send("sales", b"17.50")
-    print(delivery.result(timeout=5).offset)
+        delivery = producer.send("sales", b"17.50")
+        print(delivery.result(timeout=5).offset)
+
+    It is pending until the record is delivered or has failed.
     """
 
     _batch: ProducerBatch

@@ -48,6 +48,7 @@ class KeyValueTable(BaseAdmin):
 
     Args:
         servers: `"host:port"` of one or more nodes, as for `Admin`.
+        topic: the name of the topic.
         key: the path of a key file, as for `Admin`.
         request_timeout: seconds to wait for each answer. A conditional write is also retried for this long.
 
