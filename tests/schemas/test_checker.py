@@ -117,8 +117,8 @@ def doubling(levels):
     [
         ([], "a JSON object"),
         ({"type": "nmber"}, "the types are"),
-        ({"properties": 5}, "no valid JSON Schema"),
-        ({"description": "x" * 40_000}, "describe less"),
+        ({"properties": 5}, "not a valid JSON Schema"),
+        ({"description": "x" * 40_000}, "make the schema smaller"),
         ({"items": {"$ref": "#"}}, "none of the schema's own"),
         ({"$ref": "#/$defs/a", "$defs": {"a": {"items": {"$ref": "#/$defs/a"}}}}, "recursive"),
         (doubling(12), "subschemas"),

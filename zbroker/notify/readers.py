@@ -186,7 +186,7 @@ class SilenceReader(TopicReader):
             with self._mutex:
                 self._feed(records, ends)
             if self._detector.is_full and not was_full:
-                self._context.warn(f"{topic} has more than {KEYS_MAX:,} keys, and --silent watches only so many")
+                self._context.warn(f"{topic} has more than {KEYS_MAX:,} keys, which is the most that --silent watches")
             if not self._is_following:
                 positions = consumer.position()
                 self._is_following = all(positions.get((topic, number), 0) >= end for number, end in ends.items())

@@ -85,7 +85,7 @@ class Checker:
         try:
             if not jsonschema_rs.meta.is_valid(document):
                 if is_node and len(schema.text) > EXPLAINED_SCHEMA_BYTES_MAX:
-                    raise InvalidSchema("this is no valid JSON Schema; `zbroker schema check` says why")
+                    raise InvalidSchema("this is not a valid JSON Schema; `zbroker schema check` says why")
                 jsonschema_rs.meta.validate(document)
             self._decode_typed = typed_decoder(document) if schema.encoding == "json" else None
             for subschema in analysis.subschemas.values():
@@ -97,7 +97,7 @@ class Checker:
         except jsonschema_rs.ValidationError as error:
             raise InvalidSchema(_describe_mistake(error)) from None
         except (ValueError, TypeError, AttributeError, jsonschema_rs.ReferencingError) as error:
-            raise InvalidSchema(f"this is no valid JSON Schema: {_shortened(str(error))}") from None
+            raise InvalidSchema(f"this is not a valid JSON Schema: {_shortened(str(error))}") from None
 
     def misfits(self, values: Sequence[bytes | None]) -> list[int]:
         """Returns the indexes of the values that do not fit. None is a tombstone, which always fits."""
@@ -189,7 +189,9 @@ def parse_document(text: str) -> dict[str, Any]:
     """Returns the schema in a JSON text. Raises `InvalidSchema`."""
     size = len(text.encode())
     if size > SCHEMA_BYTES_MAX:
-        raise InvalidSchema(f"the schema has {size:,} bytes, and a topic takes {SCHEMA_BYTES_MAX:,}; describe less")
+        raise InvalidSchema(
+            f"the schema has {size:,} bytes, and a topic takes {SCHEMA_BYTES_MAX:,}; make the schema smaller"
+        )
     try:
         return _decode_document(text)
     except _UNREADABLE as error:
@@ -230,7 +232,7 @@ def _describe_prefix(value: bytes) -> str:
 
 def _describe_mistake(error: Any) -> str:
     place = ".".join(map(str, error.instance_path))
-    sentence = f"this is no valid JSON Schema: {Violation(_shortened(place), _shortened(error.message))}"
+    sentence = f"this is not a valid JSON Schema: {Violation(_shortened(place), _shortened(error.message))}"
     if error.kind.name == "format":
         return f"{sentence}; patterns have no look-around and no backreferences, and a limit on their size"
     if place.endswith("type"):

@@ -39,7 +39,10 @@ from zbroker.web.origins import parse_origin
 )
 @click.option("--anonymous", type=FILE, help="Serve requests without credentials as the user of this key file.")
 @click.option(
-    "--open", "is_open", is_flag=True, help="Let everybody in, though others can reach it and there are no keys."
+    "--open",
+    "is_open",
+    is_flag=True,
+    help="Allow access without a login, even though other machines can reach the server.",
 )
 @click.option("--tls-cert", type=FILE, help="Serve HTTPS, with this certificate (PEM).")
 @tls_key_option
@@ -50,7 +53,7 @@ from zbroker.web.origins import parse_origin
     metavar="ORIGIN",
     multiple=True,
     type=ParsedText(parse_origin),
-    help="Let the pages of another server ask, such as http://lab1:8000. May be repeated.",
+    help="Allow requests from web pages of this origin (CORS), such as http://lab1:8000. May be repeated.",
 )
 @hosts_option
 @client_options

@@ -159,8 +159,8 @@ def test_a_topic_is_refused_where_fewer_nodes_are_up_than_its_commits_need() -> 
     create(state, "old")
     apply(state, partition_leaders.fence_node(state, "b", "silent"))
     said = (
-        r"3 replicas with min_insync 2 take 2 nodes that are up, and of the cluster's 3 only these are: c \(a is down "
-        r"\(gone\), b is down \(silent\)\); start the others"
+        r"3 replicas with min_insync 2 require 2 nodes that are up, and of the cluster's 3 only these are: c \(a is "
+        r"down \(gone\), b is down \(silent\)\); start the others"
     )
     with pytest.raises(NotEnoughReplicas, match=said) as caught:
         create(state, "t")

@@ -217,8 +217,10 @@ class TransactionInput:
             self._refusals = 0
         self._refusals += 1
         if self._refusals > REPEATS_MAX:
-            raise InvalidRequest(f"{why}. Repeating the block cannot succeed: forget the records, and poll")
-        raise TransactionAborted(f"{why}: forget the records, and poll", reason=reason)
+            raise InvalidRequest(
+                f"{why}. Repeating the block cannot succeed: discard the current records, and poll again"
+            )
+        raise TransactionAborted(f"{why}: discard the current records, and poll again", reason=reason)
 
     # Blocks that call `commit_offsets` ---
 

@@ -26,7 +26,7 @@ def change_schema(state: ClusterState, topic: TopicState, request: AlterTopic) -
     if request.remove_schema:
         raise InvalidRequest("a request either sets a schema or removes it")
     if topic.name.startswith(APP_TOPIC_PREFIX):
-        raise InvalidTopic(f"topic {topic.name!r} is a stream app's own, and takes no schema")
+        raise InvalidTopic(f"topic {topic.name!r} is internal to a stream app, and cannot have a schema")
     if schema == topic.schema:
         return []
     others = sum(len(each.schema.text) for each in state.topics.values() if each.schema and each is not topic)
