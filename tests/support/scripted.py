@@ -12,6 +12,7 @@ from typing import Any
 from support.fakebroker import FakeBroker
 from zbroker.errors import InvalidRequest, UnknownTopic
 from zbroker.protocol import messages
+from zbroker.protocol.features import FEATURE_LEVEL
 
 TOPIC_ID = "0" * 31 + "7"
 
@@ -104,7 +105,7 @@ class ScriptedCluster:
                 (self.drained.discard if request.undo else self.drained.add)(request.node)
                 return messages.DrainNodeReply(leading=1 if request.node == "node3" else 0)
             case messages.FinishUpgrade():
-                return messages.FinishUpgradeReply(feature_level=6)
+                return messages.FinishUpgradeReply(feature_level=FEATURE_LEVEL)
             case messages.ForgetNode():
                 return messages.ForgetNodeReply()
             case messages.ChangeVoters():

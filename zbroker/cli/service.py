@@ -23,7 +23,7 @@ COLUMNS = ("name", "node", "state", "pid", "for", "restarts", "last exit", "last
 def service() -> None:
     """List, describe and restart services.
 
-    Services stand under `services:` in the nodes' files. With keys, these commands need an administrator's key.
+    Services are defined under `services:` in the nodes' files. With keys, these commands need an administrator's key.
     """
 
 
@@ -110,7 +110,7 @@ def _facts(copy: ServiceDescription) -> Iterator[tuple[str, str]]:
 @click.option("--node", type=NodeName(), help="Only the copy on this node.")
 @with_admin
 def restart(admin: Admin, name: str, node: str | None) -> None:
-    """End a service and start it again.
+    """Restart a service.
 
     A scheduled service runs now. The command does not wait for the new process, and does not read the files again.
     """

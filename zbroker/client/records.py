@@ -399,14 +399,14 @@ class ServiceDescription(msgspec.Struct, frozen=True):
     """The time since its process started or ended."""
     restarts: int | None = None
     last_exit: str = ""
-    """How it last ended by itself, for people."""
+    """A description of how the process last exited by itself."""
     last_status: int | None = None
-    """The exit status of that end, negative for a signal."""
+    """The exit status of that process, negative for a signal."""
     last_exit_ago: float | None = None
     one_of: bool = False
     schedule: str = ""
     next_run: int | None = None
-    """In milliseconds since the epoch, as is `last_success`."""
+    """The time of the next scheduled run, in milliseconds since the epoch like `last_success`."""
     last_success: int | None = None
     bridges: dict[str, float | None] = {}
     """For each bridge in the service, the time since it last moved a message; None if it has moved none."""

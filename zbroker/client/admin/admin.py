@@ -582,7 +582,7 @@ class Admin(BaseAdmin):
         return self._run(transaction_operations.producers(topic, partition))
 
     def services(self) -> list[ServiceDescription]:
-        """Returns each copy of each service, by name and node. It needs an administrator's key."""
+        """Returns each copy of each service, sorted by name and node. Requires an administrator's key."""
         return self._run(service_operations.services())
 
     def describe_service(self, name: str) -> list[ServiceDescription]:
@@ -594,10 +594,10 @@ class Admin(BaseAdmin):
         return self._run(service_operations.describe_service(name))
 
     def restart_service(self, name: str, node: str | None = None) -> list[str]:
-        """Has a service ended and started, or a scheduled service run now. Returns the nodes that have begun to.
+        """Restarts a service, or runs a scheduled service now. Returns the nodes that have begun the restart.
 
         Raises:
-            InvalidRequest: there is no such service, or no node that answers runs it.
+            InvalidRequest: there is no such service, or none of its nodes answers.
         """
         return self._run(service_operations.restart_service(name, node))
 
