@@ -53,7 +53,10 @@ INTERRUPTS_MAX = 10
 )
 @click.option("--all-versions", is_flag=True, help="Show all records of a compacted topic, not each key's newest.")
 @click.option(
-    "--memory", metavar="SIZE", type=ParsedText(parse_size), help="Use temporary files above this.  [default: 512MiB]"
+    "--memory",
+    metavar="SIZE",
+    type=ParsedText(parse_size),
+    help="Use temporary files above this much memory.  [default: 512MiB]",
 )
 @click.option("--csv", "as_csv", is_flag=True, help="Write CSV.")
 @click.option("--json", "as_json", is_flag=True, help="Write a JSON object for each row.")

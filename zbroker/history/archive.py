@@ -25,6 +25,7 @@ import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from zbroker._util.extras import missing_extra
 from zbroker.history import files
 from zbroker.history.columns import ColumnType, Layout
 from zbroker.history.file_writer import open_writer
@@ -55,7 +56,7 @@ def open_store(location: str) -> Store:
     try:
         from zbroker.history.s3_store import S3Store
     except ImportError:
-        raise ArchiveError("S3 needs the extra `s3`; in zbroker's folder, run `pip install '.[s3]'`") from None
+        raise ArchiveError(missing_extra("S3", "s3")) from None
     return S3Store(location)
 
 

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
+from zbroker._util.extras import missing_extra
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import InvalidRequest
 from zbroker.history.locations import check_location
@@ -33,31 +34,34 @@ def query(
     key: KeyOption = None,
     timeout: float = 10.0,
 ) -> duckdb.DuckDBPyRelation:
-    """Runs SQL over topics, each as one table of its archived and its live records. Needs the extra `query`.
+    """Runs SQL over topics. Each topic is one table of its archived and live records. Requires the extra `query`.
 
         frame = zbroker.query("select * from readings where celsius > ?", [90], archive="/mnt/nas/plant").df()
 
-    What is missing from the result, or null because of its type, is logged as a warning of the logger `zbroker`.
+    If records are missing from the result, or a field is null because of its type, the `zbroker` logger warns.
 
     Args:
         sql: one query in DuckDB's SQL.
         parameters: the values for its `?` or `$name`.
-        servers, key: as for `Consumer`.
-        archive: the folder or S3 URL of a bridge to `parquet:`; that in `ZBROKER_ARCHIVE` if left out. `""` is none.
-        start, until: only records from this time on, or before it: a `datetime` (naive: local time), or a `timedelta`
-            (so long ago).
-        all_versions: a compacted topic has all its records, instead of the newest of each key.
-        time_zone: in which times are read and shown, such as `"Europe/Berlin"`; the local zone if left out.
-        memory: bytes, or a size such as `"2GiB"`, above which DuckDB uses temporary files; 512 MiB if left out.
+        servers: `"host:port"` of one or more nodes, as for `Consumer`.
+        archive: the folder or S3 URL that a `parquet:` bridge writes to. Defaults to `ZBROKER_ARCHIVE`. `""` means no
+            archive.
+        start: include only records at or after this time: a `datetime` (local time if naive), or a `timedelta` (that
+            long ago).
+        until: include only records before this time, given in the same way.
+        all_versions: include all records of a compacted topic, instead of the newest record of each key.
+        time_zone: the zone in which times are read and shown, such as `"Europe/Berlin"`. Defaults to the local zone.
+        memory: bytes, or a size such as `"2GiB"`, above which DuckDB uses temporary files. Defaults to 512 MiB.
+        key: the path of a key file, as for `Consumer`.
         timeout: seconds that a node has to answer.
 
     Returns:
-        DuckDB's relation, with methods such as `df`, `pl`, `to_arrow_reader` and `fetchall`. It has the records that
-        were committed at the call, however late and however often it is fetched.
+        A DuckDB relation, with methods such as `df`, `pl`, `to_arrow_reader` and `fetchall`. It contains the records
+            that were committed at the time of the call, whenever and however often you fetch it.
 
     Raises:
-        InvalidRequest: the query or an argument is wrong.
-        UnknownTopic: neither the cluster nor the archive has a topic.
+        InvalidRequest: the query or an argument is invalid.
+        UnknownTopic: neither the cluster nor the archive has a topic that the query uses.
         ServersUnreachable: no node answers, and there is no archive.
     """
     check_extra()
@@ -90,7 +94,7 @@ def query(
 def check_extra() -> None:
     """Raises `InvalidRequest` if a library is missing."""
     if not all(map(importlib.util.find_spec, ("duckdb", "pyarrow"))):
-        raise InvalidRequest("queries need the extra `query`; in zbroker's folder, run `pip install '.[query]'`")
+        raise InvalidRequest(missing_extra("a query", "query"))
 
 
 def _timestamp(name: str, time: object) -> int | None:
