@@ -11,7 +11,7 @@ from support.slow_link import SlowLink
 
 from zbroker import Admin
 from zbroker.bridge import mqtt_connection
-from zbroker.bridge.endpoint import Away, Job
+from zbroker.bridge.endpoint import Away, BridgeRun
 from zbroker.bridge.settings import BridgeSettings, End
 from zbroker.testing.nodes import free_ports, running_node, wait_for
 
@@ -77,7 +77,7 @@ def test_a_broker_behind_a_dead_link_is_given_up(monkeypatch, tmp_path):
     monkeypatch.setattr(mqtt_connection, "PING_INTERVAL_S", 0.1)
     with Mosquitto(tmp_path) as broker, SlowLink(broker.port, RATE) as link:
         end = End("mqtt", f"mqtt://127.0.0.1:{link.port}/#")
-        job = Job(BridgeSettings(end, End("topic", "unused"), timeout=2), print, print)
+        job = BridgeRun(BridgeSettings(end, End("topic", "unused"), timeout=2), print, print)
         connection = mqtt_connection.Connection(job, end)
         wait_for(lambda: connection.turn(0.05), PATIENCE, "the answer to a ping")
         link.flowing.clear()

@@ -11,7 +11,7 @@ from support.bridges import PATIENCE, fill, query, row_count, stored
 from support.sql import as_json
 
 from zbroker import TopicPartition
-from zbroker.bridge.endpoint import Away, Job, PositionsMoved
+from zbroker.bridge.endpoint import Away, BridgeRun, PositionsMoved
 from zbroker.bridge.settings import BridgeSettings, End
 from zbroker.bridge.sql import SqlSink
 from zbroker.testing.nodes import wait_for
@@ -102,7 +102,7 @@ def test_of_two_bridges_with_the_same_records_one_commits(upsert, servers, admin
     settings = BridgeSettings(End("topic", topic), End("sql", url), group="g", table=topic, upsert=upsert)
     with contextlib.ExitStack() as stack:
         one, other = (
-            stack.enter_context(contextlib.closing(SqlSink(Job(settings, print, print), admin))) for _ in "12"
+            stack.enter_context(contextlib.closing(SqlSink(BridgeRun(settings, print, print), admin))) for _ in "12"
         )
         for offset, start in enumerate(["earliest", 1]):
             assert one.starts([tp]) == other.starts([tp]) == {tp: start}
@@ -128,7 +128,7 @@ def test_a_running_bridge_follows_changes_of_the_database(servers, topic, url, b
 def test_a_transaction_of_a_frozen_bridge_does_not_hold_up_the_next(servers, admin, topic, postgres, run):
     fill(servers, topic, as_json({"v": 0}))
     settings = BridgeSettings(End("topic", topic), End("sql", postgres.url), timeout=1, group="g", table=topic)
-    with contextlib.closing(SqlSink(Job(settings, print, print), admin)) as frozen:
+    with contextlib.closing(SqlSink(BridgeRun(settings, print, print), admin)) as frozen:
         frozen.starts([TopicPartition(topic, 0)])
         outcomes = []
 

@@ -9,7 +9,7 @@ import zmq
 from support.bridges import PATIENCE, Mosquitto, fill, numbers, stored, tcp, values
 
 from zbroker.bridge import early_buffer, mqtt_source
-from zbroker.bridge.endpoint import Job
+from zbroker.bridge.endpoint import BridgeRun
 from zbroker.bridge.settings import BridgeSettings, End
 from zbroker.testing.nodes import running_node, wait_for
 
@@ -190,7 +190,7 @@ def test_mqtt_counts_what_finds_the_early_buffer_full(had_session, dropped, tmp_
     monkeypatch.setattr(mqtt_source, "STAND_IN_AFTER_S", 0)
     warnings = []
     with Mosquitto(tmp_path) as broker:
-        job = Job(BridgeSettings(End("mqtt", f"{broker.url}/#"), End("topic", "unused")), print, warnings.append)
+        job = BridgeRun(BridgeSettings(End("mqtt", f"{broker.url}/#"), End("topic", "unused")), print, warnings.append)
         stand_in = mqtt_source.StandIn(job, "#")
         assert stand_in.listen()
         broker.publish("kept", numbers(0, 4))

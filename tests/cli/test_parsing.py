@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zbroker.cli.formatting import format_count, format_duration, format_rate, format_size, format_timestamp
+from zbroker.cli.formatting import format_count, format_record_rate, format_seconds, format_size, format_timestamp
 from zbroker.cli.parsing import Start, parse_seconds, parse_start, unescape
 
 HOUR = 3_600_000
@@ -97,14 +97,14 @@ def test_numbers_for_people() -> None:
         "1.00 GiB",
         "1024 TiB",
     ]
-    assert [format_duration(seconds) for seconds in (0, 59.9, 60, 3600, 90_061)] == [
+    assert [format_seconds(seconds) for seconds in (0, 59.9, 60, 3600, 90_061)] == [
         "0s",
         "59s",
         "1m",
         "1h",
         "1d 1h",
     ]
-    assert format_rate(9.96) == "10.0/s"
+    assert format_record_rate(9.96) == "10.0/s"
 
 
 @given(st.integers(-(2**63), 2**63 - 1))

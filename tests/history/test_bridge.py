@@ -16,7 +16,7 @@ from support.sites import running_site
 
 from zbroker import Admin, Producer
 from zbroker.bridge import parquet_schedule
-from zbroker.bridge.endpoint import Job
+from zbroker.bridge.endpoint import BridgeRun
 from zbroker.bridge.settings import BridgeSettings, parse_sink, parse_source
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.history.file_writer import Spool
@@ -145,7 +145,7 @@ def test_a_bridge_warns_when_half_of_the_retention_is_used(archive, topic, admin
     archive.catch_up()
     archive.record(3, 6)
     warnings = []
-    job = Job(
+    job = BridgeRun(
         BridgeSettings(parse_source(f"topic:{topic}"), parse_sink("parquet:x"), group=topic), print, warnings.append
     )
     with BatchClient(servers, PATIENCE) as client:

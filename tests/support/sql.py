@@ -16,7 +16,7 @@ import sqlalchemy as sa
 from support.bridges import PATIENCE, query
 from support.tools import missing
 from zbroker import TopicPartition
-from zbroker.bridge.endpoint import Job
+from zbroker.bridge.endpoint import BridgeRun
 from zbroker.bridge.settings import BridgeSettings, End
 from zbroker.bridge.sql import SqlSink
 from zbroker.client.admin.batch_client import BatchClient
@@ -31,7 +31,7 @@ def as_json(*objects):
 def open_sink(servers, topic, url, **options):
     """A sink for partition 0 of a topic, and for the table of the same name."""
     settings = BridgeSettings(End("topic", topic), End("sql", url), servers, group=topic, table=topic, **options)
-    job = Job(settings, print, print)
+    job = BridgeRun(settings, print, print)
     with BatchClient(servers, PATIENCE) as admin, contextlib.closing(SqlSink(job, admin)) as sink:
         sink.open([topic])
         sink.starts([TopicPartition(topic, 0)])

@@ -13,7 +13,7 @@ from zbroker.protocol.batch import DECODE_ERRORS, encode_batch, iter_batches, st
 from zbroker.protocol.chunks import Batch
 from zbroker.streams.task.commit_log import IDENTITY, PROGRESS
 from zbroker.streams.task.progress import Progress, StateFormat
-from zbroker.streams.topology import internal_topic, is_internal
+from zbroker.streams.topology import internal_topic, is_app_topic
 from zbroker.streams.worker.registry import REGISTRY
 
 READ_BYTES, BATCH_BYTES = 1 << 20, 256 << 10
@@ -27,7 +27,7 @@ def app_of(topic: str) -> str:
     >>> [app_of(name) for name in ("_streams.climate.pipelines", "_streams.climate.minutes.commits", "_streams.x.y")]
     ['climate', 'climate', '']
     """
-    if not is_internal(topic):
+    if not is_app_topic(topic):
         return ""
     app = topic.split(".")[1]
     return app if is_registry(topic) or is_commit_log(topic) or topic.endswith(".repartition") else ""

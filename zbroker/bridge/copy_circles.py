@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from zbroker.bridge.copy_labels import labels
-from zbroker.bridge.endpoint import BridgeError, Job
+from zbroker.bridge.endpoint import BridgeError, BridgeRun
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory
@@ -40,7 +40,7 @@ def check_name_circle(settings: BridgeSettings, name: str, topics: Iterable[str]
 class CircleGuard:
     """Keeps from one sink the records that it has already. A record that the sink has lost may come back."""
 
-    def __init__(self, job: Job, client: BatchClient, sink: messages.Topic) -> None:
+    def __init__(self, job: BridgeRun, client: BatchClient, sink: messages.Topic) -> None:
         self._job = job
         self._client = client
         self._sink = sink

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from zbroker._util.text import command_line
 from zbroker.bridge.copy_labels import source_label
-from zbroker.bridge.endpoint import Job, Stopped
+from zbroker.bridge.endpoint import BridgeRun, Stopped
 from zbroker.bridge.resuming import resume
 from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.lineage import NO_END
@@ -25,7 +25,7 @@ class CopyPosition:
     """
 
     def __init__(
-        self, job: Job, source: PartitionHistory, sink: PartitionHistory, committed: int | None, sink_end: int
+        self, job: BridgeRun, source: PartitionHistory, sink: PartitionHistory, committed: int | None, sink_end: int
     ) -> None:
         self._job = job
         self._source = source

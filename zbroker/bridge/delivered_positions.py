@@ -11,7 +11,7 @@ from operator import attrgetter
 from time import time
 
 from zbroker import Admin, Record, TopicPartition
-from zbroker.bridge.endpoint import Job
+from zbroker.bridge.endpoint import BridgeRun
 from zbroker.bridge.resuming import find_open_topic
 from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.positions import Position, Verdict, digest_of, verify
@@ -23,7 +23,7 @@ _timestamp_of = attrgetter("timestamp")
 class DeliveredPositions:
     """Remembers the last record that the sink has got of each partition."""
 
-    def __init__(self, job: Job, admin: Admin) -> None:
+    def __init__(self, job: BridgeRun, admin: Admin) -> None:
         self._job = job
         self._admin = admin
         self._last: dict[tuple[str, int], Record] = {}

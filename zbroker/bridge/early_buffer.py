@@ -10,7 +10,7 @@ from zbroker._util.text import format_count
 from zbroker.client.producer.producer import BUFFER_BYTES
 
 if TYPE_CHECKING:
-    from zbroker.bridge.endpoint import Job
+    from zbroker.bridge.endpoint import BridgeRun
     from zbroker.client.records import Headers
 
 MESSAGE_OVERHEAD = 200
@@ -40,7 +40,7 @@ class EarlyMessage(NamedTuple):
 class EarlyBuffer:
     """Early messages in the order of their arrival. The buffer has the size of a producer's."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: BridgeRun) -> None:
         self.messages: deque[EarlyMessage] = deque()
         self._job = job
         self._bytes = 0

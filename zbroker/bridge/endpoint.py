@@ -1,4 +1,4 @@
-"""The `Job` that all parts of a bridge share, and `Sink`, the interface of the end that takes records."""
+"""The `BridgeRun` that all parts of a bridge share, and `Sink`, the interface of the end that takes records."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class PositionsMoved(Exception):
     """A sink's own positions are not where this bridge left them. It has to ask `Sink.starts` again."""
 
 
-class Job:
+class BridgeRun:
     """One run of a bridge: its settings, its counts, and whether it is to stop.
 
     Attributes:

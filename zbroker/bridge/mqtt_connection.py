@@ -28,7 +28,7 @@ from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 
 from zbroker._util.tcp_progress import TcpProgress
-from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, Job
+from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun
 from zbroker.bridge.settings import End, parse_mqtt
 
 USER_VARIABLE, PASSWORD_VARIABLE = "ZBROKER_MQTT_USER", "ZBROKER_MQTT_PASSWORD"
@@ -59,7 +59,9 @@ class Connection:
         opened_at: a monotonic time.
     """
 
-    def __init__(self, job: Job, end: End, session: str = "", on_message: Callable[..., None] | None = None) -> None:
+    def __init__(
+        self, job: BridgeRun, end: End, session: str = "", on_message: Callable[..., None] | None = None
+    ) -> None:
         self._job = job
         self._end = end
         self.had_session = False

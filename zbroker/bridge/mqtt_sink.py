@@ -12,7 +12,7 @@ from paho.mqtt.client import Client
 from paho.mqtt.reasoncodes import ReasonCode
 
 from zbroker import Record
-from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, Job, Sink
+from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, Sink
 from zbroker.bridge.mqtt_circles import Marker, size_of
 from zbroker.bridge.mqtt_connection import WINDOW, Connection
 from zbroker.bridge.settings import parse_mqtt
@@ -33,7 +33,7 @@ def _place(record: Record) -> str:
 class MqttSink(Sink):
     """A record is done with once the broker has acknowledged it."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: BridgeRun) -> None:
         self._job = job
         self._template = parse_mqtt(job.settings.sink.address).topic
         self._connection: Connection | None = None

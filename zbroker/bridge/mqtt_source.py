@@ -19,7 +19,7 @@ from paho.mqtt.subscribeoptions import SubscribeOptions
 from zbroker import Admin, Delivery
 from zbroker._util.text import format_count
 from zbroker.bridge.early_buffer import EarlyBuffer, Origin
-from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, Job
+from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun
 from zbroker.bridge.mqtt_circles import marks_as_headers
 from zbroker.bridge.mqtt_connection import Connection
 from zbroker.bridge.mqtt_spares import Spares
@@ -73,7 +73,7 @@ class StandIn:
     messages are old. Then only the others are stored from the buffer, and those of QoS 1 become `Spares`.
     """
 
-    def __init__(self, job: Job, topic_filter: str) -> None:
+    def __init__(self, job: BridgeRun, topic_filter: str) -> None:
         self.buffer = EarlyBuffer(job)
         self.has_subscribed = False
         self._job = job
@@ -153,7 +153,7 @@ class MqttSource(Source):
 
     _writer: TopicWriter
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: BridgeRun) -> None:
         self._job = job
         self._filter = parse_mqtt(job.settings.source.address).topic
         self._stand_in = StandIn(job, self._filter)

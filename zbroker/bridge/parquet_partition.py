@@ -11,7 +11,7 @@ from math import inf
 from typing import Any
 
 from zbroker import PartitionDescription, TopicPartition
-from zbroker.bridge.endpoint import Away, Job, Stopped
+from zbroker.bridge.endpoint import Away, BridgeRun, Stopped
 from zbroker.bridge.parquet_schedule import Limits, bytes_behind
 from zbroker.bridge.resuming import find_open_topic, resume
 from zbroker.bridge.topic_reader import report_deleted
@@ -58,7 +58,7 @@ class PartitionArchiver:
         offset: the files have all records before it that they will ever have; None until the store was asked.
     """
 
-    def __init__(self, job: Job, admin: BatchClient, store: Store, tp: TopicPartition, start: Any) -> None:
+    def __init__(self, job: BridgeRun, admin: BatchClient, store: Store, tp: TopicPartition, start: Any) -> None:
         self.offset: int | None = None
         self._job = job
         self._admin = admin
@@ -72,7 +72,7 @@ class PartitionArchiver:
         self._grown = 0
         """Bytes that the log has got since the last file, as far as looks have shown."""
         self._warnings: set[str] = set()
-        self._verifying_job = Job(job.settings, job.say, self._warn_once)
+        self._verifying_job = BridgeRun(job.settings, job.say, self._warn_once)
         """Each verification would repeat the warning about a log that has lost records."""
 
     def is_due(self, topic_id: str, part: PartitionDescription, limits: Limits) -> bool:

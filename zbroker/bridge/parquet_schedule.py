@@ -10,7 +10,7 @@ from math import inf
 from typing import NamedTuple
 
 from zbroker import PartitionDescription
-from zbroker.bridge.endpoint import Job
+from zbroker.bridge.endpoint import BridgeRun
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.topic_patterns import matches
@@ -77,7 +77,7 @@ def bytes_behind(part: PartitionDescription, offset: int) -> float:
 
 
 @contextlib.contextmanager
-def watching_retention(job: Job, admin: BatchClient) -> Iterator[None]:
+def watching_retention(job: BridgeRun, admin: BatchClient) -> Iterator[None]:
     """Warns from a thread, by the group's offsets. So it works while the store is absent, or a call to it hangs."""
     ended = threading.Event()
 
@@ -94,7 +94,7 @@ def watching_retention(job: Job, admin: BatchClient) -> Iterator[None]:
         ended.set()
 
 
-def _warn_of_risks(job: Job, admin: BatchClient) -> float:
+def _warn_of_risks(job: BridgeRun, admin: BatchClient) -> float:
     """Warns of partitions whose unsaved records have used up half of their retention. Returns the next pause."""
     settings = job.settings
     assert settings.group is not None

@@ -13,7 +13,7 @@ from functools import partial
 from time import monotonic
 
 from zbroker import Consumer, TopicPartition
-from zbroker.bridge.endpoint import Away, BridgeError, Job, Stopped
+from zbroker.bridge.endpoint import Away, BridgeError, BridgeRun, Stopped
 from zbroker.bridge.parquet_partition import PartitionArchiver
 from zbroker.bridge.parquet_schedule import LOOK_S, Limits, watching_retention
 from zbroker.bridge.shared_group import client_id_of, watching_group
@@ -45,7 +45,7 @@ _LOG_CHANGES = (Diverged, OffsetOutOfRange, TopicChanged)
 class ParquetSink:
     """Runs a bridge into an archive."""
 
-    def __init__(self, job: Job, admin: BatchClient) -> None:
+    def __init__(self, job: BridgeRun, admin: BatchClient) -> None:
         assert job.settings.group is not None
         self._job = job
         self._admin = admin

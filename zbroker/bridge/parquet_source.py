@@ -10,7 +10,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from zbroker.bridge.endpoint import BridgeError, Job
+from zbroker.bridge.endpoint import BridgeError, BridgeRun
 from zbroker.bridge.source import Source
 from zbroker.bridge.topic_writer import TopicWriter
 from zbroker.history.archive import TopicFiles, archived_topics, is_archive, open_store
@@ -25,7 +25,7 @@ _COLUMNS = ["_raw_key", "_raw", "_headers", "_timestamp", "_partition"]
 class ParquetSource(Source):
     """Each partition's records keep their order. The bridge ends behind the last record."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: BridgeRun) -> None:
         settings = job.settings
         self._job = job
         self._since = settings.start[1] if isinstance(settings.start, tuple) else -(2**63)

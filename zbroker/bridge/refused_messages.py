@@ -6,7 +6,7 @@ from collections import deque
 from time import monotonic
 
 from zbroker import Delivery, Producer
-from zbroker.bridge.endpoint import TICK_S, BridgeError, Job, Stopped
+from zbroker.bridge.endpoint import TICK_S, BridgeError, BridgeRun, Stopped
 from zbroker.client.records import Headers
 from zbroker.errors import BufferFull, WaitTimedOut, ZBrokerError
 
@@ -18,7 +18,7 @@ class RefusedMessages:
         producer: for the topic of `--errors-to`; None without that option. `close` closes it.
     """
 
-    def __init__(self, job: Job, producer: Producer | None) -> None:
+    def __init__(self, job: BridgeRun, producer: Producer | None) -> None:
         self._job = job
         self._producer = producer
         self._topic = job.settings.errors_to or ""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from zbroker import Admin
-from zbroker.bridge.endpoint import Away, BridgeError, Job
+from zbroker.bridge.endpoint import Away, BridgeError, BridgeRun
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.lineage import NO_END
 from zbroker.client.positions import Position, Verdict, find_resumption
@@ -24,7 +24,7 @@ def find_open_topic(client: Admin, name: str) -> messages.Topic:
     return topic
 
 
-def resume(job: Job, source: PartitionHistory, positions: Iterable[Position]) -> int | None:
+def resume(job: BridgeRun, source: PartitionHistory, positions: Iterable[Position]) -> int | None:
     """Returns the first offset that the sink lacks, or None if it has no position. See `find_resumption`.
 
     Raises:
@@ -53,7 +53,7 @@ def resume(job: Job, source: PartitionHistory, positions: Iterable[Position]) ->
     return found.offset
 
 
-def _offset_by_epochs(job: Job, source: PartitionHistory, last: Position) -> int | None:
+def _offset_by_epochs(job: BridgeRun, source: PartitionHistory, last: Position) -> int | None:
     """Returns where the consumer has seen the log rewritten, unless a newer record before that contradicts it."""
     offset = job.diverged_at.get((source.topic.name, source.partition))
     if offset is None or offset >= last.offset:
@@ -68,7 +68,7 @@ def _is_unverified_restore(source: PartitionHistory, position: Position) -> bool
     return is_ancestor and not position.digest and source.lineage.shared_ends[position.topic_id] == NO_END
 
 
-def _choose_after_divergence(job: Job, source: PartitionHistory, last: Position) -> int:
+def _choose_after_divergence(job: BridgeRun, source: PartitionHistory, last: Position) -> int:
     choices = {"earliest": source.start}
     if last.newest is not None and (newer := source.first_newer(last.newest)) < last.offset:
         choices["newer"] = newer

@@ -11,7 +11,7 @@ from typing import Any
 
 from zbroker import TopicDescription
 from zbroker._util.extras import missing_extra
-from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, Job, Sink, Stopped
+from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, Sink, Stopped
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.shared_group import watching_group
 from zbroker.bridge.socket_sinks import PubSink, PushSink, ReqSink
@@ -35,7 +35,7 @@ def check_extras(settings: BridgeSettings) -> None:
         raise BridgeError(missing_extra("this bridge", kind))
 
 
-def run_bridge(job: Job) -> None:
+def run_bridge(job: BridgeRun) -> None:
     """Runs a bridge to its end, or until the job is stopped. Raises if it cannot go on."""
     settings = job.settings
     with BatchClient(settings.servers, settings.timeout, key=settings.key) as admin, contextlib.suppress(Stopped):
@@ -45,7 +45,7 @@ def run_bridge(job: Job) -> None:
             _run_into_topic(job, admin)
 
 
-def _run_into_topic(job: Job, admin: BatchClient) -> None:
+def _run_into_topic(job: BridgeRun, admin: BatchClient) -> None:
     settings = job.settings
     with contextlib.closing(_new_source(job)) as source:
         topic = _listen_until_described(job, source, admin)
@@ -63,7 +63,7 @@ def _run_into_topic(job: Job, admin: BatchClient) -> None:
         writer.check()
 
 
-def _listen_until_described(job: Job, source: Source, admin: BatchClient) -> TopicDescription:
+def _listen_until_described(job: BridgeRun, source: Source, admin: BatchClient) -> TopicDescription:
     """Returns the sink's topic. A thread waits for the cluster, so that the source can listen meanwhile."""
     described: Future[TopicDescription] = Future()
     attempts = itertools.count()
@@ -101,7 +101,7 @@ def _listen_until_described(job: Job, source: Source, admin: BatchClient) -> Top
     return described.result()
 
 
-def _store_until_stopped(job: Job, source: Source, writer: TopicWriter) -> None:
+def _store_until_stopped(job: BridgeRun, source: Source, writer: TopicWriter) -> None:
     source.open(writer)
     while not job.stopping.is_set():
         try:
@@ -112,7 +112,7 @@ def _store_until_stopped(job: Job, source: Source, writer: TopicWriter) -> None:
     source.finish()
 
 
-def _new_source(job: Job) -> Source:
+def _new_source(job: BridgeRun) -> Source:
     kind = job.settings.source.kind
     if kind == "mqtt":
         from zbroker.bridge.mqtt_source import MqttSource
@@ -125,7 +125,7 @@ def _new_source(job: Job) -> Source:
     return {"sub": SubSource, "pull": PullSource, "rep": RepSource}[kind](job)
 
 
-def _run_out_of_topics(job: Job, admin: BatchClient) -> None:
+def _run_out_of_topics(job: BridgeRun, admin: BatchClient) -> None:
     settings = job.settings
     topics = job.persist(lambda: _check_source(settings, admin), "cluster")
     if settings.sink.kind == "parquet":
@@ -167,18 +167,18 @@ def _check_source(settings: BridgeSettings, admin: BatchClient) -> list[str]:
     return topics
 
 
-def _warn_if_missing(job: Job, admin: BatchClient) -> None:
+def _warn_if_missing(job: BridgeRun, admin: BatchClient) -> None:
     with contextlib.suppress(UnknownTopic):
         if _check_source(job.settings, admin):
             return
     _warn_of_no_topic(job)
 
 
-def _warn_of_no_topic(job: Job) -> None:
+def _warn_of_no_topic(job: BridgeRun) -> None:
     job.warn(f"there is no topic {job.settings.source.address!r}; the bridge waits until one is created")
 
 
-def _new_sink(job: Job, admin: BatchClient) -> Sink:
+def _new_sink(job: BridgeRun, admin: BatchClient) -> Sink:
     kind = job.settings.sink.kind
     if kind == "topic":
         return TopicSink(job, admin)

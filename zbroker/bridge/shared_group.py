@@ -15,7 +15,7 @@ import threading
 from collections.abc import Iterable, Iterator
 
 from zbroker import Admin, MemberDescription
-from zbroker.bridge.endpoint import Job
+from zbroker.bridge.endpoint import BridgeRun
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.topic_writer import CLIENT_ID
 from zbroker.client.topic_patterns import matches
@@ -73,7 +73,7 @@ def rivals(settings: BridgeSettings, members: Iterable[MemberDescription]) -> se
 
 
 @contextlib.contextmanager
-def watching_group(job: Job, admin: Admin) -> Iterator[None]:
+def watching_group(job: BridgeRun, admin: Admin) -> Iterator[None]:
     """Looks at the group's members from a thread, so that a slow coordinator does not hold up records."""
     ended = threading.Event()
     if job.settings.group is not None:
@@ -85,7 +85,7 @@ def watching_group(job: Job, admin: Admin) -> Iterator[None]:
         ended.set()
 
 
-def _watch(job: Job, admin: Admin, group: str, ended: threading.Event) -> None:
+def _watch(job: BridgeRun, admin: Admin, group: str, ended: threading.Event) -> None:
     known: set[str] = set()
     pause = FIRST_PAUSE_S
     while True:

@@ -10,7 +10,7 @@ import zmq
 
 from zbroker import Record
 from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll, send
-from zbroker.bridge.endpoint import TICK_S, Job, Sink
+from zbroker.bridge.endpoint import TICK_S, BridgeRun, Sink
 from zbroker.bridge.sockets import BridgeSocket, frames_of
 
 TICK_MS = int(TICK_S * 1000)
@@ -22,7 +22,7 @@ SUBSCRIBING_S = 0.2
 class PushSink(Sink):
     """`push:`. A record is done with once it is in the socket's queue."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: BridgeRun) -> None:
         self._job = job
         self._own: BridgeSocket | None = None
 
@@ -78,7 +78,7 @@ class PushSink(Sink):
 class PubSink(PushSink):
     """`pub:`: an XPUB that waits for its slowest subscriber, and tells of each subscription."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: BridgeRun) -> None:
         super().__init__(job)
         self._begins_at = -inf if job.settings.last_values else inf
         self._last_values: dict[bytes | None, Record] = {}

@@ -13,7 +13,7 @@ import zmq
 from zbroker import Delivery
 from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll
 from zbroker.bridge.early_buffer import EarlyBuffer
-from zbroker.bridge.endpoint import TICK_S, Job
+from zbroker.bridge.endpoint import TICK_S, BridgeRun
 from zbroker.bridge.settings import HWM
 from zbroker.bridge.sockets import BridgeSocket, split_frames
 from zbroker.bridge.source import Source
@@ -34,7 +34,7 @@ class PullSource(Source):
 
     _writer: TopicWriter
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: BridgeRun) -> None:
         self._job = job
         self._own: BridgeSocket | None = None
         self._is_open = False
@@ -112,7 +112,7 @@ class PullSource(Source):
 class SubSource(PullSource):
     """`sub:`. A publisher keeps nothing for a subscriber that is away, so the socket is opened at once."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: BridgeRun) -> None:
         super().__init__(job)
         self._early = EarlyBuffer(job)
         self._open(zmq.SUB)
@@ -146,7 +146,7 @@ class SubSource(PullSource):
 class RepSource(PullSource):
     """`rep:`: a ROUTER that answers each sender in the order of its messages, whatever other senders wait for."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: BridgeRun) -> None:
         super().__init__(job)
         self._waiting: dict[bytes, deque[tuple[list[bytes], Delivery | ZBrokerError]]] = {}
         """By sender: the envelope and the outcome of each message that has no answer yet."""

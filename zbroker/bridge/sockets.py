@@ -18,7 +18,7 @@ import zmq
 
 from zbroker._util.tcp_progress import TcpProgress
 from zbroker._util.zmq_calls import POLLIN, poll
-from zbroker.bridge.endpoint import TICK_S, BridgeError, Job
+from zbroker.bridge.endpoint import TICK_S, BridgeError, BridgeRun
 from zbroker.bridge.settings import HWM, PEERS
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ def frames_of(record: Record) -> list[bytes]:
 class BridgeSocket:
     """A socket in a context of its own, since only the end of a context tells when its messages have left."""
 
-    def __init__(self, job: Job, kind: int, options: dict[int, int] | None = None) -> None:
+    def __init__(self, job: BridgeRun, kind: int, options: dict[int, int] | None = None) -> None:
         """Binds or connects. Raises `BridgeError`."""
         self._job, settings = job, job.settings
         self._connections: dict[int, TcpProgress] = {}

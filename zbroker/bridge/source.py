@@ -23,7 +23,7 @@ class Source(ABC):
 
     @abstractmethod
     def open(self, writer: TopicWriter) -> None:
-        """Takes the writer. Here or in a later step, the source calls `Job.ready` once it receives."""
+        """Takes the writer. Here or in a later step, the source calls `BridgeRun.ready` once it receives."""
 
     @abstractmethod
     def step(self) -> None:

@@ -21,7 +21,7 @@ import sqlalchemy as sa
 from sqlalchemy import exc
 
 from zbroker import Record, TopicPartition
-from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, Job, PositionsMoved, Sink
+from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink
 from zbroker.bridge.rows import KEY, PARTITION, TIMESTAMP, TOPIC, Column, Columns, Misfit, Row
 from zbroker.bridge.sql_database import Database, Locked, Refused, Unsuitable, may_pass, reason_of
 from zbroker.bridge.sql_errors import ErrorTopic, Place, describe, place_of
@@ -71,7 +71,7 @@ class SqlSink(Sink):
 
     keeps_positions = True
 
-    def __init__(self, job: Job, admin: BatchClient) -> None:
+    def __init__(self, job: BridgeRun, admin: BatchClient) -> None:
         assert job.settings.table is not None
         self._job = job
         self._admin = admin

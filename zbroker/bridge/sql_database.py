@@ -11,7 +11,7 @@ import sqlalchemy as sa
 from sqlalchemy import exc
 
 from zbroker import Record
-from zbroker.bridge.endpoint import Away, BridgeError, Job
+from zbroker.bridge.endpoint import Away, BridgeError, BridgeRun
 
 SETUP_ATTEMPTS = 3
 """Failures in a row before the bridge gives up. Somebody else may just have changed the table."""
@@ -55,7 +55,7 @@ class Locked(Away):
 class Database:
     """The database of a bridge's sink."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: BridgeRun) -> None:
         self._job = job
         self._engine = _create_engine(job)
         self._failures = 0
@@ -196,7 +196,7 @@ def _milliseconds(seconds: float) -> str:
     return str(int(min(seconds * 1000, 2**31 - 1)))
 
 
-def _create_engine(job: Job) -> sa.Engine:
+def _create_engine(job: BridgeRun) -> sa.Engine:
     sink = job.settings.sink
     logging.getLogger("psycopg").setLevel(logging.ERROR)  # its warnings repeat the errors that the bridge reports
     try:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from time import monotonic
 
 from zbroker import Delivery, Record
-from zbroker.bridge.endpoint import BridgeError, Job
+from zbroker.bridge.endpoint import BridgeError, BridgeRun
 from zbroker.bridge.topic_writer import describe_for_writing, open_producer
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.topic_patterns import matches
@@ -20,7 +20,7 @@ Place = tuple[str, int, int]
 class ErrorTopic:
     """Sends each record once, however long the topic takes and however often the record's transaction is repeated."""
 
-    def __init__(self, job: Job, admin: BatchClient, name: str) -> None:
+    def __init__(self, job: BridgeRun, admin: BatchClient, name: str) -> None:
         settings = job.settings
         if matches([settings.source.address], name):
             raise BridgeError(f"{settings.source} reads {name!r} too; choose another --errors-to")

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 import sqlalchemy as sa
 from sqlalchemy import exc
 
-from zbroker.bridge.endpoint import Job
+from zbroker.bridge.endpoint import BridgeRun
 from zbroker.bridge.rows import OWN_COLUMNS, TOPIC, Row, fold
 from zbroker.bridge.sql_database import lacks_right
 from zbroker.bridge.sql_table import FILLED_NAME, Table
@@ -23,7 +23,7 @@ FILLED = sa.Table(FILLED_NAME, sa.MetaData(), sa.Column("table_name", sa.Text), 
 class FilledColumns:
     """The columns of one table that records have had as fields. The caller owns the transactions."""
 
-    def __init__(self, job: Job, table: Table) -> None:
+    def __init__(self, job: BridgeRun, table: Table) -> None:
         self._job = job
         self._table = table
         self._is_stored = True

@@ -18,7 +18,7 @@ import sqlalchemy as sa
 from sqlalchemy import exc
 
 from zbroker import Record, TopicPartition
-from zbroker.bridge.endpoint import Job, PositionsMoved
+from zbroker.bridge.endpoint import BridgeRun, PositionsMoved
 from zbroker.bridge.resuming import find_open_topic, resume
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory
@@ -48,7 +48,7 @@ class Positions:
         exist: whether the database had any position for the table when `load` last looked.
     """
 
-    def __init__(self, job: Job, admin: BatchClient) -> None:
+    def __init__(self, job: BridgeRun, admin: BatchClient) -> None:
         self._job = job
         self._admin = admin
         self._stored_name = ""

@@ -15,7 +15,7 @@ from typing import Any
 from zbroker import Admin, Consumer, Record, TopicPartition
 from zbroker.bridge.client_links import disconnects
 from zbroker.bridge.delivered_positions import DeliveredPositions
-from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, Job, PositionsMoved, Sink, Stopped
+from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink, Stopped
 from zbroker.bridge.pacing import Pace
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.shared_group import client_id_of
@@ -45,7 +45,7 @@ NO_TOPIC = "__none.*"
 """A pattern that matches nothing."""
 
 
-def wait_for_sink(job: Job, open_sink: Callable[[], None]) -> None:
+def wait_for_sink(job: BridgeRun, open_sink: Callable[[], None]) -> None:
     """Tries until the sink is open. Meanwhile the bridge is a member of its group, whose offsets would expire.
 
     That member has no partitions, so it keeps none from a bridge that reaches the sink.
@@ -83,7 +83,7 @@ def membership(settings: BridgeSettings) -> dict[str, Any]:
     }
 
 
-def report_deleted(job: Job, topic: str, partition: int, offset: int, start: int) -> None:
+def report_deleted(job: BridgeRun, topic: str, partition: int, offset: int, start: int) -> None:
     """Counts the records from an offset to the log start offset as dropped, and warns."""
     job.dropped += start - offset
     lost = (
@@ -95,7 +95,7 @@ def report_deleted(job: Job, topic: str, partition: int, offset: int, start: int
     job.warn(f"{lost}; a longer `retention` outlasts a longer outage")
 
 
-def read_to_end(job: Job, take: Callable[[Sequence[Record]], None]) -> dict[TopicPartition, int]:
+def read_to_end(job: BridgeRun, take: Callable[[Sequence[Record]], None]) -> dict[TopicPartition, int]:
     """Hands over all records that the source has now. Returns the positions behind them."""
     settings = job.settings
     with Consumer(
@@ -114,7 +114,7 @@ class TopicReader:
         check_source: warns if the source is gone. A group takes a deleted topic's partitions away without a word.
     """
 
-    def __init__(self, job: Job, admin: Admin, sink: Sink, start: Any, check_source: Callable[[], None]) -> None:
+    def __init__(self, job: BridgeRun, admin: Admin, sink: Sink, start: Any, check_source: Callable[[], None]) -> None:
         settings = job.settings
         self._job = job
         self._sink = sink

@@ -25,7 +25,7 @@ from zbroker.bridge.copy_circles import CircleGuard, check_name_circle
 from zbroker.bridge.copy_labels import SOURCE_HEADER, inherited_headers, label_prefix
 from zbroker.bridge.copy_misfits import CopyMisfits
 from zbroker.bridge.copy_positions import CopyPosition
-from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, Job, PositionsMoved, Sink
+from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink
 from zbroker.bridge.resuming import find_open_topic
 from zbroker.bridge.topic_writer import describe_for_writing, open_producer, open_refused_messages
 from zbroker.client.admin.batch_client import BatchClient
@@ -71,7 +71,7 @@ class TopicSink(Sink):
 
     keeps_positions = True
 
-    def __init__(self, job: Job, source: BatchClient) -> None:
+    def __init__(self, job: BridgeRun, source: BatchClient) -> None:
         settings = job.settings
         key_file = find_key(settings.to_key) if settings.to_key else None
         self._job = job

@@ -11,7 +11,7 @@ from zbroker import Delivery, Producer, TopicDescription
 from zbroker._util.text import command_line
 from zbroker.bridge.client_links import Upload
 from zbroker.bridge.early_buffer import EarlyBuffer
-from zbroker.bridge.endpoint import TICK_S, BridgeError, Job, Stopped
+from zbroker.bridge.endpoint import TICK_S, BridgeError, BridgeRun, Stopped
 from zbroker.bridge.refused_messages import RefusedMessages
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.producer.delivery import OnDelivery
@@ -68,7 +68,7 @@ def describe_for_writing(admin: BatchClient, name: str) -> TopicDescription:
 
 
 def open_refused_messages(
-    job: Job, errors: TopicDescription | None, servers: str | None, key: str | None
+    job: BridgeRun, errors: TopicDescription | None, servers: str | None, key: str | None
 ) -> RefusedMessages:
     """Returns the way out for refused messages. `errors` is the topic of `--errors-to`."""
     if errors is None:
@@ -92,7 +92,7 @@ class TopicWriter:
     """
 
     def __init__(
-        self, job: Job, topic: TopicDescription, *, linger_ms: float, errors: TopicDescription | None = None
+        self, job: BridgeRun, topic: TopicDescription, *, linger_ms: float, errors: TopicDescription | None = None
     ) -> None:
         settings = job.settings
         chosen = (

@@ -22,7 +22,7 @@ from zbroker.cli.formatting import (
     escape_text,
     format_count,
     format_known,
-    format_rate,
+    format_record_rate,
     format_size,
     format_timestamp,
 )
@@ -273,7 +273,7 @@ def _print_app(found: AppDescription) -> None:
     rows = [
         [
             escape_text(task.stage), str(task.task), escape_text(task.worker or "-"), format_known(task.lag),
-            format_known(task.rate, format_rate),
+            format_known(task.rate, format_record_rate),
             format_known(task.watermark, format_timestamp, "-"), format_size(task.state_bytes), str(task.processed),
             str(task.late), str(task.failed),
         ]

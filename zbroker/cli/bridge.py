@@ -35,7 +35,7 @@ from zbroker.cli.terminal import log_to_stderr, print_error, print_info
 from zbroker.units import parse_servers
 
 if TYPE_CHECKING:
-    from zbroker.bridge.endpoint import Job
+    from zbroker.bridge.endpoint import BridgeRun
     from zbroker.bridge.settings import BridgeSettings, End
 
 GC_THRESHOLD = 50_000
@@ -273,10 +273,10 @@ def read_settings(ctx: click.Context, config: Path | None, options: dict[str, An
 
 def run_all(bridges: Mapping[str, BridgeSettings]) -> int:
     """Runs bridges until all have ended, one has failed, or a signal comes. Returns the exit status."""
-    from zbroker.bridge.endpoint import Job
+    from zbroker.bridge.endpoint import BridgeRun
     from zbroker.bridge.run import run_bridge
 
-    jobs = {name: Job(settings, print_info, _printer(name, "warning")) for name, settings in bridges.items()}
+    jobs = {name: BridgeRun(settings, print_info, _printer(name, "warning")) for name, settings in bridges.items()}
     for name, job in jobs.items():
         job.name = name or os.environ.get(NAME_VARIABLE, "")
     reported: dict[str, int] = {}
@@ -309,7 +309,7 @@ def run_all(bridges: Mapping[str, BridgeSettings]) -> int:
     return _report(jobs, dict(failures))
 
 
-def _report_to_node(jobs: Mapping[str, Job], reported: dict[str, int]) -> None:
+def _report_to_node(jobs: Mapping[str, BridgeRun], reported: dict[str, int]) -> None:
     """Tells the node that runs this process as a service which bridges have moved messages since `reported`."""
     if not os.environ.get(REPORTS_VARIABLE):
         return
@@ -321,7 +321,7 @@ def _report_to_node(jobs: Mapping[str, Job], reported: dict[str, int]) -> None:
                 os.write(1, encode_report(job.name, has_moved=messages > 0))
 
 
-def _report(jobs: Mapping[str, Job], failures: Mapping[str, Exception]) -> int:
+def _report(jobs: Mapping[str, BridgeRun], failures: Mapping[str, Exception]) -> int:
     for name, job in jobs.items():
         if name in failures:
             if os.environ.get("ZBROKER_DEBUG", "") not in ("", "0"):

@@ -38,10 +38,10 @@ def format_size(size: float) -> str:
     return f"{size:.{digits}f} {unit}"
 
 
-def format_duration(seconds: float) -> str:
+def format_seconds(seconds: float) -> str:
     """A duration in its two largest units.
 
-    >>> format_duration(0.4), format_duration(75), format_duration(93_784)
+    >>> format_seconds(0.4), format_seconds(75), format_seconds(93_784)
     ('0s', '1m 15s', '1d 2h')
     """
     left = int(seconds)
@@ -53,10 +53,10 @@ def format_duration(seconds: float) -> str:
     return " ".join(part for part in parts[:2] if part[0] != "0") or "0s"
 
 
-def format_rate(rate: float) -> str:
+def format_record_rate(rate: float) -> str:
     """Records per second.
 
-    >>> format_rate(0), format_rate(0.25), format_rate(125000.4)
+    >>> format_record_rate(0), format_record_rate(0.25), format_record_rate(125000.4)
     ('0/s', '0.2/s', '125,000/s')
     """
     return f"{rate:.1f}/s" if 0 < rate < 10 else f"{rate:,.0f}/s"

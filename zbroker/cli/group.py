@@ -12,7 +12,7 @@ import click
 
 from zbroker._util.text import command_line
 from zbroker.cli.errors import CommandGroup
-from zbroker.cli.formatting import align_facts, format_count, format_duration, format_known, format_rate
+from zbroker.cli.formatting import align_facts, format_count, format_known, format_record_rate, format_seconds
 from zbroker.cli.parsing import (
     START,
     GroupName,
@@ -208,7 +208,7 @@ def _print_group(found: GroupDescription, estimates: dict[tuple[str, int], Catch
                     format_known(one.offset, unknown="none"),
                     format_known(one.high_watermark),
                     format_known(one.lag),
-                    "-" if estimate is None else format_rate(estimate.rate),
+                    "-" if estimate is None else format_record_rate(estimate.rate),
                     _format_catch_up(one.lag, estimate),
                 ]
             )
@@ -223,19 +223,19 @@ def _format_catch_up(lag: int | None, estimate: CatchUpEstimate | None) -> str:
         return "-"
     if estimate.seconds_left is None:
         return "never at this rate"
-    return f"in {format_duration(estimate.seconds_left)}" if estimate.seconds_left else "keeps up"
+    return f"in {format_seconds(estimate.seconds_left)}" if estimate.seconds_left else "keeps up"
 
 
 def _describe_pace(lag: int, estimates: dict[tuple[str, int], CatchUpEstimate]) -> str:
     """How fast the whole group reads. It is up to date when its slowest partition is."""
     if not estimates:
         return ""
-    text = f", {format_rate(sum(one.rate for one in estimates.values()))}"
+    text = f", {format_record_rate(sum(one.rate for one in estimates.values()))}"
     left = [one.seconds_left for one in estimates.values() if one.seconds_left is not None]
     if len(left) < len(estimates):
         return text
     if max(left):
-        return f"{text}, up to date in {format_duration(max(left))}"
+        return f"{text}, up to date in {format_seconds(max(left))}"
     return f"{text}, keeps up" if lag else text
 
 

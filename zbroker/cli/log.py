@@ -16,7 +16,7 @@ import click
 
 from zbroker._util.text import escape_text
 from zbroker.cli.errors import CommandGroup, check_system
-from zbroker.cli.formatting import escape_json, format_count, format_duration, format_size, format_timestamp
+from zbroker.cli.formatting import escape_json, format_count, format_seconds, format_size, format_timestamp
 from zbroker.cli.parsing import epilog, json_option
 from zbroker.cli.terminal import on_terminal, print_json, print_line
 from zbroker.errors import DataDamaged, DataFolderError, ZBrokerError
@@ -99,7 +99,7 @@ def _batch_line(found: ScannedBatch | DamagedRange) -> str:
         f"  offset {first}" if first == last else f"  offsets {first}-{last}",
         f"epoch {header.leader_epoch}",
         f"appended {format_timestamp(header.append_time)}",
-        f"run time {format_duration(header.run_time / 1000)}",
+        f"run time {format_seconds(header.run_time / 1000)}",
         *([] if header.is_marker else [f"records of {' to '.join(dict.fromkeys(times))}"]),
         f"{_codec_name(header.compression)} {header.size} B",
         f"at {found.position}",

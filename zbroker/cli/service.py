@@ -9,7 +9,7 @@ import click
 
 from zbroker._util.text import escape_text
 from zbroker.cli.errors import CommandGroup
-from zbroker.cli.formatting import align_facts, format_duration, format_known, format_timestamp
+from zbroker.cli.formatting import align_facts, format_known, format_seconds, format_timestamp
 from zbroker.cli.parsing import NodeName, epilog, json_option, with_admin
 from zbroker.cli.terminal import print_error, print_info, print_json, print_line, print_table
 
@@ -51,7 +51,7 @@ def _row(copy: ServiceDescription) -> list[str]:
         copy.node,
         copy.state,
         format_known(copy.pid, unknown="-"),
-        format_known(copy.age, format_duration, "-"),
+        format_known(copy.age, format_seconds, "-"),
         format_known(copy.restarts, unknown="-"),
         _last_exit(copy),
         _ago(min(moved, default=None)) if copy.bridges else "-",
@@ -59,7 +59,7 @@ def _row(copy: ServiceDescription) -> list[str]:
 
 
 def _ago(seconds: float | None) -> str:
-    return "none yet" if seconds is None else f"{format_duration(seconds)} ago"
+    return "none yet" if seconds is None else f"{format_seconds(seconds)} ago"
 
 
 def _last_exit(copy: ServiceDescription) -> str:

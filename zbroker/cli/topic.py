@@ -17,7 +17,7 @@ import click
 from zbroker._util.text import command_line
 from zbroker.cli.cluster import awaited_replicas
 from zbroker.cli.errors import CommandGroup
-from zbroker.cli.formatting import align_facts, format_count, format_known, format_rate, format_size
+from zbroker.cli.formatting import align_facts, format_count, format_known, format_record_rate, format_size
 from zbroker.cli.parsing import (
     START,
     NodeName,
@@ -168,7 +168,7 @@ def _print_sizes(topics: Sequence[TopicDescription], as_json: bool) -> None:
         if any(part.size is None for part in one.partitions):
             return [one.name, "?", "?"]
         size = sum(part.size or 0 for part in one.partitions)
-        return [one.name, format_size(size), format_rate(sum(part.records_rate or 0 for part in one.partitions))]
+        return [one.name, format_size(size), format_record_rate(sum(part.records_rate or 0 for part in one.partitions))]
 
     if as_json:
         print_json(topics)
@@ -241,7 +241,7 @@ _OPTIONAL_COLUMNS: dict[str, Callable[[PartitionDescription], str]] = {
 def _partition_row(part: PartitionDescription) -> list[str]:
     end = part.high_watermark
     records = None if end is None or part.start_offset is None else end - part.start_offset
-    rate = format_known(part.records_rate, format_rate)
+    rate = format_known(part.records_rate, format_record_rate)
     if part.bytes_rate:
         rate += f" {format_size(part.bytes_rate)}/s"
     return [
@@ -269,7 +269,7 @@ def _describe_totals(found: TopicDescription) -> str:
     parts = found.partitions
     records = format_count(_count_records(parts), "record")
     size = format_size(sum(part.size or 0 for part in parts))
-    rate = format_rate(sum(part.records_rate or 0 for part in parts))
+    rate = format_record_rate(sum(part.records_rate or 0 for part in parts))
     copies = int(found.settings.get("replicas", 1))
     silent = sum(part.high_watermark is None for part in parts)
     text = f"{records}, {size}, {rate}"

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from zbroker.cli.errors import CommandGroup
-from zbroker.cli.formatting import align_facts, format_duration, format_known
+from zbroker.cli.formatting import align_facts, format_known, format_seconds
 from zbroker.cli.parsing import TransactionalId, epilog, json_option, with_admin, yes_option
 from zbroker.cli.terminal import confirm, print_info, print_json, print_list
 
@@ -41,8 +41,8 @@ def list_transactions(admin: Admin, idle: bool, as_json: bool) -> None:
         lambda one: [
             one.name,
             one.state,
-            format_known(one.age, format_duration, "-"),
-            format_duration(one.timeout),
+            format_known(one.age, format_seconds, "-"),
+            format_seconds(one.timeout),
             ", ".join(sorted({topic for topic, _ in one.partitions})) or "-",
         ],
         numbers=("age", "timeout"),
@@ -63,8 +63,8 @@ def describe(admin: Admin, name: str, as_json: bool) -> None:
         return
     facts = [
         ("id", found.name),
-        ("state", found.state if found.age is None else f"{found.state}, begun {format_duration(found.age)} ago"),
-        ("timeout", format_duration(found.timeout)),
+        ("state", found.state if found.age is None else f"{found.state}, begun {format_seconds(found.age)} ago"),
+        ("timeout", format_seconds(found.timeout)),
         ("producer", f"{found.producer_id}, epoch {found.producer_epoch}"),
         ("last outcome", found.last_outcome or "-"),
         ("partitions", ", ".join(f"{topic}/{number}" for topic, number in found.partitions) or "-"),

@@ -52,7 +52,7 @@ from zbroker.errors import (
 )
 from zbroker.protocol.messages import Topic, User
 from zbroker.streams.admin import AppAdmin
-from zbroker.streams.topology import internal_topic, is_internal
+from zbroker.streams.topology import internal_topic, is_app_topic
 from zbroker.streams.worker.registry import REGISTRY
 
 RETRY_S = 1.0
@@ -215,7 +215,7 @@ class Feed:
 
     def _app_names(self) -> list[str]:
         topics = (
-            [topic.name for topic in self._view.newest.topics if is_internal(topic.name)] if self._view.newest else []
+            [topic.name for topic in self._view.newest.topics if is_app_topic(topic.name)] if self._view.newest else []
         )
         return [name for topic in topics if topic == internal_topic(name := topic.split(".")[1], REGISTRY)]
 

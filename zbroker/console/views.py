@@ -17,7 +17,7 @@ from zbroker.client.catch_up import estimate_catch_up
 from zbroker.client.records import ClusterOverview, GroupDescription, PartitionDescription, TopicDescription
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.fields import schema_fields
-from zbroker.streams.topology import is_internal as is_of_app
+from zbroker.streams.topology import is_app_topic
 from zbroker.topics import is_internal
 
 RATE_SPAN_S_MIN, RATE_SPAN_S_MAX = 0.9, 30
@@ -132,7 +132,7 @@ class ClusterView:
 
 def _is_internal(topic: str) -> bool:
     """Whether its records are the cluster's or an app's bookkeeping, which nobody thinks of as sent."""
-    return is_internal(topic) or is_of_app(topic)
+    return is_internal(topic) or is_app_topic(topic)
 
 
 def _controller(name: str | None, nodes: list[dict[str, Any]]) -> str | None:

@@ -28,7 +28,7 @@ from zbroker.streams.task.commit_log import read_progress_as
 from zbroker.streams.task.partition import RemotePartition, describe, partitions_of
 from zbroker.streams.task.progress import Place, ProgressSummary
 from zbroker.streams.task.scheduler import Scheduler
-from zbroker.streams.topology import check_app_name, commit_log_topic, internal_topic, is_internal
+from zbroker.streams.topology import check_app_name, commit_log_topic, internal_topic, is_app_topic
 from zbroker.streams.worker.host import ClusterHost
 from zbroker.streams.worker.registry import REGISTRY, PipelineEntry, find_partition, read_registry, write_record
 from zbroker.streams.worker.worker import state_folder
@@ -107,7 +107,7 @@ class AppAdmin(StreamsClient):
 
     def apps(self) -> list[AppSummary]:
         """Returns all apps, sorted by name. An app that cannot be read is listed with its `error`."""
-        topics = [topic.name for topic in self.topics() if is_internal(topic.name)]
+        topics = [topic.name for topic in self.topics() if is_app_topic(topic.name)]
         names = [name for topic in topics if topic == internal_topic(name := topic.split(".")[1], REGISTRY)]
         return [self._summary(name) for name in names]
 
@@ -280,7 +280,7 @@ async def _total_lag(
 async def _lag(partition: RemotePartition, position: Place) -> int:
     ends = await partition.offsets()
     first = max(position.offset if position.topic_id == partition.topic.topic_id else 0, ends.log_start_offset)
-    if not is_internal(position.topic) or ends.offset - first > MARKERS_MAX:
+    if not is_app_topic(position.topic) or ends.offset - first > MARKERS_MAX:
         return max(0, ends.offset - first)
     counts: list[int] = []
     try:

@@ -31,7 +31,7 @@ from zbroker.streams.task.progress import TaskSettings, failure
 from zbroker.streams.task.scheduler import OnReply, Scheduler
 from zbroker.streams.task.sink import to_json
 from zbroker.streams.task.task_manager import TaskManager
-from zbroker.streams.topology import Pipeline, Stage, is_internal
+from zbroker.streams.topology import Pipeline, Stage, is_app_topic
 from zbroker.streams.windows import Duration, milliseconds
 from zbroker.streams.worker.host import JobRunner, log
 from zbroker.streams.worker.registry import PipelineEntry, internal_topics, started
@@ -287,7 +287,7 @@ class AppSimulation:
 
     def _logs(self, topic: str) -> list[MemoryLog]:
         if topic not in self.broker.logs:
-            known = ", ".join(name for name in self.broker.logs if not is_internal(name))
+            known = ", ".join(name for name in self.broker.logs if not is_app_topic(name))
             raise UnknownTopic(f"the app does not use a topic {topic!r}; it uses: {known}", topic=topic)
         return self.broker.logs[topic]
 

@@ -17,7 +17,7 @@ from zbroker.streams.task.commit_log import DELETED, SKIP, read_progress
 from zbroker.streams.task.partition import RemotePartition, describe, partitions_of
 from zbroker.streams.task.progress import Place, Position, Progress
 from zbroker.streams.task.scheduler import Scheduler
-from zbroker.streams.topology import is_internal
+from zbroker.streams.topology import is_app_topic
 
 
 class TaskSkip(NamedTuple):
@@ -92,7 +92,7 @@ class _Inputs:
         return self._starts[name, number]
 
     async def _find_topic(self, name: str) -> messages.Topic | None:
-        if is_internal(name):  # the app itself deletes what it has processed
+        if is_app_topic(name):  # the app itself deletes what it has processed
             return None
         try:
             topic = (await describe(self._scheduler, [name])).get(name)

@@ -164,7 +164,7 @@ class Pipeline(msgspec.Struct, eq=False):
     @property
     def outputs(self) -> set[str]:
         """The application's topics that the pipeline writes."""
-        return {topic for stage in self.stages for topic in stage.outputs if not is_internal(topic)}
+        return {topic for stage in self.stages for topic in stage.outputs if not is_app_topic(topic)}
 
     @property
     def topics(self) -> set[str]:
@@ -292,7 +292,7 @@ def check_app_name(name: str) -> str:
     return name
 
 
-def is_internal(topic: str) -> bool:
+def is_app_topic(topic: str) -> bool:
     """Whether a topic belongs to an app."""
     return topic.startswith(f"{PREFIX}.")
 

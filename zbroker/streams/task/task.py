@@ -57,7 +57,7 @@ from zbroker.streams.task.rest import RestingSenders
 from zbroker.streams.task.scheduler import TOPIC_GONE, Host, Scheduler
 from zbroker.streams.task.sink import Sink
 from zbroker.streams.task.table_writers import TableWriter, table_writers
-from zbroker.streams.topology import Pipeline, Stage, is_internal
+from zbroker.streams.topology import Pipeline, Stage, is_app_topic
 
 TaskState = Literal["restoring", "running", "stopping", "closed", "failed"]
 TaskEvent = Literal["restored", "stop", "stopped", "migrated", "error"]
@@ -248,7 +248,7 @@ class Task:
                 waiting = f"topic {missing}, which is being restored"
             elif self._settings.cluster_id not in ("", cluster):
                 waiting = "`zbroker restore`, because the cluster is not the one on which the app started"
-            elif is_internal(missing):
+            elif is_app_topic(missing):
                 reset = command_line("app reset", self.stage.pipeline.app)
                 raise failure(f"the internal topic {missing} was deleted; run `{reset}`")
             else:
