@@ -72,8 +72,9 @@ class Produce(Action):
         key, value = to_bytes(self.key[1], self.key[0], "key"), to_bytes(self.value[1], self.value[0], "value")
         headers = self._headers()
         partition = parse_number(self.partition, "partition") if self.partition else None
-        options = {"key": client.key, "client_id": CLIENT_ID, "linger_ms": 0, "delivery_timeout": client.timeout}
-        async with AsyncProducer(client.servers, **options) as producer:
+        async with AsyncProducer(
+            client.servers, key=client.key, client_id=CLIENT_ID, linger_ms=0, delivery_timeout=client.timeout
+        ) as producer:
             return await producer.send_and_wait(check_name(self.name), value, key, partition=partition, headers=headers)
 
     def _headers(self) -> list[tuple[str, bytes | None]]:
