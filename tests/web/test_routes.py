@@ -100,7 +100,7 @@ REFUSED = [
     ("GET", "/topics/{}/records?limit=10001", 400, "1 to 10000"),
     ("GET", "/events", 400, "name a topic"),
     ("GET", "/events?topic=missing", 404, "no topic"),
-    ("GET", "/tables/{}/a", 400, "no table"),
+    ("GET", "/tables/{}/a", 400, "not a table"),
     ("GET", "/tables/missing/a", 404, "create it"),
     ("GET", "/nothing", 404, "openapi.json"),
 ]
