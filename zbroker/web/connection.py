@@ -18,7 +18,7 @@ UNREAD_S = 30
 """A client that has taken nothing of its answer for so long is dropped."""
 
 _RECEIVING = (h11.IDLE, h11.SEND_BODY)
-_RECEIVED = (h11.DONE, h11.MUST_CLOSE, h11.MIGHT_SWITCH_PROTOCOL)
+_RECEIVED = (h11.DONE, h11.MUST_CLOSE, h11.MIGHT_SWITCH_PROTOCOL)  # type: ignore[attr-defined]  # not in __all__
 """The last state is that after `Upgrade: h2c`, which Java's client sends by default."""
 _METHODS = (b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTIONS", b"PATCH")
 
