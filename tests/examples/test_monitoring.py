@@ -205,6 +205,16 @@ def test_alerts_on_the_series_of_services(tmp_path):
     firing(tmp_path, [], {5: "", 15: "ServiceRestarts", 32: "ServiceRestarts BridgeIdle"}, more=more)
 
 
+@pytest.mark.parametrize("code", ["service_failing", "service_not_running"])
+@pytest.mark.parametrize(
+    ("unhealthy", "expected"), [(1, {3: "Unhealthy", 16: "Unhealthy"}), (0, {3: "", 16: "Finding"})]
+)
+def test_the_finding_of_a_scheduled_service_is_only_a_warning(tmp_path, code, unhealthy, expected):
+    labels = f'{{job="zbroker",code="{code}",subject="nightly"}}'
+    more = [(f"zbroker_finding{labels}", "1+0x40"), (f"zbroker_finding_unhealthy{labels}", f"{unhealthy}+0x40")]
+    firing(tmp_path, [], expected, more=more)
+
+
 def test_prometheus_takes_the_files_as_they_are_and_runs_every_rule(seen):
     promtool("check", "config", FOLDER / "prometheus.yml")
     assert [rule["health"] for rule in seen.rules] == ["ok"] * len(RULES)

@@ -4,10 +4,12 @@ import contextlib
 import signal
 import subprocess
 import sys
+import urllib.request
 
 import pytest
 from services.plant_files import PATIENCE, copy_example
 from support.bridges import Mosquitto, row_count
+from support.inboxes import Webhook
 
 from zbroker import Admin
 from zbroker.testing.nodes import free_ports, wait_for
@@ -32,14 +34,19 @@ def running_dev(log, *options):
 def test_dev_runs_the_whole_factory(tmp_path, nodes):
     port = free_ports(10 * nodes)
     log = tmp_path / "log"
-    with Mosquitto(tmp_path) as mosquitto:
-        file = copy_example(tmp_path / "plant", "127.0.0.1", mosquitto.port)
+    web_port = free_ports(1)
+    with Mosquitto(tmp_path) as mosquitto, Webhook() as webhook:
+        file = copy_example(tmp_path / "plant", "127.0.0.1", mosquitto.port, web_port=web_port, webhook=webhook.url)
         with (
             running_dev(log, "--services", file, "--port", port, "--nodes", nodes),
             Admin(f"127.0.0.1:{port}", PATIENCE) as admin,
         ):
             wait_for(lambda: "[tickets] ticket: plant/oven-3 is too hot" in log.read_text(), PATIENCE, "a ticket")
             wait_for(lambda: row_count(f"sqlite:///{file.parent}/plant.db", "readings"), PATIENCE, "rows")
+            wait_for(lambda: "[web] zbroker: serving" in log.read_text(), PATIENCE, "the web server")
+            opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+            with opener.open(f"http://127.0.0.1:{web_port}/topics/readings/records?last=3", timeout=PATIENCE) as answer:
+                assert b"celsius" in answer.read()
             admin.restart_service("nightly")
             wait_for(lambda: admin.describe_service("nightly")[0].last_success, PATIENCE, "the backup")
             copies = admin.services()

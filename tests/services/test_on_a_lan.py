@@ -37,6 +37,7 @@ RIGHTS = {
     "archive": "--read readings --group archive",
     "ovens": "--app ovens --read readings --write averages --write alarms --write rejected",
     "tickets": "--read alarms --group tickets",
+    "web": "",
 }
 
 

@@ -157,6 +157,8 @@ def test_a_missed_run_is_made_up_once_and_its_failure_outlasts_a_restart(node, a
     node.start(PATIENCE)
     (finding,) = wait_for(lambda: findings(admin), PATIENCE, "the finding").values()
     assert (finding.code, finding.unhealthy) == ("service_failing", False)
+    warning = 'zbroker_finding_unhealthy{code="service_failing",subject="yearly@node1"} 0.0'
+    wait_for(lambda: warning in page(node, "/metrics"), PATIENCE, "the metric")
     assert (tmp_path / "runs").read_text() == "x"
     (tmp_path / "mended").touch()
     admin.restart_service("yearly")

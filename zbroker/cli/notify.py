@@ -124,15 +124,7 @@ def notify(
     Each URL is an Apprise URL, which names a service and a recipient. Without arguments, the URLs are taken from
     ZBROKER_NOTIFY, which keeps passwords out of the process list.
     """
-    if bool(topics) != bool(group):
-        raise click.UsageError("--topic and --group need each other: the group keeps the place in the topic")
-    limits = dict(silent)
-    if len(limits) < len(silent):
-        raise click.UsageError("--silent names a topic twice")
-    destinations = _open_destinations(urls)
-    is_heartbeat_only = heartbeat and not (test or limits or topics)
-    if not destinations and not is_heartbeat_only:
-        raise click.UsageError(f"name a URL, such as ntfys://ntfy.example.org/plant, or set {URLS_VARIABLE}")
+    destinations = check_options(urls, silent, topics, group, heartbeat, test=test)
     if test:
         _send_test(destinations)
         return
@@ -141,10 +133,31 @@ def notify(
     from zbroker.notify.run import Notifier
 
     log_to_stderr()
-    settings = NotifySettings(servers, timeout, after, limits, tuple(dict.fromkeys(topics)), group, heartbeat)
+    settings = NotifySettings(servers, timeout, after, dict(silent), tuple(dict.fromkeys(topics)), group, heartbeat)
     context = Context(settings, print_info, partial(print_error, kind="warning"), cluster_name=servers)
     with open_admin(servers, timeout) as admin, contextlib.suppress(KeyboardInterrupt):
         Notifier(context, admin, destinations).run()
+
+
+def check_options(
+    urls: Sequence[str],
+    silent: Sequence[tuple[str, int]],
+    topics: Sequence[str],
+    group: str | None,
+    heartbeat: str | None,
+    *,
+    test: bool,
+) -> list[Destination]:
+    """Returns the destinations, if the options fit together. Nothing is sent."""
+    if bool(topics) != bool(group):
+        raise click.UsageError("--topic and --group need each other: the group keeps the place in the topic")
+    if len(dict(silent)) < len(silent):
+        raise click.UsageError("--silent names a topic twice")
+    destinations = _open_destinations(urls)
+    is_heartbeat_only = heartbeat and not (test or silent or topics)
+    if not destinations and not is_heartbeat_only:
+        raise click.UsageError(f"name a URL, such as ntfys://ntfy.example.org/plant, or set {URLS_VARIABLE}")
+    return destinations
 
 
 def _open_destinations(urls: Sequence[str]) -> list[Destination]:

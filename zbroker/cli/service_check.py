@@ -7,7 +7,7 @@ import io
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -99,6 +99,8 @@ def _parse(service: ServiceConfig) -> None:
             _check_bridges(service, ctx)
         elif service.words[:2] == ("app", "run"):
             _check_app(ctx.params["target"])
+        elif service.words[0] == "notify":
+            _check_notify(ctx.params)
 
 
 def _check_bridges(service: ServiceConfig, ctx: click.Context) -> None:
@@ -108,6 +110,20 @@ def _check_bridges(service: ServiceConfig, ctx: click.Context) -> None:
     bridges = read_settings(ctx, options.pop("config"), options)
     if service.one_of and any(settings.source.kind == "sub" for settings in bridges.values()):
         raise ConfigError(SUB_NEEDS_NODE)
+
+
+def _check_notify(options: Mapping[str, Any]) -> None:
+    """Tries the URLs too, since nobody would hear that this service fails."""
+    from zbroker.cli.notify import check_options
+
+    check_options(
+        options["urls"],
+        options["silent"],
+        options["topics"],
+        options["group"],
+        options["heartbeat"],
+        test=options["test"],
+    )
 
 
 def _check_app(target: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from datetime import UTC, datetime, tzinfo
 
 CLOCK_RESET_S = 3 * 3600
@@ -33,6 +34,10 @@ def check_schedule(text: str) -> str:
         ) from None
     if due == math.inf:
         raise ValueError(f"found {text!r}, which is never due")
+    minute, hour = expression.split()[-5:-3]
+    for field, unit, count in (minute, "minutes", 60), (hour, "hours", 24):
+        if any(int(step) > count for step in re.findall(r"/(\d+)", field)):
+            raise ValueError(f"found {text!r}, which cron would run every {count} {unit}; a step cannot be longer")
     return expression
 
 
@@ -62,6 +67,12 @@ class Schedule:
         self._last_run = began
         self._due = next_time(self._expression, began, self._zone)
         self._after_reset: tuple[float, float] | None = None
+
+    def set_zone(self, zone: tzinfo) -> None:
+        """Follows the machine's time zone, which is often set only after the node has been installed."""
+        if zone != self._zone:
+            self._zone = zone
+            self.on_run(self._last_run)
 
     def due(self, now: float) -> float:
         """Returns when the next run is due, which may be in the past."""

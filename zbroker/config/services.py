@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 
+from zbroker._util.encodings import ODD_SPACES, detect_encoding
 from zbroker.config import paths, yaml
 from zbroker.config.schedule import check_schedule
 from zbroker.config.yaml import YamlValue
@@ -28,7 +29,13 @@ KEYS = ("zbroker", "command", "nodes", "one_of", "key", "env", "env_file", "fold
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", re.ASCII)
 _VARIABLE = re.compile(r"[A-Za-z_]\w*", re.ASCII)
-_SHELL_OPERATOR = re.compile(r"[|&;<]|&&|\|\||[12&]?>>?|2>&1|[12]?>>?/.*")
+_SHELL_OPERATOR = re.compile(r"[|&<]|&&|\|\||[12&]?>.*|.*;")
+_SHELL_VARIABLE = re.compile(r"\$[{(]|(?<!/)\$[A-Za-z_]")  # but not MQTT's /$SYS
+_NEXT_COMMAND = re.compile(r"\n[^\s-]")
+# Unless the text is a `|` block, YAML has made a space of the newline after a backslash.
+_QUOTING = re.compile(r"""(?P<continuation>\\\n|(?<=\s)\\ )|'[^']*'|"(?:\\.|[^"\\])*"|\\.""", re.DOTALL)
+_QUOTED_VALUE = re.compile(r"""(['"])(.*?)\1(?:\s+#.*)?""")
+_TYPOGRAPHIC_QUOTES = tuple("\u2018\u201a\u201c\u201e\u00ab")
 _NODES_EXPECTED = "all, or a list of node names"
 
 
@@ -116,21 +123,37 @@ def read_dev_services(file: Path, nodes: Sequence[str], key: Path | None) -> tup
 def read_env_file(file: Path) -> dict[str, str]:
     """Returns the variables in lines of `NAME=value`. Raises `ConfigError`, which never quotes a line."""
     try:
-        text = file.read_text(encoding="utf-8-sig", errors="surrogateescape")
+        data = file.read_bytes()
+        text = data.decode(detect_encoding(data), errors="surrogateescape").lstrip("\ufeff")
     except OSError as error:
         raise ConfigError(f"the env_file {file} cannot be read: {error.strerror}") from None
+    except UnicodeDecodeError:
+        raise ConfigError(f"the env_file {file} is not text; save it as UTF-8") from None
     variables = {}
-    for number, line in enumerate(map(str.strip, text.split("\n")), 1):
+    for number, line in enumerate(map(str.strip, re.split(r"\r\n?|\n", text)), 1):
         if not line or line.startswith("#"):
             continue
-        name, equals, value = (part.strip() for part in line.removeprefix("export ").partition("="))
+        name, equals, value = (part.strip() for part in re.sub(r"^export\s", "", line).partition("="))
         if not (equals and _VARIABLE.fullmatch(name)) or "\0" in value:
             raise ConfigError(f"{file}:{number}: expected NAME=value")
         if name == "ZBROKER_KEY":
             raise ConfigError(f"{file}:{number}: found ZBROKER_KEY; name the key file with the service's `key`")
-        is_quoted = len(value) >= 2 and value[0] == value[-1] and value[0] in "'\""
-        variables[name] = value[1:-1] if is_quoted else value
+        variables[name] = _unquote(value, f"{file}:{number}")
     return variables
+
+
+def _unquote(value: str, location: str) -> str:
+    """Returns a value of an `env_file` without its quotes, and without a comment after them."""
+    if quoted := _QUOTED_VALUE.fullmatch(value):
+        return quoted[2]
+    if value.startswith(("'", '"')):
+        raise ConfigError(
+            f"{location}: the value begins with a quote and does not end with it; keep a value on one line, and put "
+            "the other kind of quotes around a value that has a quote"
+        )
+    if value.startswith(_TYPOGRAPHIC_QUOTES):
+        raise ConfigError(f'{location}: found typographic quotes, expected straight ones (") or none')
+    return value
 
 
 def _entries(item: YamlValue | None) -> dict[str, tuple[YamlValue, YamlValue]]:
@@ -233,12 +256,24 @@ def _words(item: YamlValue) -> tuple[str, ...]:
 
 
 def _split(item: YamlValue, text: str) -> list[str]:
+    """Returns the words as a shell would split them, and refuses what only a shell could do."""
+    text = _QUOTING.sub(lambda found: "" if found["continuation"] else found[0], text.strip())
     try:
         words = shlex.split(text)
     except ValueError as problem:
         item.fail(f"the command cannot be split into words: {str(problem).lower()}")
-    if any(_SHELL_OPERATOR.fullmatch(word) and word in text.split() for word in words):
-        item.fail("found a pipe, a redirection or & in the command, and no shell runs; write `command: [sh, -c, '…']`")
+    unquoted = _QUOTING.sub(".", text)
+    advice = "and no shell runs; write `command: [sh, -c, '…']`"
+    if any(_SHELL_OPERATOR.fullmatch(word) for word in unquoted.split()):
+        item.fail(f"found a pipe, a redirection, ; or & in the command, {advice}")
+    if _NEXT_COMMAND.search(unquoted):
+        item.fail(f"found a second command on the next line, {advice}, or end the line before it with a backslash")
+    if _SHELL_VARIABLE.search(unquoted):
+        item.fail(f"found a $ that a shell would expand, {advice}, or put a $ that is text in single quotes")
+    if ODD_SPACES.search(unquoted):
+        item.fail("found a no-break space or the like in the command, expected a plain space; type it again")
+    if any(word.rpartition("=")[2].startswith(_TYPOGRAPHIC_QUOTES) for word in unquoted.split()):
+        item.fail('found typographic quotes in the command, expected straight ones (")')
     return words
 
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import logging.handlers
 import re
+import sys
 from collections.abc import Iterable
 from urllib.parse import quote, unquote
 
@@ -17,6 +19,8 @@ BODY_MAX = 30_000
 CAUSE_PREFIX = "Socket Exception: "
 """How Apprise begins the line with the cause of a failure, such as a refused password. It logs that for debugging."""
 _SCHEME = re.compile(r"([a-z][a-z0-9]{1,15})://", re.IGNORECASE)
+_DROPPED = re.compile(r"dropp(ed|ing)|ignor(ed|ing) invalid", re.IGNORECASE)
+"""How Apprise warns of a wrong recipient. It then reports success for the others."""
 
 # A result has only the lines that Apprise's logger lets through. They may have secrets, so they go nowhere else.
 logging.getLogger("apprise").setLevel(logging.DEBUG)
@@ -47,13 +51,14 @@ class Destination:
         if scheme is None:
             raise BadUrl(f"expected URL {number} to begin with a service, such as mailtos://, ntfys:// or json://")
         self.name = f"URL {number} ({scheme[1]})"
-        # Without async_mode, Apprise sends on the caller's thread, and leaves no thread that the exit would wait for.
-        service = apprise.Apprise.instantiate(url, asset=apprise.AppriseAsset(app_id="zbroker", async_mode=False))
+        service, warnings = _instantiate(url)
         if service is None:
             advice = "compare it with Apprise's documentation"
             if scheme[1].lower() in ("http", "https"):
                 advice = "for a webhook, write json:// or jsons:// instead"
             raise BadUrl(f"the service or the form of {self.name} is wrong: {advice}")
+        if mistake := _misreading(url, service.host or "", warnings):
+            raise BadUrl(f"{self.name} {mistake}")
         if service.overflow_mode == apprise.OverflowMode.UPSTREAM:
             service.overflow_mode = apprise.OverflowMode.SPLIT  # a service would refuse a long message for ever
         self.id = hashlib.pbkdf2_hmac("sha256", url.encode(errors="replace"), b"zbroker notify", 20_000).hex()[:12]
@@ -84,6 +89,35 @@ class Destination:
         raise NotDelivered(hide_url(": ".join(dict.fromkeys(reasons)), self._url) or "Apprise gives no reason")
 
 
+def _instantiate(url: str) -> tuple[apprise.NotifyBase | None, list[str]]:
+    """Returns Apprise's service for a URL, and the warnings that Apprise has logged about the URL."""
+    logger = logging.getLogger("apprise")
+    handler = logging.handlers.BufferingHandler(capacity=sys.maxsize)
+    handler.setLevel(logging.WARNING)
+    logger.addHandler(handler)
+    try:
+        # Without async_mode, Apprise sends on the caller's thread, and leaves no thread that the exit would wait for.
+        service = apprise.Apprise.instantiate(url, asset=apprise.AppriseAsset(app_id="zbroker", async_mode=False))
+    finally:
+        logger.removeHandler(handler)
+    return service, [record.getMessage() for record in handler.buffer]
+
+
+def _misreading(url: str, host: str, warnings: Iterable[str]) -> str:
+    """Returns how Apprise would take a URL for something else than was meant; empty if it would not."""
+    address, _, query = url.partition("://")[2].partition("?")
+    authority = address.partition("/")[0].lower()
+    if re.search(r"\s", url):
+        return "has a space, or is followed by text that is no URL; write a space in a URL as %20"
+    if authority.count("@") > 1 and not authority.rpartition("@")[2].startswith(host.lower()):
+        return "has an @ in its user or password, whose rest would be taken for the host; write it as %40"
+    if re.search(r";(?![\w+:-]+=)", query):
+        return "has a ; that would cut off a value; write it as %3B"
+    if any(_DROPPED.search(warning) for warning in warnings):
+        return "has a recipient or an option that is not valid, and would be left out"
+    return ""
+
+
 def open_destinations(texts: Iterable[str]) -> list[Destination]:
     """Returns the destinations in texts, each of which has URLs that are separated by spaces or commas.
 
@@ -92,7 +126,10 @@ def open_destinations(texts: Iterable[str]) -> list[Destination]:
     """
     urls: list[str] = []
     for text in texts:
-        urls += parse_urls(text) or [text]  # type: ignore[no-untyped-call]
+        if _SCHEME.match(text.strip()):
+            urls += parse_urls(text) or [text]  # type: ignore[no-untyped-call]
+        else:
+            urls.append(text)  # to be refused: Apprise would skip everything before the first URL that it knows
     return [Destination(url, number) for number, url in enumerate(dict.fromkeys(urls), 1)]
 
 

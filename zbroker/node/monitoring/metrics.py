@@ -177,6 +177,11 @@ LABELLED_METRICS: dict[str, tuple[str, tuple[str, ...], Callable[[NodeMetrics], 
         ("code", "subject"),
         lambda node: ((finding.code, finding.subject, 1) for finding in node.findings),
     ),
+    "finding_unhealthy": (
+        "1 for a problem that makes the cluster unhealthy, 0 for a warning",
+        ("code", "subject"),
+        lambda node: ((finding.code, finding.subject, finding.unhealthy) for finding in node.findings),
+    ),
     "peer_linked": ("1 while the peer is linked", ("peer",), lambda node: node.peers.items()),
     "dropped_total": ("dropped replies, requests and clients", ("reason",), lambda node: sorted(node.counters.items())),
     "audit_events_total": (

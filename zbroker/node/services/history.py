@@ -9,6 +9,8 @@ from typing import NamedTuple
 FAILING_ENDS = 3
 FAILING_WINDOW_S = 300.0
 """So many ends within this time are a failure, and running for this long ends the failure."""
+OVERDUE_S = 3600.0
+"""A scheduled run that has held up the next run for this long is a failure. If it hangs, no run would ever follow."""
 
 
 class Exit(NamedTuple):

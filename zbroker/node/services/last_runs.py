@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import threading
+from collections.abc import Collection
 from pathlib import Path
 from typing import Annotated
 
@@ -39,7 +40,7 @@ class LastRun(msgspec.Struct, frozen=True):
 
 
 class LastRuns:
-    """The file. It is read at the first use. For the services' threads."""
+    """The file. It is read at the first use. For any thread that may block."""
 
     def __init__(self, folder: Path, report: ReportEvent) -> None:
         self._file = folder / FILE
@@ -57,20 +58,33 @@ class LastRuns:
         with self._lock:
             runs = self._load()
             runs[name] = run
-            partial = self._file.with_suffix(".partial")
+            self._write(runs)
+
+    def keep_only(self, names: Collection[str]) -> None:
+        """Forgets all other services, so that a schedule which is put back into the file makes nothing up."""
+        with self._lock:
+            runs = self._load()
+            removed = [name for name in runs if name not in names]
+            for name in removed:
+                del runs[name]
+            if removed:
+                self._write(runs)
+
+    def _write(self, runs: dict[str, LastRun]) -> None:
+        partial = self._file.with_suffix(".partial")
+        try:
+            with partial.open("wb") as file:
+                file.write(msgspec.json.encode(runs))
+                file.flush()
+                flush(file.fileno())
+            partial.replace(self._file)
+            folder = os.open(self._file.parent, os.O_RDONLY)
             try:
-                with partial.open("wb") as file:
-                    file.write(msgspec.json.encode(runs))
-                    file.flush()
-                    flush(file.fileno())
-                partial.replace(self._file)
-                folder = os.open(self._file.parent, os.O_RDONLY)
-                try:
-                    flush(folder)
-                finally:
-                    os.close(folder)
-            except OSError as error:
-                self._report("service_runs_unknown", file=str(self._file), error=error.strerror)
+                flush(folder)
+            finally:
+                os.close(folder)
+        except OSError as error:
+            self._report("service_runs_unknown", file=str(self._file), error=error.strerror)
 
     def _load(self) -> dict[str, LastRun]:
         if self._runs is None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import io
 import os
 import stat
 import sys
@@ -82,6 +84,12 @@ def local_zone() -> tzinfo:
     with contextlib.suppress(OSError, ValueError, KeyError):
         if not os.path.isabs(name):
             return ZoneInfo(name)
-        with open(name, "rb") as file:
-            return ZoneInfo.from_file(file)
+        return _parse_zone(Path(name).read_bytes())
     return datetime.now().astimezone().tzinfo or UTC
+
+
+@functools.lru_cache(maxsize=1)  # zones are compared by identity
+def _parse_zone(data: bytes) -> tzinfo:
+    from zoneinfo import ZoneInfo
+
+    return ZoneInfo.from_file(io.BytesIO(data))

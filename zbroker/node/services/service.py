@@ -18,13 +18,13 @@ from typing import NamedTuple
 
 from zbroker._util.child_processes import Child, Keeper
 from zbroker.broker.interfaces import ReportEvent
-from zbroker.config.schedule import Schedule
+from zbroker.config.schedule import Schedule, next_time
 from zbroker.config.services import ServiceConfig
 from zbroker.errors import ConfigError
 from zbroker.metadata.health.service_checks import FailingService
 from zbroker.node.restart_loop import keep_running
 from zbroker.node.services import launch
-from zbroker.node.services.history import Exit, History
+from zbroker.node.services.history import OVERDUE_S, Exit, History
 from zbroker.node.services.last_runs import LastRun, LastRuns
 from zbroker.node.services.output import Output
 from zbroker.protocol.messages import ServiceCopy, ServiceState
@@ -77,6 +77,8 @@ class Service:
         self._schedule: Schedule | None = None
         self._next_run: float | None = None
         self._succeeded: float | None = None
+        self._overdue_at = math.inf
+        """The monotonic time at which the current scheduled run counts as hanging."""
         self._is_busy = False
         self._pid: int | None = None
         self._since = time.monotonic()
@@ -124,7 +126,11 @@ class Service:
     def failure(self) -> FailingService | None:
         """Returns how the service fails, if it does."""
         config = self.config
-        if config is None or not (self._history.is_failing and self._is_wanted(config)):
+        if config is None or not self._is_wanted(config):
+            return None
+        if time.monotonic() >= self._overdue_at:
+            return FailingService(self.name, "has not ended, and has held up the next run for over an hour", True)
+        if not self._history.is_failing:
             return None
         return FailingService(self.name, str(self._history.last_exit), bool(config.schedule))
 
@@ -203,6 +209,7 @@ class Service:
 
     def _until_next_run(self, schedule: Schedule) -> float:
         now = time.time()
+        schedule.set_zone(launch.local_zone())
         self._next_run = schedule.due(now)
         return self._next_run - now if self._around.may_run_schedules() else IDLE_S
 
@@ -250,6 +257,9 @@ class Service:
             self._restarts += 1
         self._is_next_a_restart = not config.schedule
         self._is_busy = True
+        if config.schedule:
+            interval = next_time(config.schedule, began, launch.local_zone()) - began
+            self._overdue_at = time.monotonic() + interval + OVERDUE_S
         status = None
         was_stopped = False
         try:
@@ -259,6 +269,7 @@ class Service:
             self._output.add_line(f"zbroker: could not be started: {reason}")
             self._around.report("service_not_started", service=self.name, reason=reason)
         self._pid = None
+        self._overdue_at = math.inf
         self._since = time.monotonic()
         self._is_busy = False
         if was_stopped:

@@ -59,6 +59,7 @@ class Supervisor:
         self._read: SimpleQueue[Sequence[ServiceConfig] | str] = SimpleQueue()
         self._has_wrong_file = False
         self._stop_deadline: float | None = None
+        self._forget_removed_schedules(config.services)
         self._apply(config.services)
         self._warn_of_exposed_files(config.services)
 
@@ -124,6 +125,7 @@ class Supervisor:
             if config.services:
                 _check_commands(file)
             self._warn_of_exposed_files(config.services)
+            self._forget_removed_schedules(config.services)
             self._read.put(config.services)
         except Exception as error:  # whatever it is, the finding has to appear, and the next reload has to work
             self._read.put(str(error))
@@ -146,6 +148,10 @@ class Supervisor:
         for name, service in self._services.items():
             service.configure(wanted.get(name))
         self._declared = [_declare(config) for config in configs]
+
+    def _forget_removed_schedules(self, configs: Sequence[ServiceConfig]) -> None:
+        scheduled = [config.name for config in configs if config.schedule and self._config.node in config.nodes]
+        self._surroundings.last_runs.keep_only(scheduled)
 
     def _warn_of_exposed_files(self, configs: Sequence[ServiceConfig]) -> None:
         for file in launch.writable_by_others(configs):
