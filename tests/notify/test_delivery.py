@@ -7,7 +7,7 @@ from click.testing import CliRunner
 from support.inboxes import SECRET, MailServer, Webhook
 
 from zbroker.cli.root import cli
-from zbroker.notify.destination import Destination, hide_url
+from zbroker.notify.destination import BadUrl, Destination, hide_url, open_destinations
 from zbroker.notify.heartbeat import get
 from zbroker.notify.messages import Message
 
@@ -66,6 +66,24 @@ def test_wrong_arguments_are_refused_without_their_secrets(words, said):
     assert result.exit_code == 2
     assert said in result.stderr
     assert SECRET not in result.output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        (f"json://ada:a@{SECRET}@127.0.0.1", "write it as %40"),
+        (f"mailto://127.0.0.1?user=ada&pass=a;{SECRET}&from=plant@plant.test", "write it as %3B"),
+        ("mailto://127.0.0.1?from=plant@plant.test&to=ada@plant.test,bob", "would be left out"),
+        (f"mailto:/{SECRET},json://127.0.0.1", "URL 1 to begin with a service"),
+        (f"json://127.0.0.1/hook mailto:/{SECRET}", "text that is no URL"),
+        ("mailto://127.0.0.1/bob@?from=plant@plant.test&to=ada@plant.test", "would be left out"),
+    ],
+)
+def test_a_url_that_apprise_would_misread_is_refused(text, said):
+    with pytest.raises(BadUrl, match=said) as caught:
+        open_destinations([text])
+    assert SECRET not in str(caught.value)
 
 
 def test_a_secret_is_hidden_in_any_place_and_encoding():

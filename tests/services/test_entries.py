@@ -47,6 +47,14 @@ def test_an_entry_is_one_of_all_nodes_and_runs_in_the_folder_of_its_file(tmp_pat
         (["command: a", "nodes: all", "schedule: 0 25 * * *"], 2, "bad hour"),
         (["command: a", "nodes: all", "schedule: 0 2 30 2 *"], 2, "bad day"),
         (["command: a | b"], 0, "no shell runs"),
+        (["command: a >log"], 0, "no shell runs"),
+        (["command: cd a; b"], 0, "no shell runs"),
+        (["command: |", "  cd a", "  ./b"], 0, "a second command"),
+        (["zbroker: bridge mqtt://ada:$PASSWORD@hall/a topic:a"], 0, "a shell would expand"),
+        (["command: a\u00a0b"], 0, "no-break space"),
+        (["command: a --name=\u201cb c\u201d"], 0, "typographic quotes"),
+        (["command: a", "nodes: all", "schedule: '*/90 * * * *'"], 2, "every 60 minutes"),
+        (["command: a", "nodes: all", "schedule: 0 0 */48 * * *"], 2, "every 24 hours"),
         (["command: a 'b"], 0, "no closing quotation"),
         (["command: []"], 0, "no command"),
         (["command: a", "env: {ZBROKER_KEY: k}"], 1, "the service's 'key'"),
@@ -60,6 +68,17 @@ def test_a_node_refuses_a_wrong_entry_with_its_line(lines, line, says):
         config.loads(text_of(*lines))
     assert says in str(caught.value)
     assert caught.value.details["line"] == FIRST_LINE + line
+
+
+@pytest.mark.parametrize("style", ["", "|", ">"])
+def test_a_command_goes_on_after_a_backslash(style):
+    (service,) = config.loads(text_of(f"command: {style}", "  a --x \\", "  b\\ c \\", "    d")).services
+    assert service.words == ("a", "--x", "b c", "d")
+
+
+def test_what_a_shell_would_take_as_text_stays_text():
+    (service,) = config.loads(text_of(r"""command: a %t_%p mqtt://h/$SYS/# '$B' ">c" \; 'd \ e' f>g""")).services
+    assert service.words == ("a", "%t_%p", "mqtt://h/$SYS/#", "$B", ">c", ";", "d \\ e", "f>g")
 
 
 def test_a_cluster_with_keys_needs_a_key_for_each_service():
@@ -76,6 +95,8 @@ def test_a_cluster_with_keys_needs_a_key_for_each_service():
         (["zbroker: backup --help"], 0, "would end at once"),
         (["zbroker: bridge topic:a sql:postgresql://ada:s3cret@db/x --table t"], 0, "needs --group"),
         (["zbroker: bridge mqtt://ada:s3cret@hall/# topic:a --tabel t"], 0, "--tabel"),
+        (["zbroker: notify", "env: {ZBROKER_NOTIFY: ''}"], 0, "set ZBROKER_NOTIFY"),
+        (["zbroker: notify --topic alarms"], 0, "need each other"),
         (["command: no-such-program"], 0, "no such program"),
         (["command: [sleep, 1]", "folder: gone"], 1, "there is no folder"),
         (["command: [sleep, 1]", "env_file: gone"], 1, "cannot be read"),
@@ -110,6 +131,20 @@ def test_an_env_file_is_read_as_saved_and_never_quoted(tmp_path):
     file.write_text("A=1\ns3cret\n")
     with pytest.raises(ConfigError, match=r"env:2: expected NAME=value$"):
         read_env_file(file)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_an_env_file_has_comments_after_quotes_and_no_escapes(tmp_path, encoding):
+    (tmp_path / "env").write_text('# a comment \\\nA="ü # x" # a comment\nexport\tB=\\v$C\n', encoding=encoding)
+    assert read_env_file(tmp_path / "env") == {"A": "ü # x", "B": "\\v$C"}
+
+
+@pytest.mark.parametrize("value", ["s3cret # checked", '"s3cret\nbDI=', "\u201cs3cret\u201d"])
+def test_an_ambiguous_value_of_an_env_file_is_refused(tmp_path, value):
+    (tmp_path / "env").write_text(f"A={value}\n", encoding="utf-8")
+    with pytest.raises(ConfigError, match=r"env:1: .*quotes") as caught:
+        read_env_file(tmp_path / "env")
+    assert "s3cret" not in str(caught.value)
 
 
 def test_the_nodes_of_dev_stand_in_for_those_of_the_file(tmp_path):

@@ -8,7 +8,7 @@ from zbroker.node.services.history import FAILING_WINDOW_S
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import NodeProcess, wait_for
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = [pytest.mark.soak, pytest.mark.processes]
 
 
 @pytest.fixture
@@ -24,7 +24,7 @@ def about_the_camera(inbox):
     return [message.body for message in inbox.messages if "service camera" in message.body]
 
 
-@pytest.mark.parametrize("recovery", ["by a new entry", pytest.param("by itself", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("recovery", ["by a new entry", "by itself"])
 def test_a_failing_service_sends_one_message_and_its_recovery_one(node, tmp_path, recovery):
     with MailServer() as mail, Webhook() as webhook:
         (tmp_path / "notify.env").write_text(f"ZBROKER_NOTIFY={mail.url} {webhook.url}\n")

@@ -158,7 +158,11 @@ def _start_helper() -> tuple[subprocess.Popen[bytes], socket.socket]:
 
 def _as_sent(text: str) -> str:
     """Returns the bytes that the system gets for a text, as Latin-1: the helper may have another encoding."""
-    data = os.fsencode(text)
+    try:
+        data = os.fsencode(text)
+    except UnicodeEncodeError as error:
+        problem = f"an argument or a variable has a character that the locale's encoding ({error.encoding}) lacks"
+        raise OSError(errno.EINVAL, problem) from None
     if b"\0" in data:
         raise OSError(errno.EINVAL, "an argument or a variable has a null byte")
     return data.decode("latin-1")

@@ -58,7 +58,7 @@ def _check_service(service: ServiceConfig, shared: Mapping[str, str]) -> None:
 def _errors_at(service: ServiceConfig, key: str) -> Iterator[None]:
     try:
         yield
-    except (click.ClickException, ZBrokerError, OSError) as error:
+    except (click.ClickException, ZBrokerError, OSError, UnicodeEncodeError) as error:
         problem = error.format_message() if isinstance(error, click.ClickException) else str(error)
         location = service.locations.get(key, service.file)
         sentence = " ".join(without_passwords(problem).split())

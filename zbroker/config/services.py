@@ -153,6 +153,8 @@ def _unquote(value: str, location: str) -> str:
         )
     if value.startswith(_TYPOGRAPHIC_QUOTES):
         raise ConfigError(f'{location}: found typographic quotes, expected straight ones (") or none')
+    if re.search(r"\s#", value):  # a comment for a shell, and a part of the value for systemd
+        raise ConfigError(f"{location}: a # after a space may be a comment or not; put the value in quotes")
     return value
 
 

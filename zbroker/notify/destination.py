@@ -8,7 +8,7 @@ import logging.handlers
 import re
 import sys
 from collections.abc import Iterable
-from urllib.parse import quote, unquote
+from urllib.parse import parse_qs, quote, unquote
 
 import apprise
 from apprise.utils.parse import parse_urls
@@ -113,7 +113,10 @@ def _misreading(url: str, host: str, warnings: Iterable[str]) -> str:
         return "has an @ in its user or password, whose rest would be taken for the host; write it as %40"
     if re.search(r";(?![\w+:-]+=)", query):
         return "has a ; that would cut off a value; write it as %3B"
-    if any(_DROPPED.search(warning) for warning in warnings):
+    # Beside a valid mail address, Apprise drops a word without @ without even a warning.
+    recipients = ",".join(parse_qs(query).get("to", [])).split(",")
+    lacks_domain = url.lower().startswith("mailto") and any(name.strip() and "@" not in name for name in recipients)
+    if lacks_domain or any(_DROPPED.search(warning) for warning in warnings):
         return "has a recipient or an option that is not valid, and would be left out"
     return ""
 

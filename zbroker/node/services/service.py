@@ -366,7 +366,10 @@ def _why_not_started(config: ServiceConfig, error: OSError | ConfigError) -> str
         return f"there is no folder {config.folder}"
     program = launch.command(config)[0]
     if error.errno == errno.ENOENT:
-        return f"there is no program {program!r}, or no interpreter that its first line names"
+        return (
+            f"there is no program {program!r}, or no interpreter that its first line names; that line must end "
+            "without CR"
+        )
     return f"{program!r}: {error.strerror}"
 
 

@@ -1,0 +1,75 @@
+"""A supervisor with real services, but without a node."""
+
+import json
+import zoneinfo
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+from services.plant_files import PATIENCE
+from support.processes import gone
+
+from zbroker import config
+from zbroker.node.services import service
+from zbroker.node.services.last_runs import LastRun, LastRuns
+from zbroker.node.services.supervisor import Supervisor
+from zbroker.testing.nodes import wait_for
+
+pytestmark = pytest.mark.processes
+
+
+@pytest.fixture
+def supervise(tmp_path):
+    def start(**services):
+        cluster = {"name": "plant", "nodes": {"hall": "127.0.0.1:5550"}}
+        text = json.dumps({"node": "hall", "data": ".", "cluster": cluster, "services": services})
+        supervisor = Supervisor(config.loads(text, tmp_path / "node.yaml"), None, lambda *_, **__: None)
+        supervisor.on_cluster_ready()
+        stack.callback(wait_for, supervisor.stop, PATIENCE)
+        return stack.enter_context(closing(supervisor))
+
+    with ExitStack() as stack:
+        yield start
+
+
+def copy_of(supervisor, condition):
+    return wait_for(lambda: next(filter(condition, supervisor.copies(include_output=True)), None), PATIENCE)
+
+
+def test_a_text_that_the_locale_cannot_encode_is_a_failure(supervise):
+    supervisor = supervise(odd={"command": ["echo", "\ud800"]})
+    assert "the locale's encoding" in copy_of(supervisor, lambda copy: copy.state == "failing").output[-1]
+
+
+def test_a_scheduled_run_that_hangs_is_a_failure_until_it_is_restarted(supervise, monkeypatch, tmp_path):
+    monkeypatch.setattr(service, "OVERDUE_S", 0)
+    hangs_once = "test -e hung && exit 0; touch hung; exec sleep 600"
+    supervisor = supervise(backup={"command": ["sh", "-c", hangs_once], "schedule": "* * * * * *"})
+    wait_for((tmp_path / "hung").exists, PATIENCE)
+    pid = copy_of(supervisor, lambda copy: copy.pid).pid
+    (failure,) = wait_for(supervisor.failing, PATIENCE)
+    assert failure.is_scheduled
+    assert "has held up the next run" in failure.last_exit
+    supervisor.restart("backup")
+    copy_of(supervisor, lambda copy: copy.last_success and copy.state == "scheduled")
+    assert gone([pid])
+
+
+def test_a_schedule_follows_a_new_time_zone(supervise, monkeypatch, tmp_path):
+    def set_zone(name):
+        (tmp_path / "new").symlink_to(next(Path(root, name) for root in zoneinfo.TZPATH if Path(root, name).exists()))
+        (tmp_path / "new").replace(tmp_path / "localtime")
+
+    set_zone("UTC")
+    monkeypatch.setenv("TZ", str(tmp_path / "localtime"))
+    supervisor = supervise(backup={"command": "true", "schedule": "0 2 * * *"})
+    copy_of(supervisor, lambda copy: copy.next_run and copy.next_run // 3_600_000 % 24 == 2)
+    set_zone("Asia/Tokyo")
+    copy_of(supervisor, lambda copy: copy.next_run // 3_600_000 % 24 == 17)
+
+
+def test_a_schedule_that_is_put_back_into_the_file_makes_nothing_up(supervise, tmp_path):
+    LastRuns(tmp_path, None).save("purge", LastRun("0 0 1 1 *", 5.0))
+    supervise()
+    supervisor = supervise(purge={"command": "sleep 600", "schedule": "@yearly"})
+    assert copy_of(supervisor, lambda copy: copy.next_run).next_run > 1e12
