@@ -24,6 +24,7 @@ def about_the_camera(inbox):
     return [message.body for message in inbox.messages if "service camera" in message.body]
 
 
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("recovery", ["by a new entry", "by itself"])
 def test_a_failing_service_sends_one_message_and_its_recovery_one(node, tmp_path, recovery):
     with MailServer() as mail, Webhook() as webhook:
