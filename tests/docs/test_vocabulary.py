@@ -78,7 +78,9 @@ NOT_OURS = {
     "test-suite.md": "flink quix",
     "transactions.md": "tx",
     "upgrading.md": "starts",
-    "web.md": "--data-binary Accept credentials ETag EventSource Expect Host innerHTML Link NaN textContent withCredentials",
+    "web.md": """
+        --data-binary Accept credentials ETag EventSource Expect Host innerHTML Link NaN textContent withCredentials
+    """,
     "windows.md": "celsius datetime",
 }
 """By page: the names of other programs, and the variables of a page's own examples."""
