@@ -1,0 +1,101 @@
+"""MkDocs hooks that make a site of the repository's pages, which are written to be read in the repository.
+
+They add the README and the reference, take the navigation from the README's table of pages, and give each file or
+folder that a page links to outside docs/ a page of its own. They change no file.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from pathlib import Path
+
+import site_reference
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.structure.files import File, Files, InclusionLevel
+
+ROOT = Path(__file__).parents[1]
+CODE_OR_LINK = re.compile(
+    r"```.*?```|`[^`\n]*`|(?:(?<=\]\()|(?<=src=\")|(?<=srcset=\"))(?!\w+:)([^)#\s\"]+)", re.DOTALL
+)
+"""Matches code so as to skip it. The group is the path of a relative link or a picture."""
+
+
+def site_path(path: Path) -> str:
+    """Returns where a file or folder of the repository is in the site."""
+    if path == ROOT / "README.md":
+        return "index.md"
+    if path.is_relative_to(ROOT / "docs") and path.suffix != ".py":
+        return path.relative_to(ROOT / "docs").as_posix()
+    name = path.relative_to(ROOT).as_posix().removesuffix(".md")
+    return f"repository/{name}.md"
+
+
+def markdown_of(path: Path) -> str:
+    """Returns a page as it is, a folder as a list of links, and any other file as a code block."""
+    if path.suffix == ".md":
+        return path.read_text(encoding="utf-8")
+    heading = f"---\nsearch: {{exclude: true}}\n---\n# `{path.relative_to(ROOT).as_posix()}`\n\n"
+    if path.is_dir():
+        names = sorted(child.name for child in path.iterdir() if is_example(child))
+        return heading + "".join(f"- [`{name}`]({path.name}/{name})\n" for name in names)
+    return f"{heading}````{path.suffix.removeprefix('.')}\n{path.read_text(encoding='utf-8')}\n````\n"
+
+
+def is_example(path: Path) -> bool:
+    """Returns whether a folder's page lists a file. Keys, passwords and data from running an example stay out."""
+    return path.suffix in (".py", ".js", ".html", ".yaml", ".yml", ".json") and path.name != "package-lock.json"
+
+
+def with_site_links(path: Path, linked: list[Path]) -> str:
+    """Returns a file's page with its links pointing into the site, and appends their targets to `linked`."""
+
+    def relink(match: re.Match[str]) -> str:
+        if match[1] is None:
+            return match[0]
+        target = (path.parent / match[1]).resolve()
+        if not target.exists():
+            return match[0]  # MkDocs reports it
+        linked.append(target)
+        return posixpath.relpath(site_path(target), posixpath.dirname(site_path(path)) or ".")
+
+    return CODE_OR_LINK.sub(relink, markdown_of(path))
+
+
+def navigation(api: list[str], commands: list[str]) -> list[object]:
+    """Returns a section for each row of the README's table of pages, and two for the reference."""
+    table = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Documentation")[2]
+    sections: list[object] = [{"Overview": "index.md"}]
+    for title, cell in re.findall(r"(?m)^\| (.+?) \| (\[.+) \|$", table):
+        links = re.findall(r"\[(.+?)\]\((.+?)\)", cell)
+        pages = [{capitalized(text): site_path(ROOT / target)} for text, target in links]
+        sections.append({capitalized(title): pages})
+    return [*sections, {"Python API": api}, {"Commands": commands}]
+
+
+def capitalized(text: str) -> str:
+    return text[0].upper() + text[1:]
+
+
+def on_files(files: Files, config: MkDocsConfig) -> Files:
+    """Adds the pages that are not in docs/, and sets the navigation."""
+    api = site_reference.api_pages()
+    commands = site_reference.command_pages()
+    config.nav = navigation(list(api), list(commands))
+    for name, text in (api | commands).items():
+        files.append(File.generated(config, name, content=text))
+
+    waiting = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
+    done = set()
+    while waiting:
+        path = waiting.pop()
+        name = site_path(path)
+        if path in done or not name.endswith(".md"):
+            continue
+        done.add(path)
+        text = with_site_links(path, waiting)
+        if page := files.get_file_from_path(name):
+            page.content_string = text
+        else:
+            files.append(File.generated(config, name, content=text, inclusion=InclusionLevel.NOT_IN_NAV))
+    return files

@@ -1,0 +1,7 @@
+"""Each oven's average temperature over ten seconds."""
+
+from zbroker.streams import App, count, mean, tumbling
+
+app = App("oven-averages")
+windows = app.stream("ovens").window(tumbling("10s"))
+windows.aggregate(readings=count(), celsius=mean("celsius")).to("averages")

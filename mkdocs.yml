@@ -1,0 +1,63 @@
+# The manual as a site. `tox -e site` builds it into site/, and `mkdocs serve` shows it while you edit.
+# The navigation is the README's table of pages. docs/site_pages.py adds it, with the pages that are not in docs/.
+
+site_name: zbroker
+site_description: A replicated log broker and stream processor for a few machines on a LAN
+use_directory_urls: false
+exclude_docs: |
+  *.py
+  *.pyc
+hooks: [docs/site_pages.py]
+watch: [README.md, CHANGELOG.md, CONTRIBUTING.md, zbroker]
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false  # a plant's network may have no internet
+  features: [content.code.copy, navigation.footer, search.highlight]
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default, primary: blue grey}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: blue grey}
+extra_css: [site.css]
+
+markdown_extensions:
+  - admonition
+  - sane_lists
+  - tables
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      toc_depth: 3
+      # The anchors of GitHub, so that a link works in both places.
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}
+
+plugins:
+  - search:
+      separator: '[\s\-.,:()=`"/]+'
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            extensions: [docs/site_async.py]
+            filters: ["!^_"]
+            inherited_members: true
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: false
+            show_if_no_docstring: true
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            show_attribute_values: false
+            docstring_section_style: list
+            # Types are in the signatures.
+            docstring_options: {warn_missing_types: false}
