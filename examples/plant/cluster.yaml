@@ -1,7 +1,7 @@
 # A small factory: sensors publish to an MQTT broker, every reading reaches a database, and a hot oven opens a ticket.
 #
 # On a laptop that runs Mosquitto:  zbroker dev --services examples/plant/cluster.yaml
-# On three machines:                see "A whole plant" in docs/services.md
+# On three machines:                see docs/plant.md
 
 name: plant
 key: cluster.key

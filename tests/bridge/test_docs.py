@@ -1,4 +1,4 @@
-"""The sessions of the README and the guides whose commands run until they are stopped, as written but for ports."""
+"""The sessions of the guides whose commands run until they are stopped, as written but for ports."""
 
 from __future__ import annotations
 
@@ -80,7 +80,6 @@ class Reader:
 @pytest.mark.smoke
 def test_an_unchanged_publisher_is_replayed_to_an_unchanged_subscriber(servers, tmp_path):
     commands, _ = session("docs/bridges.md", "display.py")
-    assert session("README.md", "display.py")[0] == commands
     assert (ROOT / "examples/bridges/thermometer.py").read_text() in (ROOT / "docs/bridges.md").read_text("utf-8")
     with contextlib.closing(Reader(tmp_path, servers, {"5556": free_ports(1), "5557": free_ports(1)})) as reader:
         for command in commands[:-1]:

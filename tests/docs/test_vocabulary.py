@@ -44,7 +44,6 @@ ON_THE_SOURCE = {
 
 NOT_OURS = {
     "CHANGELOG.md": "EventSource",
-    "README.md": "EventSource",
     "CONTRIBUTING.md": "mypy smoke timed tox",
     "alternatives.md": "sync_interval",
     "bridges.md": "autosave_on_changes ERROR OK persistence persistence_location plant SSL_CERT_FILE",
@@ -64,6 +63,7 @@ NOT_OURS = {
     """,
     "monitoring.md": "LimitNOFILE local",
     "performance.md": "sync_interval",
+    "plant.md": "plant readings",
     "protocol.md": """
         array bin bool float generated int map nil str t1 t10 true
         ZMQ_IDENTITY ZMQ_LINGER ZMQ_ROUTING_ID ZMQ_ZAP_DOMAIN ZMQ_ZAP_ENFORCE_DOMAIN
@@ -72,11 +72,12 @@ NOT_OURS = {
     "replication.md": "nil",
     "running.md": "copytruncate nohup setsid",
     "security.md": "export lab2.x Lab2.X ZMQ_CURVE_PUBLICKEY ZMQ_CURVE_SECRETKEY ZMQ_CURVE_SERVERKEY",
-    "services.md": "alarms averages exec PATH python3 PYTHONUNBUFFERED readings rejected simulator TimeoutStopSec",
+    "services.md": "exec PATH python3 PYTHONUNBUFFERED TimeoutStopSec",
     "sql.md": "ada avg celsius deviceId deviceid INTEGER NUMERIC oven PGPASSWORD plant REAL SCHEMA TABLE timestamptz",
     "streams.md": "ann Annotated Field ge Infinity NaN NDArray Struct",
     "test-suite.md": "flink quix",
     "transactions.md": "tx",
+    "tutorial.md": "EventSource",
     "upgrading.md": "starts",
     "web.md": """
         --data-binary Accept credentials ETag EventSource Expect Host innerHTML Link NaN textContent withCredentials

@@ -1,4 +1,4 @@
-"""The factory of examples/plant on three machines, set up as docs/services.md says. A fourth machine has Mosquitto and
+"""The factory of examples/plant on three machines, set up as docs/plant.md says. A fourth machine has Mosquitto and
 PostgreSQL."""
 
 import contextlib
