@@ -19,7 +19,7 @@ validation:
 theme:
   name: material
   font: false  # a plant's network may have no internet
-  features: [content.code.copy, navigation.footer, search.highlight]
+  features: [navigation.footer, navigation.prune, search.highlight]
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default, primary: blue grey}
     - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: blue grey}

@@ -6,6 +6,7 @@ folder that a page links to outside docs/ a page of its own. They change no file
 
 from __future__ import annotations
 
+import gc
 import posixpath
 import re
 from pathlib import Path
@@ -75,6 +76,12 @@ def navigation(api: list[str], commands: list[str]) -> list[object]:
 
 def capitalized(text: str) -> str:
     return text[0].upper() + text[1:]
+
+
+def on_startup(command: str, **_: object) -> None:
+    """Turns the garbage collector off for a single build, in which it would search the parsed source over and over."""
+    if command == "build":
+        gc.disable()
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:

@@ -20,6 +20,8 @@ from support.tools import missing
 import zbroker
 
 ROOT = Path(__file__).parents[2]
+NOT_LISTED = {"--help", "--for-node", "--only-services", "--stop-with-stdin", "--worker-number"}
+"""Every command has the first flag. The others are hidden: zbroker passes them to its own child processes."""
 
 pytestmark = [pytest.mark.slow, pytest.mark.tools, pytest.mark.timeout(600)]
 
@@ -70,7 +72,7 @@ def check_commands(site: Path) -> None:
     for words, flags in commands():
         text = documented["-".join(("zbroker", *words))]
         shown = set(re.findall(r"--?[\w-]+", text))
-        absent += [(words, flag) for flag in flags - shown - {"--help"} if flag.startswith("-")]
+        absent += [(words, flag) for flag in flags - shown - NOT_LISTED if flag.startswith("-")]
     assert absent == []
 
 

@@ -54,6 +54,7 @@ def steps() -> Iterator[Step]:
 
 def matches(shown: str, printed: str, *, numbers_vary: bool = False) -> bool:
     """Returns whether a command's output is what the page shows."""
+    printed = re.sub(r"(?m)^zbroker: warning: .*; trying on\n", "", printed)  # a busy machine causes retries
     if numbers_vary:
         shown = re.sub(r" *\d[\d.]*", "0", shown)
         printed = re.sub(r" *\d[\d.]*", "0", printed)
