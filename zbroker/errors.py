@@ -574,5 +574,7 @@ def error_from_code(
     return error
 
 
-from_wire, BY_CODE = error_from_code, ERRORS_BY_CODE
-"""Their names in the first release."""
+from_wire = error_from_code
+"""The name of `error_from_code` in the first release."""
+BY_CODE = ERRORS_BY_CODE
+"""The name of `ERRORS_BY_CODE` in the first release."""
