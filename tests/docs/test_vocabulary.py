@@ -79,9 +79,7 @@ NOT_OURS = {
     "transactions.md": "tx",
     "tutorial.md": "EventSource",
     "upgrading.md": "starts",
-    "web.md": """
-        --data-binary Accept credentials ETag EventSource Expect Host innerHTML Link NaN textContent withCredentials
-    """,
+    "web.md": "Accept credentials ETag EventSource Expect Host innerHTML Link NaN textContent withCredentials",
     "windows.md": "celsius datetime",
 }
 """By page: the names of other programs, and the variables of a page's own examples."""
