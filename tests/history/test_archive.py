@@ -89,7 +89,7 @@ def test_each_offset_is_in_one_whole_file_whatever_step_is_interrupted(fault, ne
         assert offsets == list(range(len(offsets))), step
         assert all((root / "t" / file.name).read_text() == file.name for file in found)
         assert list(root.glob("__zbroker/topics/t/drafts/0-*")) == []
-        assert archive.layout() == archive.add_columns({})
+        assert archive.store.exists(archive.path(files.columns_name(archive.add_columns({}).version)))
         if not first.was_interrupted:
             assert step > 10
             break

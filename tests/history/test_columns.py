@@ -20,7 +20,7 @@ from zbroker.history.file_writer import with_schema
 
 
 def new_converter():
-    converter = Converter(Layout("t"), lambda types: converter.layout.extended(types), raw=False)
+    converter = Converter(Layout("t"), lambda types: converter.layout.extended(types), {}, raw=False)
     return converter
 
 

@@ -20,7 +20,7 @@ from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.errors import UnknownGroup
 from zbroker.history import files
 from zbroker.history.archive import TopicArchive, is_archive
-from zbroker.history.columns import Layout
+from zbroker.history.columns import Layout, declared_types
 from zbroker.history.continuation import ArchiveEnd, Continuation, positions_after
 from zbroker.history.conversion import Converter, describe_misfits
 from zbroker.history.file_writer import Spool
@@ -205,7 +205,7 @@ class PartitionArchiver:
         generation = planned.continuation.generation
         positions = planned.continuation.positions
         layout = self._archive.add_columns({}, raw=raw)
-        converter = Converter(layout, self._archive.add_columns, raw=raw)
+        converter = Converter(layout, self._archive.add_columns, declared_types(planned.history.topic.schema), raw=raw)
         first_record = None
         count = 0
         for records in reader.pieces(end, size_max):

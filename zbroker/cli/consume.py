@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from zbroker import Admin, Consumer, Record
     from zbroker.cli.record_format import FormatRecords
     from zbroker.client.records import PartitionDescription
-    from zbroker.protocol.messages import Isolation
+    from zbroker.protocol.messages import Isolation, TopicSchema
 
 POLL_TIMEOUT_S = 1.0
 """Longest wait for records. After it, the loop checks whether its output is still read and a server still answers."""
@@ -193,17 +193,15 @@ def consume(
     check_separator(separator, null)
     terminal.check_output()
     topics = tuple(dict.fromkeys(topics))
-    output: AbstractContextManager[FormatRecords]
-    if as_csv or parquet:
-        from zbroker.client.topic_patterns import is_pattern
-
-        with_topic = len(topics) > 1 or is_pattern(topics[0])
-        output = _to_parquet(parquet, fields, with_topic, flatten) if parquet else _to_csv(fields, with_topic, flatten)
-    else:
-        output = nullcontext(_choose_format(separator, null, as_json, form))
+    output: AbstractContextManager[FormatRecords] = nullcontext(_choose_format(separator, null, as_json, form))
     log_to_stderr()
     with open_admin(servers, timeout) as admin:  # this also checks that a server answers and has the topics
         partitions = _find_partitions(admin, topics, start, partition)
+        if parquet:
+            schemas = [admin.describe_topic(name).schema for name in dict.fromkeys(name for name, _ in partitions)]
+            output = _to_parquet(parquet, fields, _may_be_several(topics), flatten, schemas)
+        elif as_csv:
+            output = _to_csv(fields, _may_be_several(topics), flatten)
     has_end = until_end or until is not None
     with _naming_unreadable_records(group), output as format_records:
         loop = ConsumeLoop(
@@ -270,6 +268,12 @@ def _choose_format(separator: bytes | None, null: bool, as_json: bool, form: str
         raise click.BadParameter(str(problem), param_hint="'--format'") from None
 
 
+def _may_be_several(topics: Sequence[str]) -> bool:
+    from zbroker.client.topic_patterns import is_pattern
+
+    return len(topics) > 1 or is_pattern(topics[0])
+
+
 @contextmanager
 def _to_csv(fields: Sequence[str], with_topic: bool, flatten: bool) -> Iterator[FormatRecords]:
     from zbroker.cli.files.csv_output import CsvWriter
@@ -288,7 +292,9 @@ def _to_csv(fields: Sequence[str], with_topic: bool, flatten: bool) -> Iterator[
 
 
 @contextmanager
-def _to_parquet(path: Path, fields: Sequence[str], with_topic: bool, flatten: bool) -> Iterator[FormatRecords]:
+def _to_parquet(
+    path: Path, fields: Sequence[str], with_topic: bool, flatten: bool, schemas: Iterable[TopicSchema | None]
+) -> Iterator[FormatRecords]:
     try:
         from zbroker.cli.files.parquet_output import ParquetWriter, TooManyColumns
     except ImportError:
@@ -298,6 +304,8 @@ def _to_parquet(path: Path, fields: Sequence[str], with_topic: bool, flatten: bo
             f"found {str(path)!r}, expected a file in a folder that exists", param_hint="'--parquet'"
         )
     with closing(ParquetWriter(path.resolve(), fields, with_topic=with_topic, flatten=flatten)) as writer:
+        for schema in schemas:
+            writer.declare(schema)
 
         def finish() -> None:
             writer.finish()

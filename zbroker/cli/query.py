@@ -52,6 +52,7 @@ INTERRUPTS_MAX = 10
     "--time-zone", metavar="ZONE", help="Read and show times in this zone, such as Europe/Berlin.  [default: local]"
 )
 @click.option("--all-versions", is_flag=True, help="Show all records of a compacted topic, not each key's newest.")
+@click.option("--verify", is_flag=True, help="First read all of the topics' files, and fail if one is damaged.")
 @click.option(
     "--memory",
     metavar="SIZE",
@@ -71,6 +72,7 @@ def query(
     until: str | None,
     time_zone: str | None,
     all_versions: bool,
+    verify: bool,
     memory: int | None,
     as_csv: bool,
     as_json: bool,
@@ -107,7 +109,7 @@ def query(
         show_progress = bar.enter_context(terminal.progress_bar())
         session = QuerySession(
             archive or None,
-            Selection(since, before, all_versions),
+            Selection(since, before, all_versions, verify),
             time_zone=time_zone,
             memory=memory,
             note=partial(terminal.print_error, kind="note"),

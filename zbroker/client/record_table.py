@@ -7,6 +7,8 @@ import msgspec
 from zbroker.client import record_json
 from zbroker.client.record_json import MESSAGEPACK_MAPS, UNREADABLE, VALUE, RawFields, escaped_text
 from zbroker.client.records import Record
+from zbroker.protocol.messages import TopicSchema
+from zbroker.schemas.fields import ColumnType, column_types, schema_fields
 
 OWN_COLUMNS = ("_topic", "_key", "_timestamp", "_partition", "_offset")
 EXACT_IN_FLOAT = 2**53
@@ -37,6 +39,15 @@ def fields_of(record: Record, *, flatten: bool) -> RawFields:
     if flatten:
         return dict(record_json.flatten(fields, record_json.raw_object_in))
     return fields
+
+
+def schema_types(schema: TopicSchema | None, *, flatten: bool) -> dict[str, ColumnType]:
+    """Returns the types that a topic's schema gives to fields, named as by `fields_of`. `_value` is always text."""
+    fields = schema_fields(schema)
+    parents = {name: {name[:at] for at, one in enumerate(name) if one == "."} & fields.keys() for name in fields}
+    left_out = set().union(*parents.values()) if flatten else {name for name in fields if parents[name]}
+    types = {name: kind for name, kind in column_types(schema).items() if name not in left_out and name != VALUE}
+    return record_json.rename_reserved(types, _RESERVED)
 
 
 def text_of(raw: bytes) -> str:

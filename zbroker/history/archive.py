@@ -40,6 +40,8 @@ MARKER = f"{OWN_FOLDER}/archive"
 T = TypeVar("T")
 
 _TOPIC = re.compile(r"[\w.-]+", re.ASCII)
+_DAMAGE = re.compile(r"CRC checksum|deserialize thrift|decompression failed|Corrupt ")
+"""pyarrow raises a plain `OSError` for these, as it does for a store that fails."""
 
 
 class Claim(msgspec.Struct, frozen=True):
@@ -88,8 +90,9 @@ def check_conditional_writes(store: Store) -> None:
 
 
 def archived_topics(store: Store) -> list[str]:
-    """Returns the names in an archive's root that can be topics."""
-    return sorted(name for name in store.names("") if _TOPIC.fullmatch(name) and name != OWN_FOLDER)
+    """Returns the folders in an archive's root that can be topics."""
+    names = [name for name in store.names("") if _TOPIC.fullmatch(name) and name != OWN_FOLDER]
+    return sorted(filter(store.is_folder, names))
 
 
 class TopicFiles:
@@ -127,14 +130,15 @@ class TopicFiles:
             partitions[file.partition].append(file)
         return dict(partitions)
 
-    def layout(self) -> Layout | None:
-        """Returns the layout that covers all files which were listed before; None if the folder has no layout."""
-        name = min(filter(files.is_columns_name, self.store.names(self.folder)), default=None)
-        return None if name is None else self._read_footer(name, Layout)
-
     def footer(self, file: DataFile) -> Footer:
         """Returns what a file says about itself."""
         return self._read_footer(file.name, Footer)
+
+    def verify(self, file: DataFile) -> None:
+        """Reads a whole file. Raises `ArchiveError` if a page does not match its checksum."""
+        with self.reading(file.name) as source:
+            for group in range(source.num_row_groups):
+                source.read_row_group(group)
 
     @contextlib.contextmanager
     def reading(self, name: str) -> Iterator[pq.ParquetFile]:
@@ -142,7 +146,9 @@ class TopicFiles:
         with self.store.open(self.path(name)) as source:
             try:
                 yield pq.ParquetFile(source, page_checksum_verification=True)
-            except pa.ArrowInvalid as error:
+            except (pa.ArrowInvalid, OSError) as error:
+                if isinstance(error, OSError) and not _DAMAGE.search(str(error)):
+                    raise
                 raise ArchiveError(f"{self.describe(name)} is damaged ({error}); restore or remove it") from None
 
     def describe(self, name: str) -> str:
@@ -185,7 +191,11 @@ class TopicArchive(TopicFiles):
 
     def add_columns(self, types: Mapping[str, ColumnType], *, raw: bool = False) -> Layout:
         """Gives fields columns unless they have columns, and returns the layout."""
-        layout = self._newest_layout()
+        layout = self.newest_layout() or Layout(self.folder)
+        if layout.topic != self.folder and layout.topic.casefold() == self.folder.casefold():
+            raise ArchiveError(
+                f"{self.store.location} cannot tell {self.folder!r} from {layout.topic!r}; give each its own archive"
+            )
         while (extended := layout.extended(types, raw=raw)) is not layout:
             path = f"{self._own}/columns/{extended.version}"
             layout = files.decode(self.store.set_once(path, files.encode(extended)), Layout, path)
@@ -205,18 +215,20 @@ class TopicArchive(TopicFiles):
         self._delete_drafts(file)
         return True
 
-    def _newest_layout(self) -> Layout:
+    def newest_layout(self) -> Layout | None:
+        """Returns the layout that covers all files which were listed before; None if the topic has no layout.
+
+        The archive has each layout twice, and either may be missing: a copy of the archive can have an older state of
+        `__zbroker` than of the topic's folder, and whoever deletes files by their age also deletes a columns file.
+        """
         versions = [int(name) for name in self.store.names(f"{self._own}/columns") if name.isdecimal()]
-        path = f"{self._own}/columns/{max(versions, default=0)}"
-        if (stored := self.store.get(path)) is not None:
-            layout = files.decode(stored, Layout, f"{self.store.location}/{path}")
-        else:  # the topic is new, or its folder was copied here
-            layout = self.layout() or Layout(self.folder)
-        if layout.topic != self.folder and layout.topic.casefold() == self.folder.casefold():
-            raise ArchiveError(
-                f"{self.store.location} cannot tell {self.folder!r} from {layout.topic!r}; give each its own archive"
-            )
-        return layout
+        version = max(versions, default=0)
+        path = f"{self._own}/columns/{version}"
+        stored = self.store.get(path)
+        name = min(filter(files.is_columns_name, self.store.names(self.folder)), default=None)
+        if name is not None and (stored is None or name < files.columns_name(version)):
+            return self._read_footer(name, Layout)
+        return None if stored is None else files.decode(stored, Layout, f"{self.store.location}/{path}")
 
     def _add_columns_file(self, layout: Layout) -> None:
         path = self.path(files.columns_name(layout.version))

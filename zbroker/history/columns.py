@@ -14,7 +14,8 @@ import pyarrow as pa
 
 from zbroker._util.text import escape_text
 from zbroker.client.record_json import VALUE
-from zbroker.client.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, kind_of, text_of
+from zbroker.client.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, kind_of, schema_types, text_of
+from zbroker.protocol.messages import TopicSchema
 
 ColumnType = Literal["double", "integer", "boolean", "text", "json"]
 
@@ -51,6 +52,15 @@ _TYPE_OF_KIND: dict[str, ColumnType] = {
     "long": "double",
     "boolean": "boolean",
     "text": "text",
+    "json": "json",
+}
+_TYPE_IN_SCHEMA: dict[str, ColumnType] = {
+    "float": "double",
+    "integer": "integer",
+    "boolean": "boolean",
+    "text": "text",
+    "time": "text",
+    "date": "text",
     "json": "json",
 }
 
@@ -109,6 +119,11 @@ def _free_name(field: str, taken: set[str]) -> str:
     return name
 
 
+def declared_types(schema: TopicSchema | None) -> dict[str, ColumnType]:
+    """Returns the column types for the fields of a topic's schema."""
+    return {field: _TYPE_IN_SCHEMA[kind] for field, kind in schema_types(schema, flatten=False).items()}
+
+
 def choose_type(values: Iterable[bytes], declared: ColumnType | None = None) -> ColumnType:
     """Returns the type of a new column: the declared type, or else the type that most of its first values have.
 
@@ -116,11 +131,12 @@ def choose_type(values: Iterable[bytes], declared: ColumnType | None = None) -> 
 
     Args:
         values: the field's JSON in the first records that have it, without nulls.
+        declared: the schema's type. `json` leaves the choice to the values, since it also stands for several types.
 
     >>> choose_type([b'"n/a"', b"10", b"11"]), choose_type([b"1775217600000000001"]), choose_type([b"1"], "integer")
     ('double', 'integer', 'integer')
     """
-    if declared is not None:
+    if declared is not None and declared != "json":
         return declared
     kinds = Counter(map(_kind_of, values))
     votes: Counter[ColumnType] = Counter(dict.fromkeys(_TYPE_OF_KIND.values(), 0))  # a tie goes to the first

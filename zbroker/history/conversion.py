@@ -57,16 +57,25 @@ class Converter:
 
     Args:
         add_columns: fixes the types of new fields, and returns the layout. Another bridge may have chosen other types.
+        declared: the types that the topic's schema gives to fields.
         raw: whether tables get the records' exact bytes.
 
     Attributes:
         misfits: by column, how many values did not fit.
     """
 
-    def __init__(self, layout: Layout, add_columns: Callable[[Mapping[str, ColumnType]], Layout], *, raw: bool) -> None:
+    def __init__(
+        self,
+        layout: Layout,
+        add_columns: Callable[[Mapping[str, ColumnType]], Layout],
+        declared: Mapping[str, ColumnType],
+        *,
+        raw: bool,
+    ) -> None:
         self.layout = layout
         self.misfits: Counter[str] = Counter()
         self._add_columns = add_columns
+        self._declared = declared
         self._raw = raw
         self._null_fields: set[str] = set()
         """Fields that have no column because they were always null."""
@@ -136,7 +145,8 @@ class Converter:
                 if field not in known:
                     samples[field].append(raw)
         if samples and len(known) < COLUMNS_MAX:
-            self.layout = self._add_columns({field: choose_type(values) for field, values in samples.items()})
+            types = {field: choose_type(values, self._declared.get(field)) for field, values in samples.items()}
+            self.layout = self._add_columns(types)
         if samples or not self._null_fields <= self._attributes.keys():
             self._compile()
 
@@ -185,9 +195,10 @@ class Converter:
             key_texts = keys.cast(pa.string())
         except pa.ArrowInvalid:
             key_texts = pa.array([as_text(record.key) for record in records], pa.string())
+        times = pa.array([record.timestamp for record in records], pa.int64())  # a cast is faster than a conversion
         columns = {
             "_key": key_texts,
-            "_timestamp": pa.array([record.timestamp for record in records], FIRST_COLUMNS["_timestamp"]),
+            "_timestamp": times.cast(FIRST_COLUMNS["_timestamp"]),
             "_partition": pa.repeat(pa.scalar(records[0].partition, pa.int32()), len(records)),
             "_offset": pa.array([record.offset for record in records], pa.int64()),
             "_tombstone": values.is_null(),

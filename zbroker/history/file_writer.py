@@ -7,10 +7,11 @@ compressed, in a temporary file.
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from zbroker.history.files import FOOTER_KEY
@@ -31,14 +32,20 @@ def with_schema(table: pa.Table, schema: pa.Schema) -> pa.Table:
     return pa.Table.from_arrays(columns, schema=schema)
 
 
-def open_writer(file: Any, schema: pa.Schema, footer: bytes) -> pq.ParquetWriter:
-    """Returns a writer with the archive's encodings."""
+def open_writer(file: Any, schema: pa.Schema, footer: bytes, with_nan: Collection[str] = ()) -> pq.ParquetWriter:
+    """Returns a writer with the archive's encodings.
+
+    Args:
+        with_nan: the columns that have a NaN. They get no statistics: a minimum and a maximum leave NaN out, so DuckDB
+            and Polars would skip rows that match a filter, and keep rows that do not.
+    """
     return pq.ParquetWriter(
         file,
         schema.with_metadata({FOOTER_KEY: footer}),
         compression="zstd",
         use_dictionary=[name for name in schema.names if name not in (*_DELTA_COLUMNS, "_raw")],
         column_encoding=dict.fromkeys(_DELTA_COLUMNS, "DELTA_BINARY_PACKED"),
+        write_statistics=[name for name in schema.names if name not in with_nan],
         write_page_checksum=True,
     )
 
@@ -49,9 +56,13 @@ class Spool:
     def __init__(self) -> None:
         self._file = tempfile.SpooledTemporaryFile(SPOOL_MEMORY_BYTES)  # noqa: SIM115
         self._sizes: list[int] = []
+        self._with_nan: set[str] = set()
 
     def add(self, table: pa.Table) -> None:
         """Keeps a table."""
+        for name, column in zip(table.column_names, table.columns, strict=True):
+            if column.type == pa.float64() and pc.any(pc.is_nan(column)).as_py():
+                self._with_nan.add(name)
         buffer = pa.BufferOutputStream()
         options = pa.ipc.IpcWriteOptions(compression="lz4", use_threads=False)
         with pa.ipc.new_stream(buffer, table.schema, options=options) as writer:
@@ -60,7 +71,7 @@ class Spool:
 
     def write_to(self, file: Any, schema: pa.Schema, footer: bytes) -> None:
         """Writes all tables to an open file."""
-        with open_writer(file, schema, footer) as writer:
+        with open_writer(file, schema, footer, self._with_nan) as writer:
             for group in self._row_groups(schema):
                 writer.write_table(pa.concat_tables(group))
 

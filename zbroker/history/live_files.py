@@ -11,7 +11,7 @@ from zbroker.history.file_writer import with_schema
 
 
 class LiveFiles:
-    """Takes tables of one topic. A file ends where the topic gets a new column.
+    """Takes tables of one topic. A file ends where a table has a new column.
 
     Attributes:
         paths: the files so far.
@@ -22,8 +22,9 @@ class LiveFiles:
         self._folder = folder
         self._writer: pq.ParquetWriter | None = None
 
-    def add(self, table: pa.Table, schema: pa.Schema) -> None:
-        """Writes a table, which has some of the schema's columns."""
+    def add(self, table: pa.Table) -> None:
+        """Writes a table. Columns that no table has had are left out, since writing nulls takes time too."""
+        schema = table.schema if self._writer is None else pa.unify_schemas([self._writer.schema, table.schema])
         if self._writer is None or self._writer.schema != schema:
             self.close()
             self.paths.append(str(self._folder / f"{len(self.paths)}.parquet"))

@@ -29,6 +29,7 @@ def query(
     start: datetime | timedelta | None = None,
     until: datetime | timedelta | None = None,
     all_versions: bool = False,
+    verify: bool = False,
     time_zone: str | None = None,
     memory: int | str | None = None,
     key: KeyOption = None,
@@ -50,6 +51,7 @@ def query(
             long ago).
         until: include only records before this time, given in the same way.
         all_versions: include all records of a compacted topic, instead of the newest record of each key.
+        verify: first read all of the topics' files in the archive, and raise an error if a checksum is wrong.
         time_zone: the zone in which times are read and shown, such as `"Europe/Berlin"`. Defaults to the local zone.
         memory: bytes, or a size such as `"2GiB"`, above which DuckDB uses temporary files. Defaults to 512 MiB.
         key: the path of a key file, as for `Consumer`.
@@ -77,7 +79,7 @@ def query(
         raise InvalidRequest(str(problem)) from None
     session = QuerySession(
         location or None,
-        Selection(_timestamp("start", start), _timestamp("until", until), all_versions),
+        Selection(_timestamp("start", start), _timestamp("until", until), all_versions, verify),
         time_zone=time_zone,
         memory=limit,
         note=lambda note: logging.getLogger("zbroker").warning("%s", note),

@@ -16,7 +16,7 @@ import duckdb
 
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import InvalidRequest, ServersUnreachable, UnknownTopic
-from zbroker.history.archive import TopicFiles, archived_topics, is_archive, open_store
+from zbroker.history.archive import TopicArchive, archived_topics, is_archive, open_store
 from zbroker.history.conversion import NO_COLUMN, describe_misfits
 from zbroker.history.statement import TablePath, literal, may_use, table_paths
 from zbroker.history.store import ArchiveError, Store
@@ -129,8 +129,8 @@ class QuerySession:
             self._tables[topic] = loader.load()
         create_view(self.connection, path, select_records(self.connection, self._tables[topic], files, self._selection))
 
-    def _files_of(self, topic: str) -> TopicFiles | None:
-        return None if self._store is None else TopicFiles(self._store, topic)
+    def _files_of(self, topic: str) -> TopicArchive | None:
+        return None if self._store is None else TopicArchive(self._store, topic)
 
     def _bind(self, sql: str, parameters: Any, unknown: list[TablePath], topics: list[str]) -> duckdb.DuckDBPyRelation:
         try:

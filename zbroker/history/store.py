@@ -51,6 +51,10 @@ class Store(ABC):
         """Returns whether there is a file or a folder."""
         return bool(self.filesystem.get_file_info(self.full_path(path)).type != fs.FileType.NotFound)
 
+    def is_folder(self, path: str) -> bool:
+        """Returns whether there is a folder."""
+        return bool(self.filesystem.get_file_info(self.full_path(path)).type == fs.FileType.Directory)
+
     def open(self, path: str) -> Any:
         """Opens a file for reading."""
         return self.filesystem.open_input_file(self.full_path(path))

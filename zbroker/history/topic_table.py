@@ -20,8 +20,8 @@ from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.positions import find_resumption
 from zbroker.client.records import Record
 from zbroker.errors import Diverged, OffsetOutOfRange, TopicChanged
-from zbroker.history.archive import TopicFiles
-from zbroker.history.columns import ColumnType, Layout
+from zbroker.history.archive import TopicArchive
+from zbroker.history.columns import ColumnType, Layout, declared_types
 from zbroker.history.continuation import ArchiveEnd
 from zbroker.history.conversion import Converter
 from zbroker.history.files import DataFile, gaps
@@ -45,11 +45,13 @@ class Selection:
     Attributes:
         since, until: timestamps in ms; `until` is not included.
         all_versions: whether a compacted topic has all its records, or the newest of each key.
+        verify: whether the checksums of the archive's files are checked first. DuckDB ignores checksums.
     """
 
     since: int | None = None
     until: int | None = None
     all_versions: bool = False
+    verify: bool = False
 
 
 @dataclass
@@ -88,7 +90,7 @@ class TableLoader:
         self,
         name: str,
         client: BatchClient | None,
-        archive: TopicFiles | None,
+        archive: TopicArchive | None,
         selection: Selection,
         folder: Path,
         on_progress: OnProgress,
@@ -126,15 +128,16 @@ class TableLoader:
                 table.notes.append(
                     f"the archive lacks {count} of {self._name}/{partition}, the first at {missing[0].start}"
                 )
+        if self._archive is not None and self._selection.verify:
+            for done, file in enumerate(table.archived):
+                self._on_progress(f"verifying {self._name}", done, len(table.archived))
+                self._archive.verify(file)
         return table
 
     def _archived_layout(self, *, has_files: bool) -> Layout:
-        layout = None if self._archive is None else self._archive.layout()
+        layout = None if self._archive is None else self._archive.newest_layout()
         if layout is None and has_files:
-            raise ArchiveError(
-                f"the folder of {self._name} lacks its file 0_columns_….parquet; restore it, or wait for the "
-                "bridge's next file"
-            )
+            raise ArchiveError(f"the folder of {self._name} lacks its file 0_columns_….parquet; restore it")
         return msgspec.structs.replace(layout or Layout(self._name), topic=self._name)
 
     def _is_whole_in_log(self, topic: messages.Topic) -> bool:
@@ -163,20 +166,22 @@ class TableLoader:
             table.layout = table.layout.extended(types)
             return table.layout
 
-        converter = Converter(table.layout, add_columns, raw=True)
+        declared = declared_types(topic.schema)
+        converter = Converter(table.layout, add_columns, declared, raw=True)
         total = sum(len(offsets) for _, offsets, _ in ranges)
         done = 0
         with contextlib.closing(LiveFiles(self._folder)) as live:
             for partition, offsets, generation in ranges:
                 for records in self._pieces(topic, partition, offsets, table):
                     for part in converter.tables(self._before_until(records), generation):
-                        live.add(part, converter.layout.schema(raw=True))
+                        live.add(part)
                     self._on_progress(f"reading {self._name}", done + records[-1].offset - offsets.start, total)
                 done += len(offsets)
         table.live = live.paths
         table.misfits = converter.misfits
         if self._selection.since is not None or self._selection.until is not None:
-            self._learn_newest_fields(histories, Converter(table.layout, add_columns, raw=False))
+            self._learn_newest_fields(histories, Converter(table.layout, add_columns, declared, raw=False))
+        add_columns(declared)  # so that a field without values is no error
 
     def _learn_newest_fields(self, histories: list[PartitionHistory], converter: Converter) -> None:
         """Gives the fields of the newest records columns, so that a period without records is no error."""

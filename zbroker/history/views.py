@@ -74,7 +74,9 @@ def _select_from_bucket(
     import pyarrow.dataset
 
     name = f"archive of {topic}"
-    connection.register(name, pyarrow.dataset.dataset(paths, schema, "parquet", archive.store.filesystem))
+    options = pyarrow.dataset.ParquetFragmentScanOptions(page_checksum_verification=True)
+    file_format = pyarrow.dataset.ParquetFileFormat(default_fragment_scan_options=options)
+    connection.register(name, pyarrow.dataset.dataset(paths, schema, file_format, archive.store.filesystem))
     return f"select * from {identifier(name)}"
 
 

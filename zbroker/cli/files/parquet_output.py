@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import pickle
 import tempfile
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -16,14 +17,17 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from zbroker.client.record_table import OWN_COLUMNS, as_text, fields_of, kind_of, text_of
+from zbroker.client.record_table import OWN_COLUMNS, as_text, fields_of, kind_of, schema_types, text_of
 from zbroker.client.records import Record
+from zbroker.protocol.messages import TopicSchema
 
 GROUP_CELLS, GROUP_BYTES = 250_000, 16 << 20
 """A row group ends at whichever comes first."""
 COLUMNS_MAX = 5000
 
 _OWN_TYPES = (pa.string(), pa.string(), pa.timestamp("ms", "UTC"), pa.int32(), pa.int64())
+_KIND_IN_SCHEMA = {"boolean": "boolean", "integer": "integer", "float": "float", "text": "text"}
+_KIND_IN_SCHEMA |= {"time": "text", "date": "text"}
 
 Row = tuple[tuple[Any, ...], dict[str, bytes]]
 
@@ -32,8 +36,11 @@ class TooManyColumns(ValueError):
     """The fields are data, not columns."""
 
 
-def _type_of(kinds: set[str]) -> tuple[Any, Any]:
-    """The type that holds all these kinds without a loss, and what converts JSON to it."""
+def _type_of(found: set[str], declared: set[str]) -> tuple[Any, Any]:
+    """Returns the type that holds the values' and the schemas' kinds without a loss, and what converts JSON to it."""
+    kinds = found | declared
+    if "long" in found:  # a double would round these numbers
+        kinds = found | (declared - {"float"})
     if kinds == {"boolean"}:
         return pa.bool_(), b"true".__eq__
     if kinds and kinds <= {"integer", "long"}:
@@ -51,9 +58,19 @@ class ParquetWriter:
         self._path = path
         self._is_chosen = bool(fields)
         self._kinds: dict[str, set[str]] = {name: set() for name in fields}
+        self._declared: defaultdict[str, set[str]] = defaultdict(set)
+        self._with_nan: set[str] = set()
         self._first_own = 0 if with_topic else 1
         self._spool = tempfile.TemporaryFile(dir=path.parent)  # noqa: SIM115
         self._pieces = 0
+
+    def declare(self, schema: TopicSchema | None) -> None:
+        """Gives the fields of a topic's schema their columns and types, also if no record has these fields."""
+        for name, column_type in schema_types(schema, flatten=self._flatten).items():
+            if not self._is_chosen:
+                self._kinds.setdefault(name, set())
+            if column_type in _KIND_IN_SCHEMA:
+                self._declared[name].add(_KIND_IN_SCHEMA[column_type])
 
     def __call__(self, records: Iterable[Record]) -> bytes:
         """Keeps records. There is nothing for standard output."""
@@ -66,6 +83,8 @@ class ParquetWriter:
                     if (data := bytes(raw)) != b"null":
                         fields[name] = data
                         kinds.add(kind_of(data))
+                        if data == b"NaN":
+                            self._with_nan.add(name)
             rows.append(
                 ((record.topic, as_text(record.key), record.timestamp, record.partition, record.offset), fields)
             )
@@ -88,12 +107,14 @@ class ParquetWriter:
 
     def finish(self) -> None:
         """Writes the file."""
-        types = {name: _type_of(kinds) for name, kinds in self._kinds.items()}
+        types = {name: _type_of(kinds, self._declared[name]) for name, kinds in self._kinds.items()}
         own = list(zip(OWN_COLUMNS, _OWN_TYPES, strict=True))[self._first_own :]
         schema = pa.schema([*own, *((name, kind) for name, (kind, _) in types.items())])
         unfinished = self._path.with_name(f".{self._path.name}.{os.getpid()}")
+        # Statistics leave NaN out, and readers that rely on them would filter wrongly.
+        without_nan = [name for name in schema.names if name not in self._with_nan]
         try:
-            with pq.ParquetWriter(unfinished, schema, compression="zstd") as writer:
+            with pq.ParquetWriter(unfinished, schema, compression="zstd", write_statistics=without_nan) as writer:
                 for rows in self._groups():
                     columns: list[Any] = list(zip(*(row[0] for row in rows), strict=True))[self._first_own :]
                     for name, (_, convert) in types.items():

@@ -1,0 +1,95 @@
+"""What years on a share do to an archive, and values that mislead readers of Parquet."""
+
+from __future__ import annotations
+
+import shutil
+
+import duckdb
+import pyarrow.parquet as pq
+import pytest
+from support.archives import data_files
+
+from zbroker.cli.root import cli
+from zbroker.history.store import ArchiveError
+
+ROWS_WITH_NAN = {"v > 5": 1, "v != 1": 1, "v = 'nan'": 1, "isnan(v)": 1, "v <= 1": 2}
+
+
+def test_filters_find_nan_in_files_as_in_the_log(archive, topic, servers, tmp_path):
+    def counts(**options):
+        return {
+            where: archive.query(f"select count(*) from T where {where}", **options)[0][0] for where in ROWS_WITH_NAN
+        }
+
+    archive.send(b'{"v":1}', b'{"v":NaN}', b'{"v":1}')
+    assert counts(archive="") == ROWS_WITH_NAN
+    archive.catch_up()
+    assert counts() == ROWS_WITH_NAN
+
+    path = str(tmp_path / "out.parquet")
+    with pytest.raises(SystemExit, match="0"):
+        cli.main(["consume", topic, "--from", "earliest", "--until-end", "--parquet", path, "--servers", servers])
+    assert duckdb.execute("select count(*) from read_parquet(?) where v != 1", [path]).fetchall() == [(1,)]
+
+
+def test_a_column_keeps_its_type_in_a_copy_with_an_older_own_folder(archive, topic, tmp_path):
+    archive.record(0, 1)
+    archive.catch_up()
+    older = shutil.copytree(archive.root / "__zbroker", tmp_path / "older")
+    archive.send({"late": "on"})
+    archive.catch_up()
+    shutil.rmtree(archive.root / "__zbroker")
+    older.rename(archive.root / "__zbroker")
+
+    archive.send({"late": 5, "later": True})
+    archive.catch_up()
+    rows = archive.query("select late, later, _misfits from T where _offset > 0 order by _offset")
+    assert rows == [("on", None, None), (None, True, '{"late":5}')]
+
+
+def test_a_query_needs_no_columns_file_and_ignores_other_files(archive, topic):
+    archive.record(0, 2)
+    archive.catch_up()
+    for path in archive.folder.glob("0_columns*"):
+        path.unlink()
+    for folder in (archive.root, archive.folder):
+        (folder / "Thumbs.db").write_text("left by a file manager")
+    assert archive.numbers() == [0, 1]
+    assert ("Thumbs.db",) not in archive.query("show tables")
+
+
+def change_a_bit(path, name):
+    metadata = pq.read_metadata(path)
+    column = metadata.row_group(0).column(metadata.schema.names.index(name))
+    data = bytearray(path.read_bytes())
+    data[(column.dictionary_page_offset or column.data_page_offset) + column.total_compressed_size - 5] ^= 4
+    path.write_bytes(data)
+
+
+def test_a_changed_bit_is_found_by_its_checksum(archive, topic, run, servers, capsys):
+    archive.record(0, 1000)
+    archive.catch_up()
+    assert archive.query("select count(*) from T", verify=True) == [(1000,)]
+    (path,) = data_files(archive.folder)
+    change_a_bit(path, "_raw")
+    with pytest.raises(ArchiveError, match="checksum"):
+        archive.query("select count(*) from T", verify=True)
+    options = ["--archive", str(archive.root), "--verify", "--servers", servers]
+    with pytest.raises(SystemExit, match="1"):
+        cli.main(["query", f'select count(*) from "{topic}"', *options])
+    assert f"{path.name} is damaged" in capsys.readouterr().err
+    status, said = run(f"parquet:{archive.folder}", f"topic:{topic}", "--servers", servers)
+    assert status == 1
+    assert f"{path.name} is damaged" in said
+
+
+def test_a_damaged_footer_is_no_reason_to_wait(archive, topic):
+    archive.record(0, 1)
+    archive.catch_up()
+    (path,) = data_files(archive.folder)
+    data = path.read_bytes()
+    size = int.from_bytes(data[-8:-4], "little")
+    path.write_bytes(data[: -8 - size] + b"\xff" * size + data[-8:])
+    with pytest.raises(ArchiveError, match="is damaged"):
+        archive.numbers()
+    assert f"{path.name} is damaged" in archive.catch_up(status=1)
