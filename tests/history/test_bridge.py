@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gc
 import random
 import time
 from datetime import timedelta
@@ -19,6 +20,8 @@ from zbroker.bridge import parquet_schedule
 from zbroker.bridge.endpoint import BridgeRun
 from zbroker.bridge.settings import BridgeSettings, parse_sink, parse_source
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.partition_history import find_topic
+from zbroker.client.network.routed_request import RoutedRequest
 from zbroker.history.file_writer import Spool
 from zbroker.testing.nodes import wait_for
 
@@ -75,6 +78,26 @@ def test_the_files_say_how_far_the_archive_is(archive, topic, admin):
     oldest.unlink()
     assert archive.catch_up() == ""
     assert archived(archive.folder) == list(range(3, 9))
+
+
+def test_a_fetch_is_freed_without_the_garbage_collector(archive, topic, servers):
+    """A bridge collects so seldom that its memory would grow with the bytes that it reads."""
+
+    def count_requests():
+        return len([one for one in gc.get_objects() if type(one) is RoutedRequest])
+
+    archive.record(0, 10)
+    with BatchClient(servers, PATIENCE) as client:
+        found = find_topic(client, topic)
+        gc.collect()
+        gc.disable()
+        try:
+            before = count_requests()
+            for _ in range(20):
+                client.read(found, 0, 0, size=1 << 20)
+            assert count_requests() < before + 10
+        finally:
+            gc.enable()
 
 
 def test_files_end_at_their_size(archive, topic, monkeypatch):

@@ -284,7 +284,10 @@ class RoutedRequest:
                 outcome = with_known_outcome(outcome)
             elif self.maybe_applied and not (answered and is_idempotent(self._sent)):
                 outcome = with_unknown_outcome(outcome)
-        self._on_complete(outcome, now)
+        on_complete = self._on_complete
+        # The callback usually refers to this request. That cycle would keep the reply's body until a collection.
+        self._on_complete = lambda _outcome, _now: None
+        on_complete(outcome, now)
 
 
 def is_idempotent(message: messages.Message) -> bool:
