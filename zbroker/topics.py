@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import lru_cache
 from typing import Literal
 
@@ -131,6 +131,7 @@ def check_name(name: str) -> str:
     return name
 
 
+NOTIFY_TOPIC_PREFIX = "zbroker.notify."
 APP_TOPIC_PREFIX = "_streams."
 """How the names of stream apps' own topics begin."""
 
@@ -138,6 +139,11 @@ APP_TOPIC_PREFIX = "_streams."
 def is_internal(name: str) -> bool:
     """Whether the topic is internal: users can read it, but not write, alter or delete it."""
     return name.startswith("__")
+
+
+def is_bookkeeping(name: str) -> bool:
+    """Whether the nodes or `zbroker notify` create the topic by themselves, even in a cluster that nobody uses."""
+    return is_internal(name) or name.startswith(NOTIFY_TOPIC_PREFIX)
 
 
 def app_registry(app: str) -> str:
@@ -288,6 +294,17 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
     words = list(known)
     near = difflib.get_close_matches(word.lower().replace("-", "_"), words, n=1, cutoff=0.6)
     return f", did you mean {near[0]!r}?" if near else f", expected one of {', '.join(words)}"
+
+
+def closest_names(word: str, known: Collection[str], count: int = 5) -> str:
+    """Returns the few known names that are closest to `word`, for an error's sentence, and how many others there are.
+
+    >>> closest_names("oven", ["doors", "ovens", "open"], 2)
+    'ovens, open and 1 more'
+    """
+    closest = difflib.get_close_matches(word, known, n=count, cutoff=0)
+    more = f" and {len(known) - count} more" if len(known) > count else ""
+    return (", ".join(closest) or "(none)") + more
 
 
 def _check(settings: TopicSettings, nodes: int) -> None:

@@ -11,6 +11,7 @@ from zbroker.backup import backup, restore
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.lineage import ancestors_of
 from zbroker.errors import UnsupportedVersion
+from zbroker.notify.shared_ledger import ledger_topic
 from zbroker.protocol.messages import Ancestor
 from zbroker.testing.nodes import running_node
 
@@ -59,11 +60,20 @@ def test_a_cluster_with_topics_of_its_own_continues_no_other(node, tmp_path):
     saved = save_and_destroy(node, tmp_path / "saved")
     with BatchClient(node.servers) as client:
         client.create_topic("own")
-        restore(node.servers, tmp_path / "saved")
+        (note,) = restore(node.servers, tmp_path / "saved").notes
+        assert "has topics of its own: own" in note
         cluster = client.cluster()
         topics = {topic.name: topic for topic in client.metadata().topics}
     assert cluster.origin == cluster.id
     assert [ancestor.origin for ancestor in topics["readings"].ancestors] == [saved.cluster_id]
+
+
+def test_the_topic_of_notify_does_not_keep_a_cluster_from_continuing_another(node, tmp_path):
+    saved = save_and_destroy(node, tmp_path / "saved")
+    with BatchClient(node.servers) as client:
+        client.create_topic(ledger_topic(client.cluster().id))
+        assert restore(node.servers, tmp_path / "saved").notes == []
+        assert client.cluster().origin == saved.cluster_id
 
 
 def test_a_restore_goes_on_if_the_feature_level_cannot_be_raised(node, tmp_path, monkeypatch):

@@ -49,6 +49,7 @@ from zbroker.errors import (
 from zbroker.protocol import messages
 from zbroker.protocol.batch import COMPACTED, encode_batch, iter_batches, stamp
 from zbroker.protocol.markers import is_blank
+from zbroker.topics import is_bookkeeping
 from zbroker.units import parse_size
 
 PIECE = 1 << 20
@@ -223,6 +224,8 @@ class _RestoreJob:
             return report
         report.groups, report.queues, report.users = len(groups), len(queues.queues), len(users)
         report.notes += queues.notes
+        if plans and not patterns:
+            report.notes += _note_own_topics(self._client.metadata(), manifest)
         if not dry_run:
             queues.declare()
             made = {plan.saved.topic_id: self._create_topic(plan, manifest) for plan in plans}
@@ -520,6 +523,18 @@ def _note_changes(topics: list[RestoredTopic]) -> Iterator[str]:
             yield f"topic {topic.name} gets {', '.join(changes)}"
         if topic.state == "done":
             yield f"topic {topic.name} is restored already, and is left as it is"
+
+
+def _note_own_topics(cluster: messages.MetadataReply, manifest: Manifest) -> Iterator[str]:
+    """Names the topics that keep a cluster from continuing the saved cluster. A service may have created them."""
+    if (cluster.origin or cluster.cluster_id) == (manifest.origin or manifest.cluster_id):
+        return
+    if names := [topic.name for topic in cluster.topics if not (is_bookkeeping(topic.name) or topic.restored_from)]:
+        yield (
+            f"this cluster does not count as the continuation of the saved cluster, since it has topics of its own: "
+            f"{_join_names(names)}. If it should, restore into an empty cluster, with the programs and services "
+            "that create topics stopped"
+        )
 
 
 def _note_missing_ancestors(made: dict[str, messages.Topic]) -> Iterator[str]:

@@ -53,7 +53,7 @@ from zbroker.metadata.records import (
 )
 from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.protocol.messages import Ancestor, ClusterEvent, TopicSchema, User
-from zbroker.topics import TopicSettings, is_internal
+from zbroker.topics import TopicSettings, is_bookkeeping
 
 MAX_DELETION_REQUESTS = 1000
 """How many requests to delete a topic or a queue are remembered, to recognise them when they are repeated."""
@@ -361,7 +361,7 @@ class ClusterState:
     def _topic_created(self, record: TopicCreated) -> None:
         assert record.name.lower() not in self.lowercase_names, record.name
         # A cluster that has topics of its own stays itself, whichever backups it takes topics from.
-        if record.ancestors and all(map(is_internal, self.topic_ids)):
+        if record.ancestors and all(map(is_bookkeeping, self.topic_ids)):
             self.origin = record.ancestors[-1].origin
         self.topics[record.topic_id] = TopicState(
             topic_id=record.topic_id,

@@ -16,8 +16,8 @@ from zbroker import Admin, KeyValueTable
 from zbroker.errors import LeaseLost, TopicExists, UnknownTopic
 from zbroker.notify.problems import ProblemId
 from zbroker.notify.tracker import Entry, Ledger
+from zbroker.topics import NOTIFY_TOPIC_PREFIX
 
-TOPIC_PREFIX = "zbroker.notify."
 LOCK_TTL_S = 15.0
 LOCK_WAIT_S = 60.0
 """How long a copy waits for another copy's delivery, before it takes that copy to be stuck."""
@@ -25,7 +25,7 @@ LOCK_WAIT_S = 60.0
 
 def ledger_topic(cluster_id: str) -> str:
     """Returns the table's topic. With a fixed name, the topic of a new cluster would make a restore into it fail."""
-    return TOPIC_PREFIX + cluster_id[:8]
+    return NOTIFY_TOPIC_PREFIX + cluster_id[:8]
 
 
 class SharedLedger:
