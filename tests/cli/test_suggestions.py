@@ -30,7 +30,8 @@ def said(line: str) -> str:
             "list",
             (
                 "did you mean `zbroker topic list` or `zbroker table list` or `zbroker group list` "
-                "or `zbroker queue list` or `zbroker transaction list` or `zbroker app list` or `zbroker user list`?"
+                "or `zbroker queue list` or `zbroker transaction list` or `zbroker app list` "
+                "or `zbroker service list` or `zbroker user list`?"
             ),
         ),
         ("status", "did you mean `zbroker cluster status`?"),

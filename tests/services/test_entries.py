@@ -99,6 +99,12 @@ def test_a_cluster_with_keys_needs_a_key_for_each_service():
         (["zbroker: notify --topic alarms"], 0, "need each other"),
         (["command: no-such-program"], 0, "no such program"),
         (["command: [sleep, 1]", "folder: gone"], 1, "there is no folder"),
+        (["zbroker: web --static pagse"], 0, "no folder pagse"),
+        (["zbroker: web --tls-cert gone.pem"], 0, "gone.pem"),
+        (["zbroker: web --anonymous gone.key"], 0, "gone.key"),
+        (["zbroker: console --behind-proxy --tls-key node.yaml"], 0, "needs --tls-cert"),
+        (["zbroker: work alarms --queue tickets -- no-such-program"], 0, "no such program"),
+        (["zbroker: notify", "env: {ZBROKER_NOTIFY: 'jsno://hall/hook'}"], 0, "URL 1 (jsno)"),
         (["command: [sleep, 1]", "env_file: gone"], 1, "cannot be read"),
     ],
 )

@@ -9,19 +9,41 @@ import threading
 
 import click
 
-from zbroker.cli.http_options import FILE, check_tls_options, check_web_extra, hosts_option, is_loopback, tls_key_option
+from zbroker.cli.http_options import (
+    FILE,
+    ServerCommand,
+    check_tls_options,
+    check_web_extra,
+    hosts_option,
+    is_loopback,
+    tls_key_option,
+)
 from zbroker.cli.parsing import ParsedText, client_options, epilog
 from zbroker.cli.terminal import log_to_stderr, print_info
 from zbroker.units import Address, parse_address
 
 
+def _check_options(ctx: click.Context) -> None:
+    """Ends the command if its options do not fit together."""
+    options = ctx.params
+    listen = options["listen"]
+    check_tls_options(options["tls_cert"], options["tls_key"])
+    if not (options["tls_cert"] or options["behind_proxy"] or is_loopback(listen.host)):
+        raise click.UsageError(
+            f"other machines can reach {listen}, so it needs HTTPS: add --tls-cert or --behind-proxy"
+        )
+    check_web_extra("the console")
+
+
 @click.command(
+    cls=ServerCommand,
+    check=_check_options,
     epilog=epilog(
         "zbroker console",
         "zbroker console --servers node2:5550 --read-only",
         "zbroker console --listen 0.0.0.0:5540 --tls-cert cert.pem --tls-key key.pem",
         "zbroker console --behind-proxy --host console.example.org",
-    )
+    ),
 )
 @click.option(
     "--listen", metavar="HOST:PORT", type=ParsedText(parse_address), default="127.0.0.1:5540", show_default=True,
@@ -46,12 +68,7 @@ def console(
     A shared console (--tls-cert or --behind-proxy) never uses your key. Visitors sign in with their own key files.
     """
     shared = bool(tls_cert or behind_proxy)
-    check_tls_options(tls_cert, tls_key)
-    if not (shared or is_loopback(listen.host)):
-        raise click.UsageError(
-            f"other machines can reach {listen}, so it needs HTTPS: add --tls-cert or --behind-proxy"
-        )
-    check_web_extra("the console")
+    _check_options(click.get_current_context())
 
     from zbroker._util.http_hosts import host_name
     from zbroker.console.app import ConsoleSettings

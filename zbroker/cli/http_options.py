@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import importlib.util
 import ipaddress
+from collections.abc import Callable
+from typing import Any
 
 import click
 
@@ -22,6 +24,14 @@ hosts_option = click.option(
     type=ParsedText(parse_host),
     help="A name by which browsers reach the server, besides this machine's own. May be repeated.",
 )
+
+
+class ServerCommand(click.Command):
+    """A command that serves HTTP. `check` refuses wrong options without opening a port, for `zbroker config check`."""
+
+    def __init__(self, name: str | None, *, check: Callable[[click.Context], object], **options: Any) -> None:
+        super().__init__(name, **options)
+        self.check = check
 
 
 def check_tls_options(tls_cert: str | None, tls_key: str | None) -> None:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from zbroker.bridge.settings import without_passwords
+from zbroker.cli.http_options import ServerCommand
 from zbroker.cli.programs import check_program
 from zbroker.config.services import SUB_NEEDS_NODE, ServiceConfig
 from zbroker.errors import ConfigError, ZBrokerError
@@ -95,7 +96,11 @@ def _parse(service: ServiceConfig) -> None:
                 ctx = stack.enter_context(command.make_context(name, list(words), ctx))
         except click.exceptions.Exit:
             raise click.UsageError("with --help, the command would end at once") from None
-        if service.words[0] == "bridge":
+        if isinstance(command, ServerCommand):
+            _check_server(command, ctx)
+        elif program := ctx.params.get("command"):  # of `work` and `table lock`
+            check_program(program[0])
+        elif service.words[0] == "bridge":
             _check_bridges(service, ctx)
         elif service.words[:2] == ("app", "run"):
             _check_app(ctx.params["target"])
@@ -131,3 +136,12 @@ def _check_app(target: str) -> None:
     module = target.partition(":")[0]
     if module.endswith(".py") and not Path(module).is_file():
         raise ConfigError(f"there is no file {Path(module).absolute()}")
+
+
+def _check_server(command: ServerCommand, ctx: click.Context) -> None:
+    """Checks the options of `web` or `console`, and looks for their files. No port is opened."""
+    options = ctx.params
+    for file in (options["tls_cert"], options["tls_key"]):
+        if file and not Path(file).is_file():
+            raise ConfigError(f"there is no file {Path(file).absolute()}")
+    command.check(ctx)

@@ -4,24 +4,89 @@ from __future__ import annotations
 
 import contextlib
 from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import click
 from click.core import ParameterSource
 
-from zbroker.cli.http_options import FILE, check_tls_options, check_web_extra, hosts_option, is_loopback, tls_key_option
+from zbroker.cli.http_options import (
+    FILE,
+    ServerCommand,
+    check_tls_options,
+    check_web_extra,
+    hosts_option,
+    is_loopback,
+    tls_key_option,
+)
 from zbroker.cli.parsing import ParsedText, client_options, epilog
 from zbroker.cli.terminal import log_to_stderr, print_info
 from zbroker.units import Address, parse_address
 from zbroker.web.origins import parse_origin
 
+if TYPE_CHECKING:
+    from zbroker.web.app import WebSettings
+
+
+def _read_settings(ctx: click.Context) -> WebSettings:
+    """Returns the settings of a command line, if its options fit together. Nothing is served."""
+    options = ctx.params
+    listen = options["listen"]
+    static = options["static"]
+    servers = options["servers"]
+    behind_proxy = options["behind_proxy"]
+    check_tls_options(options["tls_cert"], options["tls_key"])
+    if static is not None and not static.is_dir():
+        raise click.UsageError(f"--static: there is no folder {static}")
+    check_web_extra("zbroker web")
+
+    from zbroker._util.http_hosts import host_name
+    from zbroker.security.keys import find_key
+    from zbroker.web.app import WebSettings
+    from zbroker.web.users import administrator_refused
+
+    key = find_key(None)
+    anonymous_key = find_key(options["anonymous"] or "")
+    if anonymous_key is not None:
+        if anonymous_key.is_cluster_key:
+            raise administrator_refused(anonymous_key)
+        if key is None and ctx.get_parameter_source("servers") is ParameterSource.DEFAULT:
+            servers = anonymous_key.servers or servers
+    is_local = is_loopback(listen.host)
+    is_encrypted = bool(options["tls_cert"]) or behind_proxy
+    if key is None and anonymous_key is None:
+        if (behind_proxy or not is_local) and not options["is_open"]:
+            raise click.UsageError(
+                "other machines can reach this server, and without keys they can read and write every topic; add "
+                "--open if that is wanted, or pass --key if the cluster has keys"
+            )
+    elif not (is_local or is_encrypted or anonymous_key):
+        raise click.UsageError(
+            f"other machines can reach {listen}, and their passwords need HTTPS: add --tls-cert or --behind-proxy, or "
+            "serve them without passwords with --anonymous"
+        )
+    return WebSettings(
+        listen=listen,
+        servers=servers,
+        timeout=options["timeout"],
+        key=key,
+        anonymous=anonymous_key,
+        scheme="https" if is_encrypted else "http",
+        takes_passwords=is_local or is_encrypted,
+        hosts=tuple(map(host_name, options["hosts"])),
+        origins=options["origins"],
+        static=static,
+    )
+
 
 @click.command(
+    cls=ServerCommand,
+    check=_read_settings,
     epilog=epilog(
         "zbroker web",
         "zbroker web --listen 0.0.0.0:5580 --open --static examples/wall",
         "zbroker web --listen 0.0.0.0:5580 --anonymous wall.key --static pages",
         "zbroker web --listen 0.0.0.0:5580 --tls-cert cert.pem --tls-key key.pem",
-    )
+    ),
 )
 @click.option(
     "--listen",
@@ -57,68 +122,17 @@ from zbroker.web.origins import parse_origin
 )
 @hosts_option
 @client_options
-def web(
-    listen: Address,
-    static: Path | None,
-    anonymous: str | None,
-    is_open: bool,
-    tls_cert: str | None,
-    tls_key: str | None,
-    behind_proxy: bool,
-    origins: tuple[str, ...],
-    hosts: tuple[str, ...],
-    servers: str,
-    timeout: float,
-) -> None:
+def web(listen: Address, tls_cert: str | None, tls_key: str | None, **_others: Any) -> None:
     """Serve records over HTTP, until Ctrl-C.
 
     Scripts and devices POST records to /topics/NAME, and web pages follow /events?topic=NAME. /openapi.json describes
     all routes. If the cluster has keys, requests log in with HTTP Basic: the user name and the password are `user` and
     `secret` of their key file. No request acts with your own key.
     """
-    check_tls_options(tls_cert, tls_key)
-    if static is not None and not static.is_dir():
-        raise click.UsageError(f"--static: there is no folder {static}")
-    check_web_extra("zbroker web")
+    settings = _read_settings(click.get_current_context())
 
-    from zbroker._util.http_hosts import host_name
-    from zbroker.security.keys import find_key
-    from zbroker.web.app import WebSettings
     from zbroker.web.server import serve
-    from zbroker.web.users import administrator_refused
 
-    key = find_key(None)
-    anonymous_key = find_key(anonymous or "")
-    if anonymous_key is not None:
-        if anonymous_key.is_cluster_key:
-            raise administrator_refused(anonymous_key)
-        if key is None and click.get_current_context().get_parameter_source("servers") is ParameterSource.DEFAULT:
-            servers = anonymous_key.servers or servers
-    is_local = is_loopback(listen.host)
-    is_encrypted = bool(tls_cert) or behind_proxy
-    if key is None and anonymous_key is None:
-        if (behind_proxy or not is_local) and not is_open:
-            raise click.UsageError(
-                "other machines can reach this server, and without keys they can read and write every topic; add "
-                "--open if that is wanted, or pass --key if the cluster has keys"
-            )
-    elif not (is_local or is_encrypted or anonymous_key):
-        raise click.UsageError(
-            f"other machines can reach {listen}, and their passwords need HTTPS: add --tls-cert or --behind-proxy, or "
-            "serve them without passwords with --anonymous"
-        )
-    settings = WebSettings(
-        listen=listen,
-        servers=servers,
-        timeout=timeout,
-        key=key,
-        anonymous=anonymous_key,
-        scheme="https" if is_encrypted else "http",
-        takes_passwords=is_local or is_encrypted,
-        hosts=tuple(map(host_name, hosts)),
-        origins=origins,
-        static=static,
-    )
     url = f"{'https' if tls_cert else 'http'}://{listen}/"
     log_to_stderr()
     with contextlib.suppress(KeyboardInterrupt):
