@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import heapq
+import os
 from collections.abc import Generator, Iterator
 from operator import attrgetter
 from typing import Any
@@ -13,9 +15,11 @@ import pyarrow.compute as pc
 from zbroker.bridge.endpoint import BridgeError, BridgeRun
 from zbroker.bridge.source import Source
 from zbroker.bridge.topic_writer import TopicWriter
+from zbroker.errors import ZBrokerError
 from zbroker.history.archive import TopicFiles, archived_topics, is_archive, open_store
 from zbroker.history.files import DataFile
 from zbroker.protocol.timestamps import LIKELY_SECONDS
+from zbroker.topics import closest_names
 
 BATCH_ROWS = 5000
 
@@ -69,8 +73,11 @@ class ParquetSource(Source):
         if partitions:
             return heapq.merge(*partitions.values(), key=attrgetter("day"))
         if is_archive(store):
-            topics = ", ".join(archived_topics(store))
+            topics = closest_names(self._job.settings.sink.address, archived_topics(store))
             raise BridgeError(f"{store.location} is a whole archive; add the folder of one of its topics: {topics}")
+        parent, _, name = store.location.replace(os.sep, "/").rstrip("/").rpartition("/")
+        if parent and not parent.endswith("/") and (topics := _closest_topics(parent, name)):
+            raise BridgeError(f"{store.location} has no archived records; choose one of the archive's topics: {topics}")
         raise BridgeError(f"{store.location} has no archived records; name a topic's folder, or mount the share")
 
     def _row_groups(self, file: DataFile) -> list[int]:
@@ -96,3 +103,12 @@ class ParquetSource(Source):
                     table = table.set_column(_COLUMNS.index("_timestamp"), "_timestamp", times)
                     is_wanted = pc.and_(pc.greater_equal(times, self._since), pc.less(times, self._until))
                     yield from table.filter(is_wanted).to_batches(BATCH_ROWS)
+
+
+def _closest_topics(location: str, name: str) -> str:
+    """Returns an archive's topics that are closest to a name; nothing if there is no archive that can be read."""
+    with contextlib.suppress(OSError, ZBrokerError):
+        store = open_store(location)
+        if is_archive(store):
+            return closest_names(name, archived_topics(store))
+    return ""

@@ -43,6 +43,7 @@ DEFAULT_SERVERS = "localhost:5550"
 COMPLETION_TIMEOUT = 0.7
 """Seconds that completing a name may take, since the shell waits for it."""
 
+_TIME_EXPECTED = "expected a time such as 2024-05-31T12:00:00Z, or how long ago, such as -1h"
 START_EXPECTED = (
     "expected earliest, latest, an offset, a time such as 2024-05-31T12:00:00Z, or how long ago, such as -1h"
 )
@@ -129,25 +130,30 @@ def _expected_start(text: str) -> str:
     return f"expected -{text} to start that long ago"
 
 
-def parse_past_time(text: str, now_ms: int) -> int:
-    """A time in the past, in ms since the epoch: a time or a duration, as `parse_start` takes them.
+def parse_time(text: str, now_ms: int) -> int:
+    """Returns a time in ms since the epoch: a time or a duration, as `parse_start` takes them.
 
-    >>> parse_past_time("-1h", 3_600_500), parse_past_time("1970-01-01T00:00:01Z", 5000)
+    >>> parse_time("-1h", 3_600_500), parse_time("1970-01-01T00:00:01Z", 5000)
     (500, 1000)
 
     Raises:
-        ValueError: the text is no time, or the time is in the future.
+        ValueError: the text is no time.
     """
-    expected = "expected a time such as 2024-05-31T12:00:00Z, or how long ago, such as -1h"
     try:
         found = parse_start(text, now_ms)
     except ValueError:
         found = "latest"
     if not isinstance(found, tuple):
-        raise ValueError(f"found {text!r}, {expected}")
-    if found[1] > now_ms:
-        raise ValueError(f"found {text!r}, which is in the future, {expected}")
+        raise ValueError(f"found {text!r}, {_TIME_EXPECTED}")
     return found[1]
+
+
+def parse_past_time(text: str, now_ms: int) -> int:
+    """Returns what `parse_time` does, and also raises `ValueError` if the time is in the future."""
+    found = parse_time(text, now_ms)
+    if found > now_ms:
+        raise ValueError(f"found {text!r}, which is in the future, {_TIME_EXPECTED}")
+    return found
 
 
 def parse_seconds(text: str) -> float:

@@ -7,7 +7,6 @@ import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, wait
-from datetime import datetime
 from functools import partial
 from pathlib import Path
 
@@ -21,7 +20,6 @@ from zbroker.cli.parsing import (
     client_options,
     epilog,
     now_ms,
-    parse_start,
 )
 from zbroker.history.locations import check_location
 from zbroker.units import parse_size
@@ -159,7 +157,8 @@ def _run_interruptibly(work: Callable[[], None], interrupt: Callable[[], None]) 
 
 def _read_time(option: str, text: str | None, time_zone: str | None) -> int | None:
     """Returns a time in ms. A time without a zone is in `--time-zone`."""
-    from zbroker.cli.files.times import parse_zone
+    from zbroker._util.times import parse_zone
+    from zbroker.history.query import parse_time
 
     try:
         zone = parse_zone(time_zone or "local")
@@ -167,13 +166,7 @@ def _read_time(option: str, text: str | None, time_zone: str | None) -> int | No
         raise click.BadParameter(str(problem), param_hint="'--time-zone'") from None
     if text is None or (option, text) == ("--from", "earliest"):
         return None
-    with contextlib.suppress(ValueError):
-        if (moment := datetime.fromisoformat(text)).tzinfo is None:
-            text = moment.replace(tzinfo=zone).isoformat()
-    with contextlib.suppress(ValueError):
-        if isinstance(found := parse_start(text, now_ms()), tuple):
-            return found[1]
-    raise click.BadParameter(
-        f"found {text!r}, expected a time such as 2026-03-03T12:00, or how long ago, such as -1h",
-        param_hint=f"'{option}'",
-    )
+    try:
+        return parse_time(text, zone, now_ms())
+    except ValueError as problem:
+        raise click.BadParameter(str(problem), param_hint=f"'{option}'") from None

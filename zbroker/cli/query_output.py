@@ -30,7 +30,7 @@ def write_table(result: duckdb.DuckDBPyRelation, before_output: Callable[[], Non
     """Writes a table for people. A long result becomes several tables."""
     names = [escape_text(name) for name in result.columns]
     numbers = list(itertools.compress(names, _are_numbers(result)))
-    for rows in _pages(_as_texts(result), TABLE_ROWS_MAX, before_output):
+    for rows in _filled(_pages(_as_texts(result), TABLE_ROWS_MAX, before_output), TABLE_ROWS_MAX):
         cells = [["NULL" if cell is None else cell for cell in row] for row in rows]
         terminal.print_table(names, cells, numbers=numbers)
 
@@ -91,6 +91,14 @@ def _distinct(names: list[str]) -> list[str]:
 def _as_texts(result: duckdb.DuckDBPyRelation) -> duckdb.DuckDBPyRelation:
     numbers = range(1, len(result.columns) + 1)
     return result.project(", ".join(f"#{number}::varchar as {identifier(str(number))}" for number in numbers))
+
+
+def _filled(pages: Iterator[list[Any]], size: int) -> Iterator[list[Any]]:
+    """Yields the rows in full lists, and at least one list. DuckDB's threads each end with a short batch."""
+    rows = itertools.chain.from_iterable(pages)
+    yield list(itertools.islice(rows, size))
+    while page := list(itertools.islice(rows, size)):
+        yield page
 
 
 def _pages(result: duckdb.DuckDBPyRelation, size: int, before_output: Callable[[], None]) -> Iterator[list[Any]]:

@@ -5,16 +5,18 @@ from __future__ import annotations
 import importlib.util
 import logging
 import os
+import time
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import datetime, timedelta, tzinfo
 from typing import TYPE_CHECKING, Any
 
 from zbroker._util.extras import missing_extra
+from zbroker._util.times import parse_zone
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import InvalidRequest
 from zbroker.history.locations import check_location
 from zbroker.security.keys import KeyOption
-from zbroker.units import parse_size
+from zbroker.units import parse_duration, parse_size
 
 if TYPE_CHECKING:
     import duckdb
@@ -26,8 +28,8 @@ def query(
     *,
     servers: str | Iterable[str] | None = None,
     archive: str | os.PathLike[str] | None = None,
-    start: datetime | timedelta | None = None,
-    until: datetime | timedelta | None = None,
+    start: datetime | timedelta | str | None = None,
+    until: datetime | timedelta | str | None = None,
     all_versions: bool = False,
     verify: bool = False,
     time_zone: str | None = None,
@@ -47,8 +49,8 @@ def query(
         servers: `"host:port"` of one or more nodes, as for `Consumer`.
         archive: the folder or S3 URL that a `parquet:` bridge writes to. Defaults to `ZBROKER_ARCHIVE`. `""` means no
             archive.
-        start: include only records at or after this time: a `datetime` (local time if naive), or a `timedelta` (that
-            long ago).
+        start: include only records at or after this time: a `datetime` (local time if naive), a `timedelta` (that
+            long ago), or a text as after `--from`, such as `"-1h"` or `"2026-03-03"`, which is read in `time_zone`.
         until: include only records before this time, given in the same way.
         all_versions: include all records of a compacted topic, instead of the newest record of each key.
         verify: first read all of the topics' files in the archive, and raise an error if a checksum is wrong.
@@ -79,7 +81,7 @@ def query(
         raise InvalidRequest(str(problem)) from None
     session = QuerySession(
         location or None,
-        Selection(_timestamp("start", start), _timestamp("until", until), all_versions, verify),
+        Selection(_timestamp("start", start, time_zone), _timestamp("until", until, time_zone), all_versions, verify),
         time_zone=time_zone,
         memory=limit,
         note=lambda note: logging.getLogger("zbroker").warning("%s", note),
@@ -99,11 +101,33 @@ def check_extra() -> None:
         raise InvalidRequest(missing_extra("a query", "query"))
 
 
-def _timestamp(name: str, time: object) -> int | None:
-    if time is None:
+def parse_time(text: str, zone: tzinfo | None, now_ms: int) -> int:
+    """Returns a time, or a time so long ago, in ms since the epoch. Raises `ValueError`.
+
+    >>> parse_time("-1h", None, 3_600_500), parse_time("1970-01-01T01:00:01", parse_zone("+01:00"), 0)
+    (500, 1000)
+    """
+    try:
+        if text.startswith("-") and text[1:2].isdigit():
+            return max(0, now_ms - parse_duration(text[1:]))
+        moment = datetime.fromisoformat(text)
+        return max(0, round(moment.replace(tzinfo=moment.tzinfo or zone).timestamp() * 1000))
+    except (ValueError, OverflowError, OSError):
+        raise ValueError(
+            f"found {text!r}, expected a time such as 2026-03-03T12:00, or how long ago, such as -1h"
+        ) from None
+
+
+def _timestamp(name: str, moment: object, time_zone: str | None) -> int | None:
+    if moment is None or (name, moment) == ("start", "earliest"):
         return None
-    if isinstance(time, timedelta):
-        time = datetime.now().astimezone() - abs(time)
-    if not isinstance(time, datetime):
-        raise InvalidRequest(f"{name} is a datetime or a timedelta, not {time!r}")
-    return max(0, round(time.timestamp() * 1000))
+    if isinstance(moment, str):
+        try:
+            return parse_time(moment, parse_zone(time_zone or "local"), int(time.time() * 1000))
+        except ValueError as problem:
+            raise InvalidRequest(f"{name}: {problem}") from None
+    if isinstance(moment, timedelta):
+        moment = datetime.now().astimezone() - abs(moment)
+    if not isinstance(moment, datetime):
+        raise InvalidRequest(f"{name} is a datetime, a timedelta or a text such as '-1h', not {moment!r}")
+    return max(0, round(moment.timestamp() * 1000))

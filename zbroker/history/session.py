@@ -22,6 +22,7 @@ from zbroker.history.statement import TablePath, literal, may_use, table_paths
 from zbroker.history.store import ArchiveError, Store
 from zbroker.history.topic_table import OnProgress, Selection, TableLoader, TopicTable
 from zbroker.history.views import create_view, select_records
+from zbroker.topics import closest_names
 
 MEMORY_BYTES = 512 << 20
 NAMES_SHOWN = 50
@@ -140,7 +141,8 @@ class QuerySession:
             missing = [".".join(path) for path in unknown if ".".join(path) in str(error)]
             if not missing:
                 raise
-            raise UnknownTopic(f"there is no topic {missing[0]!r}; choose one of {_listed(topics)}") from None
+            choices = closest_names(missing[0], topics)
+            raise UnknownTopic(f"there is no topic {missing[0]!r}; choose one of {choices}") from None
         except duckdb.BinderException as error:
             if "column" not in str(error).partition("\n")[0].lower():
                 raise

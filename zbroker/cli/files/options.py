@@ -24,7 +24,7 @@ def _time_format(text: str) -> str:
 
 
 def _time_zone(text: str) -> str:
-    from zbroker.cli.files.times import parse_zone
+    from zbroker._util.times import parse_zone
 
     parse_zone(text)
     return text

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from datetime import UTC, datetime, timedelta, timezone, tzinfo
+from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 
+from zbroker._util.times import parse_zone
 from zbroker.cli.files.rows import DIGITS_AS_ZEROS, ReadOptions, shown
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
 
@@ -37,25 +38,6 @@ _WRITTEN = re.compile(
 )
 _END_OF_DAY = re.compile(r"(?<=[T ])24(?=:00(?::00(?:[.,]0+)?)?(?![\d:.,]| ?[AaPp]))")
 """The hour of 24:00, which ISO 8601 allows and data loggers write for the midnight that ends a day."""
-_OFFSET = re.compile(r"([+-])([01]?\d|2[0-3])(?::?([0-5]\d))?")
-
-
-def parse_zone(name: str) -> tzinfo | None:
-    """A time zone by its name or offset. None for `local`, as `datetime` has it.
-
-    >>> parse_zone("+05:30")
-    datetime.timezone(datetime.timedelta(seconds=19800))
-    """
-    if name.lower() in ("utc", "gmt", "z", "local"):
-        return None if name.lower() == "local" else UTC
-    if offset := _OFFSET.fullmatch(name):
-        return timezone(timedelta(hours=int(offset[2]), minutes=int(offset[3] or 0)) * int(offset[1] + "1"))
-    from zoneinfo import ZoneInfo
-
-    try:
-        return ZoneInfo(name)
-    except (KeyError, ValueError, OSError):
-        raise ValueError(f"found {name!r}, expected a zone such as Europe/Berlin, UTC, +01:00 or local") from None
 
 
 def check_format(form: str) -> str:
