@@ -41,6 +41,9 @@ class Host:
     def on_cluster_ready(self):
         pass
 
+    def waiting(self):
+        return {}
+
     def failing(self):
         return []
 

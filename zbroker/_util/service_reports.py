@@ -1,27 +1,54 @@
-"""How a bridge that runs as a service tells its node that it has moved messages: by marked lines in its output."""
+"""How a bridge that runs as a service tells its node that it moves messages or waits: by marked lines in its output."""
 
 from __future__ import annotations
+
+from typing import NamedTuple
 
 NAME_VARIABLE = "ZBROKER_SERVICE"
 """Has the service's name."""
 REPORTS_VARIABLE = "ZBROKER_SERVICE_REPORTS"
 """Is set if the node reads the process's standard output, and wants reports."""
 MARK = b"\x1ezbroker-bridge "
+CAUSE_MAX = 400
+"""Characters of a wait's cause."""
 
 
-def encode_report(bridge: str, *, has_moved: bool) -> bytes:
-    """Returns the line which says that a bridge has moved messages, or only that it exists."""
-    name = " ".join(bridge.split()).encode(errors="replace")
-    return b"%b%b %b\n" % (MARK, b"moved" if has_moved else b"exists", name)
+class Wait(NamedTuple):
+    """For how long a bridge has tried in vain, and why. The cause may have paths and addresses."""
+
+    seconds: int
+    cause: str
 
 
-def decode_report(line: bytes) -> tuple[str, bool] | None:
-    """Returns a report's bridge and whether it has moved messages; None for any other line.
+class Report(NamedTuple):
+    """What a bridge says of itself. `has_moved` counts since its last report, and `wait` is None if it works."""
+
+    bridge: str
+    has_moved: bool
+    wait: Wait | None
+
+
+def encode_report(bridge: str, *, has_moved: bool, wait: Wait | None = None) -> bytes:
+    """Returns the line of a `Report`."""
+    fields = [bridge]
+    if wait is not None:
+        fields += [str(wait.seconds), wait.cause[:CAUSE_MAX]]
+    text = "\t".join(" ".join(field.split()) for field in fields)
+    return b"%b%b %b\n" % (MARK, b"moved" if has_moved else b"exists", text.encode(errors="replace"))
+
+
+def decode_report(line: bytes) -> Report | None:
+    """Returns the report in a line; None for any other line.
 
     >>> decode_report(encode_report("hall 1", has_moved=True).rstrip()), decode_report(b"hello")
-    (('hall 1', True), None)
+    (Report(bridge='hall 1', has_moved=True, wait=None), None)
     """
     if not line.startswith(MARK):
         return None
-    event, _, name = line.removeprefix(MARK).partition(b" ")
-    return name.decode(errors="replace"), event == b"moved"
+    event, _, text = line.removeprefix(MARK).decode(errors="replace").partition(" ")
+    bridge, _, rest = text.partition("\t")
+    seconds, _, cause = rest.partition("\t")
+    wait = None
+    if seconds.isdecimal() and len(seconds) < 12:
+        wait = Wait(int(seconds), cause)
+    return Report(bridge, event == "moved", wait)

@@ -10,6 +10,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Literal, TypeVar
 
 from zbroker.bridge.settings import BridgeSettings
+from zbroker.bridge.waits import Waits
 from zbroker.errors import UnknownPartition, UnknownTopic, ZBrokerError
 
 if TYPE_CHECKING:
@@ -66,6 +67,7 @@ class BridgeRun:
         self.unfinished = ""
         self.diverged_at: dict[tuple[str, int], int] = {}
         self.deadline = inf
+        self.waits = Waits(settings.timeout)
         self.stopping = threading.Event()
         self._has_said_ready = False
         self._warned_at: dict[str, float] = {}
@@ -98,6 +100,11 @@ class BridgeRun:
             self._warned_at[subject] = now
             self.warn(sentence)
 
+    def note_waiting(self, subject: str, sentence: str) -> None:
+        """Notes that the bridge cannot work now, for its log and its node. Call it for as long as that lasts."""
+        self.waits.on_failure(subject, sentence, monotonic(), self.messages)
+        self.warn_seldom(subject, sentence)
+
     def drop(self, reason: str) -> None:
         """Counts a message that cannot be delivered."""
         self.dropped += 1
@@ -109,16 +116,19 @@ class BridgeRun:
             not error.retriable or isinstance(error, UnknownTopic | UnknownPartition)
         ):
             raise error
-        self.warn_seldom(subject, f"{str(error).rstrip('.')}; the bridge keeps trying")
+        self.note_waiting(subject, f"{str(error).rstrip('.')}; the bridge keeps trying")
         self.stopping.wait(RETRY_S)
 
     def persist(self, attempt: Callable[[], T], subject: str = "away") -> T:
         """Tries until the other side is there. Raises `Stopped` if the bridge is told to stop before."""
         while not self.stopping.is_set():
             try:
-                return attempt()
+                result = attempt()
             except (Away, ZBrokerError) as error:
                 self.wait_out(error, subject)
+            else:
+                self.waits.on_success(subject)
+                return result
         raise Stopped
 
 

@@ -188,7 +188,7 @@ class ParquetSink:
                 with self._waiting_for_store(), contextlib.suppress(*_LOG_CHANGES):
                     self._look(topic, member)
             except (UnknownTopic, UnknownPartition):
-                self._job.warn_seldom("gone", f"there is no topic {topic!r}; the bridge waits until one is created")
+                self._job.note_waiting("gone", f"there is no topic {topic!r}; the bridge waits until one is created")
                 self._look_at[topic] = monotonic() + LOOK_S
             except (Away, ZBrokerError) as error:
                 # An attempt may read a whole file's records before a full store refuses them.

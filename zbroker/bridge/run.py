@@ -98,6 +98,7 @@ def _listen_until_described(job: BridgeRun, source: Source, admin: BatchClient) 
                 wait([described], TICK_S)
         except Away as error:
             job.wait_out(error)
+    job.waits.on_success("no topic")
     return described.result()
 
 

@@ -147,7 +147,7 @@ class ReqSink(PushSink):
             return True
         # A large message, or its answer, may be on its way.
         if monotonic() >= max(self._sent_at, self.moved_at) + settings.timeout:
-            self._job.warn_seldom(
+            self._job.note_waiting(
                 "unanswered",
                 f"{settings.sink} has not answered for {settings.timeout:g} s, and gets the message again; "
                 "a program that takes longer needs a longer --timeout",

@@ -142,7 +142,7 @@ class BridgeSocket:
                 "program has to bind, and the bridge to connect",
             )
         elif self._failed_handshakes >= FAILED_HANDSHAKES:
-            self._job.warn_seldom(
+            self._job.note_waiting(
                 "kind", f"what listens at {self._address} is no {peer}, or hangs up at once; the bridge keeps trying"
             )
 
@@ -151,13 +151,13 @@ class BridgeSocket:
         age, settings = monotonic() - self._event_at, self._job.settings
         peer = PEERS[settings.outside.kind].upper()
         if self._event == zmq.EVENT_DISCONNECTED and age >= GIVEN_UP_S:
-            self._job.warn_seldom("kind", f"what listens at {self._address} is no {peer}; the bridge keeps trying")
+            self._job.note_waiting("kind", f"what listens at {self._address} is no {peer}; the bridge keeps trying")
             with contextlib.suppress(zmq.ZMQError):  # libzmq may have forgotten the address
                 self.socket.disconnect(self._address)
             self.socket.connect(self._address)
             self._event, self._event_at = int(zmq.EVENT_CONNECT_RETRIED), monotonic()
         elif self._event == zmq.EVENT_CONNECT_RETRIED and age >= settings.timeout:
-            self._job.warn_seldom(
+            self._job.note_waiting(
                 "peer",
                 f"no {peer} listens at {self._address}; the bridge keeps trying. "
                 "If the program connects too, add --bind",

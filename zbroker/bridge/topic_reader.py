@@ -257,7 +257,7 @@ class TopicReader:
         moved_at = self._sink.moved_at
         self._job.note_progress(moved_at)
         if monotonic() >= max(since, moved_at) + STALL_REPORT_S:
-            self._job.warn_seldom("away", f"{self._job.settings.sink} takes no records; the bridge waits for it")
+            self._job.note_waiting("away", f"{self._job.settings.sink} takes no records; the bridge waits for it")
 
     def _settle(self) -> None:
         """Waits for the outcome of what the sink has sent, so that whoever goes on need not repeat it."""

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from zbroker._util.service_reports import NAME_VARIABLE, REPORTS_VARIABLE, encode_report
+from zbroker._util.service_reports import NAME_VARIABLE, REPORTS_VARIABLE, Wait, encode_report
 from zbroker.cli.errors import error_sentence
 from zbroker.cli.parsing import (
     SECONDS,
@@ -28,7 +28,7 @@ from zbroker.cli.parsing import (
     client_options,
     epilog,
     now_ms,
-    parse_past_time,
+    parse_time,
     unescape,
 )
 from zbroker.cli.terminal import log_to_stderr, print_error, print_info
@@ -151,7 +151,7 @@ class _Command(click.Command):
 @click.option(
     "--until",
     metavar="TIME",
-    type=ParsedText(lambda text: parse_past_time(text, now_ms())),
+    type=ParsedText(lambda text: parse_time(text, now_ms())),
     help="Stop before the records of this time.",
 )
 @click.option(
@@ -268,6 +268,9 @@ def read_settings(ctx: click.Context, config: Path | None, options: dict[str, An
             raise click.UsageError(str(problem)) from None
     for settings in bridges.values():
         check_extras(settings)
+        # A reader of a topic would end at its present end, while an archive has nothing more to wait for.
+        if settings.source.kind == "topic" and (settings.until or 0) > now_ms():
+            raise click.UsageError(f"--until is in the future; to read all that {settings.source} has, use --until-end")
     return bridges
 
 
@@ -279,7 +282,7 @@ def run_all(bridges: Mapping[str, BridgeSettings]) -> int:
     jobs = {name: BridgeRun(settings, print_info, _printer(name, "warning")) for name, settings in bridges.items()}
     for name, job in jobs.items():
         job.name = name or os.environ.get(NAME_VARIABLE, "")
-    reported: dict[str, int] = {}
+    reported: dict[str, tuple[int, Wait | None]] = {}
     ended = {name: threading.Event() for name in jobs}
     failures: dict[str, Exception] = {}
     over = threading.Event()
@@ -309,16 +312,18 @@ def run_all(bridges: Mapping[str, BridgeSettings]) -> int:
     return _report(jobs, dict(failures))
 
 
-def _report_to_node(jobs: Mapping[str, BridgeRun], reported: dict[str, int]) -> None:
-    """Tells the node that runs this process as a service which bridges have moved messages since `reported`."""
+def _report_to_node(jobs: Mapping[str, BridgeRun], reported: dict[str, tuple[int, Wait | None]]) -> None:
+    """Tells the node that runs this process as a service what has changed since `reported`."""
     if not os.environ.get(REPORTS_VARIABLE):
         return
     for job in jobs.values():
         messages = job.messages
-        if reported.get(job.name) != messages:
-            reported[job.name] = messages
+        wait = job.waits.longest(time.monotonic(), messages)
+        if reported.get(job.name) != (messages, wait):
+            messages_before, _ = reported.get(job.name, (0, None))
+            reported[job.name] = (messages, wait)
             with contextlib.suppress(OSError):
-                os.write(1, encode_report(job.name, has_moved=messages > 0))
+                os.write(1, encode_report(job.name, has_moved=messages > messages_before, wait=wait))
 
 
 def _report(jobs: Mapping[str, BridgeRun], failures: Mapping[str, Exception]) -> int:

@@ -33,7 +33,7 @@ def service() -> None:
 def list_services(admin: Admin, as_json: bool) -> None:
     """List each copy of each service.
 
-    The state is running, restarting, failing, scheduled or standby; it is unknown if the node does not answer.
+    The state is running, waiting, restarting, failing, scheduled or standby; it is unknown if the node does not answer.
     """
     copies = admin.services()
     if as_json:
@@ -80,7 +80,7 @@ def describe(admin: Admin, name: str, as_json: bool) -> None:
         if number:
             print_line("")
         for line in align_facts(list(_facts(copy))):
-            print_line(line)
+            click.echo(line)
         for line in copy.output:
             print_line(f"  | {escape_text(line)}")
 
@@ -103,6 +103,8 @@ def _facts(copy: ServiceDescription) -> Iterator[tuple[str, str]]:
         yield "last success", format_known(copy.last_success, format_timestamp, "none yet")
     for bridge, ago in copy.bridges.items():
         yield "last message", f"{_ago(ago)} ({bridge})"
+    for bridge, waited in copy.waiting.items():
+        yield "waiting", f"for {format_seconds(waited)} ({bridge}): {copy.waiting_causes.get(bridge, '')}"
 
 
 @service.command(epilog=epilog("zbroker service restart sensors", "zbroker service restart averages --node hall"))

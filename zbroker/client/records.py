@@ -393,7 +393,7 @@ class ServiceDescription(msgspec.Struct, frozen=True):
     name: str
     node: str
     state: str
-    """`running`, `restarting`, `failing`, `scheduled` or `standby`; `unknown` if the node did not answer."""
+    """`running`, `waiting`, `restarting`, `failing`, `scheduled` or `standby`; `unknown` if the node did not answer."""
     pid: int | None = None
     age: float | None = None
     """The time since its process started or ended."""
@@ -412,6 +412,10 @@ class ServiceDescription(msgspec.Struct, frozen=True):
     """For each bridge in the service, the time since it last moved a message; None if it has moved none."""
     output: tuple[str, ...] = ()
     """From `describe_service`: the last lines of its output, with control characters escaped."""
+    waiting: dict[str, float] = {}
+    """For each bridge that cannot use its source or its sink, the time for which it has tried."""
+    waiting_causes: dict[str, str] = {}
+    """Why each of those bridges waits, for people."""
 
 
 class ClusterOverview(msgspec.Struct, frozen=True):

@@ -1355,7 +1355,7 @@ class StatusReply(Message, tag_field="op", tag="status"):
 
 # Services ---
 
-ServiceState = Literal["running", "restarting", "failing", "scheduled", "standby"]
+ServiceState = Literal["running", "waiting", "restarting", "failing", "scheduled", "standby"]
 ServiceName = Annotated[str, Meta(description="the service's name", max_length=255)]
 
 
@@ -1376,6 +1376,8 @@ class ServiceCopy(msgspec.Struct, omit_defaults=True, kw_only=True):
     last_success: Annotated[int | None, Meta(description="the last successful run's end, ms since the epoch")] = None
     bridges: Annotated[dict[str, int | None], Meta(description="ms since each bridge last moved a message")] = {}
     output: Annotated[list[str], Meta(description="its last lines of output, if they were asked for")] = []
+    waiting: Annotated[dict[str, int], Meta(description="ms for which each waiting bridge has tried in vain")] = {}
+    waiting_causes: Annotated[dict[str, str], Meta(description="why each of those bridges waits, for people")] = {}
 
 
 class DescribeServices(Message, tag_field="op", tag="describe_services"):

@@ -59,6 +59,9 @@ class ServiceHost(Protocol):
     def failing(self) -> list[FailingService]:
         """Returns the services that keep ending, or whose last scheduled run has failed."""
 
+    def waiting(self) -> dict[str, int]:
+        """Returns the services with a bridge that cannot work, and for how many seconds it has tried."""
+
     def wrong_file(self) -> str:
         """Returns the node's file if its last reload was refused, else nothing."""
 
@@ -228,6 +231,7 @@ class ServiceDirectory:
         self._stopped_since = {name: self._stopped_since.get(name, now) for name in stopped}
         return ServiceFacts(
             failing=self.host.failing(),
+            waiting=self.host.waiting(),
             stopped=[stopped[name] for name, since in sorted(self._stopped_since.items()) if now - since >= GRACE_MS],
             files={node: self._reports[node].services for node in sorted(live) if node in self._reports},
             wrong_file=self.host.wrong_file(),

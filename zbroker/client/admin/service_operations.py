@@ -100,6 +100,8 @@ def _describe(copy: messages.ServiceCopy, node: str) -> ServiceDescription:
         last_success=copy.last_success,
         bridges={name: _to_seconds(ago) for name, ago in copy.bridges.items()},
         output=tuple(copy.output),
+        waiting={name: waited / 1000 for name, waited in copy.waiting.items()},
+        waiting_causes=copy.waiting_causes,
     )
 
 

@@ -4,7 +4,7 @@ import { duration, number, sum } from "./format.js";
 import { Badge, Card, Change, Empty, Figure, Form, Heading, List, Problem, Table, Time } from "./parts.js";
 import { address, post, state, toast, useFeed } from "./store.js";
 
-const TONES = { running: "dot good", restarting: "dot warn", failing: "dot bad", unknown: "dot warn", scheduled: "dot", standby: "" };
+const TONES = { running: "dot good", waiting: "dot warn", restarting: "dot warn", failing: "dot bad", unknown: "dot warn", scheduled: "dot", standby: "" };
 const NOTHING = html`<small>–</small>`;
 const isActive = (copy) => !["standby", "unknown"].includes(copy.state);
 

@@ -52,6 +52,7 @@ from zbroker.metadata.health.schema_checks import schema_violations
 from zbroker.metadata.health.service_checks import (
     service_failing,
     service_not_running,
+    service_waiting,
     services_differ,
     services_not_reloaded,
 )
@@ -122,6 +123,7 @@ NODE_CHECKS = (
     Check("schema_violations", False, "in the last hour, records did not fit their topic's schema", schema_violations),
     Check("service_failing", True, "a service keeps ending; a failed scheduled run is only a warning", service_failing),
     Check("service_not_running", True, "no node runs a service; a warning if it is scheduled", service_not_running),
+    Check("service_waiting", False, "a bridge that runs as a service has tried in vain for 5 minutes", service_waiting),
     Check("services_differ", False, "the nodes' files differ in a service of the cluster", services_differ),
     Check("services_not_reloaded", False, "a node has refused to reload a wrong file", services_not_reloaded),
 )

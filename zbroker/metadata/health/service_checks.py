@@ -14,6 +14,9 @@ from zbroker._util.text import command_line
 from zbroker.metadata.health.problem import Problem
 from zbroker.protocol.peer_messages import DeclaredService
 
+WAITING_MAX_S = 300
+"""Longer than the restart of a database or a NAS takes."""
+
 
 class FailingService(NamedTuple):
     """A service that keeps ending, or whose last scheduled run has failed. `last_exit` is a clause that says how."""
@@ -28,6 +31,7 @@ class ServiceFacts(msgspec.Struct, frozen=True):
 
     Attributes:
         failing: this node's services that fail.
+        waiting: this node's services with a bridge that cannot work, and for how many seconds it has tried.
         stopped: the services that run on no node.
         files: the services in the files of each live node.
         wrong_file: this node's file, if its last reload was refused.
@@ -35,6 +39,7 @@ class ServiceFacts(msgspec.Struct, frozen=True):
     """
 
     failing: Sequence[FailingService] = ()
+    waiting: Mapping[str, int] = {}
     stopped: Sequence[DeclaredService] = ()
     files: Mapping[str, Sequence[DeclaredService]] = {}
     wrong_file: str = ""
@@ -59,6 +64,18 @@ def service_failing(facts: _Facts) -> Iterator[Problem]:
             command_line("service describe", name),
             is_warning=is_scheduled,
         )
+
+
+def service_waiting(facts: _Facts) -> Iterator[Problem]:
+    """Yields this node's services with a bridge that has long been unable to work."""
+    for name, waited_s in sorted(facts.services.waiting.items()):
+        if waited_s >= WAITING_MAX_S:
+            yield Problem(
+                f"{name}@{facts.node}",
+                f"a bridge of the service {name} on {facts.node} has been unable to use its source or its sink for "
+                f"over {WAITING_MAX_S // 60} minutes, and keeps trying. Look at the cause",
+                command_line("service describe", name),
+            )
 
 
 def service_not_running(facts: _Facts) -> Iterator[Problem]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from zbroker._util.service_reports import decode_report
+from zbroker._util.service_reports import Wait, decode_report
 from zbroker._util.text import escape_text
 from zbroker.broker.interfaces import ReportEvent
 
@@ -19,6 +19,8 @@ LINES_PER_S = 20
 """After a burst, the log takes lines at this rate."""
 DROPPED_REPORT_S = 10.0
 BRIDGES_MAX = 200
+WAITING_SHOWN_S = 30
+"""A shorter wait of a bridge, as for a new leader, does not change its service's state."""
 
 
 class Output:
@@ -32,6 +34,7 @@ class Output:
     def __init__(self, service: str, report: ReportEvent) -> None:
         self.bridges: dict[str, float | None] = {}
         self.is_flooding = False
+        self._waits: dict[str, Wait | None] = {}
         self._service = service
         self._report = report
         self._unfinished = b""
@@ -44,6 +47,11 @@ class Output:
     def last_lines(self) -> list[str]:
         """Returns the last lines, escaped, including those that the log has not taken. For any thread."""
         return [escape_text(_decode(line)) for line in self._last_lines.copy()]
+
+    def waits(self) -> dict[str, Wait]:
+        """Returns the bridges of the running process that have waited for a while. For any thread."""
+        waits = self._waits.copy()
+        return {bridge: wait for bridge, wait in waits.items() if wait and wait.seconds >= WAITING_SHOWN_S}
 
     def feed(self, data: bytes, now: float) -> None:
         """Takes what the process has written."""
@@ -74,6 +82,7 @@ class Output:
         """Takes the last line of a process that has ended, even without its newline."""
         if self._unfinished:
             self.feed(b"\n", now)
+        self._waits.clear()
         self._report_dropped()
 
     def _take(self, line: bytes, now: float) -> None:
@@ -87,9 +96,10 @@ class Output:
         report = decode_report(line[:LINE_MAX])
         if report is None:
             return False
-        bridge, has_moved = report
+        bridge, has_moved, wait = report
         if bridge in self.bridges or len(self.bridges) < BRIDGES_MAX:
             self.bridges[bridge] = now if has_moved else self.bridges.get(bridge)
+            self._waits[bridge] = wait
         return True
 
     def _drop(self, lines: bytes, now: float) -> None:

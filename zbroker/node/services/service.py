@@ -17,6 +17,7 @@ from contextlib import closing
 from typing import NamedTuple
 
 from zbroker._util.child_processes import Child, Keeper
+from zbroker._util.text import escape_text
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.config.schedule import Schedule, next_time
 from zbroker.config.services import ServiceConfig
@@ -134,6 +135,11 @@ class Service:
             return None
         return FailingService(self.name, str(self._history.last_exit), bool(config.schedule))
 
+    @property
+    def waited_s(self) -> int:
+        """The longest time for which one of its bridges has tried in vain; 0 if none waits."""
+        return max((wait.seconds for wait in self._output.waits().values()), default=0)
+
     def describe(self, *, include_output: bool) -> ServiceCopy | None:
         """Returns the state; None if this node neither runs the service nor stands by for it."""
         config = self.config or self._applied
@@ -158,6 +164,9 @@ class Service:
             copy.last_exit_ago = _to_ms(now - last_exit.at)
         for bridge, moved_at in self._output.bridges.copy().items():
             copy.bridges[bridge] = None if moved_at is None else _to_ms(now - moved_at)
+        for bridge, wait in self._output.waits().items():
+            copy.waiting[bridge] = _to_ms(wait.seconds)
+            copy.waiting_causes[bridge] = escape_text(wait.cause)
         if include_output:
             copy.output = self._output.last_lines()
         return copy
@@ -165,6 +174,8 @@ class Service:
     def _state(self, config: ServiceConfig) -> ServiceState:
         if self.failure() is not None:
             return "failing"
+        if self.waited_s:
+            return "waiting"
         if self._pid is not None:
             return "running"
         if not self._is_wanted(config):

@@ -92,6 +92,10 @@ class Supervisor:
         """See `ServiceHost`."""
         return [failure for service in self._services.values() if (failure := service.failure()) is not None]
 
+    def waiting(self) -> dict[str, int]:
+        """See `ServiceHost`."""
+        return {name: waited_s for name, service in self._services.items() if (waited_s := service.waited_s)}
+
     def wrong_file(self) -> str:
         """See `ServiceHost`."""
         return str(self._file) if self._has_wrong_file else ""

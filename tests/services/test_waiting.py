@@ -1,0 +1,91 @@
+"""A bridge that cannot work, from its failed attempts to the finding."""
+
+import contextlib
+from types import SimpleNamespace
+
+from click.testing import CliRunner
+from services.plant_files import PATIENCE, python, set_services
+
+from zbroker import Admin
+from zbroker._util.service_reports import REPORTS_VARIABLE, Wait, encode_report
+from zbroker.bridge import endpoint
+from zbroker.bridge.waits import Waits
+from zbroker.cli import bridge
+from zbroker.cli.root import cli
+from zbroker.metadata.health.service_checks import ServiceFacts, service_waiting
+from zbroker.node.services.output import Output
+from zbroker.testing.nodes import NodeProcess, wait_for
+
+
+def test_a_wait_lasts_while_attempts_fail_and_nothing_moves():
+    waits = Waits(timeout=10)
+    for now in range(0, 241, 30):
+        waits.on_failure("away", f"gone at {now}", now, 7)
+    assert waits.longest(300, 7) == (240, "gone at 240")
+    assert waits.longest(300, 8) is None
+    assert waits.longest(400, 7) is None
+    waits.on_failure("away", "gone again", 400, 7)
+    assert waits.longest(400, 7) == (0, "gone again")
+    waits.on_success("away")
+    assert waits.longest(400, 7) is None
+
+
+def test_a_bridge_tells_its_node_when_a_wait_begins_and_ends(monkeypatch, capfdbinary):
+    clock = SimpleNamespace(now=0)
+    monkeypatch.setenv(REPORTS_VARIABLE, "1")
+    monkeypatch.setattr(endpoint, "RETRY_S", 0)
+    monkeypatch.setattr(endpoint, "monotonic", lambda: clock.now)
+    monkeypatch.setattr(bridge, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    job = endpoint.BridgeRun(SimpleNamespace(timeout=10), print, lambda _: None)
+    job.name = "archive"
+    job.messages = 3
+    output = Output("archive", None)
+    reported = {}
+    seen = []
+
+    def report():
+        bridge._report_to_node({"": job}, reported)
+        output.feed(capfdbinary.readouterr().out, clock.now)
+        seen.append(output.waits())
+
+    def attempt():
+        report()
+        clock.now += 20
+        if clock.now <= 60:
+            raise endpoint.Away("no\nshare")
+
+    job.persist(attempt)
+    report()
+    assert seen == [{}, {}, {}, {"archive": (40, "no share; the bridge keeps trying")}, {}]
+    assert output.bridges == {"archive": 0}
+
+
+def test_a_wait_ends_with_its_process():
+    output = Output("archive", None)
+    output.feed(encode_report("archive", has_moved=False, wait=Wait(400, "gone")), 1)
+    assert output.waits()
+    output.finish(2)
+    assert not output.waits()
+
+
+def test_a_short_wait_is_no_finding():
+    facts = SimpleNamespace(node="hall", services=ServiceFacts(waiting={"short": 299, "long": 300}))
+    assert [problem.subject for problem in service_waiting(facts)] == ["long@hall"]
+
+
+def test_a_node_shows_the_cause_in_the_description_and_not_in_the_finding(tmp_path):
+    report = encode_report("archive", has_moved=False, wait=Wait(400, "/mnt/nas is gone"))
+    node = NodeProcess(tmp_path, topics={"fsync": "never"})
+    set_services(node, {"archive": python(f"import os, time; os.write(1, {report!r}); time.sleep(600)")})
+    with contextlib.ExitStack() as stack:
+        stack.callback(node.kill)
+        node.start(PATIENCE)
+        admin = stack.enter_context(Admin(node.servers, PATIENCE))
+        (finding,) = wait_for(
+            lambda: [one for one in admin.cluster().findings if one.code == "service_waiting"], PATIENCE
+        )
+        assert "/mnt" not in repr(finding)
+        assert [copy.state for copy in admin.services()] == ["waiting"]
+        said = CliRunner().invoke(cli, ["service", "describe", "archive", "--servers", node.servers]).output
+    assert said.startswith("service  ")
+    assert "for 6m 40s (archive): /mnt/nas is gone" in said
