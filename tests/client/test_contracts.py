@@ -112,7 +112,7 @@ def test_who_waits_for_a_record_in_vain_is_told_why(nowhere: str) -> None:
     deadline = time.monotonic() + 20
     while not producer._accumulator.stall_reason() and time.monotonic() < deadline:
         time.sleep(0.01)
-    with pytest.raises(WaitTimedOut, match=r"goes on trying; no server answers .*refused"):
+    with pytest.raises(WaitTimedOut, match=r"keeps trying; no server answers .*refused"):
         delivery.result(0)
     producer.close(0)
     with pytest.raises(ClientClosed, match=r"closed; no server answers .*refused"):

@@ -13,7 +13,7 @@ from support.bridges import PATIENCE, fill, stored, values
 from support.sql import write_all
 
 from zbroker import TopicPartition
-from zbroker.bridge.endpoint import Job, PositionsMoved
+from zbroker.bridge.endpoint import BridgeRun, PositionsMoved
 from zbroker.bridge.refused_messages import RefusedMessages
 from zbroker.bridge.settings import BridgeSettings, End
 from zbroker.bridge.topic_sink import TopicSink
@@ -79,7 +79,7 @@ def open_copy(servers, source, sink, errors):
     settings = BridgeSettings(End("topic", source), End("topic", sink), servers, group=source, errors_to=errors)
     with (
         BatchClient(servers, PATIENCE) as admin,
-        contextlib.closing(TopicSink(Job(settings, print, print), admin)) as copy,
+        contextlib.closing(TopicSink(BridgeRun(settings, print, print), admin)) as copy,
     ):
         copy.open([source])
         yield copy, start_of(copy, source)
