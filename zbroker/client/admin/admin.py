@@ -201,7 +201,7 @@ class Admin(BaseAdmin):
             admin.create_topics([f"sensor-{n}" for n in range(1000)], retention="30d", exist_ok=True)
 
         If a name is refused, the other topics are still created. The call then raises the first error, whose message
-        says how many topics were created. The timeout applies to each 100 topics.
+        says how many topics were created. The timeout starts again for every 100 topics.
 
         Args:
             exist_ok: skip topics that already exist, even if their settings differ.
@@ -257,7 +257,10 @@ class Admin(BaseAdmin):
         return self._run(schema_operations.set_schema(topic, checked, force), timeout_each_step=True)
 
     def schema(self, topic: str) -> dict[str, Any] | None:
-        """Returns a topic's JSON Schema, or None. `describe_topic` also has the encoding and the mode."""
+        """Returns a topic's JSON Schema, or None if the topic has no schema.
+
+        For the schema's encoding and mode, use `describe_topic(topic).schema`.
+        """
         return self._run(schema_operations.get_schema(topic))
 
     def check_schema(
@@ -268,7 +271,9 @@ class Admin(BaseAdmin):
         return self._run(schema_operations.check_schema(topic, checked), timeout_each_step=True)
 
     def infer_schema(self, topic: str, *, encoding: SchemaEncoding = "json") -> dict[str, Any]:
-        """Returns a JSON Schema that fits a topic's last 1,000 records, except for records with rare types.
+        """Infers a JSON Schema from a topic's last 1,000 records, and returns it.
+
+        If at most 5% of a field's values have a certain type, the schema does not allow that type.
 
         Raises:
             InvalidSchema: the topic has no values in this encoding.
@@ -280,7 +285,7 @@ class Admin(BaseAdmin):
         return self._run(schema_operations.remove_schema(topic))
 
     def topics(self, *, internal: bool = False) -> list[TopicDescription]:
-        """Returns all topics, sorted by name, without offsets and sizes. `describe_topic` has those figures.
+        """Returns all topics, sorted by name, without offsets and sizes. For those, use `describe_topic`.
 
         Args:
             internal: include zbroker's own topics, whose names begin with `__`.
@@ -582,7 +587,7 @@ class Admin(BaseAdmin):
         return self._run(transaction_operations.producers(topic, partition))
 
     def services(self) -> list[ServiceDescription]:
-        """Returns each copy of each service, sorted by name and node. Requires an administrator's key."""
+        """Returns all copies of all services, sorted by name and node. Requires an administrator's key."""
         return self._run(service_operations.services())
 
     def describe_service(self, name: str) -> list[ServiceDescription]:
@@ -631,7 +636,12 @@ class Admin(BaseAdmin):
         return self._run(user_operations.allow(new_user(name, admin, rights, rate), with_rate=rate is not None))
 
     def deny(self, /, name: str, *, admin: bool = False, **rights: Grants) -> User:
-        """Revokes rights of a user. Raises `InvalidRequest` if a wider right would still grant them."""
+        """Revokes rights of a user. Pass the rights as in `add_user`.
+
+        Raises:
+            InvalidRequest: the user would keep a right through a wider right. For example, you cannot revoke
+                `read="sensors.a"` from a user who has `read="sensors.*"`.
+        """
         return self._run(user_operations.deny(new_user(name, admin, rights)))
 
     def remove_user(self, name: str) -> None:

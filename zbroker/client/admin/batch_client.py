@@ -264,7 +264,10 @@ class StreamsClient(BatchClient):
         return self._requests.metadata.version
 
     def submit(self, message: messages.Request, body: Body, on_reply: Callable[[ReplyOrError, Body], None]) -> None:
-        """Sends a request. The client's thread calls `on_reply` with its outcome, or after a silence of the timeout."""
+        """Sends a request without waiting for the reply.
+
+        The client's thread calls `on_reply` with the reply, or with an error if the request fails or times out.
+        """
         self._check_open()
         self._connection.start()
         if not self._connection.post(lambda now: submit(self._requests, message, body, on_reply, self._timeout, now)):

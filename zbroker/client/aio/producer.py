@@ -210,7 +210,7 @@ class AsyncProducer:
         *,
         timeout: float | None = None,
     ) -> AsyncTransaction:
-        """Returns a transaction for `async with`, like `Producer.transaction`. Tasks take turns."""
+        """Returns a transaction for `async with`, like `Producer.transaction`. Only one is open at a time."""
         self._producer._check_open()
         consumer_or_none, seconds = split_arguments(consumer, timeout, self._producer._delivery_timeout)
         return AsyncTransaction(self, self._transactions, seconds, consumer_or_none, records)

@@ -378,9 +378,9 @@ class BaseConsumer(BaseClient):
         return sorted(self._fetcher.partitions.copy())
 
     def high_watermarks(self) -> dict[TopicPartition, int]:
-        """Returns the last known end of each partition's readable records.
+        """Returns the offset up to which each partition can be read, as last reported to this consumer.
 
-        This is the first offset that is not committed yet, or that an open transaction holds back.
+        The record at that offset cannot be read yet: it is not committed, or an open transaction holds it back.
         """
         return {tp: fetcher.merger.high_watermark for tp, fetcher in self._fetcher.partitions.copy().items()}
 
@@ -667,7 +667,8 @@ class Consumer(BaseConsumer):
             MemberFenced: the member was removed from its group.
             RequestTimedOut: the coordinator did not answer in time.
 
-        If an error has `outcome_unknown`, the offsets may have been committed. Otherwise refused offsets are not.
+        If an error has `outcome_unknown`, the offsets may have been committed. Otherwise the refused offsets were not
+        committed.
         """
         run(self._commit, offsets, timeout)
 

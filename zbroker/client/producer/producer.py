@@ -299,7 +299,8 @@ class Producer(BaseClient):
                 tx.send("orders", b"17")
                 tx.send("stock", b"-1")
 
-        Leaving the block commits the transaction. An exception or a failed record aborts it. Threads take turns.
+        Leaving the block commits the transaction. An exception or a failed record aborts it. Other threads wait
+        until this transaction has ended before they begin theirs.
 
         Pass a consumer and its records to commit their offsets too. Each record is then processed exactly once:
 

@@ -31,13 +31,13 @@ END_CHECK_INTERVAL = 0.1
 
 
 class QueueWorker(BaseWorker):
-    """Takes jobs from a queue. The queue gives each record of its topics to one of its workers.
+    """Takes jobs from a queue. Each record in the queue's topics is a job, which goes to one worker.
 
         with QueueWorker("localhost:5550", "photos", queue="resize") as worker:
             worker.run(resize, concurrency=4)
 
-    A background thread renews the leases, however long a job takes. Before its first job, the worker declares the queue
-    if one of its topics or `settings` is missing from the queue. The worker is thread-safe.
+    A background thread renews the leases, however long a job takes. Before its first job, the worker creates or updates
+    the queue, unless the queue already has the given `topics` and `settings`. The worker is thread-safe.
 
     Args:
         servers: `"host:port"` of one or more nodes, as for `Consumer`.
