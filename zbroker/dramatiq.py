@@ -93,8 +93,9 @@ class ZBroker(dramatiq.Broker):
         key: the path of a key file, as for `Producer`.
         namespace: the prefix of topic and queue names. Dramatiq's queue `default` becomes the topic and the queue
             `NAMESPACE.default`, which are created on first use.
-        settings: the settings of the work queues, such as `{"lease": "10s"}`. `attempts` counts crashes, not
-            exceptions.
+        settings: the settings of the work queues, such as `{"lease": "10s"}`. The setting `attempts` limits the retries
+            after worker crashes and after failed follow-up work (see `emit_after`). For exceptions in an actor, use
+            Dramatiq's `max_retries`.
         delivery_timeout: seconds for which sending a message waits for its acknowledgement.
         wait_for_cluster: workers wait for the cluster at the start, as in `QueueWorker`. Sending is not affected.
         middleware: a list of middleware, as for any Dramatiq broker.
@@ -172,7 +173,11 @@ class ZBroker(dramatiq.Broker):
         super().emit_before(signal, *args, **kwargs)
 
     def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
-        """Calls the middleware's hooks after an event. If a message's follow-up fails, the message is retried."""
+        """Calls the middleware's hooks after an event.
+
+        A message is retried if its follow-up work fails, such as storing the result or sending a pipeline's next
+        message.
+        """
         if signal not in ("process_message", "skip_message") or not isinstance(message := args[0], _Held):
             super().emit_after(signal, *args, **kwargs)
             return
@@ -219,7 +224,10 @@ class ZBroker(dramatiq.Broker):
             self.flush(queue_name)
 
     def join(self, queue_name: str, *, timeout: int | None = None) -> None:
-        """Waits until no message is waiting, delayed or in a worker. Raises `QueueJoinTimeout` after `timeout` ms."""
+        """Waits until the queue has no waiting or delayed messages, and no worker holds any of its messages.
+
+        Raises `QueueJoinTimeout` after `timeout` ms.
+        """
         name, start = self._name(queue_name), time.monotonic()
         self._make(name)
         with self._admin() as admin:

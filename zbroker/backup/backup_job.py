@@ -51,7 +51,7 @@ def backup(
 ) -> BackupReport:
     """Backs up records, topics, offsets, queues, stream apps and users to a folder. Later runs are incremental.
 
-    The backup on disk is always consistent. After an error or Ctrl-C, it contains what was copied until then.
+    The backup on disk is always consistent. After an error or Ctrl-C, the backup contains the data copied so far.
 
     Args:
         topics: names, or patterns such as `sensors.*`. Defaults to all topics.

@@ -86,7 +86,7 @@ class RestoredTopic(msgspec.Struct):
 
 
 class RestoreReport(msgspec.Struct):
-    """What `restore` did, or would do without `dry_run`.
+    """The result of `restore`. With `dry_run`, the report describes what a real restore would do.
 
     Attributes:
         cluster: the name of the cluster that was backed up.
@@ -152,25 +152,28 @@ def restore(
 ) -> RestoreReport:
     """Restores topics as they were at the last backup. The cluster must not have topics with the same names.
 
-    Records keep their offsets and timestamps, and groups and queues continue where they were. Other clients cannot use
-    a topic until it is complete. After an interruption, repeat the call to resume. A stream app continues if all its
-    topics are restored. Without `topics`, the users are also restored to a new cluster.
+    Records keep their offsets and timestamps, and groups and queues continue from their saved positions. Other clients
+    cannot use a topic until it is completely restored. After an interruption, repeat the call to resume.
+
+    A stream app can continue if all its topics are restored. If you omit `topics` and restore to a different cluster,
+    the users are restored too.
 
     Args:
         topics: names, or patterns such as `sensors.*`. Defaults to all topics that the cluster had at the last backup.
-            To restore a topic that was deleted before that, pass its name.
-        removed: also restores deleted topics, and records that the cluster had removed before the last backup.
-        replicas: how many nodes keep each partition. Defaults to as many as before, or all nodes if there are fewer.
-        dry_run: changes nothing. Reads and checks every file of the backup, or of the topics that are named. The report
-            says what is damaged, and what would be restored or why nothing would be.
+            To restore a topic that was deleted before the last backup, pass its name.
+        removed: also restore deleted topics, and records that the cluster had removed before the last backup.
+        replicas: how many nodes keep each partition. Defaults to the topic's original number of replicas, or to the
+            number of nodes if the cluster has fewer nodes.
+        dry_run: only read and check the files of the backup, or the files of the given `topics`. The report lists
+            damaged files. It also says what would be restored, or why the restore would be refused.
         timeout: seconds to wait for each answer of a node.
 
     Raises:
         BackupError: the folder is not a backup, or is damaged. The error message names the file.
-        TopicExists: the cluster has topics of these names. Nothing was restored.
+        TopicExists: the cluster already has topics with the same names. Nothing was restored.
         UnknownTopic: a topic that you passed is not in the backup.
         Forbidden: the user lacks a right on a topic, a group or a queue. Nothing was restored.
-        ZBrokerError: the cluster cannot take the topics.
+        ZBrokerError: the cluster cannot accept the topics.
     """
     with (
         BatchClient(servers, timeout, client_id="zbroker-restore") as client,

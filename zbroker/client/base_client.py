@@ -72,7 +72,11 @@ unreported: weakref.WeakSet[Unreported] = weakref.WeakSet()
 
 
 class BaseClient:
-    """The base of all clients. Pickling raises an error; a fork closes the copy in the child."""
+    """The base class of all clients.
+
+    A client cannot be pickled. If the process forks after a client has started, the client is closed in the child
+    process.
+    """
 
     _closed_reason: str | None = "an argument of its constructor was wrong"
     """Why the client cannot be used any more; None while it can."""

@@ -55,21 +55,21 @@ class RecordMetadata(msgspec.Struct, frozen=True, gc=False):
 
 
 class NodeDescription(msgspec.Struct, frozen=True):
-    """A node of the cluster. Figures that come from the node itself are None if the node did not answer."""
+    """A node of the cluster. If the node did not answer, the fields that it reports itself are None."""
 
     name: str
     host: str
     port: int
     """The base port for clients."""
     own: str | None = None
-    """The `HOST:PORT` that the other nodes use, if it differs from the clients' address."""
+    """The `HOST:PORT` at which other nodes reach this node, if it differs from the address for clients."""
     rack: str | None = None
     alive: bool = True
     """Whether the node is up, according to the controller."""
     voter: bool = False
     """Whether the node votes in elections of the controller."""
     drained: bool = False
-    """Whether the node was drained, so that it leads only partitions that no other node can lead."""
+    """Whether the node was drained. A drained node leads only partitions that no other node can lead."""
     software: str | None = None
     uptime: float | None = None
     """Seconds since the node started."""
@@ -87,7 +87,7 @@ class NodeDescription(msgspec.Struct, frozen=True):
     disk_full_in: float | None = None
     """Seconds until the disk is full at the present rate; None if it is not filling up."""
     feature_level: int | None = None
-    """The newest feature level that the node knows."""
+    """The newest feature level that the node supports."""
 
 
 class UnhealthyPartition(msgspec.Struct, frozen=True):
@@ -96,36 +96,36 @@ class UnhealthyPartition(msgspec.Struct, frozen=True):
     topic: str
     partition: int
     leader: str | None
-    """None if the partition has no leader, and can be neither written nor read."""
+    """The leader's name, or None if there is no leader. A partition without a leader cannot be written or read."""
     replicas: tuple[str, ...]
     missing: tuple[str, ...]
     """Replicas that are not in sync."""
     under_replicated: bool
     moving: bool
-    """Whether the partition is moving. It keeps its old replicas until the new ones are in sync."""
+    """Whether the partition is moving. It keeps its old replicas until the new replicas are in sync."""
     unclean: bool
-    """Whether the leader came from an unclean election, so that committed records may be missing."""
+    """Whether the leader was chosen in an unclean election. If True, committed records may be missing."""
     waiting_for: tuple[str, ...] = ()
-    """While there is no leader: the nodes that must come back before one can be elected."""
+    """The nodes that must come back before a leader can be elected. Empty if the partition has a leader."""
     lost_disks: tuple[str, ...] = ()
-    """While there is no leader: the nodes whose disk with the records has been replaced or wiped."""
+    """The nodes that lost the records because their disk was replaced or wiped. Empty if the partition has a leader."""
     lost_from: int | None = None
-    """Committed records from this offset on may be missing since an unclean election; None if none are."""
+    """The first offset at which an unclean election may have lost committed records. None if no records were lost."""
 
 
 class Finding(msgspec.Struct, frozen=True):
     """A problem of the cluster that an operator should solve."""
 
     code: str
-    """The kind of problem, such as `"node_down"`; `docs/monitoring.md` lists them."""
+    """The kind of problem, such as `"node_down"`; `docs/monitoring.md` lists all codes."""
     subject: str
     """The node or topic with the problem; empty if it concerns the whole cluster."""
     sentence: str
-    """What is wrong, and the consequences."""
+    """A message that describes the problem and its consequences."""
     command: str
     """The command that solves the problem; empty if there is none."""
     unhealthy: bool
-    """Whether something does not work, or the cluster survives fewer failures than it is configured for."""
+    """True if something does not work, or if the cluster can survive fewer failures than its configuration intends."""
 
 
 class ClusterDescription(msgspec.Struct, frozen=True):
@@ -135,18 +135,21 @@ class ClusterDescription(msgspec.Struct, frozen=True):
     name: str
     controller: str | None
     version: int
-    """The version of the metadata; a larger one is newer."""
+    """The version of the metadata; a higher version is newer."""
     nodes: tuple[NodeDescription, ...]
     unhealthy: tuple[UnhealthyPartition, ...] = ()
-    """Partitions that have a problem or are being moved, by topic and number."""
+    """Partitions that have a problem or are being moved, sorted by topic and partition number."""
     findings: tuple[Finding, ...] = ()
-    """The problems that the answering node knows of, the worst first."""
+    """The problems known to the node that answered, sorted with the most serious problem first."""
     can_lose: int | None = None
-    """How many more machines can fail without harm, in the worst case."""
+    """How many more machines can fail, in the worst case, while the cluster continues to work.
+
+    This requires that a majority of the voters remains, and that each partition keeps `min_insync` in-sync replicas.
+    """
     limited_by: str = ""
-    """Why the cluster could not survive one more failure."""
+    """The reason why `can_lose` is not higher."""
     topics: int = 0
-    """The number of topics, without internal ones."""
+    """The number of topics, excluding internal topics."""
     feature_level: int | None = None
     """The feature level that the cluster uses, which every node must support. None if no node answered."""
     origin: str = ""
@@ -154,18 +157,21 @@ class ClusterDescription(msgspec.Struct, frozen=True):
 
 
 class PartitionDescription(msgspec.Struct, frozen=True):
-    """A partition. Figures that come from its leader are None if the leader did not answer."""
+    """A partition. If its leader did not answer, the fields that the leader reports are None."""
 
     partition: int
     leader: str | None
     epoch: int
     replicas: tuple[str, ...]
-    """The nodes with a replica, the preferred leader first. While the partition moves, the old and the new ones."""
+    """The nodes that have a replica, with the preferred leader first.
+
+    While the partition is being moved, this includes both the old and the new nodes.
+    """
     isr: tuple[str, ...]
     """The in-sync replicas, which have all committed records."""
     start_offset: int | None = None
     end_offset: int | None = None
-    """The log end offset, which the next record gets."""
+    """The log end offset: the offset that the next record will get."""
     high_watermark: int | None = None
     """The first offset that is not committed yet. Consumers read up to here."""
     flushed_offset: int | None = None
@@ -179,13 +185,13 @@ class PartitionDescription(msgspec.Struct, frozen=True):
     damaged: tuple[tuple[int, int], ...] = ()
     """Offset ranges that cannot be read."""
     unclean: bool = False
-    """Whether the leader came from an unclean election, so that committed records may be missing."""
+    """Whether the leader was chosen in an unclean election. If True, committed records may be missing."""
     waiting_for: tuple[str, ...] = ()
-    """While there is no leader: the nodes that must come back before one can be elected."""
+    """The nodes that must come back before a leader can be elected. Empty if the partition has a leader."""
     lost_disks: tuple[str, ...] = ()
-    """While there is no leader: the nodes whose disk with the records has been replaced or wiped."""
+    """The nodes that lost the records because their disk was replaced or wiped. Empty if the partition has a leader."""
     lost_from: int | None = None
-    """Committed records from this offset on may be missing since an unclean election; None if none are."""
+    """The first offset at which an unclean election may have lost committed records. None if no records were lost."""
     held_back_at: int | None = None
     """The first offset of the oldest open transaction, where readers wait. None if no transaction is open."""
 
@@ -203,11 +209,14 @@ class TopicDescription(msgspec.Struct, frozen=True):
     settings: dict[str, str | int]
     partitions: tuple[PartitionDescription, ...]
     restoring: bool = False
-    """Whether a backup is being restored into the topic. Other clients cannot use it until that is done."""
+    """Whether a backup is being restored into the topic. Other clients cannot use the topic during the restore."""
     insync_later: int | None = None
-    """The pending `min_insync`, which applies once every partition has that many replicas in sync, or None."""
+    """The future value of `min_insync`, or None if no change is pending.
+
+    The value takes effect as soon as every partition has this number of in-sync replicas.
+    """
     schema: TopicSchema | None = None
-    """The schema's `text`, `encoding` and `mode`; None if the topic has none."""
+    """The schema's `text`, `encoding` and `mode`; None if the topic has no schema."""
 
 
 class SchemaMisfit(msgspec.Struct, frozen=True):
@@ -224,13 +233,16 @@ class SchemaMisfit(msgspec.Struct, frozen=True):
 
 
 class SchemaCheck(msgspec.Struct, frozen=True):
-    """How many of a topic's recent records were `checked` against a schema, and how many do not fit."""
+    """The result of checking a topic's recent records against a schema.
+
+    `checked` is the number of checked records, and `misfits` is the number of records that do not fit the schema.
+    """
 
     topic: str
     checked: int
     misfits: int
     examples: tuple[SchemaMisfit, ...]
-    """Up to three of the misfits."""
+    """Up to three of the records that do not fit the schema."""
 
     def __str__(self) -> str:
         if not self.checked:
@@ -256,13 +268,16 @@ class MemberDescription(msgspec.Struct, frozen=True):
 
     id: str
     instance: str | None
-    """The name of a static member; None for others."""
+    """The member's `instance` name. None if the member is not a static member."""
     client: str
     """The member's `client_id`."""
     epoch: int
     state: str
-    """`"stable"`, `"releasing"` (it must give up partitions), `"waiting"` (for partitions that others must give up), or
-    `"away"` (a static member between two starts)."""
+    """The member's state: `"stable"`, `"releasing"`, `"waiting"` or `"away"`.
+
+    A releasing member must give up partitions. A waiting member waits for other members to give up partitions. `"away"`
+    means that a static member has stopped and has not restarted yet.
+    """
     topics: tuple[str, ...]
     """The topic names and patterns of the member's subscription."""
     assignment: tuple[TopicPartition, ...]
@@ -270,7 +285,7 @@ class MemberDescription(msgspec.Struct, frozen=True):
     target: tuple[TopicPartition, ...]
     """The partitions that the member will own after the rebalance."""
     heard: float
-    """Seconds since its last heartbeat."""
+    """Seconds since the member's last heartbeat."""
 
 
 class GroupOffset(msgspec.Struct, frozen=True):
@@ -283,14 +298,14 @@ class GroupOffset(msgspec.Struct, frozen=True):
     high_watermark: int | None
     """The partition's high watermark; None if the leader did not answer."""
     lag: int | None
-    """The high watermark minus the committed offset; None if one of them is not known."""
+    """The high watermark minus the committed offset; None if either value is unknown."""
     member: str | None = None
     """The id of the member that owns the partition."""
     time: int | None = None
     """The time of the commit, in milliseconds since the epoch."""
     note: str = ""
     held_back_at: int | None = None
-    """Where the partition's oldest open transaction begins; None if none is open."""
+    """The first offset of the partition's oldest open transaction. None if no transaction is open."""
 
 
 class GroupDescription(msgspec.Struct, frozen=True):
@@ -305,10 +320,10 @@ class GroupDescription(msgspec.Struct, frozen=True):
     """The group epoch, which grows with each change of members, subscriptions or topics."""
     assignor: str
     rebalances: int
-    """The number of rebalances since the present coordinator took over."""
+    """The number of rebalances since the current coordinator took over the group."""
     members: tuple[MemberDescription, ...]
     offsets: tuple[GroupOffset, ...]
-    """All partitions with a committed offset or an owner, by topic and number."""
+    """All partitions with a committed offset or an owner, sorted by topic and partition number."""
 
     @property
     def lag(self) -> int:
@@ -323,17 +338,21 @@ class QueueDescription(msgspec.Struct, frozen=True):
     topics: tuple[str, ...]
     settings: dict[str, str | int]
     coordinator: str
-    """The node that hands out its jobs."""
+    """The node that assigns the queue's jobs to workers."""
     workers: int
     waiting: int
-    """Jobs that no worker has taken yet. A new job with a delay counts here until a worker's request reaches it."""
+    """The number of jobs that no worker has taken yet.
+
+    A new job with a delay is counted as waiting at first. It is counted as delayed once the queue has read the job,
+    which happens when workers ask for jobs.
+    """
     delayed: int
-    """Jobs that wait for a delay to pass, or for an earlier job with the same key."""
+    """The number of jobs that wait for a delay to pass, or for an earlier job with the same key."""
     leased: int
-    """Jobs that workers currently hold."""
+    """The number of jobs that workers currently hold."""
     dead: int
     lost: int
-    """Jobs whose records were deleted or damaged before they were finished."""
+    """The number of jobs whose records were deleted or damaged before the jobs were finished."""
     incomplete: bool = False
     """Whether the counts may be too low, because a partition's leader did not answer."""
 
@@ -348,12 +367,12 @@ class JobDescription(msgspec.Struct, frozen=True):
     """`"delayed"`, `"leased"` or `"dead"`."""
     attempts: int
     due: int | None
-    """When a delayed job may run, a lease expires, or a dead job is discarded.
+    """The time of the job's next change of state, in milliseconds since the epoch. None if the time is unknown.
 
-    In milliseconds since the epoch, or None if unknown.
+    At this time a delayed job may run, a leased job's lease expires, or a dead job is discarded.
     """
     worker: str | None
-    """The worker that has a leased job."""
+    """The worker that holds the job, if the job is leased."""
     error: str
     """The error message of a dead job."""
 
@@ -367,28 +386,28 @@ class TransactionDescription(msgspec.Struct, frozen=True):
     age: float | None
     timeout: float
     last_outcome: str | None
-    """`"committed"` or `"aborted"`."""
+    """The outcome of the last finished transaction: `"committed"` or `"aborted"`."""
     producer_id: int
     producer_epoch: int
     partitions: tuple[TopicPartition, ...]
-    """The partitions in the transaction. In `Admin.transactions()`, this and `groups` are empty."""
+    """The partitions in the transaction. `Admin.transactions()` leaves `partitions` and `groups` empty."""
     groups: tuple[str, ...]
 
 
 class ProducerDescription(msgspec.Struct, frozen=True):
-    """A producer that a partition remembers, as returned by `Admin.producers`."""
+    """A producer whose state a partition stores, as returned by `Admin.producers`."""
 
     producer_id: int
     producer_epoch: int
     last_sequence: int | None
     last_time: int | None
-    """When its last batch was appended, in milliseconds since the epoch."""
+    """The time when the producer's last batch was appended, in milliseconds since the epoch."""
     open_from: int | None
-    """The first offset of its open transaction."""
+    """The first offset of the producer's open transaction."""
 
 
 class ServiceDescription(msgspec.Struct, frozen=True):
-    """One copy of a service, as returned by `Admin.services`. Durations are in seconds."""
+    """A service on one node, as returned by `Admin.services`. Durations are in seconds."""
 
     name: str
     node: str
@@ -396,26 +415,29 @@ class ServiceDescription(msgspec.Struct, frozen=True):
     """`running`, `waiting`, `restarting`, `failing`, `scheduled` or `standby`; `unknown` if the node did not answer."""
     pid: int | None = None
     age: float | None = None
-    """The time since its process started or ended."""
+    """The time since the service's process started or ended."""
     restarts: int | None = None
     last_exit: str = ""
-    """A description of how the process last exited by itself."""
+    """A description of the process's last exit. Exits that the node requested are not included."""
     last_status: int | None = None
-    """The exit status of that process, negative for a signal."""
+    """The exit status that belongs to `last_exit`. It is negative if a signal ended the process."""
     last_exit_ago: float | None = None
     one_of: bool = False
     schedule: str = ""
     next_run: int | None = None
-    """The time of the next scheduled run, in milliseconds since the epoch like `last_success`."""
+    """The time of the next scheduled run, in milliseconds since the epoch. `last_success` has the same unit."""
     last_success: int | None = None
     bridges: dict[str, float | None] = {}
-    """For each bridge in the service, the time since it last moved a message; None if it has moved none."""
+    """The time since each of the service's bridges last transferred a message.
+
+    The time is None for a bridge that has not transferred any message yet.
+    """
     output: tuple[str, ...] = ()
-    """From `describe_service`: the last lines of its output, with control characters escaped."""
+    """The last lines of the service's output, with control characters escaped. Only `describe_service` sets this."""
     waiting: dict[str, float] = {}
-    """For each bridge that cannot use its source or its sink, the time for which it has tried."""
+    """How long each waiting bridge has been retrying. A bridge waits when it cannot use its source or its sink."""
     waiting_causes: dict[str, str] = {}
-    """Why each of those bridges waits, for people."""
+    """A human-readable reason for each bridge in `waiting`."""
 
 
 class ClusterOverview(msgspec.Struct, frozen=True):
@@ -427,11 +449,11 @@ class ClusterOverview(msgspec.Struct, frozen=True):
     user: str = ""
     """The client's user; empty in a cluster without keys."""
     settings: dict[str, str] = {}
-    """The `cluster:` settings of the node that answered. Only from `overview`, and only for administrators."""
+    """The `cluster:` settings of the node that answered. Only `overview` sets this, and only for administrators."""
     events: tuple[ClusterEvent, ...] = ()
-    """From `watch`: the events since the previous overview, the oldest first."""
+    """The events since the previous overview, oldest first. Only `watch` sets this."""
     groups: tuple[GroupDescription, ...] = ()
-    """All consumer groups, sorted by name. Only from `overview(groups=True)`."""
+    """All consumer groups, sorted by name. Only `overview(groups=True)` sets this."""
     groups_missing: bool = False
     """Whether groups may be missing, because a coordinator did not answer."""
 

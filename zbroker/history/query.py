@@ -37,31 +37,34 @@ def query(
     key: KeyOption = None,
     timeout: float = 10.0,
 ) -> duckdb.DuckDBPyRelation:
-    """Runs SQL over topics. Each topic is one table of its archived and live records. Requires the extra `query`.
+    """Runs an SQL query on topics, and returns the result. Requires the package's `query` extra.
 
         frame = zbroker.query("select * from readings where celsius > ?", [90], archive="/mnt/nas/plant").df()
 
-    If records are missing from the result, or a field is null because of its type, the `zbroker` logger warns.
+    Each topic is one table, which contains both the archived records and the records in the cluster. The `zbroker`
+    logger logs a warning if records are missing from the result, or if a field is null because of its type.
 
     Args:
         sql: one query in DuckDB's SQL.
-        parameters: the values for its `?` or `$name`.
+        parameters: the values for the query's `?` or `$name` placeholders.
         servers: `"host:port"` of one or more nodes, as for `Consumer`.
         archive: the folder or S3 URL that a `parquet:` bridge writes to. Defaults to `ZBROKER_ARCHIVE`. `""` means no
             archive.
-        start: include only records at or after this time: a `datetime` (local time if naive), a `timedelta` (that
-            long ago), or a text as after `--from`, such as `"-1h"` or `"2026-03-03"`, which is read in `time_zone`.
+        start: include only records at or after this time: a `datetime` (local time if naive), a `timedelta` (that long
+            ago), or a string in the format of the `--from` flag, such as `"-1h"` or `"2026-03-03"`. A string is
+            interpreted in `time_zone`.
         until: include only records before this time, given in the same way.
         all_versions: include all records of a compacted topic, instead of the newest record of each key.
         verify: first read all of the topics' files in the archive, and raise an error if a checksum is wrong.
         time_zone: the zone in which times are read and shown, such as `"Europe/Berlin"`. Defaults to the local zone.
-        memory: bytes, or a size such as `"2GiB"`, above which DuckDB uses temporary files. Defaults to 512 MiB.
+        memory: DuckDB's memory limit, in bytes or as a size such as `"2GiB"`. Above the limit, DuckDB uses temporary
+            files. Defaults to 512 MiB.
         key: the path of a key file, as for `Consumer`.
         timeout: seconds that a node has to answer.
 
     Returns:
         A DuckDB relation, with methods such as `df`, `pl`, `to_arrow_reader` and `fetchall`. It contains the records
-            that were committed at the time of the call, whenever and however often you fetch it.
+            that were committed at the time of the call, even if you fetch the result later or more than once.
 
     Raises:
         InvalidRequest: the query or an argument is invalid.

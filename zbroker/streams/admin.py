@@ -158,10 +158,10 @@ class AppAdmin(StreamsClient):
         return AppDescription(name, _workers(group), tuple(registry), tuple(ClusterHost(self).call(describe_tasks)))
 
     def skip(self, name: str, *, dry_run: bool = False) -> list[str]:
-        """Makes failed tasks skip the records that stopped them, at their next start. Returns the tasks' errors.
+        """Makes each failed task skip the record that caused its failure. Returns the tasks' error messages.
 
-        If a task has stopped because its input was deleted, all tasks skip their deleted input. The result includes
-        that input too.
+        The records are skipped when the tasks next start. If a task has stopped because its input records were deleted,
+        all tasks skip their deleted input records. The result then also has messages that describe the deleted records.
         """
         logs = _stages(name, self._registry(name))
         host = ClusterHost(self)
@@ -198,7 +198,10 @@ class AppAdmin(StreamsClient):
             self.delete_offsets(name, sorted({one.topic for one in group.offsets}))
 
     def delete_app(self, name: str) -> None:
-        """Deletes a stopped app's internal topics, its group, and its files in this machine's default folder."""
+        """Deletes a stopped app's internal topics, its group, and its local state.
+
+        Local state is deleted only on this machine, and only from the default state folder.
+        """
         for topic in sorted(self._topics_of_stopped(name), key=lambda topic: topic == internal_topic(name, REGISTRY)):
             self.delete_topic(topic)
         with contextlib.suppress(UnknownGroup):

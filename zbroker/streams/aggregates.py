@@ -123,7 +123,7 @@ def count() -> Aggregate:
 
 
 def total(field: Field = None) -> Aggregate:
-    """Sums a field: `total("amount")`. Floats are rounded only once, at the end."""
+    """Sums a field: `total("amount")`. A sum of floats is rounded only once, at the end."""
     return Aggregate(
         _describe("total", field),
         getter(field),
@@ -166,7 +166,8 @@ def quantile(share: float, field: Field = None) -> Aggregate:
 
     With up to 512 distinct values, the result equals that of `numpy.quantile`. With more, the result is interpolated
     between two approximate values, each with a relative error of at most 0.8 %. The error is smaller if the values are
-    close together. The state holds up to 512 counts, or 64 per power of two that contains values, whichever is more.
+    close together. The state holds up to 512 counters. If the values cover a wide range, it can hold more: up to 64
+    counters for each range between two powers of two that contains values.
     """
     if isinstance(share, bool) or not isinstance(share, int | float) or not 0 <= share <= 1:
         raise InvalidApp(f"quantile: found {share!r}, expected a share from 0 to 1 first, as in quantile(0.99, 'x')")
@@ -247,10 +248,10 @@ def last(field: Field = None) -> Aggregate:
 
 
 def top(n: int, by: Field = None, *, ties: bool = False) -> Aggregate:
-    """Lists the `n` values with the largest field, in descending order: `top(3, by="price")`.
+    """Lists the `n` values whose field `by` is largest, in descending order: `top(3, by="price")`.
 
     Args:
-        ties: also keep all values whose field ties with the last value in the list.
+        ties: also keep all values whose field equals the field of the last value in the list.
     """
     if not isinstance(n, int) or n < 1:
         raise InvalidApp(f"top: found {n!r}, expected a number of values first, as in top(3, by='price')")

@@ -42,7 +42,7 @@ OutOfRange = Literal["raise", "earliest"]
 
 
 class App:
-    """A stream app, which reads topics, computes and writes topics. It processes each record exactly once.
+    """A stream processing app. It reads topics, processes each record exactly once, and writes the results to topics.
 
         app = App("spending", "localhost:5550")
         app.stream("orders").key("user").window(tumbling("1m")).aggregate(spent=total("amount")).to("spent")
@@ -50,8 +50,8 @@ class App:
         if __name__ == "__main__":
             app.run()
 
-    This holds across crashes. Side effects outside zbroker, such as emails and HTTP calls, may happen more than once.
-    `docs/streams.md` is the guide.
+    The exactly-once guarantee also applies after a crash. Side effects outside zbroker, such as emails and HTTP calls,
+    may happen more than once. `docs/streams.md` is the guide.
 
     Args:
         name: up to 64 letters, digits, `_` and `-`. Processes with the same name share the work and the state.
@@ -61,12 +61,14 @@ class App:
 
         start: where a new pipeline begins: `"earliest"`, `"latest"` or a `datetime`. Tables are always read from the
             beginning.
-        on_out_of_range: with `"earliest"`, the app logs a warning and continues if unprocessed records were deleted.
+        on_out_of_range: what to do if records were deleted before the app processed them. With `"earliest"`, the app
+            logs a warning and continues.
         on_error: a topic for records that raise an exception. Without it, such a record stops the app.
-        guarantee: `"at_least_once"` lets a pipeline's last stage write without a commit first, if it has no state.
+        guarantee: with `"at_least_once"`, a pipeline's last stage writes its results before it commits, which is
+            faster. This applies only if the stage has no state.
 
         late: a topic for late records. They are counted and logged in any case.
-        idle: after this long without a record, a partition no longer holds back event time.
+        idle: if a partition has no new record for this long, event time advances without waiting for the partition.
         future: a record whose time is this far ahead of the broker's clock is treated as late.
 
         tasks: the number of tasks after a `.key()`, which is fixed at the first start. Defaults to the number of input
@@ -77,8 +79,8 @@ class App:
             `~/.cache/zbroker/streams`.
         session_timeout: after this long, the tasks of a killed or frozen worker move to other workers.
         stuck_after: if one call of a function takes this long, the worker gives its tasks to other workers.
-        commit_interval: how long work may stay uncommitted while no result waits for it. A longer interval means fewer
-            writes.
+        commit_interval: how long the app may delay a commit if no result is waiting for the commit. A longer interval
+            means fewer writes.
         http: `"host:port"` at which the worker serves `/metrics`.
 
     Raises:
@@ -174,8 +176,8 @@ class App:
     ) -> Table:
         """Returns a table of the newest value of each key in a topic, for `Stream.join`. A null value deletes its key.
 
-        A table is read to its end before the stream that is joined with it. The other arguments are the same as for
-        `stream`.
+        The app reads the table to its end before it processes the joined stream. The other arguments are the same as
+        for `stream`.
 
         Args:
             broadcast: keep the whole table in every task. Records then do not have to be repartitioned by key, and the
@@ -234,7 +236,7 @@ class App:
         serializer: Serializer = "json",
         on_error: str | None = None,
     ) -> Callable[[F], F]:
-        """Decorates a function that is called with many values as a data frame. The rows it returns are the results.
+        """Decorates a function that receives batches of values as data frames, and returns the results as rows.
 
             @app.batches(readings, to="hot", key="sensor")
             def hot(frame: polars.DataFrame):
@@ -266,7 +268,9 @@ class App:
     # Running ---
 
     def run(self, servers: str | None = None, *, until_end: bool = False, wait_for_cluster: bool = False) -> None:
-        """Runs a worker in this thread. Ctrl-C and SIGTERM make it commit, deliver, and return within 10 seconds.
+        """Runs a worker in this thread.
+
+        On Ctrl-C or SIGTERM, the worker commits its work and delivers its results, and `run` returns within 10 seconds.
 
         Args:
             servers: overrides the app's `servers`.
@@ -328,7 +332,8 @@ class App:
         """Returns an `AppSimulation`, which runs the app in a test without a node and with a simulated clock.
 
         Args:
-            partitions: how many partitions the app's topics have: one number for all, or a number by topic.
+            partitions: how many partitions the app's topics have: one number for all topics, or a dict of numbers by
+                topic.
         """
         test = AppSimulation(self.pipelines(), self.task_settings, partitions, self.settings.tasks)
         test.warnings.extend(self._builder.warnings)

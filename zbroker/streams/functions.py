@@ -62,7 +62,10 @@ class Timer(msgspec.Struct):
         self.due = self.now + milliseconds("timer.after", duration, least=1)
 
     def at(self, time: int | datetime) -> None:
-        """Sets the timer to a time, in ms since the epoch. A time that has passed means 1 ms after `now`."""
+        """Sets the timer to a time, in ms since the epoch.
+
+        If the time has already passed, the timer is set to 1 ms after `now`.
+        """
         self.due = max(event_time(time), self.now + 1)
 
     def cancel(self) -> None:
@@ -71,7 +74,7 @@ class Timer(msgspec.Struct):
 
 
 class Out(msgspec.Struct, frozen=True):
-    """A result with a different key from its input: `yield Out(alarm, key=alarm.hall)`."""
+    """A result whose key differs from the key of the input record: `yield Out(alarm, key=alarm.hall)`."""
 
     value: Any
     key: Any = msgspec.UNSET

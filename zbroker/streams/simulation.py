@@ -162,9 +162,9 @@ class AppSimulation:
             self.run()
 
     def read(self, topic: str) -> list[Record]:
-        """Returns the records of a topic that no earlier call has returned, partition by partition.
+        """Returns a topic's new records since the previous `read` of the topic, ordered by partition.
 
-        Keys are text, and values are decoded from JSON. A key or value of another kind stays bytes.
+        Keys are text, and values are decoded from JSON. A key or value that cannot be decoded is returned as bytes.
         """
         if self.manager.error is None:
             self.run()
@@ -214,7 +214,10 @@ class AppSimulation:
         self._start(self._settings)
 
     def step(self) -> bool:
-        """Lets the app send its next requests, and the broker handle one. Returns False if there is nothing to do."""
+        """Runs one step: the app sends its next requests, and the simulated broker handles one request.
+
+        Returns False if there is nothing to do.
+        """
         return self._step() or self._hurry()
 
     def _hurry(self) -> bool:

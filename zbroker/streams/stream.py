@@ -170,8 +170,9 @@ class Stream:
     def key(self, field: Field | msgspec.UnsetType = msgspec.UNSET) -> Stream:
         """Gives each record a new key: `.key("user")`, or `.key(lambda order: order.user)`.
 
-        Text becomes UTF-8, and numbers and tuples become JSON. The records move through an internal topic to the task
-        of their key. If the producer already sets the right key, omit `.key()`: the app is then about twice as fast.
+        Text becomes UTF-8, and numbers and tuples become JSON. Each record is sent through an internal topic to the
+        task that handles its key. If the producer already sets the right key, omit `.key()`: the app is then about
+        twice as fast.
 
         Without an argument, records are repartitioned by their existing keys. Use this if the same key occurs in
         several partitions of a topic.
@@ -192,7 +193,7 @@ class Stream:
         Args:
             late: the topic for records whose window has closed. Defaults to the app's `late`.
             allowed_lateness: how long a closed window still accepts records, in event time. Such records produce a
-                corrected result. Later windows and joins accept these corrections for the same time.
+                corrected result. Later windows and joins accept these corrections for the same duration.
         """
         if not isinstance(windows, Windows):
             raise InvalidApp(
@@ -210,7 +211,8 @@ class Stream:
     def aggregate(self, **aggregates: Aggregate | Duration | None) -> Stream:
         """Aggregates all records of each key: `.aggregate(orders=count(), spent=total("amount"))`.
 
-        A result is a dict of the aggregates by name. A key gets one result for each commit that changes it.
+        A result is a dict of the aggregates by name. Each commit emits one result for each key whose aggregates have
+        changed.
 
         With `ttl="30d"`, a key's aggregates are deleted after 30 days of event time without a record.
         """
@@ -238,7 +240,10 @@ class Stream:
         return Stream(self._builder, step, changes=step)
 
     def changes(self) -> Stream:
-        """After `aggregate`, emits a result for each commit that changes a window, instead of one final result."""
+        """Emits a window's current result at each commit that changes the window, instead of one final result.
+
+        Call this directly after `aggregate`.
+        """
         if self._changes is None:
             raise InvalidApp(".changes() comes directly after .aggregate(…)")
         self._builder.use(self)
@@ -263,7 +268,8 @@ class Stream:
             readings.key("sensor").join(calibrations.key("sensor"), how="asof")
 
         Args:
-            other: a stream or a table. A join with a table uses the key's current value, and takes no time limits.
+            other: a stream or a table. A join with a table uses the key's current value, and does not accept time
+                limits.
             within: how far apart in event time two records may be, in either direction. The limit is inclusive.
             before: how much earlier than this stream's record the other record may be. Defaults to `within`, or 0.
             after: how much later than this stream's record the other record may be. Defaults to `within`, or 0.
@@ -272,7 +278,8 @@ class Stream:
                 time, or with None. `before` can limit the age of that record.
             grace: how long the join waits for records that are out of order.
             late: the topic for records that come too late for a match. Defaults to the app's `late`.
-            ttl: how long an as-of join keeps a record of the other stream after a newer record. Defaults to forever.
+            ttl: how long an as-of join keeps a record of the other stream after a newer record has replaced it.
+                Defaults to forever.
         """
         if how not in ("inner", "left", "asof"):
             raise InvalidApp(f"how: found {how!r}, expected 'inner', 'left' or 'asof'")

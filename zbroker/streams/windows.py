@@ -199,9 +199,9 @@ def tumbling(size: Duration, *, grace: Duration = GRACE, tz: str | None = None, 
 
     Args:
         size: a duration, or months such as `"1mo"`. Weeks begin on Monday.
-        grace: how long after its end, in event time, a window still takes records.
+        grace: how long after its end, in event time, a window still accepts records.
         tz: an IANA time zone whose clocks the windows follow, so that a day may have 23 or 25 hours. Defaults to UTC.
-        offset: how much later than midnight, or than the full minute or hour, the windows begin.
+        offset: shifts the start of the windows by this duration, from midnight or from the full minute or hour.
 
     Raises:
         InvalidApp: a duration or the time zone is invalid.
@@ -274,8 +274,9 @@ def _check_whole_hours(name: str, duration: Duration, length: int) -> None:
 
 
 def session(gap: Duration, *, grace: Duration = GRACE) -> Windows:
-    """Returns a window for each burst of a key's records. With `session("30m")`, a 30-minute pause ends a window.
+    """Returns session windows, which group each key's records into periods of activity.
 
-    A session starts at its first record, and ends `gap` after its last record. `grace` is the same as for `tumbling`.
+    With `session("30m")`, 30 minutes without a record end a session. A session starts at its first record, and ends
+    `gap` after its last record. `grace` is the same as for `tumbling`.
     """
     return SessionWindows(milliseconds("gap", gap, least=1), milliseconds("grace", grace))

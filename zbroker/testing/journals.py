@@ -22,18 +22,22 @@ class Run(NamedTuple):
 
 
 class Journal(NamedTuple):
-    """The history of one member: its runs of records, and its other entries as (kind, time, words)."""
+    """The history of one group member.
+
+    `runs` has a `Run` for each range of records that the member received. `entries` has all other events, as (kind,
+    time, words) tuples.
+    """
 
     name: str
     runs: list[Run]
     entries: list[tuple[str, float, list[str]]]
 
     def when(self, kind: str, after: float = 0.0) -> float | None:
-        """Returns the time of the first entry of a kind after a given time, or None."""
+        """Returns the time of the first entry of the given `kind` after the time `after`, or None if there is none."""
         return next((at for name, at, _ in self.entries if name == kind and at > after), None)
 
     def runs_between(self, since: float, until: float) -> list[Run]:
-        """Returns the runs that the member received between two times."""
+        """Returns the ranges of records (`Run`) that the member received between the times `since` and `until`."""
         return [run for run in self.runs if since < run.at < until]
 
 
@@ -63,7 +67,7 @@ def read_journal(name: str, path: Path) -> Journal:
 
 
 def by_partition(journals: Iterable[Journal]) -> dict[int, list[tuple[Run, str]]]:
-    """Returns each partition's runs in order of time, each with the member that received it."""
+    """Returns the received ranges of records for each partition, as (`Run`, member name) pairs sorted by time."""
     found: dict[int, list[tuple[Run, str]]] = {}
     for journal in journals:
         for run in journal.runs:
@@ -103,7 +107,11 @@ def duplicates(journals: Iterable[Journal]) -> list[Duplicate]:
 
 
 def taken_over(journals: Iterable[Journal], partitions: Iterable[int], name: str, since: float) -> dict[int, float]:
-    """Returns when each partition was first delivered to another member after `since`, or infinity if never."""
+    """Returns, for each partition, the time when another member took over from the member `name`.
+
+    This is the first time after `since` at which another member received records from the partition. The time is
+    infinity if no other member received records.
+    """
     runs = by_partition(journals)
     return {
         partition: next(
@@ -115,7 +123,10 @@ def taken_over(journals: Iterable[Journal], partitions: Iterable[int], name: str
 
 
 def pauses(journals: Iterable[Journal], since: float, until: float) -> dict[int, float]:
-    """Returns the longest pause, in seconds, in each partition that stayed with one member for the whole period."""
+    """Returns, for each partition, the longest time between two deliveries of records, in seconds.
+
+    The result includes only partitions that the same member read for the whole period from `since` to `until`.
+    """
     found: dict[int, float] = {}
     for partition, runs in by_partition(journals).items():
         first = max((at for at, (run, _) in enumerate(runs) if run.at <= since), default=None)

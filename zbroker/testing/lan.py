@@ -292,7 +292,7 @@ class LanCluster(ClusterProcesses):
         """Prepares a cluster without starting it.
 
         Args:
-            nodes: the machines that each run a node. The other machines are for clients.
+            nodes: the machines on which nodes run, with one node per machine. The other machines are for clients.
             kafka: whether each node has a Kafka gateway.
         """
         cluster: Mapping[str, Any] = {

@@ -25,7 +25,9 @@ BATCH = 500
 
 
 class MemberProcess:
-    """A group member in a separate process. It logs what it receives to a journal file, which outlives it.
+    """A group member in a separate process.
+
+    The member logs what it receives to a journal file. The file remains after the process has ended.
 
     Attributes:
         name: the member's name in journals and descriptions.

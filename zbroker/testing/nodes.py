@@ -195,7 +195,7 @@ class NodeProcess:
             raise
 
     def spawn(self) -> NodeProcess:
-        """Starts the process without waiting. Use this if several nodes must run before a cluster can form."""
+        """Starts the process without waiting. Use this if a cluster requires several nodes to become ready."""
         assert not self.running, "the node runs already"
         if self._process is not None:
             self._ended()
@@ -313,7 +313,7 @@ class ClusterProcesses:
         """Prepares a cluster without starting it.
 
         Args:
-            folder: gets a subfolder for each node, with its configuration, data and log.
+            folder: the parent folder. Each node gets a subfolder for its configuration, data and log.
             nodes: the number of nodes.
             topics: defaults for new topics, as in the configuration file.
             limits: the `limits:` section of the configuration.
@@ -467,7 +467,7 @@ def running_node(
     key: Path | str | None = None,
     kafka: Mapping[str, Any] | None = None,
 ) -> Iterator[NodeProcess]:
-    """Runs a node during a `with` block, and kills it at the end. The arguments are those of `NodeProcess`."""
+    """Runs a node during a `with` block, and kills it at the end. Takes the same arguments as `NodeProcess`."""
     node = NodeProcess(
         folder,
         port=port,

@@ -218,8 +218,9 @@ class Admin(BaseAdmin):
         """Changes a topic's settings, adds partitions (`partitions=`), or changes the number of `replicas=`.
 
         The topic stays available. Old replicas are removed once the new replicas are in sync; `describe_topic` shows
-        the progress. Unless you have set `min_insync` yourself, it grows with the replicas. For example, going from one
-        replica to three raises it to 2, once every partition has two replicas in sync.
+        the progress. Unless you have set `min_insync` yourself, `min_insync` increases with the number of replicas. For
+        example, a change from one replica to three raises `min_insync` to 2, once every partition has two replicas in
+        sync.
 
         Raises:
             UnknownTopic: the topic does not exist.
@@ -240,14 +241,15 @@ class Admin(BaseAdmin):
         mode: SchemaMode = "refuse",
         force: bool = False,
     ) -> None:
-        """Gives a topic a JSON Schema, against which its leaders check every new value.
+        """Sets a topic's JSON Schema. The partition leaders check every new value against the schema.
 
         Args:
             schema: a dict, or the class of a msgspec Struct or of a pydantic model.
             encoding: how the values are encoded: `"json"` or `"msgpack"`.
-            mode: `"refuse"`, or `"warn"` to store the values that do not fit. In both modes, such values cause a
-                finding.
-            force: skip the check of the last 1,000 records. Without it, `"refuse"` requires that they all fit.
+            mode: `"refuse"` rejects values that do not fit the schema, and `"warn"` stores them. In both modes, the
+                cluster reports such values as a problem (a `Finding`).
+            force: skip the check of the last 1,000 records. By default, the mode `"refuse"` requires that all these
+                records fit the schema.
 
         Raises:
             InvalidSchema: the schema is invalid or too costly to check, or recent records do not fit it.
@@ -285,7 +287,7 @@ class Admin(BaseAdmin):
         return self._run(schema_operations.remove_schema(topic))
 
     def topics(self, *, internal: bool = False) -> list[TopicDescription]:
-        """Returns all topics, sorted by name, without offsets and sizes. For those, use `describe_topic`.
+        """Returns all topics, sorted by name, without offsets and sizes. For offsets and sizes, use `describe_topic`.
 
         Args:
             internal: include zbroker's own topics, whose names begin with `__`.
@@ -305,9 +307,9 @@ class Admin(BaseAdmin):
 
             sizes = {topic.name: sum(one.size or 0 for one in topic.partitions) for topic in admin.overview().topics}
 
-        Use this for dashboards. Unlike with `describe_topic`, figures can be out of date during a fail-over, because
-        leaders do not confirm that they still lead. A figure is None if the leader does not answer, or if the user may
-        not read the topic.
+        Use this for dashboards. The numbers can be out of date during a fail-over, because leaders answer without
+        confirming that they are still leaders. `describe_topic` does not have this limitation. A number is None if the
+        leader does not answer, or if the user may not read the topic.
 
         Args:
             groups: also describe all consumer groups. This takes one more request per group.
@@ -319,13 +321,14 @@ class Admin(BaseAdmin):
         return self._run(overview_operations.events())
 
     def watch(self) -> Iterator[ClusterOverview]:
-        """Yields the current nodes, topics and leaders, and again after every change. The iteration never ends.
+        """Yields an overview of the nodes, topics and leaders, first immediately and then after every change.
 
             for overview in admin.watch():
                 for event in overview.events:  # the first overview has the whole history
                     print(event.time, event.sentence)
 
-        Changes in quick succession may be merged. Offsets, sizes, rates and findings are not included.
+        The iteration never ends. Changes that happen close together may be merged into one overview. Offsets, sizes,
+        rates and findings are not included.
 
         Raises:
             ServersUnreachable: no node has answered for half of the client's timeout.
@@ -354,7 +357,7 @@ class Admin(BaseAdmin):
         return self._run(operations.move_partitions(name, partition, list(to)))
 
     def accept_loss(self, name: str, partition: int, node: str | None = None) -> TopicDescription:
-        """Elects a leader that was not in sync (unclean election). This cannot be undone.
+        """Makes an out-of-sync replica the partition's leader (unclean election). This cannot be undone.
 
         Use this if a partition has no leader because it waits for a node that will never come back. Acknowledged
         records that the new leader lacks are lost, and consumers that have read them raise `Diverged`.
@@ -369,13 +372,13 @@ class Admin(BaseAdmin):
         return self._run(operations.accept_loss(name, partition, node))
 
     def drain(self, node: str, undo: bool = False) -> int:
-        """Moves all leaderships from a node to others, for instance before its machine is stopped.
+        """Moves the leadership of all partitions away from a node, for example before you stop its machine.
 
         Args:
             undo: let the node lead partitions again.
 
         Returns:
-            The number of partitions that the node still leads because no other node can.
+            The number of partitions that the node still leads because no other node can lead them.
         """
         return self._run(operations.drain(node, undo))
 
@@ -398,7 +401,9 @@ class Admin(BaseAdmin):
         return self._run(operations.forget_node(node))
 
     def change_voters(self, node: str, action: VoterAction = "replace") -> tuple[str, ...]:
-        """Adds, removes or replaces a voter, which is a node that elects the controller. Waits for the commit.
+        """Adds, removes or replaces a voter, and waits until the change is committed.
+
+        Voters are the nodes that elect the controller.
 
         Args:
             action: `"add"`, `"remove"`, or `"replace"` for a voter that has a new disk.
@@ -409,10 +414,10 @@ class Admin(BaseAdmin):
         return self._run(operations.change_voters(node, action))
 
     def recover_quorum(self, *, accept: bool = False) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Continues with the remaining voters after a majority is permanently lost. This cannot be undone.
+        """Lets the cluster continue with the remaining voters after most voters are permanently lost.
 
-        Data that only the lost voters had is lost: the newest changes to topics, and records without another replica.
-        The `servers` of this client must be among the remaining nodes.
+        This cannot be undone. Data that was stored only on the lost voters is lost too: the newest changes to topics,
+        and records without another replica. The `servers` of this client must be among the remaining nodes.
 
         Args:
             accept: True makes the change, and waits for a controller. False only returns what would happen.
@@ -421,7 +426,7 @@ class Admin(BaseAdmin):
             The names of the remaining voters, and the names of the lost voters.
 
         Raises:
-            InvalidRequest: there is a controller, or a majority that can elect one.
+            InvalidRequest: the cluster has a controller, or has enough voters to elect a controller.
         """
         return self._run(operations.recover_quorum(accept=accept))
 
@@ -443,7 +448,8 @@ class Admin(BaseAdmin):
             at: `"earliest"`, `"latest"` (the high watermark), or a time as a `datetime` or `("time", milliseconds)`. A
                 time selects the first record at or after that time.
             partitions: the partition numbers. Defaults to all partitions.
-            isolation: with `"committed"`, `"latest"` is where the oldest open transaction begins, if there is one.
+            isolation: with `"committed"`, `"latest"` is the first offset of the oldest open transaction, if a
+                transaction is open.
         """
         if isolation is not None:
             check_choice("isolation", isolation, Isolation)
@@ -462,7 +468,7 @@ class Admin(BaseAdmin):
         return self._run(group_operations.describe_group(name))
 
     def reset_group(self, name: str, to: Any, topics: Any = None, *, dry_run: bool = False) -> list[OffsetChange]:
-        """Sets the committed offsets of a group without members.
+        """Sets a group's committed offsets. The group must have no members.
 
             admin.reset_group("invoices", "earliest", ["sales"], dry_run=True)
 
@@ -487,11 +493,14 @@ class Admin(BaseAdmin):
         return self._run(group_operations.reset_group(name, parse_reset_target(to), parse_topics(topics), dry_run))
 
     def delete_offsets(self, name: str, topics: Any) -> list[OffsetChange]:
-        """Deletes the committed offsets of a group without members, for topics or (topic, partition) pairs."""
+        """Deletes a group's committed offsets for the given topics or (topic, partition) pairs.
+
+        The group must have no members.
+        """
         return self._run(group_operations.delete_offsets(name, parse_topics(topics)))
 
     def delete_group(self, name: str) -> None:
-        """Deletes a group without members, and its committed offsets.
+        """Deletes a group and its committed offsets. The group must have no members.
 
         Raises:
             GroupNotEmpty: the group has members.
@@ -535,7 +544,7 @@ class Admin(BaseAdmin):
         return self._run(queue_operations.alter_jobs(name, "redrive", jobs), timeout_each_step=True)
 
     def discard(self, name: str, jobs: Iterable[tuple[str, int, int]] | None = None) -> int:
-        """Discards waiting, delayed or dead jobs without running them, and returns their number.
+        """Discards waiting, delayed or dead jobs without running them. Returns the number of discarded jobs.
 
         The records of the jobs stay in their topics.
 
@@ -558,7 +567,10 @@ class Admin(BaseAdmin):
         return self._run(queue_operations.delete_queue(name))
 
     def transactions(self, *, idle: bool = False) -> list[TransactionDescription]:
-        """Returns the unfinished transactions, sorted by id. `idle=True` includes ids with no transaction."""
+        """Returns the unfinished transactions, sorted by transactional id.
+
+        With `idle=True`, the result also includes transactional ids that have no transaction in progress.
+        """
         return self._run(transaction_operations.transactions(idle))
 
     def describe_transaction(self, name: str) -> TransactionDescription:
@@ -583,15 +595,18 @@ class Admin(BaseAdmin):
         return self._run(transaction_operations.abort_transaction(which))
 
     def producers(self, topic: str, partition: int) -> list[ProducerDescription]:
-        """Returns the idempotent and transactional producers that a partition knows, sorted by id."""
+        """Returns the idempotent and transactional producers whose state a partition stores, sorted by id."""
         return self._run(transaction_operations.producers(topic, partition))
 
     def services(self) -> list[ServiceDescription]:
-        """Returns all copies of all services, sorted by name and node. Requires an administrator's key."""
+        """Returns a description of each service on each of its nodes, sorted by service name and node.
+
+        Requires an administrator's key.
+        """
         return self._run(service_operations.services())
 
     def describe_service(self, name: str) -> list[ServiceDescription]:
-        """Returns the copies of a service, with their last lines of output.
+        """Returns a description of a service on each of its nodes, including the last lines of output.
 
         Raises:
             InvalidRequest: there is no such service.
@@ -621,7 +636,8 @@ class Admin(BaseAdmin):
             admin.add_user("robot7", "robot7.key", write="sensors.*", read=["commands.robot7", "maps"])
 
         Args:
-            rate: the user's limit for writing and for reading at each node, such as `"1MiB/s"`, or bytes per second.
+            rate: the user's rate limit on each node, for writing and for reading. Pass a string such as `"1MiB/s"`, or
+                a number of bytes per second.
             **rights: `read`, `write` and `manage` take topics, and `group` takes groups. Pass names, or prefixes that
                 end in `*`.
 
@@ -645,11 +661,11 @@ class Admin(BaseAdmin):
         return self._run(user_operations.deny(new_user(name, admin, rights)))
 
     def remove_user(self, name: str) -> None:
-        """Removes a user. Its keys stop working within a second."""
+        """Removes a user. The user's keys stop working within a second."""
         return self._run(user_operations.remove_user(name))
 
     def apply_users(self, users: Iterable[User]) -> None:
-        """Replaces the list of users. Existing users keep their keys; new users have no key until `add_key`."""
+        """Replaces the list of users. Existing users keep their keys. For new users, call `add_key`."""
         return self._run(user_operations.apply_users(list(users)))
 
     def add_key(self, name: str, file: str | Path) -> User:

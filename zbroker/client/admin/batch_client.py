@@ -88,7 +88,7 @@ class BatchClient(Admin):
 
         Args:
             epoch: the leader epoch of the record before the offset; -1 if it is not known.
-            size: about how many bytes to read; one batch always fits.
+            size: the approximate number of bytes to read. The first batch is returned even if it is larger.
 
         Raises:
             OffsetOutOfRange: the offset is outside the log.
@@ -124,7 +124,7 @@ class BatchClient(Admin):
             self._run(ask(manage_probe(name), messages.CreateTopicReply))
 
     def check_write_right(self, name: str) -> None:
-        """Raises `Forbidden` if the user may not write a topic, whether or not it exists. Writes nothing."""
+        """Raises `Forbidden` if the user may not write to a topic. Writes nothing. The topic need not exist."""
         self._run(metadata([]))  # the probe has one attempt, so a node has to be known
         try:
             self._run(ask(write_probe(name), messages.ProduceReply, attempts=1, body=b"none"))
@@ -159,7 +159,10 @@ class BatchClient(Admin):
     def end_restore(
         self, topic: messages.Topic, settings: dict[str, str | int], schema: messages.TopicSchema | None = None
     ) -> None:
-        """Opens a restored topic to all clients, with these settings. A schema needs feature level 7."""
+        """Finishes a topic's restore: applies the given settings, and lets all clients use the topic.
+
+        Passing a `schema` requires feature level 7.
+        """
         message = messages.AlterTopic(
             name=topic.name, topic_id=topic.topic_id, request_id=new_request_id(),
             settings=encode_settings(settings), restored=True, schema=schema,
@@ -172,7 +175,11 @@ class BatchClient(Admin):
         self._run(user_operations.alter(lambda known: {user.name: user for user in users} | known))
 
     def committed(self, group: str) -> list[messages.GroupOffset]:
-        """Returns a group's committed offsets. Waits for a transaction's offsets, unless it stays open."""
+        """Returns a group's committed offsets.
+
+        If an open transaction contains offsets of the group, the call waits for the transaction to end. If the
+        transaction stays open for too long, the call returns without the transaction's offsets.
+        """
 
         def fetch(partitions: list[messages.TopicPartitions] | None) -> messages.FetchOffsetsReply:
             message, coordinator = messages.FetchOffsets(group=group, partitions=partitions), GroupCoordinator(group)
@@ -193,7 +200,7 @@ class BatchClient(Admin):
                 raise forbidden(self.metadata().user, "read", min(refused))
 
     def commit(self, group: str, offsets: Sequence[messages.GroupOffset]) -> None:
-        """Commits a group's offsets in topics that are being restored. They must fit into one request."""
+        """Commits a group's offsets in topics that are being restored. The offsets must fit into one request."""
         deadline = time.monotonic() + self._timeout
         message, coordinator = messages.CommitOffsets(group=group, offsets=list(offsets)), GroupCoordinator(group)
         while refused := self._run(ask(message, messages.CommitOffsetsReply, coordinator)).refused:
@@ -212,11 +219,17 @@ class BatchClient(Admin):
         return retry_if_suspended(lambda: self._run(queue_operations.declared()), self._timeout)
 
     def queue_cursors(self, queue: str) -> messages.DescribeQueueReply:
-        """Returns a queue with its committed cursors."""
+        """Returns a queue's description, including its committed cursors.
+
+        A cursor is the first offset in a partition that the queue has not read yet.
+        """
         return self._ask_queue(messages.DescribeQueue(queue=queue, include_cursors=True), messages.DescribeQueueReply)
 
     def unfinished_jobs(self, queue: str) -> Iterator[list[messages.JobListing]]:
-        """Yields all jobs before a queue's cursors, page by page. One pass covers all states, so no job is missed."""
+        """Yields the unfinished jobs that a queue has already read from its topics, one list of jobs at a time.
+
+        Jobs in all states are listed together, so a job is not missed if its state changes during the iteration.
+        """
         start = None
         while True:
             page = self._ask_queue(messages.ListJobs(queue=queue, state="all", start=start), messages.ListJobsReply)
@@ -233,7 +246,10 @@ class BatchClient(Admin):
     def restore_jobs(
         self, queue: str, cursors: Iterable[messages.QueueCursor], jobs: Iterable[messages.JobListing]
     ) -> None:
-        """Sets a queue's cursors in topics that are being restored, and puts back the jobs below them."""
+        """Restores a queue's cursors (read positions), and the unfinished jobs before the cursors.
+
+        This works only for topics that are being restored.
+        """
         deadline = time.monotonic() + self._timeout
         for part in split_list(cursors):
             message = messages.AlterJobs(queue=queue, action="restore", cursors=part)
@@ -254,7 +270,7 @@ class BatchClient(Admin):
 
 
 class StreamsClient(BatchClient):
-    """A client for requests that no thread waits for. It learns of new leaders as producers do."""
+    """A client that can send requests without waiting for replies. Like a producer, it tracks leader changes."""
 
     _follows_changes = True
 

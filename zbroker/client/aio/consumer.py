@@ -38,16 +38,17 @@ class AsyncConsumer(BaseConsumer):
         return await self._poll(timeout, max_records)
 
     def __aiter__(self) -> AsyncConsumer:
-        """Records, for ever. The iteration ends with `until_end`, after `wakeup()` and after `close()`.
+        """Returns an asynchronous iterator that yields records and waits for new records.
 
-        Asking for the next record makes all earlier records processed.
+        The iteration ends after `wakeup()` or `close()`. With `until_end`, it also ends after the last record. Asking
+        for the next record marks all earlier records as processed.
         """
         self._check_open()
         self._cursor = NO_RECORDS
         return self
 
     async def __anext__(self) -> Any:
-        """The next record. After a timeout or a cancellation the iteration may go on: no record is skipped."""
+        """Returns the next record. If the call times out or is cancelled, you can continue: no record is skipped."""
         if not self._subscription.interrupted:
             for record in self._cursor:
                 return record
@@ -73,7 +74,10 @@ class AsyncConsumer(BaseConsumer):
         return await self._committed()
 
     async def close(self, timeout: float = CLOSE_TIMEOUT) -> None:
-        """Closes the consumer, like `Consumer.close`. Records of a cancelled task do not count as processed."""
+        """Closes the consumer, like `Consumer.close`.
+
+        If a task is cancelled while it handles records, these records do not count as processed.
+        """
         check_timeout(timeout)
         if self._closed_reason is None and not self._closing:
             self._closing = True

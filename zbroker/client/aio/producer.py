@@ -210,7 +210,10 @@ class AsyncProducer:
         *,
         timeout: float | None = None,
     ) -> AsyncTransaction:
-        """Returns a transaction for `async with`, like `Producer.transaction`. Only one is open at a time."""
+        """Returns a transaction for `async with`, like `Producer.transaction`.
+
+        A producer has only one open transaction at a time.
+        """
         self._producer._check_open()
         consumer_or_none, seconds = split_arguments(consumer, timeout, self._producer._delivery_timeout)
         return AsyncTransaction(self, self._transactions, seconds, consumer_or_none, records)

@@ -29,7 +29,10 @@ class AsyncQueueWorker(BaseWorker):
     _new_waiter = staticmethod(task_waiter)
 
     async def take(self, timeout: float | None = 1.0, max_jobs: int = 1) -> list[Job]:
-        """Returns the next jobs, like `QueueWorker.take`. Jobs that arrive for a cancelled call are released."""
+        """Returns the next jobs, like `QueueWorker.take`.
+
+        If the call is cancelled, jobs that still arrive for the call are returned to the queue.
+        """
         return await self._take(timeout, max_jobs)
 
     async def run(
@@ -50,11 +53,11 @@ class AsyncQueueWorker(BaseWorker):
         await self._end_run()
 
     async def flush(self, timeout: float | None = None) -> None:
-        """Waits until all outcomes so far are committed, like `QueueWorker.flush`."""
+        """Waits until all job outcomes reported so far are committed, like `QueueWorker.flush`."""
         await self._flush(timeout)
 
     async def close(self, timeout: float = CLOSE_TIMEOUT) -> None:
-        """Commits the outcomes and leaves the queue, like `QueueWorker.close`."""
+        """Commits the reported job outcomes and leaves the queue, like `QueueWorker.close`."""
         try:
             await self._leave(timeout)
         finally:

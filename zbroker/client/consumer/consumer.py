@@ -327,10 +327,11 @@ class BaseConsumer(BaseClient):
             end_wait()
 
     def wakeup(self) -> None:
-        """Interrupts the call that is waiting, or else the next call. Safe in any thread and in a signal handler.
+        """Interrupts the consumer's waiting call. If no call is waiting, the next call is interrupted.
 
         A `for` loop ends after its current record, and `poll` returns an empty list, even if records are available. No
-        record is skipped: the next call continues with them.
+        record is skipped: the next call returns the remaining records. You can call `wakeup` from any thread, and from
+        a signal handler.
         """
         self._woken = True
         self._subscription.interrupted = True
@@ -372,7 +373,7 @@ class BaseConsumer(BaseClient):
         return positions.get(TopicPartition(topic, 0 if partition is None else partition))
 
     def assignment(self) -> list[TopicPartition]:
-        """Returns the partitions that this consumer reads, as far as they are known yet."""
+        """Returns the partitions that this consumer reads. Partitions that it has not discovered yet are missing."""
         if self._group is not None:
             return self._subscription.assignment()
         return sorted(self._fetcher.partitions.copy())
@@ -391,7 +392,10 @@ class BaseConsumer(BaseClient):
 
     @property
     def ended(self) -> bool:
-        """Whether a consumer with `until_end` has returned all records. In a group, they must also be processed."""
+        """Whether a consumer with `until_end` has returned all records.
+
+        In a group, this is True only after all records have also been marked as processed.
+        """
         if not self._has_ended():
             return False
         if self._input is not None and (self._input.must_rewind or self._input.rewinds_at_end):
@@ -554,32 +558,34 @@ class Consumer(BaseConsumer):
             combined with `group`.
         on_out_of_range: what to do if a position is outside the log. With `"raise"`, every call raises
             `OffsetOutOfRange` until you `seek`. With `"earliest"` or `"latest"`, the consumer logs a warning and
-            continues there. The default is to raise, with one exception: if retention has deleted the record, a group
-            member continues at the earliest record, as does a consumer whose `start` is `"earliest"`, a time or
-            `("last", N)`. A position set by `seek` always raises.
-        until_end: stop at the end that the partitions had at the first `poll`. The consumer waits for transactions that
-            were open at that time. In a group only this member's partitions count, and a member without partitions
-            stops as soon as all partitions are assigned to other members.
+            continues there. The default is to raise, with one exception. If retention has deleted the record, the
+            consumer continues at the earliest record if it is a group member, or if its `start` is `"earliest"`, a time
+            or `("last", N)`. A position set by `seek` always raises.
+        until_end: stop at the end offsets that the partitions had at the time of the first `poll`. The consumer waits
+            for transactions that were open at that time. In a group only this member's partitions count, and a member
+            without partitions stops as soon as all partitions are assigned to other members.
         until: stop each partition before its first record at or after this time. A `datetime`, a `timedelta` (that long
-            ago) or `("time", milliseconds)`. Otherwise like `until_end`.
+            ago) or `("time", milliseconds)`. In all other respects, `until` works like `until_end`.
         isolation: `"committed"` skips the records of aborted transactions, and waits at the start of an open
             transaction. `"uncommitted"` returns all records immediately.
 
         group: the group's name. Its members share the partitions. Each partition begins at its committed offset, or at
-            `start` if there is none.
+            `start` if no offset is committed.
         instance: a stable name that makes this process a static member. After a restart or a crash the member gets the
             same partitions back, if it returns within `session_timeout`.
         auto_commit: commit processed records every `commit_interval` seconds, before partitions are revoked, and at
             `close()`. A record counts as processed once you call `poll` again, or your loop asks for the next record.
             `close()` and the end of a `with` block do not mark records as processed.
         session_timeout: seconds without a heartbeat after which the group gives this member's partitions to others.
-        max_poll_interval: seconds without a call after which the member leaves the group, because it may be stuck.
+        max_poll_interval: the maximum time between two calls to the consumer, in seconds. After this time the member is
+            considered stuck, and leaves the group.
         assignor: `"sticky"` or `"range"`. The group uses the assignor that most of its members ask for.
         rack: the name of a nearby node or rack. The member preferably gets partitions whose leader is there.
         on_assigned: called with a list of new (topic, partition) pairs, before their first record is returned. All
             three callbacks run inside `poll` or the iteration. They may call `seek` and `commit`, but not `poll`.
-        on_revoked: called before partitions are given up, when all their returned records are processed, so a
-            `commit()` covers these records. `close()` calls it too; a `commit()` then excludes unprocessed records.
+        on_revoked: called before partitions are revoked. At that point, all records returned from these partitions are
+            processed, so a `commit()` includes them. `close()` also calls `on_revoked`; in that case, a `commit()`
+            excludes unprocessed records.
         on_lost: called with partitions that may already belong to other members.
 
         buffer_bytes: the size of the buffer for fetched records, after decompression. Fetching pauses when it is full.
@@ -590,7 +596,7 @@ class Consumer(BaseConsumer):
         sub_rcvhwm: how many pushed messages ZeroMQ queues for this consumer. Dropped messages are fetched instead.
         client_id: a name for this client's thread and log lines, and for `group describe`.
 
-    In a group, this loop loses no record, wherever it is interrupted:
+    In a group, the following loop does not lose records, even if it is interrupted:
 
         consumer = Consumer("localhost:5550", "sales", group="invoices")
         try:
@@ -635,9 +641,10 @@ class Consumer(BaseConsumer):
         return run(self._poll, timeout, max_records) if more is None else more
 
     def __iter__(self) -> Iterator[Record]:
-        """Records, for ever. The iteration ends with `until_end`, after `wakeup()` and after `close()`.
+        """Yields records one at a time, and waits for new records.
 
-        Asking for the next record makes all earlier records processed.
+        The iteration ends after `wakeup()` or `close()`. With `until_end`, it also ends after the last record. Asking
+        for the next record marks all earlier records as processed.
         """
         self._check_open()
         subscription = self._subscription
@@ -654,7 +661,8 @@ class Consumer(BaseConsumer):
             consumer.commit(record)  # its partition, up to and including this record
             consumer.commit({("sales", 0): 17})  # the next record to process is at offset 17
 
-        Without arguments, it excludes records that a transaction still has to commit, such as after an abort.
+        Without arguments, `commit` excludes records that a transaction still has to commit, for example the records of
+        an aborted transaction.
 
         Args:
             offsets: a record, or `{(topic, partition): next offset}`. Defaults to all records returned so far.
@@ -675,20 +683,21 @@ class Consumer(BaseConsumer):
     def committed(self) -> dict[tuple[str, int], int]:
         """Returns the group's committed offsets, as `{(topic, partition): offset}`.
 
-        If a transaction has offsets of this member's partitions, the call waits for its outcome.
+        If an open transaction contains offsets for this member's partitions, the call waits until the transaction ends.
         """
         return run(self._committed)
 
     def close(self, timeout: float = CLOSE_TIMEOUT) -> None:
-        """Closes the consumer, from any thread. A second call does nothing.
+        """Closes the consumer. You can call this from any thread. A second call does nothing.
 
         A group member commits its processed records and leaves the group. This takes up to `timeout` seconds if the
         coordinator cannot be reached. The records returned last do not count as processed, and are delivered again. If
         you have processed them, call `commit()` first.
 
         Raises:
-            InvalidRequest: a consumer with `until_end` has reached its end, but `producer.transaction(consumer,
-                records)` has not committed all of its records. The consumer is still closed.
+            InvalidRequest: a consumer with `until_end` has reached its end, but
+                `producer.transaction(consumer, records)` has not committed all of its records. The consumer is closed
+                despite the error.
         """
         check_timeout(timeout)
         if self._closed_reason is None and not self._closing:

@@ -423,7 +423,7 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
 class DeliveryGroup:
     """The outcome of all records of one `send_many`.
 
-    `result()` is the list of their `RecordMetadata` in the order of the values, or raises the first error.
+    `result()` returns a list of `RecordMetadata` in the order of the values, or raises the first error.
     """
 
     __slots__ = ("_parts", "_total")
@@ -433,7 +433,11 @@ class DeliveryGroup:
         self._parts: list[tuple[ProducerBatch, int, Sequence[int]]] = []
 
     def add(self, batch: ProducerBatch, first: int, positions: Sequence[int]) -> None:
-        """Notes that the values at `positions` are in a batch, from index `first` on. Called by the producer."""
+        """Registers a batch that contains some of the records. Only the producer calls this.
+
+        `positions` are the records' indexes in the values of `send_many`. In the batch, the records start at index
+        `first`.
+        """
         self._parts.append((batch, first, positions))
 
     def __len__(self) -> int:
@@ -452,7 +456,10 @@ class DeliveryGroup:
         return next(unsettled(self.batches()), None) is None
 
     def result(self, timeout: float | None = None) -> list[RecordMetadata]:
-        """Waits up to `timeout` seconds for all records, and returns their metadata. Raises like `Delivery.result`."""
+        """Waits up to `timeout` seconds for all records, and returns their metadata.
+
+        Raises the same errors as `Delivery.result`.
+        """
         check_timeout(timeout)
         deadline = None if timeout is None else monotonic() + timeout
         for batch in unsettled(self.batches()):

@@ -62,8 +62,8 @@ class Producer(BaseClient):
             then to the servers in the key file, then to `localhost:5550`.
         key: the path of a key file. Defaults to `ZBROKER_KEY`. `""` means no key.
         acks: when a record counts as delivered. `"all"`: once it is committed; retries neither duplicate nor reorder
-            records. `"leader"`: once it is in the leader's log; a retry may duplicate it. `"none"`: once the socket has
-            it.
+            records. `"leader"`: once it is in the leader's log; a retry may duplicate the record. `"none"`: once it is
+            passed to the socket.
         linger_ms: milliseconds that a batch waits for more records. Must be less than `delivery_timeout`. A batch is
             sent earlier if it is full, or if you wait for it with `Delivery.result` or `flush`. It is sent later if
             five batches of its partition are unacknowledged. With 0 and `acks="all"`, a single record is sent
@@ -71,9 +71,9 @@ class Producer(BaseClient):
         batch_bytes: approximate size of a batch; a larger record is sent alone.
         compression: `"none"`, `"lz4"` or `"zstd"`, for each batch as a whole.
         buffer_bytes: the size of the buffer for unacknowledged records. `send` waits while it is full.
-        delivery_timeout: seconds after which a record that is not acknowledged fails. A record can fail up to an eighth
-            sooner if it shares its batch with older records. Time in which the process was stopped (Ctrl-Z) does not
-            count.
+        delivery_timeout: seconds after which a record that is not acknowledged fails. If a record shares its batch with
+            older records, it can fail earlier, by up to 1/8 of this timeout. Time in which the process was stopped
+            (Ctrl-Z) does not count.
         request_timeout: seconds that a node has to answer; then the producer reconnects and sends the request again.
         block_on_full: False makes `send` raise `BufferFull` instead of waiting while the buffer is full.
         max_block: the longest that `send` waits for room in the buffer, in seconds. None means no limit.
@@ -204,7 +204,8 @@ class Producer(BaseClient):
                 a signal handler, a full buffer raises immediately, because waiting would deadlock.
             MessageTooLarge: the record exceeds the size limit. If the producer only learns this later, the `Delivery`
                 fails instead.
-            UnknownPartition: the topic has no such partition. This too may come through the `Delivery`.
+            UnknownPartition: the topic has no such partition. If the producer only learns this later, the `Delivery`
+                fails instead.
             InvalidTopic: the topic's name is not allowed.
             SerializationError: the key or the value cannot be encoded.
             ClientClosed: the producer was closed, or the process has forked.
@@ -256,7 +257,8 @@ class Producer(BaseClient):
             timestamps: a timestamp for each value, instead of `timestamp`.
 
         Returns:
-            The delivery of all records: `result()` is the list of their metadata, in the order of the values.
+            One delivery for all records. Its `result()` returns a list of the records' metadata, in the order of the
+                values.
 
         Raises:
             BufferFull: the buffer is full; the first `details["accepted"]` records are being sent.
@@ -299,8 +301,8 @@ class Producer(BaseClient):
                 tx.send("orders", b"17")
                 tx.send("stock", b"-1")
 
-        Leaving the block commits the transaction. An exception or a failed record aborts it. Other threads wait
-        until this transaction has ended before they begin theirs.
+        Leaving the block commits the transaction. An exception or a failed record aborts it. Other threads wait until
+        this transaction has ended before they begin their own transactions.
 
         Pass a consumer and its records to commit their offsets too. Each record is then processed exactly once:
 
@@ -310,10 +312,12 @@ class Producer(BaseClient):
                     tx.send("copies", record.value)
 
         Args:
-            consumer: a consumer with a `group` and `auto_commit=False`. A number here is taken as `timeout`.
+            consumer: a consumer with a `group` and `auto_commit=False`. If you pass a number instead, the number is
+                used as `timeout`.
             records: one record or a list. In each partition, these must be the consumer's next uncommitted records.
                 After an abort, pass them to a new block, or let the next `poll` return them again.
-            timeout: seconds that entering the block may take, and likewise leaving it. Defaults to `delivery_timeout`.
+            timeout: the time limit in seconds, which applies separately to entering and to leaving the block. Defaults
+                to `delivery_timeout`.
 
         Raises:
             TransactionAborted: the transaction had no effect. The producer can begin the next transaction.

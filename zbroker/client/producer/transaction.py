@@ -193,7 +193,10 @@ class BaseTransaction:
 
     @property
     def outcome(self) -> Literal["open", "committed", "aborted", "unknown"]:
-        """`"open"`, `"committed"` or `"aborted"`, or `"unknown"` until the producer learns the result of a commit."""
+        """The transaction's state: `"open"`, `"committed"`, `"aborted"` or `"unknown"`.
+
+        `"unknown"` means that a commit was requested, and the producer does not know the result yet.
+        """
         if outcome := self._state.outcome:
             return outcome
         return "unknown" if self._state.wants_commit else "open"
@@ -460,7 +463,7 @@ class Transaction(BaseTransaction):
         return group
 
     def commit_offsets(self, consumer: Consumer, offsets: Any = None) -> None:
-        """Commits a consumer's offsets as part of this transaction. `offsets` is as for `Consumer.commit`.
+        """Commits a consumer's offsets as part of this transaction. Pass `offsets` as in `Consumer.commit`.
 
         The consumer needs a `group` and `auto_commit=False`. If the transaction is not committed, the consumer's next
         `poll` rewinds to the first uncommitted records. Prefer `producer.transaction(consumer, records)`, which checks

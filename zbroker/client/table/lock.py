@@ -62,8 +62,9 @@ class TableLock:
     """A lock that `KeyValueTable.lock` has taken. It is renewed until it is released or lost. Thread-safe.
 
     Attributes:
-        fencing_number: a number that is larger for each new holder of the lock. Pass it to the protected resource, so
-            that the resource can refuse a former holder that was paused and has not noticed the loss of the lock.
+        fencing_number: a number that is larger for each new holder of the lock. Pass the number to the resource that
+            the lock protects. The resource can then reject a former holder, for example a paused process that has not
+            noticed that it lost the lock.
     """
 
     def __init__(self, lease: Lease, run: Run) -> None:
@@ -111,7 +112,7 @@ class TableLock:
         """Releases the lock. If the cluster cannot be reached, the failure is logged and the lock expires later.
 
         Raises:
-            LeaseLost: the lock was lost before, so another program may have held it meanwhile.
+            LeaseLost: the lock was lost before this call, so another program may have held the lock in the meantime.
         """
         self._check_expiry()
         with self._mutex:

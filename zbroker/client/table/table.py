@@ -43,8 +43,7 @@ class KeyValueTable(BaseAdmin):
             table.put("oven.limit", b"230", expected=revision)
 
     Keys and values are bytes, or strings, which are encoded as UTF-8. A key's revision is the offset of its record. A
-    read sees every write that had returned before it began, whichever client made it. The whole table is kept in
-    memory.
+    read sees all writes, from any client, that completed before the read began. The whole table is kept in memory.
 
     Args:
         servers: `"host:port"` of one or more nodes, as for `Admin`.
@@ -53,7 +52,8 @@ class KeyValueTable(BaseAdmin):
         request_timeout: seconds to wait for each answer. A conditional write is also retried for this long.
 
     Every call raises `UnknownTopic` if the topic is missing, and `InvalidRequest` if the topic is not compacted or has
-    several partitions. If a write fails with `outcome_unknown`, it may have taken effect, or may do so later.
+    several partitions. If a write fails with `outcome_unknown`, the write may have taken effect, or may take effect
+    later.
     """
 
     _new_waiter = staticmethod(thread_waiter)
@@ -153,11 +153,12 @@ class KeyValueTable(BaseAdmin):
     def watch(self, prefix: bytes | str = b"", *, mark_ready: bool) -> Iterator[Record | None]: ...
 
     def watch(self, prefix: bytes | str = b"", *, mark_ready: bool = False) -> Iterator[Record | None]:
-        """Yields the current records of the keys with a prefix, and then every change, until the table is closed.
+        """Yields the current records whose keys begin with `prefix`, then every change until the table is closed.
 
-        A value of None means that the key was deleted. If the watch misses changes, because of compaction or because
-        the topic was recreated, it yields the differences instead. A deletion then has the offset -1. A running watch
-        logs a message and waits if the cluster is down or the topic is deleted.
+        A value of None means that the key was deleted. The watch can miss changes because of compaction, or because the
+        topic was recreated. It then yields the differences between the last state that it saw and the current state. In
+        that case, a deletion has the offset -1. A running watch logs a message and waits if the cluster is down or the
+        topic is deleted.
 
         Args:
             mark_ready: yield None once, between the current records and the changes, even if there are no records.

@@ -87,9 +87,10 @@ class BaseWorker(BaseClient):
         return loop, connection
 
     def stop(self) -> None:
-        """Stops taking jobs. `run` returns once the running jobs are done; until then, `take` returns no jobs.
+        """Stops taking jobs. `run` returns once the running jobs are done. Until then, `take` returns no jobs.
 
-        Returns immediately. You can call it from any thread, a job handler or a signal handler, even before `run`.
+        `stop` itself returns immediately. You can call it from any thread, a job handler or a signal handler, even
+        before `run`.
         """
         self._is_stopping = True
         self._post(self._loop.end_all)

@@ -34,7 +34,7 @@ class Job:
 
     Report its outcome with `ack`, `retry`, `reject` or `release`. These methods never wait, and any thread may call
     them. Only the first call has an effect. The outcome is sent with the next `take`, or after 5 ms. The worker's
-    `flush` waits until it is committed.
+    `flush` waits until the outcome is committed.
     """
 
     __slots__ = (
@@ -80,7 +80,7 @@ class Job:
         self._leases.settle(self, "ack")
 
     def retry(self, delay: float | datetime.timedelta | None = None, error: object = "") -> None:
-        """Marks this attempt as failed. The job is retried after `delay` seconds, or else after the queue's back-off.
+        """Marks this attempt as failed. The job is retried after `delay` seconds (default: the queue's back-off).
 
         If this was the last attempt, the job is dead, and is listed with the first 1,000 bytes of `error`.
         """
@@ -91,7 +91,10 @@ class Job:
         self._leases.settle(self, "reject", None, error_text(error))
 
     def release(self, delay: float | datetime.timedelta | None = None) -> None:
-        """Returns the job to the queue without using an attempt. It runs again after `delay` seconds, if given."""
+        """Puts the job back into the queue, and does not count this attempt.
+
+        If you pass `delay`, the job runs again after `delay` seconds.
+        """
         self._leases.settle(self, "release", None if delay is None else _delay_ms(delay))
 
     def __reduce__(self) -> NoReturn:
@@ -125,11 +128,12 @@ def job_headers(
     [('zbroker-delay', b'2500')]
 
     Args:
-        delay: seconds, from the moment at which the record is appended.
-        not_before: a `datetime` with a time zone, or ms since the epoch. The coordinator's clock decides.
+        delay: the delay in seconds, counted from the time when the record is appended.
+        not_before: a `datetime` with a time zone, or ms since the epoch. This time is compared with the clock of the
+            queue's coordinator.
 
     Raises:
-        InvalidRequest: both are given, or one is not a valid time.
+        InvalidRequest: both arguments are given, or an argument is not a valid time.
         InvalidTimestamp: `not_before` is a number that does not look like milliseconds.
     """
     require(delay is None or not_before is None, "a job takes `delay` or `not_before`, not both")

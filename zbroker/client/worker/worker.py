@@ -44,8 +44,8 @@ class QueueWorker(BaseWorker):
         *topics: topic names, with the most urgent first. Defaults to all topics of the queue.
         queue: the queue's name.
         settings: the queue's settings, such as `{"attempts": 3, "lease": "10s"}`.
-        job_timeout: seconds after which a job without an outcome fails. None means no limit. The time starts when the
-            job arrives, or for a prefetched job when its handler starts.
+        job_timeout: seconds after which a job fails if no outcome has been reported. None means no limit. The timeout
+            starts when the job arrives. For a prefetched job, it starts when the handler starts.
         deserializer: decodes values: `"msgpack"`, `"json"` or a function. A job that cannot be decoded is rejected.
         key_deserializer: decodes keys in the same way.
         request_timeout: seconds that a node has to answer. Once the worker has reached the cluster, it retries forever.
@@ -65,13 +65,13 @@ class QueueWorker(BaseWorker):
     def take(self, timeout: float | None = 1.0, max_jobs: int = 1) -> list[Job]:
         """Returns up to `max_jobs` jobs as soon as any are available, or an empty list after `timeout` seconds.
 
-        Report an outcome for each job. The call can take up to a second longer if an answer is on its way. The first
-        call also waits for the queue to be declared, for up to `request_timeout`. If Ctrl-C interrupts the call, its
-        jobs are released.
+        Report an outcome for each job. The call can take up to a second longer than `timeout` if a response is in
+        flight. The first call also waits for the queue to be declared, for up to `request_timeout`. If Ctrl-C
+        interrupts the call, its jobs are released.
 
         Raises:
-            ServersUnreachable: no node has answered the first call, or the coordinator never has. A later call tries
-                again.
+            ServersUnreachable: no node has answered the first call, or the coordinator has never answered. A later call
+                tries again.
             UnknownTopic: a topic does not exist.
             UnknownQueue: the queue does not exist, or was deleted.
             Forbidden: the user lacks a right.
@@ -81,7 +81,7 @@ class QueueWorker(BaseWorker):
         return run(self._take, timeout, max_jobs)
 
     def run(self, handler: Handler, *, concurrency: int = 1, prefetch: int = 0, until_empty: bool = False) -> None:
-        """Calls `handler(job)` for each job, until `stop`. A job is acknowledged if the handler returns.
+        """Calls `handler(job)` for each job, until `stop` is called. A job is acknowledged if the handler returns.
 
         If the handler raises an `Exception`, the job is retried. Any other exception, such as `SystemExit`, stops the
         worker and is then raised by `run`.
@@ -92,8 +92,9 @@ class QueueWorker(BaseWorker):
         If a handler forks, the child process exits when the handler returns or raises in the child.
 
         Args:
-            concurrency: how many handlers run at a time, each in a thread; with 1, in the calling thread. A thread that
-                exceeds `job_timeout` cannot be stopped, and takes no other job until its handler returns.
+            concurrency: how many handlers run at a time, each in its own thread. With 1, the handler runs in the
+                calling thread. A thread that exceeds `job_timeout` cannot be stopped, and takes no other job until its
+                handler returns.
             prefetch: how many extra jobs to lease in advance. This makes short jobs several times faster. Prefetched
                 jobs are released at `stop`, or once they have waited for a whole `lease`.
             until_empty: return once the queue has no waiting, delayed or leased job.
@@ -115,7 +116,7 @@ class QueueWorker(BaseWorker):
             run(self._end_run)
 
     def flush(self, timeout: float | None = None) -> None:
-        """Waits until all outcomes so far are committed.
+        """Waits until all job outcomes reported so far are committed.
 
         Raises:
             LeaseLost: an `ack` was refused since the last `flush`, so its job may run again.
@@ -124,7 +125,10 @@ class QueueWorker(BaseWorker):
         run(self._flush, timeout)
 
     def close(self, timeout: float = CLOSE_TIMEOUT) -> None:
-        """Commits the outcomes and leaves the queue, within `timeout` seconds. Jobs without an outcome fail."""
+        """Commits the reported job outcomes and leaves the queue. Takes at most `timeout` seconds.
+
+        Jobs for which no outcome was reported fail.
+        """
         try:
             run(self._leave, timeout)
         finally:

@@ -33,7 +33,10 @@ LEFT, RIGHT = 0, 1
 
 
 class Pair(msgspec.Struct):
-    """The result of a join. `right` is None if a left join has found no match. `order, payment = pair` works too."""
+    """The result of a join, with the fields `left` and `right`. `right` is None if a left join has found no match.
+
+    You can unpack a pair like a tuple: `order, payment = pair`.
+    """
 
     left: Any
     right: Any

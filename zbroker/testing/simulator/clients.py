@@ -87,7 +87,7 @@ class SimulatedClient:
 
     @property
     def now(self) -> float:
-        """The client's monotonic clock, seconds."""
+        """The time of the client's monotonic clock, in seconds."""
         return self.cluster.timeline.now / SECOND
 
     # The core's turn ---
@@ -97,7 +97,7 @@ class SimulatedClient:
         return None
 
     def on_push(self, push: messages.Push, body: bytes | None) -> None:
-        """Handles a pushed batch or beacon."""
+        """Handles a message that a node has pushed: a batch of records or a beacon."""
 
     def run_once(self) -> None:
         """Runs one iteration of the client's loop."""
@@ -252,7 +252,9 @@ class FallibleClient(SimulatedClient):
 
 
 class SimulatedProducer(SimulatedClient):
-    """An application that sends unique values to all partitions of its topics, through a real producer's core.
+    """A simulated application that sends unique values to all partitions of its topics.
+
+    It runs the same core code as the real `Producer`.
 
     Attributes:
         interval: the minimum and maximum time between two sends, in microseconds.
@@ -281,7 +283,7 @@ class SimulatedProducer(SimulatedClient):
         """
         super().__init__(name, cluster)
         self.interruptions = 0.02
-        """How likely Ctrl-C comes while the application sends a record itself."""
+        """The probability that a simulated Ctrl-C interrupts a send that runs in the application's own thread."""
         self.history = history
         self.topics = topics
         self.interval = interval
@@ -311,7 +313,7 @@ class SimulatedProducer(SimulatedClient):
             self.wake_soon()
 
     def new_value(self, label: str) -> bytes:
-        """Returns the next value, which a label makes unique."""
+        """Returns a record value: `label`, padded with dots to a random length. Pass a unique label."""
         return label.encode().ljust(self.rng.randint(1, self.size), b".")
 
     def put(self, topic: str, partition: int, key: bytes | None = None, headers: Headers = ()) -> Send:
@@ -381,11 +383,14 @@ class SimulatedProducer(SimulatedClient):
 
 
 class SimulatedConsumer(SimulatedClient):
-    """An application that reads all partitions of its topics, by fetch and push, through a real consumer's core.
+    """A simulated application that reads all partitions of its topics.
+
+    It runs the same core code as the real `Consumer`, and receives both fetched and pushed records.
 
     Attributes:
         positions: the next offset, by topic and partition.
-        errors: errors that no fault explains.
+        errors: the errors that the consumer has reported, except for errors that simulated faults are expected to
+            cause.
         is_slow: the probability that the application skips a chance to read.
     """
 
@@ -423,7 +428,7 @@ class SimulatedConsumer(SimulatedClient):
         return wanted
 
     def on_push(self, push: messages.Push, body: bytes | None) -> None:
-        """Handles a pushed batch or beacon."""
+        """Handles a message that a node has pushed: a batch of records or a beacon."""
         self.fetcher.on_push(None, push, body, self.now)
 
     def _take_ready(self) -> None:
@@ -488,7 +493,7 @@ class SimulatedConsumer(SimulatedClient):
 
     @property
     def diverged(self) -> list[Diverged]:
-        """The `Diverged` errors so far. They must never concern committed records that the cluster has kept."""
+        """The `Diverged` errors so far. It is a bug if such an error reports committed records that were not lost."""
         return [error for error in self.errors if isinstance(error, Diverged)]
 
 
@@ -664,7 +669,7 @@ class Prober(SimulatedClient):
 
 
 class SimulatedAdmin(SimulatedClient):
-    """An admin client that repeats each request until it has a definite answer."""
+    """A simulated admin client. It retries each request after a retriable error or an unknown outcome."""
 
     def __init__(self, name: str, cluster: SimulatedCluster) -> None:
         super().__init__(name, cluster)
@@ -679,10 +684,11 @@ class SimulatedAdmin(SimulatedClient):
         patience: float = 60.0,
         node: str | None = None,
     ) -> None:
-        """Sends a request to each node in turn, until a node gives a definite answer.
+        """Sends a request to `node` or to a random node, and retries after a retriable error or an unknown outcome.
 
         Args:
-            done: called with the reply, or the first definite error, or the last error after `patience` seconds.
+            done: called with the reply, or with the first error that is not retried. After `patience` seconds, errors
+                are no longer retried.
         """
         give_up = self.now + patience
 
@@ -718,7 +724,10 @@ class SimulatedAdmin(SimulatedClient):
         return topic_id
 
     def limit_clients(self, **rights: Any) -> None:
-        """Adds a user with these fields of `User`. Clients created later use its key, except for admin clients."""
+        """Adds a user, and makes all clients that are created later connect as this user, except for admin clients.
+
+        The keyword arguments are fields of `User`, such as the user's rights.
+        """
         user = messages.User(name="client", keys=(USER_KEY,), **rights)
         self.call(messages.AlterUsers(users=[user], request_id=f"{self.name} user"))
         self.cluster.client_key = USER_KEY

@@ -661,7 +661,7 @@ class SimulatedCluster:
         steady: all messages and disk requests take a constant time, and nothing is lost at random. The trace then
             changes only if the brokers' behaviour changes, and is easy to read.
         push_loss: the probability that a subscriber misses a pushed message.
-        busy: the longest that a request waits before its node handles all waiting requests, in microseconds.
+        busy: the maximum delay before a node handles its waiting requests, in microseconds. This simulates a busy node.
         trace: the log of simulated events.
         observer: an object that is notified of every step.
     """
@@ -707,7 +707,7 @@ class SimulatedCluster:
         self._ids = random.Random(f"{seed} ids")
         self.machines = {name: Machine(self, name, number) for number, name in enumerate(self.names)}
         self.duplicate_nodes: dict[str, Machine] = {}
-        """Machines that run under the name of another machine's node, by the machine's own name."""
+        """The machines that `start_duplicate_node` has created, by machine name. Each reuses another node's name."""
         self.network.down.update(self.names)
 
     # Time ---
@@ -769,7 +769,7 @@ class SimulatedCluster:
         return twin
 
     def machine_at(self, address: Address) -> Machine:
-        """Returns the machine that has an address."""
+        """Returns the machine with the given address."""
         every = (*self.machines.values(), *self.duplicate_nodes.values())
         return next(machine for machine in every if machine.host == address.host)
 
@@ -787,7 +787,10 @@ class SimulatedCluster:
         return f"{self._ids.getrandbits(128):032x}"
 
     def process_ended(self, process: Process, *, refuses: bool) -> None:
-        """Notifies connected nodes and clients that a process has ended, unless its machine or link is down."""
+        """Notifies connected nodes and clients that a process has ended.
+
+        No notification is sent if the process's machine or the network link is down.
+        """
         if not refuses:
             return
         node = process.machine.node
@@ -818,7 +821,11 @@ class SimulatedCluster:
                     self.network.cut(outside, inside)
 
     def heal(self) -> None:
-        """Repairs the network, disks and clocks, resumes and starts all nodes, and stops duplicate nodes."""
+        """Ends all simulated faults.
+
+        Repairs the network, the disks and the clocks. Resumes frozen nodes, starts nodes that are down, and stops
+        duplicate nodes.
+        """
         for twin in self.duplicate_nodes_up:
             twin.kill()
         self.network.clear_conditions()
