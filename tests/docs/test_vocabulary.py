@@ -44,6 +44,7 @@ ON_THE_SOURCE = {
 
 NOT_OURS = {
     "CHANGELOG.md": "EventSource",
+    "README.md": "EventSource",
     "CONTRIBUTING.md": "mypy smoke timed tox",
     "alternatives.md": "sync_interval",
     "bridges.md": "autosave_on_changes ERROR OK persistence persistence_location plant SSL_CERT_FILE",
@@ -51,7 +52,7 @@ NOT_OURS = {
     "console.md": "auto celsius created_at HttpOnly oven SameSite",
     "docker.md": "logging network_mode ports stop_grace_period volumes",
     "groups.md": "SuccessExitStatus",
-    "history.md": "AWS_ENDPOINT_URL avg Big big big_2 TMPDIR where",
+    "history.md": "AWS_ENDPOINT_URL avg Big big big_2 timedelta TMPDIR where",
     "kafka.md": """
         __consumer_offsets _UNSUPPORTED_FEATURE Balancer batch.size bootstrap.servers Conn CRC32Balancer
         deleteTopicRecords DeliveryGuarantee.AT_LEAST_ONCE DNS EXACTLY_ONCE exactly_once_v2 fromBeginning

@@ -45,7 +45,7 @@ def test_a_clone_that_is_not_installed_is_given_by_its_path(monkeypatch):
     monkeypatch.setattr(metadata, "requires", requires)
     target = shlex.split(extras.install_command("sql"))[-1]
     assert target.endswith("[sql]")
-    assert (Path(target.removesuffix("[sql]")) / "pyproject.toml").is_file()
+    assert Path(target.removesuffix("[sql]")) / "zbroker/_util/extras.py" == Path(extras.__file__)
 
 
 def test_an_environment_without_pip_uses_uv(monkeypatch):
