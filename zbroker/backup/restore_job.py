@@ -93,7 +93,7 @@ class RestoreReport(msgspec.Struct):
         saved: when the last complete backup ended, in ms since the epoch. -1 if there was none.
         groups: the number of consumer groups to restore.
         queues: the number of queues to restore.
-        records: the number of records to restore, excluding topics that are already `done`.
+        records: the number of records to restore, excluding topics that an earlier restore has completed.
         bytes: the size of these records.
         users: the number of users that are added.
         apps: the stream apps that can continue without a reset.

@@ -78,7 +78,12 @@ def by_partition(journals: Iterable[Journal]) -> dict[int, list[tuple[Run, str]]
 
 
 def missing(journals: Iterable[Journal], ends: Mapping[int, int]) -> list[tuple[int, int, int]]:
-    """Returns the offset ranges that no member received, as (partition, first, after)."""
+    """Returns the offset ranges that no member received, as (partition, first offset, exclusive end offset).
+
+    Args:
+        journals: the members' journals.
+        ends: each partition's end offset.
+    """
     found = []
     runs = by_partition(journals)
     for partition, end in sorted(ends.items()):

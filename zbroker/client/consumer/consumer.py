@@ -695,9 +695,8 @@ class Consumer(BaseConsumer):
         you have processed them, call `commit()` first.
 
         Raises:
-            InvalidRequest: a consumer with `until_end` has reached its end, but
-                `producer.transaction(consumer, records)` has not committed all of its records. The consumer is closed
-                despite the error.
+            InvalidRequest: the consumer is used with `producer.transaction(consumer, records)` and has reached its end
+                (`until_end`), but some records that it returned were never committed. The consumer is closed anyway.
         """
         check_timeout(timeout)
         if self._closed_reason is None and not self._closing:
