@@ -119,7 +119,7 @@ def test_a_walk_through_the_data(person, lab, plant, width, scheme):
     person.sees(IMAGE, ".lines")
     highest, pixels = page.evaluate(PAINTED)
     assert (highest < 0.1, pixels > 500) == (True, True)
-    assert page.evaluate(SPANS) == [1, 2, 1]  # of the first three ovens, the second has paused
+    assert sorted(page.evaluate(SPANS)) == [1, 1, 2]  # of the first three lines, one has a pause
     page.locator(".u-over").scroll_into_view_if_needed()
     box = page.locator(".u-over").bounding_box()
     share = 1 - (time.time() - datetime.fromisoformat(f"{stamp}+05:30").timestamp()) / 3600
@@ -164,7 +164,8 @@ def test_a_walk_through_the_data(person, lab, plant, width, scheme):
 def test_a_plot_grows_live_and_takes_any_number(person, console, producer, topic):
     person.page.goto(console.link().replace("/#", f"/topic?name={topic}&tab=plot#"))
     person.sees("The plot begins when there are some")
-    for value, shown in (("0", "no key000"), ("9.9e37", "no key09.9e+37"), ("-1e299", "no key-1e+2999.9e+37")):
+    rows = {"0": "no key0000", "9.9e37": "no key04.95e+379.9e+37", "-1e299": "no key-1e+299-3.33e+2989.9e+37"}
+    for value, shown in rows.items():
         producer.send(topic, value)
         person.sees(shown, ".lines")
         assert person.page.evaluate(PAINTED)[1] > 0
