@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import random
 
 import pytest
 from log.world import FOLDER, SMALL, World
@@ -13,7 +14,7 @@ from zbroker.log import AppendFailed, EpochBegun, Log, LogOpened, LogTruncated, 
 from zbroker.log.flushed_ends import FlushedEnd, SaveFlushedEnds
 from zbroker.log.verifier import verify_folder
 from zbroker.log.write_requests import DeleteFolder
-from zbroker.testing.simulator.disk import PowerLost
+from zbroker.testing.simulator.disk import PowerLost, SimulatedDisk
 
 OPERATIONS = range(1, 36)
 """More than a first write, or a recovery from a loss, makes on the disk."""
@@ -216,3 +217,22 @@ def test_a_log_from_before_the_upgrade_gets_its_entry(is_open):
         world.open()
     assert world.disk.after_power_loss(inventory.entry_path(FOLDER)) == b""
     assert world.log.end_offset == 5
+
+
+@pytest.mark.parametrize("failing", ["topics/t", "topics", ""])
+def test_a_folder_whose_flush_has_failed_is_created_again_and_outlasts_a_power_cut(failing, monkeypatch):
+    disk = SimulatedDisk(random.Random(0))
+    flush_folder = SimulatedDisk.flush_folder
+
+    def fail_one(self, folder):
+        self.fail_flushes = int(folder == failing)
+        flush_folder(self, folder)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(SimulatedDisk, "flush_folder", fail_one)
+        with pytest.raises(OSError, match="input/output"):
+            inventory.create_folder(disk, "topics/t/0")
+    inventory.create_folder(disk, "topics/t/0")
+    disk.lose_power()
+    disk.is_off = False
+    assert disk.list("topics/t") == ["0"]

@@ -13,6 +13,8 @@ that is due at once. Runs inside storage requests.
 
 from __future__ import annotations
 
+import contextlib
+
 from zbroker.log import durable_file, file_names, os_errors
 from zbroker.log.storage import Files
 
@@ -59,9 +61,25 @@ def create_folder(files: Files, folder: str) -> None:
             return
         files.make_folder(folder)
         above = folder
-        while above:
-            above = file_names.parent(above)
-            files.flush_folder(above)
+        try:
+            while above:
+                above = file_names.parent(above)
+                files.flush_folder(above)
+        except OSError as error:
+            if not os_errors.is_limit(error):
+                _remove_empty_folders(files, folder)
+            raise
+
+
+def _remove_empty_folders(files: Files, folder: str) -> None:
+    """Removes a new folder and the empty folders above it, so that the next start creates them again.
+
+    After a failed flush, the system may take their names for written. A later flush would then succeed without them.
+    """
+    with contextlib.suppress(OSError):
+        while folder:
+            files.remove_empty_folder(folder)
+            folder = file_names.parent(folder)
 
 
 def add(files: Files, folder: str) -> None:

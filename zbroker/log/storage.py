@@ -77,6 +77,10 @@ class Files(Protocol):
         """Creates a folder and those above it, if they are not there."""
         ...
 
+    def remove_empty_folder(self, folder: str) -> None:
+        """Removes a folder, and fails if anything is in it."""
+        ...
+
     def remove_folder(self, folder: str) -> None:
         """Removes a folder with everything in it. Only the deletion of a topic does this."""
         ...

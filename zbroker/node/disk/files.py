@@ -145,6 +145,10 @@ class RealFiles:
         """Creates a folder and its parent folders."""
         os.makedirs(self._path(folder), exist_ok=True)
 
+    def remove_empty_folder(self, folder: str) -> None:
+        """Removes a folder, and fails if anything is in it."""
+        os.rmdir(self._path(folder))
+
     def remove_folder(self, folder: str) -> None:
         """Removes a folder and everything in it."""
         self._close_below(folder)

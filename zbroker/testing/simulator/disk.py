@@ -373,6 +373,12 @@ class SimulatedDisk:
             assert isinstance(below, SimulatedFolder)
             at = below
 
+    def remove_empty_folder(self, folder: str) -> None:
+        """Removes a folder, and fails if anything is in it."""
+        if self._folder(folder).cached:
+            raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), folder)
+        self.remove_folder(folder)
+
     def remove_folder(self, folder: str) -> None:
         """Removes a folder and everything in it."""
         if self._count("remove_folder", folder):
