@@ -201,7 +201,9 @@ class Writer(Part):
         self.plant.admin.create_topic(self.name, 2, retention="forever")
 
     def results(self):
-        return [number_in(record.value) for record in self.stored(self.name)]
+        # A key moves to a higher partition when partitions are added, and a writer learns of them a moment later.
+        records = sorted(self.stored(self.name), key=lambda record: record.partition)
+        return [number_in(record.value) for record in records]
 
 
 class Reader(Part):
