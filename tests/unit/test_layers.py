@@ -58,6 +58,8 @@ def skeleton(tmp_path: Path) -> Path:
         for line in contract.get("ignore_imports", "").strip().splitlines():
             module, imported = line.split(" -> ")
             tmp_path.joinpath(*module.split(".")).with_suffix(".py").write_text(f"import {imported}\n")
+            if imported.startswith("zbroker."):
+                tmp_path.joinpath(*imported.split(".")).with_suffix(".py").touch()
     return tmp_path
 
 
