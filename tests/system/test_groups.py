@@ -332,7 +332,7 @@ def test_handing_out_the_rest_of_a_batch_whose_partition_was_given_up_is_noticed
     groups.share(*members)
 
     def come_and_go() -> None:
-        for number in range(1, 20):
+        for number in range(1, 100):  # it is chance in which round a member has a rest in hand
             members.append(groups.join(f"m{number}", commits=0.0))
             groups.share(*members)
             members.pop(0).leave()
