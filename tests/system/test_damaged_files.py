@@ -167,6 +167,7 @@ def test_damage_that_no_replica_can_mend_is_a_finding_until_it_is_deleted():
     site.start_all()
     behind = file_names.offset_of(second.rpartition("/")[2], file_names.LOG)
     (finding,) = site.findings("records_damaged")
+    assert "folder was lost" not in finding.sentence
     assert finding.unhealthy
     assert finding.command == f"zbroker topic delete-records t --partition 0 --before {behind}"
     site.delete_before(behind)

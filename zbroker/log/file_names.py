@@ -10,6 +10,7 @@ DELETED = ".deleted"
 LEADER_EPOCHS = "epochs"
 CHECKPOINT = "checkpoint"
 CLEANER_STATE = "compaction"
+LOST_OFFSETS = "lost-offsets"
 FSYNC_FAILED = "fsync-failed"
 PROBE = "probe.tmp"
 

@@ -52,6 +52,7 @@ from zbroker.log.events import (
 )
 from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.log_view import LogState
+from zbroker.log.lost_offsets import LostOffsets
 from zbroker.log.os_errors import LIMIT_ERRORS, is_limit, limit_error
 from zbroker.log.producer_state import ProducerStates
 from zbroker.log.read_requests import FindFirstBatches, FindOffset, Read
@@ -110,6 +111,7 @@ class Log:
         last_epoch: newest leader epoch, -1 where there is none.
         segments: the segments that have a file, in order. `size`: their bytes.
         damaged: ranges of offsets that are known to be unreadable, [first, next).
+        lost: the offsets that this log has last skipped because its leader had lost them.
         pending_bytes: bytes that are appended and not written yet.
         full: the last write failed for a full disk or another limit. The log takes nothing until a probe finds room.
         limit_error: the error for that limit, or for the one that keeps the log from being opened.
@@ -121,6 +123,7 @@ class Log:
         self.state: LogState = "closed"
         self.segments: list[Segment] = []
         self.damaged: list[tuple[int, int]] = []
+        self.lost: LostOffsets | None = None
         self.producers = ProducerStates(settings.producer_expiry)
         self.epochs = LeaderEpochs()
         self.start_offset = self.end_offset = self.written_offset = self.flushed_offset = 0
@@ -206,6 +209,7 @@ class Log:
         self.producers = found.producers
         self.producers.expiry = self.settings.producer_expiry
         self.damaged = found.damaged
+        self.lost = found.lost
         self.start_offset = found.start_offset
         self._take_over(found)
         self._epochs_unsaved = not (self.epochs.entries and found.epochs_saved)
@@ -661,7 +665,12 @@ class Log:
         self._truncate_once_still(make_request, discards=False)
 
     def truncate_fully(
-        self, token: Any, offset: int, epoch: int = -1, cleaner_state: CleanerState | None = None
+        self,
+        token: Any,
+        offset: int,
+        epoch: int = -1,
+        cleaner_state: CleanerState | None = None,
+        lost: LostOffsets | None = None,
     ) -> None:
         """Discards the whole log and begins again at an offset, for a follower that was away for too long.
 
@@ -670,13 +679,14 @@ class Log:
         Args:
             epoch: leader epoch of the record before the offset, -1 where it is not known.
             cleaner_state: what compaction has done to the leader's log, from which this one is copied again.
+            lost: the offsets before `offset` that the leader has lost.
         """
         self._truncate_once_still(
             lambda: TruncateFully(
                 owner=self.folder, lane="write", token=token, offset=offset, epoch=epoch,
                 segments=[segment.base_offset for segment in self.segments],
                 snapshots=list(self.checkpointer.snapshots), settings=self.settings,
-                cleaner_state=cleaner_state or CleanerState(),
+                cleaner_state=cleaner_state or CleanerState(), lost=lost,
             )
         )  # fmt: skip
 
@@ -703,6 +713,8 @@ class Log:
             result: TruncationResult = completion.result
             waiting = list(self.tail.writes)
             self._take_over(result)
+            if isinstance(request, TruncateFully) and request.lost is not None:
+                self.lost = request.lost
             self._epochs_unsaved = not result.epochs_saved
             if result.producers is None:
                 self.producers.rollback(result.end_offset, result.last_run_time)

@@ -21,7 +21,7 @@ from itertools import pairwise
 import msgspec
 
 from zbroker.log import checkpoint as checkpoints
-from zbroker.log import durable_file, file_names, flushed_ends, inventory, leader_epochs, unused_space
+from zbroker.log import durable_file, file_names, flushed_ends, inventory, leader_epochs, lost_offsets, unused_space
 from zbroker.log.checkpoint import Checkpoint, describe_segments
 from zbroker.log.cleaner import state as cleaner_state
 from zbroker.log.cleaner.state import CleanerState
@@ -37,6 +37,7 @@ from zbroker.log.derived_state import (
 )
 from zbroker.log.index import Index
 from zbroker.log.leader_epochs import LeaderEpochs
+from zbroker.log.lost_offsets import LostOffsets
 from zbroker.log.producer_state import ProducerSnapshot, ProducerStates
 from zbroker.log.segment import CHUNK, DamagedRange, ScanCursor, Segment, read_leniently, scan, valid_header_at
 from zbroker.log.settings import LogSettings
@@ -59,6 +60,7 @@ class RecoveredLog(msgspec.Struct):
         torn_bytes: how much was truncated. `scanned_bytes`: how much had to be read.
         has_files: False for a new log whose folder is left to its first write.
         is_listed: the log is in the `inventory`.
+        lost: the content of the file `lost-offsets`.
     """
 
     epochs: LeaderEpochs
@@ -80,6 +82,7 @@ class RecoveredLog(msgspec.Struct):
     cleaner_state: CleanerState = msgspec.field(default_factory=CleanerState)
     has_files: bool = True
     is_listed: bool = False
+    lost: LostOffsets | None = None
 
 
 class _ScannedSegment(msgspec.Struct):
@@ -165,6 +168,8 @@ class _Recovery:
             self._prepare_active(state.segments[-1])
         state.producers.written_offset = state.end_offset
         self._restore_cleaner_state()
+        if file_names.LOST_OFFSETS in self.listing:
+            state.lost = lost_offsets.load(self.files, self.folder)
         return state
 
     # Compaction ---

@@ -12,13 +12,14 @@ from typing import Any, ClassVar, Literal
 import msgspec
 
 from zbroker.errors import StorageFailed, ZBrokerError
-from zbroker.log import durable_file, file_names, inventory, os_errors, unused_space
+from zbroker.log import durable_file, file_names, inventory, lost_offsets, os_errors, unused_space
 from zbroker.log.checkpoint import Checkpoint
 from zbroker.log.cleaner.state import CleanerState
 from zbroker.log.damage import merge_ranges
 from zbroker.log.derived_state import UNSAVED, build_index, newest_producer_snapshot, rebuild_producers, save_index
 from zbroker.log.index import Index
 from zbroker.log.leader_epochs import LeaderEpochs
+from zbroker.log.lost_offsets import LostOffsets
 from zbroker.log.producer_state import ProducerSnapshot, ProducerStates
 from zbroker.log.recovery import RecoveredLog, recover
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, scan
@@ -463,6 +464,7 @@ class TruncateFully(StorageRequest):
         epoch: leader epoch of the record before the offset, -1 where it is not known.
         segments: base offsets of the segments to delete. `snapshots`: offsets of the producer snapshots to delete.
         cleaner_state: what compaction has done to the log from which this one is copied again.
+        lost: the offsets before `offset` that are lost, and not deleted.
     """
 
     token: Any
@@ -472,6 +474,7 @@ class TruncateFully(StorageRequest):
     snapshots: list[int]
     settings: LogSettings
     cleaner_state: CleanerState
+    lost: LostOffsets | None = None
 
     disk_evidence: ClassVar[DiskEvidence] = "work"
 
@@ -479,10 +482,12 @@ class TruncateFully(StorageRequest):
         """Returns the empty log.
 
         Raises:
-            DiskFull, LimitReached: the cleaner's state could not be saved; nothing has been discarded.
+            DiskFull, LimitReached: a file could not be saved; nothing has been discarded.
             StorageFailed: a later step failed. The next opening finishes the truncation.
         """
         inventory.create_folder(files, self.owner)
+        if self.lost is not None:
+            lost_offsets.save(files, self.owner, self.lost)
         begun = msgspec.structs.replace(self.cleaner_state, restart_offset=self.offset)
         durable_file.save_or_refuse(files, self.owner, file_names.CLEANER_STATE, begun.encode())
         try:

@@ -43,6 +43,7 @@ from zbroker.errors import ZBrokerError
 from zbroker.log.cleaner.state import CleanerState
 from zbroker.log.events import AppendFailed, EpochBegun, LogStartMoved, LogTruncated
 from zbroker.log.log import Log
+from zbroker.log.lost_offsets import LostOffsets
 from zbroker.protocol.batch import BatchHeader, Buffer, are_as_stamped, split_batches
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply, Status
@@ -74,7 +75,7 @@ class Follower:
         known_high_watermark: int,
         unclean: bool = False,
         may_be_acknowledged: Callable[[int], bool] = lambda _: False,
-        on_lost: Callable[[int, int], None] = lambda _first, _behind: None,
+        run_time: Callable[[], int] = lambda: 0,
     ) -> None:
         """A follower of the leader of an epoch.
 
@@ -83,7 +84,7 @@ class Follower:
             known_high_watermark: the high watermark as it was known here before.
             unclean: the epoch is of an unclean election: what was committed may be discarded.
             may_be_acknowledged: tells whether records from an offset on must be set aside before they are discarded.
-            on_lost: is given the offsets that this log skips because it is damaged and the leader lacks them too.
+            run_time: returns the cluster's run time in ms, which is saved with offsets that the leader has lost.
         """
         self.log = log
         self.state: State = "idle"
@@ -94,7 +95,7 @@ class Follower:
         self._send = send
         self._unclean = unclean
         self._may_be_acknowledged = may_be_acknowledged
-        self._on_lost = on_lost
+        self._run_time = run_time
         self._may_discard = False
         """What the leader lacks is set aside, or is known to need no copy."""
         self._is_setting_aside = False
@@ -250,16 +251,24 @@ class Follower:
             self._answer("behind", end=0)
 
     def _restart_log(self, message: AppendEntries) -> None:
-        removed_below = max(message.log_start, message.compacted_below)
-        if message.at_log_start and removed_below < message.base_offset and self._first_damaged() >= 0:
+        lost = None
+        if self._skips_lost_offsets(message):
             # These offsets look deleted from now on, and so they will to the leader once it follows this log.
-            self._on_lost(message.log_start, message.base_offset)
+            lost = LostOffsets(message.log_start, message.base_offset, self._run_time())
         self._expect_truncation(message, message.base_offset)
         leader_log = CleanerState(
             compacted_below=message.compacted_below, tombstones_removed_below=message.tombstones_removed_below,
             copied_in_epoch=self.epoch,
         )  # fmt: skip
-        self.log.truncate_fully(self, message.base_offset, message.prev_epoch, leader_log)
+        self.log.truncate_fully(self, message.base_offset, message.prev_epoch, leader_log, lost)
+
+    def _skips_lost_offsets(self, message: AppendEntries) -> bool:
+        """Returns whether the leader has lost the offsets before a probe's base, at which this log is begun anew."""
+        if not message.at_log_start or message.base_offset <= message.log_start:
+            return False
+        if message.prev_epoch < 0:
+            return True  # the leader has lost its epoch table too, and so its whole folder
+        return message.compacted_below < message.base_offset and self._first_damaged() >= 0
 
     def _expect_truncation(self, message: AppendEntries, base: int) -> None:
         self._has_agreed = False

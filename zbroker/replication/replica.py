@@ -28,7 +28,7 @@ any       `LogFailed`                              failed    the node stops
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Literal, NamedTuple
+from typing import Literal
 
 import msgspec
 
@@ -80,14 +80,6 @@ class LeaderAndIsr(msgspec.Struct, frozen=True, kw_only=True):
     unverified_epoch: int = -1
 
 
-class LostOffsets(NamedTuple):
-    """The offsets from `first` to below `behind`, and when their loss was found; monotonic ms."""
-
-    first: int
-    behind: int
-    found_at: int
-
-
 class Replica:
     """One node's copy of one partition. See the module for its roles.
 
@@ -98,7 +90,7 @@ class Replica:
             None: the rule for partitions. A method of this object would make a reference cycle here.
         is_overruled: the metadata have lost a change of this partition's ISR or leader, so a leader may have been
             elected from replicas that were no longer in sync. It ends when this log has agreed with a leader's.
-        lost: the offsets that this log has last skipped because the leader lacked them too.
+        run_time_at: converts a monotonic time to the cluster's run time, both in ms.
     """
 
     def __init__(
@@ -119,7 +111,7 @@ class Replica:
         self.has_resigned = False
         self.may_be_acknowledged: Callable[[int], bool] | None = None
         self.is_overruled = False
-        self.lost: LostOffsets | None = None
+        self.run_time_at: Callable[[int], int] = lambda now: now
         self._resigned_for: list[tuple[int, int]] = []
         self._high_watermark = 0
         self._send = send
@@ -220,7 +212,8 @@ class Replica:
                 self.log, topic_id=self.settings.topic_id, partition=self.settings.partition,
                 epoch=leader_and_isr.epoch, send=lambda answer: self._answer(leader, answer),
                 known_high_watermark=min(self._high_watermark, self.log.end_offset), unclean=leader_and_isr.unclean,
-                may_be_acknowledged=self.may_be_acknowledged or self._may_be_lost_by_leader, on_lost=self._on_lost,
+                may_be_acknowledged=self.may_be_acknowledged or self._may_be_lost_by_leader,
+                run_time=lambda: self.run_time_at(self._now),
             )  # fmt: skip
             settings = self.settings
             ready = AppendEntriesReply(
@@ -239,9 +232,6 @@ class Replica:
     def is_damaged(self) -> bool:
         """Whether the log is known to have records that cannot be read."""
         return any(behind > self.log.start_offset for _, behind in self.log.damaged)
-
-    def _on_lost(self, first: int, behind: int) -> None:
-        self.lost = LostOffsets(first, behind, self._now)
 
     def should_resign(self) -> bool:
         """Whether records are damaged here that another in-sync replica has: that one is to lead, and to mend this.

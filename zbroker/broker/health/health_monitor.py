@@ -43,7 +43,7 @@ REPORT_AFTER_MS = 5000
 """How long a finding lasts before the log tells of it: a node that is started again is none."""
 REPORT_AGAIN_MS = 600_000
 LOSS_SHOWN_MS = 24 * 3_600_000
-"""How long `records_lost` lasts. Nothing is left to repair, so only time can end it."""
+"""How long `records_lost` lasts, in the cluster's run time. Nothing is left to repair, so only time can end it."""
 ENOUGH_FREE = 32 << 20
 """Bytes with which no write fails for want of room."""
 
@@ -202,12 +202,15 @@ class HealthMonitor:
             if log.damaged and partition.leads and (ranges := merge_ranges(log.damaged, log.start_offset)):
                 topic = self._quorum.cluster_state.topics.get(partition.topic_id)
                 if topic is not None:
-                    yield DamagedPartition(topic.name, partition.number, ranges[0][0], ranges[-1][1])
+                    # A log that has lost only segments still knows their epochs.
+                    is_folder_lost = ranges[0][1] <= log.first_offset and log.epoch_at(log.first_offset - 1) < 0
+                    yield DamagedPartition(topic.name, partition.number, ranges[0][0], ranges[-1][1], is_folder_lost)
 
-    def _lost_partitions(self, now: int) -> Iterator[DamagedPartition]:
+    def _lost_partitions(self) -> Iterator[DamagedPartition]:
+        run_time = self._quorum.cluster_clock.run_time
         for partition in self._replica_manager:
-            lost = partition.replica.lost
-            if lost is not None and now - lost.found_at < LOSS_SHOWN_MS:
+            lost = partition.log.lost
+            if lost is not None and run_time - lost.found_at < LOSS_SHOWN_MS:
                 yield DamagedPartition(partition.topic, partition.number, lost.first, lost.behind)
 
     def _unfinished_transactions(self, now: int) -> Iterator[UnfinishedTransaction]:
@@ -230,7 +233,7 @@ class HealthMonitor:
         floors = self._replica_manager.floors
         self.facts.queues, self.facts.held_partitions = list(floors.reports()), floors.held_partitions()
         self.facts.damaged = sorted(self._damaged_partitions())
-        self.facts.lost = sorted(self._lost_partitions(now))
+        self.facts.lost = sorted(self._lost_partitions())
         self.facts.transactions = list(self._unfinished_transactions(now))
         self.facts.used_limits = self.limit_usage.nearly_used_up(self._quorum.cluster_state, now)
         self.facts.schema_violations = self.schema_violations.reports(self._quorum.cluster_state, now)

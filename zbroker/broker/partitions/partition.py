@@ -218,6 +218,7 @@ class Partition:
             max_lag_ms=int(session_timeout * ISR_LAG_SESSIONS),
         )  # fmt: skip
         self.replica = Replica(self.log, leader_settings, send=send, answer=answer, throttles=catch_up_throttles)
+        self.replica.run_time_at = cluster_clock.stamp_at
         self.leader: Leader | None = None
         self.version = -1
         self.now = 0

@@ -36,6 +36,7 @@ class DamagedPartition(NamedTuple):
     number: int
     first: int
     behind: int
+    is_folder_lost: bool = False
 
 
 class OtherClusterNode(NamedTuple):
@@ -266,11 +267,14 @@ def records_set_aside(facts: NodeFacts) -> Iterator[Problem]:
 def records_damaged(facts: NodeFacts) -> Iterator[Problem]:
     """The node leads partitions of users' topics with records that it cannot read."""
     for each in [each for each in facts.damaged if not is_internal(each.topic)][:NAMES_SHOWN]:
+        reuse = ""
+        if each.is_folder_lost:
+            reuse = f"The partition's folder was lost. {_describe_reuse(each)} "
         yield Problem(
             f"{each.topic}/{each.number}",
             f"{_describe_damage(facts.node, each)} Otherwise these records are lost, unless a backup has them (see "
-            "docs/recovery.md). The finding ends when they are deleted, by retention or together with all earlier "
-            "records",
+            f"docs/recovery.md). {reuse}The finding ends when they are deleted, by retention or together with all "
+            "earlier records",
             f"zbroker topic delete-records {each.topic} --partition {each.number} --before {each.behind}",
         )
 
@@ -286,14 +290,21 @@ def state_damaged(facts: NodeFacts) -> Iterator[Problem]:
 
 
 def records_lost(facts: NodeFacts) -> Iterator[Problem]:
-    """The node's damaged logs were begun anew behind records that their leaders lacked too."""
+    """The node's logs were begun anew behind records that their leaders had lost."""
     for each in facts.lost[:NAMES_SHOWN]:
         yield Problem(
             f"{each.topic}/{each.number}",
-            f"partition {each.number} of {each.topic} has lost records on its leader and on a follower: at least the "
-            f"offsets from {each.first} to {each.behind - 1}. They are skipped like deleted records, and later offsets "
-            "may be used again. Check the disks, and see docs/recovery.md. The finding ends after a day",
+            f"partition {each.number} of {each.topic} has lost records: at least the offsets from {each.first} to "
+            f"{each.behind - 1}. They are skipped like deleted records. {_describe_reuse(each)} Check the disks, and "
+            "see docs/recovery.md. The finding ends after a day",
         )
+
+
+def _describe_reuse(lost: DamagedPartition) -> str:
+    return (
+        f"Offsets from {lost.behind} on may be lost too, and be used again for new records. A consumer that had read "
+        "further may skip these new records unless you reset it."
+    )
 
 
 def _describe_damage(node: str, damaged: DamagedPartition) -> str:
