@@ -544,6 +544,7 @@ class Simulation:
                 self.history.excused[partition] = "all its in-sync replicas stopped uncleanly"
                 self.history.spared[partition] = ledger.lost_from
         problems = self._differences()
+        problems += self._false_losses()
         if self.group is not None:
             problems += self.group.problems()
         problems += check(self.history, drained=True)
@@ -553,6 +554,17 @@ class Simulation:
                 if not self.history.excused and not read_damage:
                     problems.append(f"{consumer.name} was told: {error}")
         return problems
+
+    def _false_losses(self) -> list[str]:
+        """Returns a problem for each replica that reports lost records in a run that may lose none."""
+        if self.history.excused:
+            return []
+        return [
+            f"{machine.name} reports {partition.log.lost} of {partition.topic}/{partition.number}"
+            for machine in self.cluster.up
+            for partition in machine.broker.replica_manager
+            if partition.log.lost is not None
+        ]
 
     def _differences(self) -> list[str]:
         """Differences between nodes at rest. Preferred leaders still take over for a while."""

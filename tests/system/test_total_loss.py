@@ -102,6 +102,21 @@ def test_a_new_replica_reports_what_its_leader_has_lost():
     assert findings(scenario) == ["records_lost"]
 
 
+def test_a_new_replica_reports_segments_that_its_leader_has_lost():
+    scenario = with_records(replicas=1)
+    disk = scenario.leader.disk
+    stop_all(scenario)
+    folder = partition_folder(scenario.topic_id, 0)
+    for name in disk.list(folder):
+        if name.endswith(".log"):
+            disk.lose_file(f"{folder}/{name}")
+    start_all(scenario)
+    assert findings(scenario) == ["records_damaged"]
+    scenario.takes()
+    move_away(scenario)
+    assert findings(scenario) == ["records_lost"]
+
+
 def test_a_follower_with_a_new_disk_reports_what_its_leader_has_lost():
     scenario = with_records(replicas=2)
     (follower,) = scenario.followers

@@ -268,7 +268,7 @@ class Follower:
             return False
         if message.prev_epoch < 0:
             return True  # the leader has lost its epoch table too, and so its whole folder
-        return message.compacted_below < message.base_offset and self._first_damaged() >= 0
+        return message.compacted_below < message.base_offset
 
     def _expect_truncation(self, message: AppendEntries, base: int) -> None:
         self._has_agreed = False
