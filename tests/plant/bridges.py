@@ -28,9 +28,11 @@ def open_socket(part, kind):
 
 # Into topics ---
 
-NOBODY_LISTENS = Outcome("A PUB socket drops what nobody listens to.", lost=(Round.EARLY, Round.MEANWHILE))
+NOBODY_LISTENS = Outcome(
+    "A PUB socket drops its messages while no subscriber is connected.", lost=(Round.EARLY, Round.MEANWHILE)
+)
 SESSION_EXPIRES = Outcome(
-    "The MQTT broker keeps the session and its messages for 7 days.",
+    "The MQTT broker deletes the bridge's session and its queued messages after 7 days.",
     lost=(Round.EARLY, Round.MEANWHILE),
     says="has no session for this bridge",
 )
@@ -44,7 +46,8 @@ class SubSource(Writer):
         Event.AWAY_10_DAYS: NOBODY_LISTENS,
         Event.AWAY_60_DAYS: NOBODY_LISTENS,
         Event.SITE_IMAGE: Outcome(
-            "What was stored after the image is lost, and a PUB socket drops what nobody listens to.",
+            "Records that were stored after the disk image was made are lost. The PUB socket also drops its messages "
+            "while the bridge is down.",
             lost=(Round.UNSAVED, Round.MEANWHILE),
         ),
     }
@@ -160,12 +163,13 @@ class MqttSource(Writer):
 # Out of topics ---
 
 COUNTS_DELETED = Outcome(
-    "It says which records retention has deleted, and goes on with the rest.",
+    "The bridge reports which records retention has deleted, and continues with the remaining records.",
     lost=(Round.EARLY,),
     says="4 records of .* were deleted before the bridge read them",
 )
 IS_AHEAD = Outcome(
-    "The sink keeps the records that the source has lost. The bridge goes on exactly with the new records.",
+    "The sink keeps the records that the source has lost. The bridge continues with the new records, and neither "
+    "skips nor repeats a record.",
     says="records that .* has got, from offset",
 )
 
@@ -258,7 +262,8 @@ class SqlSink(Sink):
         Event.AWAY_60_DAYS: COUNTS_DELETED,
         Event.RESTORE: IS_AHEAD,
         Event.SITE_IMAGE: Outcome(
-            "Its position names another record now. With `--on-diverged newer` it goes on at the first new record.",
+            "The stored offset now refers to a different record. With `--on-diverged newer`, the bridge continues at "
+            "the first new record.",
             says="--on-diverged",
             remedy=lambda part: part.options.extend(["--on-diverged", "newer"]),
         ),
@@ -305,7 +310,7 @@ class Copy(Sink):
         Event.RESTORE: IS_AHEAD,
         Event.SITE_IMAGE: IS_AHEAD,
         Event.MORE_PARTITIONS: Outcome(
-            "The bridge names the command that gives its sink as many partitions.",
+            "The bridge prints the command that adds the missing partitions to its sink.",
             says="has 4 partitions, and its sink",
             remedy=lambda part: part.plant.zbroker(*part.advice(), at=part.plant.centre),
         ),

@@ -13,10 +13,12 @@ from plant.part import LOSES_UNSAVED, PROGRAMS, ZBROKER, Part, Reader, Relay, Wr
 CLIENTS = PROGRAMS / "clients.py"
 
 STARTS_AT_LATEST = Outcome(
-    'With `start="latest"` it gets no record from before its start.', lost=(Round.EARLY, Round.MEANWHILE)
+    'With `start="latest"`, the consumer skips the records that were written before it started.',
+    lost=(Round.EARLY, Round.MEANWHILE),
 )
 FINDS_NO_NODE = Outcome(
-    "A watch that begins while no node answers fails after 10 s. Run it as a service that restarts.",
+    "If no node answers when a watch starts, the watch fails after 10 s. Run the program as a service that restarts "
+    "automatically.",
     says="ServersUnreachable",
     remedy=Part.restart_only,
 )
@@ -70,11 +72,13 @@ class Consumer(Reader):
         Event.AWAY_60_DAYS: STARTS_AT_LATEST,
         Event.SITE_IMAGE: STARTS_AT_LATEST,
         Event.RESTORE: Outcome(
-            "It raises `TopicChanged`, and reads the topic from its start.",
+            "The consumer raises `TopicChanged`, and then reads the topic from the beginning.",
             repeated=(Round.BEFORE,),
             says="TopicChanged",
         ),
-        Event.NEW_TOPIC: Outcome("It raises `TopicChanged`, and reads the topic from its start.", says="TopicChanged"),
+        Event.NEW_TOPIC: Outcome(
+            "The consumer raises `TopicChanged`, and then reads the topic from the beginning.", says="TopicChanged"
+        ),
     }
 
     def rights(self):
@@ -110,7 +114,7 @@ class Worker(Reader):
     outcomes: ClassVar = {
         Event.AWAY_60_DAYS: GOES_ON,
         Event.NEW_TOPIC: Outcome(
-            "The new topic is in no queue until it is declared again.",
+            "The new topic does not belong to the queue until you declare the queue again.",
             says="has no topic 'worker'",
             remedy=lambda part: part.set_up(),
         ),
@@ -159,7 +163,7 @@ class Watch(Reader):
         Event.AWAY_60_DAYS: GOES_ON,
         Event.NEW_TOPIC: Outcome("The watch reports the old keys as deleted.", lost=(Round.BEFORE,)),
         Event.MORE_PARTITIONS: Outcome(
-            "A topic with several partitions is no table. It takes a new topic.",
+            "A table must have exactly one partition. Create the topic again with one partition.",
             lost=(Round.BEFORE, Round.MEANWHILE),
             says="so it is not a table",
             remedy=lambda part: part.recreate_topic(),
@@ -210,12 +214,13 @@ class StreamApp(Relay):
     group_expires = False
     outcomes: ClassVar = {
         Event.NEW_TOPIC: Outcome(
-            "The old topic may have had unprocessed records. After `zbroker app skip`, the app goes on with its state.",
+            "The old topic may have had unprocessed records. After `zbroker app skip`, the app continues with its "
+            "state.",
             says="was deleted and created again",
             remedy=Part.follow_advice,
         ),
         Event.AWAY_60_DAYS: Outcome(
-            "Retention has deleted unprocessed records. After `zbroker app skip`, the app goes on with its state.",
+            "Retention has deleted unprocessed records. After `zbroker app skip`, the app continues with its state.",
             lost=(Round.EARLY,),
             says="offset [0-9]+ is not there",
             remedy=Part.follow_advice,
@@ -257,8 +262,9 @@ class KafkaClient(Relay):
     promise = Promise.AT_LEAST_ONCE
     outcomes: ClassVar = {
         Event.NEW_TOPIC: Outcome(
-            "Kafka's consumers keep their positions, and skip records if the new topic has passed those already. "
-            "The gateway's log names the command that reads them.",
+            "Kafka's consumers keep their offsets from the old topic. If the new topic has already reached these "
+            "offsets, the consumers skip its earlier records. The gateway logs the command that reads the skipped "
+            "records.",
             partly_lost=(Round.MEANWHILE,),
             says="was created again while group kafka",
         ),

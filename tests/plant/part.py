@@ -178,7 +178,8 @@ class Part:
 
 
 LOSES_UNSAVED = Outcome(
-    "What was stored after the backup or the image is lost with the disks. The part goes on.", lost=(Round.UNSAVED,)
+    "Records that were stored after the backup or the disk image was made are lost. The part continues.",
+    lost=(Round.UNSAVED,),
 )
 EXPIRED = "the offsets of group .* have expired.*`zbroker group reset"
 
@@ -190,7 +191,8 @@ class Writer(Part):
         Event.RESTORE: LOSES_UNSAVED,
         Event.SITE_IMAGE: LOSES_UNSAVED,
         Event.NEW_TOPIC: Outcome(
-            "The old topic's records go with it. The part writes to the new topic.", lost=(Round.BEFORE,)
+            "The old topic's records are deleted with that topic. The part writes to the new topic.",
+            lost=(Round.BEFORE,),
         ),
     }
 
@@ -212,8 +214,8 @@ class Reader(Part):
     group_expires = True
     outcomes: ClassVar = {
         Event.AWAY_60_DAYS: Outcome(
-            'The offsets have expired with the records. It starts at `"latest"`, and names the command that '
-            "reads the rest.",
+            'The group\'s offsets have expired, and so have the oldest records. The part starts at `"latest"`, and '
+            "logs the command that rewinds the group to the remaining records.",
             lost=(Round.EARLY, Round.MEANWHILE),
             says=EXPIRED,
         ),
@@ -256,7 +258,9 @@ class Relay(Reader):
         Event.RESTORE: LOSES_UNSAVED,
         Event.SITE_IMAGE: LOSES_UNSAVED,
         Event.AWAY_60_DAYS: Outcome(
-            'The offsets have expired with the records. It starts at `"earliest"`.', lost=(Round.EARLY,), says=EXPIRED
+            'The group\'s offsets have expired, and so have the oldest records. The part starts at `"earliest"`.',
+            lost=(Round.EARLY,),
+            says=EXPIRED,
         ),
     }
 

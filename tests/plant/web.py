@@ -91,17 +91,20 @@ class Page(Web, Reader):
     group_expires = False
     outcomes: ClassVar = {
         Event.RESTORE: Outcome(
-            "The page gets the event `gap`, and goes on at the backup's end.", says="gap: .*restored from a backup"
+            "The page receives the event `gap`, and continues at the end of the restored records.",
+            says="gap: .*restored from a backup",
         ),
         Event.SITE_IMAGE: Outcome(
-            "The page gets the event `gap`, and goes on with the records that are newer than its last.",
+            "The page receives the event `gap`, and continues with the records that are newer than the last record it "
+            "received.",
             says="gap: .*has lost records",
         ),
         Event.NEW_TOPIC: Outcome(
-            "The page gets the event `gap`, and then the new topic from its start.", says="gap: .*created again"
+            "The page receives the event `gap`, and then reads the new topic from the beginning.",
+            says="gap: .*created again",
         ),
         Event.AWAY_60_DAYS: Outcome(
-            "The page gets the event `gap` for what retention has deleted.",
+            "The page receives the event `gap` for the records that retention has deleted.",
             lost=(Round.EARLY,),
             says="gap: .*were deleted",
         ),

@@ -286,8 +286,8 @@ PLAIN = {"key": "key", "behind": (), "merge": "", "late": None}
 
 CHANGES = [
     Change(
-        "the code of functions; the type in `app.stream`; adding or removing `filter`, `map` and `flat_map`",
-        "the state stays. Each record gets the steps of the earlier program or those of the new program",
+        "changing a function's code or the type in `app.stream`; adding or removing `filter`, `map` or `flat_map`",
+        "The state is kept. Each record is processed either by the old steps or by the new steps",
         "goes on",
         [
             setting("code", ANY, factor=(2, 5)),
@@ -303,10 +303,10 @@ CHANGES = [
         ],
     ),
     Change(
-        "steps or their code on both sides of a `.key()` at once, as when a step moves across it. The type in "
-        "`app.stream` counts as a step behind it",
-        "the state stays. But while records are between the two stages, the app refuses to start: change one side at "
-        "a time, or let the earlier program catch up while its input pauses",
+        "changing steps both before and after a `.key()`, for example by moving a step across it. The type in "
+        "`app.stream` counts as a step after `.key()`",
+        "The state is kept, but the app refuses to start while records are in transit between the two stages. Change "
+        "one side at a time, or pause the input until the old program has caught up",
         "refused while records are between stages",
         [
             *map(moving, ("filter", "map", "flat_map")),
@@ -315,13 +315,13 @@ CHANGES = [
     ),
     Change(
         "adding or removing `.changes()`",
-        "the state stays. When it is added, each open window gives its present result at once",
+        "The state is kept. If you add `.changes()`, each open window immediately emits its current result",
         "goes on",
         [setting(f"changes of {core}", (core,), changes=(False, True)) for core in (*WINDOWS, CHAINS[0])],
     ),
     Change(
-        "`late=`, `on_error=`, a quantile's share, an as-of join's `before`, a table join's `how`",
-        "the state stays. Records that `ttl` has forgotten do not come back",
+        "changing `late=`, `on_error=`, the fraction in `quantile`, an as-of join's `before`, or a table join's `how`",
+        "The state is kept. Records that have expired because of `ttl` are not restored",
         "goes on",
         [
             setting("late", ANY, late=(None, "late")),
@@ -332,8 +332,8 @@ CHANGES = [
         ],
     ),
     Change(
-        "`allowed_lateness`, the `ttl` of state",
-        "the state stays. Windows that have gone do not come back. A new `ttl` counts from the next record",
+        "changing `allowed_lateness`, or the `ttl` of state",
+        "The state is kept. Expired windows are not restored. A new `ttl` is measured from the next record",
         "goes on",
         [
             setting("lateness", WINDOWS[:2], lateness=("0", "1h")),
@@ -343,34 +343,34 @@ CHANGES = [
         ],
     ),
     Change(
-        "a longer `grace`",
-        "the state stays, and closed windows stay closed",
+        "increasing `grace`",
+        "The state is kept, and closed windows stay closed",
         "goes on",
         [setting("longer grace", (*TIMED, *CHAINS), reversible=False, grace=(1000, 4000))],
     ),
     Change(
-        "a pipeline is added or removed",
-        "the others go on. A new pipeline starts from the beginning. The state of a removed pipeline is kept, and the "
-        "app says so",
+        "adding or removing a pipeline",
+        "The other pipelines continue. A new pipeline starts from the beginning. The app keeps the state of a removed "
+        "pipeline, and reports this",
         "goes on",
         [setting("other pipeline", ANY, has_copy=(False, True))],
     ),
     Change(
-        "a pipeline's function or topic is renamed, and `name=` keeps the old name",
-        "the state stays",
+        "renaming a pipeline's function or topic, with the old name in `name=`",
+        "The state is kept",
         "goes on",
         [setting("topic", ANY, output=("out", "renamed"))],
     ),
     Change(
-        "the same without `name=`",
-        "it counts as a new pipeline",
+        "renaming a pipeline's function or topic, without `name=`",
+        "The pipeline counts as a new pipeline",
         "begins again",
         [setting("name", ANY, given={"name": None}, output=("out", "renamed"))],
     ),
     Change(
-        "inputs and the place where they are merged, `time=`, windows, a `grace` below that of the first start, "
-        "aggregates, joins, `broadcast`, the field or place of `.key()`, the type in `State[…]`",
-        "the app refuses to start. Reset the pipeline, or give it a new name",
+        "changing the inputs or where they are merged, `time=`, windows, aggregates, joins, `broadcast`, the field or "
+        "position of `.key()`, or the type in `State[…]`; lowering `grace` below its value at the first start",
+        "The app refuses to start. Reset the pipeline, or give it a new name",
         "refused",
         [
             setting("input", ANY, reversible=False, source=("in", "other")),
@@ -390,9 +390,9 @@ CHANGES = [
         ],
     ),
     Change(
-        "where a later aggregate or join takes a window's [corrections](windows.md#corrections-in-later-steps): "
-        "a shorter `allowed_lateness`, `.changes()` on that window, or a `ttl` on the aggregate",
-        "the same, because a correction could count twice",
+        "if a later aggregate or join receives a window's [corrections](windows.md#corrections-in-later-steps): "
+        "shortening `allowed_lateness`, or changing that window's `.changes()` or the aggregate's `ttl`",
+        "The app refuses to start, because a correction could be counted twice. Reset or rename the pipeline",
         "refused",
         [
             setting("less lateness in a chain", CHAINS, reversible=False, lateness=("1h", "30m")),
@@ -401,9 +401,10 @@ CHANGES = [
         ],
     ),
     Change(
-        "adding or removing a `.process` right in front of a step with state, or the only step between `.key()` and a "
+        "adding or removing a `.process` directly before a stateful step, or the only step between `.key()` and a "
         "join with a `broadcast` table",
-        "the same, because the pipeline gets other stages",
+        "The app refuses to start, because the pipeline would be split into different stages. Reset or rename the "
+        "pipeline",
         "refused",
         [
             adding("process", "behind", NOT_BROADCAST),
