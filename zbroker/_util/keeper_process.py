@@ -24,7 +24,7 @@ import ctypes
 import fcntl
 import json
 import os
-import select
+import selectors
 import signal
 import socket
 import subprocess
@@ -34,7 +34,7 @@ from collections.abc import Collection, Iterator
 
 PR_SET_CHILD_SUBREAPER = 36
 WAIT_MAX = 86_400.0
-"""Seconds of one wait: `select` refuses very large timeouts."""
+"""Seconds of one wait: `poll` refuses very large timeouts."""
 
 
 def main() -> None:
@@ -183,7 +183,10 @@ class _Wakeups:
         timeout = None
         if deadline is not None:
             timeout = min(max(deadline - time.monotonic(), 0), WAIT_MAX)
-        ready, _, _ = select.select([connection.fileno(), self._reader], [], [], timeout)
+        with selectors.PollSelector() as selector:
+            selector.register(connection, selectors.EVENT_READ)
+            selector.register(self._reader, selectors.EVENT_READ)
+            ready = [key.fd for key, _ in selector.select(timeout)]
         if self._reader in ready:
             os.read(self._reader, 4096)
         return connection.fileno() in ready

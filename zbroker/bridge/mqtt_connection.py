@@ -13,7 +13,6 @@ given up only when an answer is due and nothing moves in either direction.
 from __future__ import annotations
 
 import os
-import select
 import socket
 import ssl
 from collections.abc import Callable
@@ -27,6 +26,7 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 
+from zbroker._util.readiness import wait_until_ready
 from zbroker._util.tcp_progress import TcpProgress
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun
 from zbroker.bridge.settings import End, parse_mqtt
@@ -131,7 +131,7 @@ class Connection:
         writable = False
         if not readable:
             writers = [self._socket] if client.want_write() else []
-            readers, writers, _ = select.select([self._socket], writers, [], timeout)
+            readers, writers = wait_until_ready([self._socket], writers, timeout)
             readable = bool(readers)
             writable = bool(writers)
         if (readable and client.loop_read()) or (client.want_write() and client.loop_write()):

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from zbroker._util.readiness import wait_until_ready
 from zbroker._util.signals import STOP_SIGNALS, handling_signals, not_handled
 from zbroker._util.text import escape_text
 from zbroker.cli.errors import error_sentence
@@ -308,7 +309,7 @@ class _Output(io.FileIO):
                     sizes.extend(map(os.write, (self.fileno(),), (data,)))
                     return
                 except BlockingIOError:  # another program has made the shared terminal or pipe non-blocking
-                    select.select([], [self], [])
+                    wait_until_ready([], [self])
         except OSError as error:
             # Windows reports a pipe without a reader as EINVAL.
             if isinstance(error, BrokenPipeError) or (sys.platform == "win32" and error.errno == errno.EINVAL):

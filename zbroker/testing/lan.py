@@ -15,7 +15,6 @@ import itertools
 import os
 import random
 import re
-import select
 import shutil
 import socket
 import subprocess
@@ -25,6 +24,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from zbroker._util.readiness import wait_until_ready
 from zbroker.testing.nodes import ClusterProcesses, NodeProcess
 
 NETWORK = "10.77.0"
@@ -239,7 +239,7 @@ class _SlowCable:
         count = itertools.count()
         while True:
             pause = max(0.0, waiting[0][0] - time.monotonic()) if waiting else None
-            ready, _, _ = select.select([left, right, self._told], [], [], pause)
+            ready, _ = wait_until_ready([left, right, self._told], [], pause)
             if self._told in ready:
                 return
             now = time.monotonic()

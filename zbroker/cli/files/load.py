@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import select
 import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import BinaryIO, Protocol
 
+from zbroker._util.readiness import wait_until_ready
 from zbroker.cli.files.csv_input import CsvReader
 from zbroker.cli.files.json_input import JsonLinesReader
 from zbroker.cli.files.rows import BadInput, ReadOptions, Rows
@@ -133,6 +133,6 @@ def _start_of_pipe(source: BinaryIO) -> tuple[bytes, bool]:
     found = bytearray()
     for chunk in _chunks(source):
         found += chunk
-        if len(found) >= PIPE_CHECKED or (os.name == "posix" and not select.select([source], [], [], PAUSE_S)[0]):
+        if len(found) >= PIPE_CHECKED or (os.name == "posix" and not wait_until_ready([source], [], PAUSE_S)[0]):
             return bytes(found), False
     return bytes(found), True

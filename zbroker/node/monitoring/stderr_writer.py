@@ -9,12 +9,12 @@ from __future__ import annotations
 import atexit
 import io
 import os
-import select
 import sys
 import threading
 from collections.abc import Callable
 from queue import SimpleQueue
 
+from zbroker._util.readiness import wait_until_ready
 from zbroker.protocol.batch import Buffer
 
 QUEUE_MAX = 10_000
@@ -103,7 +103,7 @@ class StderrWriter(io.BufferedIOBase):
             try:
                 data = data[os.write(self._fd, data) :]
             except BlockingIOError:  # another process with the same descriptor made it non-blocking
-                select.select((), (self._fd,), ())
+                wait_until_ready([], [self._fd])
 
 
 def replace_stderr() -> None:
