@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import sys
+from pathlib import Path
 
 _NOT_SUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
 """What a file system without F_FULLFSYNC answers, such as a network share."""
@@ -25,3 +26,12 @@ def flush(fd: int, *, data_only: bool = False) -> None:
         os.fdatasync(fd)
     else:
         os.fsync(fd)
+
+
+def flush_folder(folder: Path) -> None:
+    """Flushes a folder's list of names."""
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        flush(descriptor)
+    finally:
+        os.close(descriptor)

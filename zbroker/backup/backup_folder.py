@@ -19,7 +19,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import BinaryIO, cast
 
-from zbroker._util.flush import flush
+from zbroker._util.flush import flush, flush_folder
 from zbroker._util.folder_check import describe_contents
 from zbroker._util.local_paths import remote_path_problem
 from zbroker.backup import manifest as manifests
@@ -395,11 +395,7 @@ def _remove_empty(folders: Iterable[Path]) -> None:
 
 def _flush_folder(folder: Path) -> None:
     try:
-        descriptor = os.open(folder, os.O_RDONLY)
-        try:
-            flush(descriptor)
-        finally:
-            os.close(descriptor)
+        flush_folder(folder)
     except OSError as error:
         if error.errno not in _NO_FLUSH:
             raise

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from zbroker._util.lease_limit import LEASES_MAX
 from zbroker._util.signals import STOP_SIGNALS, handling_signals, not_ignored
 from zbroker.cli.errors import advising_to_wait
 from zbroker.cli.parsing import (
@@ -38,8 +39,6 @@ if TYPE_CHECKING:
 
 REJECT_STATUS = 65
 """`EX_DATAERR` of sysexits.h: the input is wrong."""
-JOBS_MAX = 1000
-"""The most jobs that a worker may have: the client's `LEASES_MAX`, which `--help` should not have to import."""
 TAIL_BYTES = 900
 """Of a command's standard error, for the job's error. With the status, that is what a coordinator keeps."""
 KEY_BYTES_MAX = 32_000
@@ -81,14 +80,14 @@ class _TakesCommand(click.Command):
 @set_option
 @click.option(
     "--concurrency",
-    type=WholeNumber(1, JOBS_MAX),
+    type=WholeNumber(1, LEASES_MAX),
     default=1,
     show_default=True,
     help="How many commands run at a time.",
 )
 @click.option(
     "--prefetch",
-    type=WholeNumber(0, JOBS_MAX - 1),
+    type=WholeNumber(0, LEASES_MAX - 1),
     default=0,
     show_default=True,
     help="How many extra jobs to lease in advance. This speeds up short commands.",
@@ -128,9 +127,10 @@ def work(
     from zbroker import QueueWorker
     from zbroker._util.child_processes import Keeper
 
-    if concurrency + prefetch > JOBS_MAX:
+    if concurrency + prefetch > LEASES_MAX:
         raise click.UsageError(
-            f"--concurrency and --prefetch add up to {concurrency + prefetch}, but a worker has at most {JOBS_MAX} jobs"
+            f"--concurrency and --prefetch add up to {concurrency + prefetch}, but a worker has at most "
+            f"{LEASES_MAX} jobs"
         )
     check_program(command[0])
     log_to_stderr()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from itertools import chain, islice
 
+from zbroker._util.lease_limit import LEASES_MAX
 from zbroker.protocol.batch import APPEND_TIME, BatchHeader, Headers, PayloadRecord
 from zbroker.protocol.messages import LeasedJob, Work
 from zbroker.queues.chunks import Gap, TooManyHeaders
@@ -15,8 +16,6 @@ from zbroker.queues.reader import Reader, Source, Topic
 from zbroker.queues.records import BY_RUN_TIME, BY_WALL, EXPIRED, Lease, hash_key
 from zbroker.queues.workers import Worker, Workers
 
-LEASES_MAX = 1000
-"""The most jobs that one worker may have."""
 REPLY_BYTES_MAX = 4 << 20
 JOB_BYTES = 100
 """What a job takes in a reply besides its record and its topic's name."""

@@ -12,6 +12,7 @@ from math import inf
 from time import monotonic
 from typing import Any
 
+from zbroker._util.lease_limit import LEASES_MAX
 from zbroker.client.base_client import BaseClient, parse_server_argument, require
 from zbroker.client.consumer.consumer_settings import check_seconds
 from zbroker.client.latch import check_timeout, wait_timed_out
@@ -25,7 +26,7 @@ from zbroker.client.waiter import Waiter
 from zbroker.client.worker import suspects
 from zbroker.client.worker.declaration import WorkerSettings
 from zbroker.client.worker.job import Job, error_text
-from zbroker.client.worker.worker_loop import CLOSE_TIMEOUT, LEASES_MAX, Demand, OnDone, WorkerLoop
+from zbroker.client.worker.worker_loop import CLOSE_TIMEOUT, Demand, OnDone, WorkerLoop
 from zbroker.errors import ClientClosed, InvalidRequest, ZBrokerError, clone_error
 from zbroker.queue_settings import QUEUE_TOPICS_MAX, check_queue_name, settings_to_send
 from zbroker.security.keys import KeyFile, KeyOption, find_key

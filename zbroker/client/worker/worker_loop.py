@@ -28,6 +28,7 @@ from math import inf
 
 import msgspec
 
+from zbroker._util.lease_limit import LEASES_MAX
 from zbroker.client.cluster_wait import ClusterWait, is_cluster_away
 from zbroker.client.held_back import open_transaction
 from zbroker.client.logger import log
@@ -56,8 +57,6 @@ ATTEMPT_TIMEOUT_MIN = 2.0
 CLOSE_TIMEOUT = 3.0
 SUSPECT_DELAY_MS = 2000
 """About how long a suspect is put off while the process has another."""
-LEASES_MAX = 1000
-"""The most jobs that a worker may have."""
 ATTEMPTS_ASSUMED = 2
 """The setting `attempts` of a queue that no node has described: only first attempts are prefetched."""
 RECEIPT_BYTES, FAILURE_BYTES, OTHER_BYTES = 34, 34, 3000

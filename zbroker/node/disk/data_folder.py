@@ -15,7 +15,7 @@ from random import SystemRandom
 
 import msgspec
 
-from zbroker._util.flush import flush
+from zbroker._util.flush import flush, flush_folder
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.errors import DataFolderError, ZBrokerError
 from zbroker.metadata.rollback_protection import next_token
@@ -174,7 +174,7 @@ class DataFolder:
         while not folder.is_mount():
             folder = folder.parent
             try:
-                _flush_folder(folder)
+                flush_folder(folder)
             except PermissionError:
                 continue  # this user can hardly have created a folder that it may not read
             except OSError as error:
@@ -204,12 +204,4 @@ class DataFolder:
             out.flush()
             flush(out.fileno())
         partial.rename(file)
-        _flush_folder(self.path)
-
-
-def _flush_folder(path: Path) -> None:
-    folder = os.open(path, os.O_RDONLY)
-    try:
-        flush(folder)
-    finally:
-        os.close(folder)
+        flush_folder(self.path)

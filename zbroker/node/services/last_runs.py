@@ -5,7 +5,6 @@ A file that cannot be read or written is reported, and keeps no service from run
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Collection
 from pathlib import Path
@@ -13,7 +12,7 @@ from typing import Annotated
 
 import msgspec
 
-from zbroker._util.flush import flush
+from zbroker._util.flush import flush, flush_folder
 from zbroker.broker.interfaces import ReportEvent
 
 FILE = "services.json"
@@ -26,7 +25,7 @@ class LastRun(msgspec.Struct, frozen=True):
 
     Attributes:
         schedule: the cron expression at that time.
-        began: when the run began; before the first run, when the schedule was first seen.
+        began: when the run began; before a schedule's first run, when that schedule was first seen.
         ended: None before the first run.
         status: the exit status; None if the process could not be started.
         succeeded: when the last successful run ended.
@@ -78,11 +77,7 @@ class LastRuns:
                 file.flush()
                 flush(file.fileno())
             partial.replace(self._file)
-            folder = os.open(self._file.parent, os.O_RDONLY)
-            try:
-                flush(folder)
-            finally:
-                os.close(folder)
+            flush_folder(self._file.parent)
         except OSError as error:
             self._report("service_runs_unknown", file=str(self._file), error=error.strerror)
 
