@@ -28,7 +28,9 @@ PAINTED = """() => {
     }
     return [rows[0] / canvas.height, rows.length];
 }"""
-SPANS = """() => [[76, 141, 246], [232, 147, 28], [31, 184, 163]].map((color) => {
+SPANS = """(names) => names.map((name) => {
+    const label = [...document.querySelectorAll(".lines label")].find((one) => one.textContent.trim() === name);
+    const color = getComputedStyle(label.querySelector("input")).accentColor.match(/[0-9]+/g).map(Number);
     const canvas = document.querySelector(".chart canvas");
     const { data } = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height);
     const columns = new Set();
@@ -119,7 +121,7 @@ def test_a_walk_through_the_data(person, lab, plant, width, scheme):
     person.sees(IMAGE, ".lines")
     highest, pixels = page.evaluate(PAINTED)
     assert (highest < 0.1, pixels > 500) == (True, True)
-    assert sorted(page.evaluate(SPANS)) == [1, 1, 2]  # of the first three lines, one has a pause
+    assert page.evaluate(SPANS, ["oven-1", "oven-2", "oven-3"]) == [1, 2, 1]  # oven-2 has a pause
     page.locator(".u-over").scroll_into_view_if_needed()
     box = page.locator(".u-over").bounding_box()
     share = 1 - (time.time() - datetime.fromisoformat(f"{stamp}+05:30").timestamp()) / 3600
