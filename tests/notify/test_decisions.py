@@ -313,6 +313,22 @@ def test_a_restart_does_not_take_a_silent_key_to_have_returned(site, detector, h
     assert site.titles[1:] == ["resolved: silent readings"]
 
 
+def test_reading_the_history_again_does_not_take_a_silent_key_to_have_returned(site, detector):
+    detector.on_record(b"oven")
+    site.run(20 * MINUTE, writing(detector))
+    detector.on_old_record(b"oven", 1200)
+    site.run(20 * MINUTE, writing(detector))
+    assert site.titles == ["silent readings"]
+
+
+def test_reading_the_history_again_and_again_does_not_hide_a_silent_key(site, detector):
+    detector.on_record(b"oven")
+    for minutes in range(4, 24, 4):
+        site.run(4 * MINUTE, writing(detector))
+        detector.on_old_record(b"oven", minutes * MINUTE)
+    assert site.titles == ["silent readings"]
+
+
 def test_a_tombstone_retires_a_key(site, detector):
     detector.on_record(b"oven")
     detector.on_tombstone(b"oven")

@@ -264,3 +264,16 @@ def test_findings_and_the_heartbeat_require_an_administrator(tmp_path, node, adm
     node.kill()
     expect([webhook], "unavailable")
     assert "no node answers" in webhook.messages[0].body
+
+
+def test_findings_are_reported_again_once_a_refused_key_works(tmp_path, node, admin, stack, start):
+    webhook = stack.enter_context(Webhook())
+    user = tmp_path / "ada.key"
+    admin.add_user("ada", user, admin=True)
+    admin.remove_user("ada")
+    copy = start(node.servers, webhook.url, "--after", "0.2s", key=user)
+    wait_for(lambda: webhook.messages, PATIENCE, "the refusal")
+    user.unlink()
+    admin.add_user("ada", user, admin=True)
+    copy.wait_until_said("watching cluster")
+    wait_for(lambda: any("the cluster answers again" in message.body for message in webhook.messages), PATIENCE)

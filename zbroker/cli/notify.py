@@ -134,9 +134,10 @@ def notify(
 
     log_to_stderr()
     settings = NotifySettings(servers, timeout, after, dict(silent), tuple(dict.fromkeys(topics)), group, heartbeat)
-    context = Context(settings, print_info, partial(print_error, kind="warning"), cluster_name=servers)
-    with open_admin(servers, timeout) as admin, contextlib.suppress(KeyboardInterrupt):
-        Notifier(context, admin, destinations).run()
+    warn = partial(print_error, kind="warning")
+    context = Context(settings, open_admin(servers, timeout), print_info, warn, cluster_name=servers)
+    with contextlib.suppress(KeyboardInterrupt):
+        Notifier(context, destinations).run()
 
 
 def check_options(

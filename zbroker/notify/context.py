@@ -6,6 +6,8 @@ import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
+from zbroker import Admin
+
 TICK_S = 0.25
 """How often the threads look for work."""
 
@@ -39,11 +41,13 @@ class Context:
     """What the threads share.
 
     Attributes:
+        admin: is replaced once it has ended, so no thread keeps it.
         cluster_name: the servers, until a node has answered.
         cluster_id: None while the cluster is unavailable.
     """
 
     settings: NotifySettings
+    admin: Admin
     inform: Callable[[str], None]
     warn: Callable[[str], None]
     cluster_name: str

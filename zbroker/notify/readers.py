@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Any
 
-from zbroker import Admin, Consumer, Record, TopicPartition
+from zbroker import Consumer, Record, TopicPartition
 from zbroker.errors import Diverged, MemberFenced, NotOwned, TopicChanged, ZBrokerError
 from zbroker.notify.context import TICK_S, Context
 from zbroker.notify.problems import Observation
@@ -139,9 +139,8 @@ class AlarmReader(TopicReader):
 class SilenceReader(TopicReader):
     """Follows one topic for a `SilenceDetector`. Every copy of the command reads all of it."""
 
-    def __init__(self, context: Context, admin: Admin, topic: str) -> None:
+    def __init__(self, context: Context, topic: str) -> None:
         super().__init__(context, [topic])
-        self._admin = admin
         self._detector = SilenceDetector(topic, context.settings.silent[topic])
         self._mutex = threading.Lock()
         self._is_following = False
@@ -159,7 +158,7 @@ class SilenceReader(TopicReader):
             "request_timeout": settings.timeout,
             "client_id": "zbroker-notify",
         }
-        ends = self._admin.offsets(topic, isolation="committed")
+        ends = self._context.admin.offsets(topic, isolation="committed")
         with Consumer(settings.servers, topic, start=self._history_starts(topic, ends), **options) as consumer:
             try:
                 self._follow(consumer, topic, ends)
@@ -170,8 +169,8 @@ class SilenceReader(TopicReader):
         since_ms = int(time.time() * 1000) - self._detector.limit_ms - HISTORY_MARGIN_MS
         recent = ends
         if since_ms > 0:  # a clock in 1970 would have the whole topic read
-            recent = self._admin.offsets(topic, ("time", since_ms))
-        firsts = self._admin.offsets(topic, "earliest")
+            recent = self._context.admin.offsets(topic, ("time", since_ms))
+        firsts = self._context.admin.offsets(topic, "earliest")
         share = max(HISTORY_RECORDS // len(ends), 100)
         return {
             (topic, partition): max(firsts[partition], min(recent[partition], end - share))

@@ -23,24 +23,24 @@ STOP_TIMEOUT_S = 10.0
 class Notifier:
     """One copy of the command."""
 
-    def __init__(self, context: Context, admin: Admin, destinations: Sequence[Destination]) -> None:
+    def __init__(self, context: Context, destinations: Sequence[Destination]) -> None:
         settings = context.settings
         self._context = context
-        self._admin = admin
-        self._senders = [Sender(context, admin, destination) for destination in destinations]
-        self._silence_readers = [SilenceReader(context, admin, topic) for topic in settings.silent]
+        self._senders = [Sender(context, destination) for destination in destinations]
+        self._silence_readers = [SilenceReader(context, topic) for topic in settings.silent]
         self._readers: list[TopicReader] = list(self._silence_readers)
         if settings.topics:
             self._readers.append(AlarmReader(context, self._senders))
         self._heartbeat = Heartbeat(context, settings.heartbeat) if settings.heartbeat else None
         self._is_admin: bool | None = None
         """None until the cluster has answered."""
+        self._has_admin_ended = False
         self._outage = ""
         self._refusals: dict[str, str] = {}
         self._failure: Exception | None = None
 
     def run(self) -> None:
-        """Runs until Ctrl-C, or until the context is stopped.
+        """Runs until Ctrl-C, or until the context is stopped. Then closes the context's admin client.
 
         Raises:
             Forbidden: the key is no administrator's, and the options need one.
@@ -59,6 +59,7 @@ class Notifier:
             deadline = monotonic() + STOP_TIMEOUT_S
             for thread in threads:
                 thread.join(max(deadline - monotonic(), 0))
+            self._context.admin.close()
         if self._failure is not None:
             raise self._failure
 
@@ -86,7 +87,7 @@ class Notifier:
     def _observe_cluster(self) -> Observation:
         context = self._context
         try:
-            cluster = self._admin.cluster()
+            cluster = self._describe_cluster()
         except ZBrokerError as error:
             context.cluster_id = None
             if not self._outage:
@@ -101,6 +102,19 @@ class Notifier:
             self._check_rights(cluster)
             context.cluster_id = cluster.id
         return observe_cluster(cluster, expects_findings=bool(self._is_admin))
+
+    def _describe_cluster(self) -> ClusterDescription:
+        context = self._context
+        if self._has_admin_ended:
+            context.admin.close()
+            context.admin = Admin(context.settings.servers, timeout=context.settings.timeout)
+            self._has_admin_ended = False
+        try:
+            return context.admin.cluster()
+        except ZBrokerError as error:
+            # A refused key ends a client for good, although a restore or a new key file may make the key work again.
+            self._has_admin_ended = not error.retriable
+            raise
 
     def _check_rights(self, cluster: ClusterDescription) -> None:
         if self._is_admin is None:
@@ -122,7 +136,7 @@ class Notifier:
         for topic in sorted({topic for reader in self._readers for topic in reader.topics}):
             refusal = "; ".join(reader.refusal for reader in self._readers if topic in reader.topics and reader.refusal)
             try:
-                described = self._admin.describe_topic(topic)
+                described = self._context.admin.describe_topic(topic)
             except (Forbidden, UnknownTopic) as error:
                 # A group waits for a missing topic without a word, and its name may be mistyped.
                 refusal = str(error)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from math import inf
 from time import monotonic
 
-from zbroker import Admin, Record
+from zbroker import Record
 from zbroker.errors import ZBrokerError
 from zbroker.notify.context import TICK_S, Context
 from zbroker.notify.destination import Destination, NotDelivered
@@ -28,11 +28,10 @@ class Sender:
         records_delivered: how many of the added records the service has taken.
     """
 
-    def __init__(self, context: Context, admin: Admin, destination: Destination) -> None:
+    def __init__(self, context: Context, destination: Destination) -> None:
         settings = context.settings
         self.records_delivered = 0
         self._context = context
-        self._admin = admin
         self._destination = destination
         self._mutex = threading.Lock()
         """Guards the tracker and the digest. It is never held during I/O."""
@@ -144,8 +143,7 @@ class Sender:
     def _open_shared(self, topic: str) -> SharedLedger:
         if self._shared is None or self._shared.topic != topic:
             self._close_shared()
-            settings = self._context.settings
-            self._shared = SharedLedger(self._admin, settings.servers, settings.timeout, topic, self._destination.id)
+            self._shared = SharedLedger(self._context, topic, self._destination.id)
         return self._shared
 
     def _close_shared(self) -> None:

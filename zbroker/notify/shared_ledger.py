@@ -12,8 +12,9 @@ from collections.abc import Iterator
 
 import msgspec
 
-from zbroker import Admin, KeyValueTable
+from zbroker import KeyValueTable
 from zbroker.errors import LeaseLost, TopicExists, UnknownTopic
+from zbroker.notify.context import Context
 from zbroker.notify.problems import ProblemId
 from zbroker.notify.tracker import Entry, Ledger
 from zbroker.topics import NOTIFY_TOPIC_PREFIX
@@ -31,11 +32,11 @@ def ledger_topic(cluster_id: str) -> str:
 class SharedLedger:
     """One URL's row of the table. Every method raises `ZBrokerError` if the cluster cannot serve it."""
 
-    def __init__(self, admin: Admin, servers: str, timeout: float, topic: str, url_id: str) -> None:
+    def __init__(self, context: Context, topic: str, url_id: str) -> None:
         self.topic = topic
-        self._admin = admin
+        self._context = context
         self._url_id = url_id
-        self._table = KeyValueTable(servers, topic, request_timeout=timeout)
+        self._table = KeyValueTable(context.settings.servers, topic, request_timeout=context.settings.timeout)
 
     def read(self) -> Ledger:
         """Returns the ledger. Creates the table if it is missing."""
@@ -43,7 +44,7 @@ class SharedLedger:
             record = self._table.get(self._url_id)
         except UnknownTopic:
             with contextlib.suppress(TopicExists):
-                self._admin.create_topic(self.topic, 1, cleanup="compact")
+                self._context.admin.create_topic(self.topic, 1, cleanup="compact")
             record = self._table.get(self._url_id)
         if record is None:
             return {}

@@ -36,9 +36,17 @@ class SilenceDetector:
         self._deleted: dict[str, None] = {}
 
     def on_old_record(self, key: bytes | None, age_s: float) -> None:
-        """Takes a record from before the start. Its key gets at least half of the limit to write again."""
-        counted_s = min(max(age_s, 0.0), self.limit_ms / 2000)
-        self._note(_key_text(key), self._clock_s - counted_s)
+        """Takes a record from before the start. A new key gets at least half of the limit to write again.
+
+        After an error, the reader gives the old records again. So a known key gets no new time from them.
+        """
+        text = _key_text(key)
+        written_at = self._clock_s - max(age_s, 0.0)
+        if text not in self._written_at:
+            self._note(text, max(written_at, self._clock_s - self.limit_ms / 2000))
+        elif written_at > self._written_at[text]:
+            self._note(text, written_at)
+            self._alive.discard(text)  # the timestamp may be wrong
 
     def on_record(self, key: bytes | None) -> None:
         """Takes a new record."""
