@@ -4,6 +4,7 @@ import json
 import zoneinfo
 from contextlib import ExitStack, closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from services.plant_files import PATIENCE
@@ -66,6 +67,22 @@ def test_a_schedule_follows_a_new_time_zone(supervise, monkeypatch, tmp_path):
     copy_of(supervisor, lambda copy: copy.next_run and copy.next_run // 3_600_000 % 24 == 2)
     set_zone("Asia/Tokyo")
     copy_of(supervisor, lambda copy: copy.next_run // 3_600_000 % 24 == 17)
+
+
+def test_a_changed_schedule_keeps_the_last_success_and_a_failure(supervise, tmp_path):
+    LastRuns(tmp_path, None).save("backup", LastRun("0 2 * * *", began=90.0, ended=99.0, status=1, succeeded=9.0))
+    supervisor = supervise(backup={"command": "true", "schedule": "@yearly"})
+    copy = copy_of(supervisor, lambda copy: copy.next_run)
+    assert copy.next_run > 1e12
+    assert (copy.state, copy.last_success) == ("failing", 9000)
+
+
+def test_a_fault_in_the_thread_of_a_service_is_a_failure_and_does_not_end_the_thread(supervise, monkeypatch):
+    with monkeypatch.context() as patched:
+        patched.setattr(service.launch, "environment", Mock(side_effect=MemoryError))
+        supervisor = supervise(sensors={"command": "sleep 600"})
+        assert "MemoryError" in copy_of(supervisor, lambda copy: copy.state == "failing").output[-1]
+    copy_of(supervisor, lambda copy: copy.pid)
 
 
 def test_a_schedule_that_is_put_back_into_the_file_makes_nothing_up(supervise, tmp_path):

@@ -118,6 +118,8 @@ def restart(admin: Admin, name: str, node: str | None) -> None:
     """
     nodes = admin.restart_service(name, node)
     print_info(f"restarting {name} on {', '.join(nodes)}")
-    for copy in admin.describe_service(name) if node is None else ():
+    if node is not None:
+        return
+    for copy in admin.describe_service(name):
         if copy.state == "unknown":
             print_error(f"{copy.node} does not answer, so nothing was restarted there", "warning")

@@ -16,6 +16,8 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from typing import NamedTuple
 
+import msgspec
+
 from zbroker._util.child_processes import Child, Keeper
 from zbroker._util.text import escape_text
 from zbroker.broker.interfaces import ReportEvent
@@ -143,7 +145,7 @@ class Service:
     def describe(self, *, include_output: bool) -> ServiceCopy | None:
         """Returns the state; None if this node neither runs the service nor stands by for it."""
         config = self.config or self._applied
-        if config is None or not (self._around.node in config.nodes or self.is_held):
+        if config is None or not (self._is_listed(config) or self.is_held):
             return None
         now = time.monotonic()
         last_exit = self._history.last_exit
@@ -187,7 +189,7 @@ class Service:
             return False
         if config.one_of:
             return time.monotonic() < self._granted_until
-        return self._around.node in config.nodes
+        return self._is_listed(config)
 
     # Waiting ---
 
@@ -230,10 +232,8 @@ class Service:
         config = self._applied = self.config
         if config is None:
             return False
-        if before is not None and (before.process, self._is_listed(before)) == (
-            config.process,
-            self._is_listed(config),
-        ):
+        is_same_process = before is not None and before.process == config.process
+        if is_same_process and self._is_listed(before) == self._is_listed(config):
             return False
         self._history.forgive()
         self._output.bridges.clear()
@@ -243,13 +243,14 @@ class Service:
             self._load_schedule(config.schedule)
         return True
 
-    def _is_listed(self, config: ServiceConfig) -> bool:
-        return self._around.node in config.nodes
+    def _is_listed(self, config: ServiceConfig | None) -> bool:
+        return config is not None and self._around.node in config.nodes
 
     def _load_schedule(self, expression: str) -> None:
-        last = self._around.last_runs.get(self.name)
-        if last is None or last.schedule != expression:
-            last = LastRun(expression, time.time())
+        last = self._around.last_runs.get(self.name) or LastRun("", 0)
+        if last.schedule != expression:
+            # The outcomes stay: moving a backup to another hour must not hide that it fails.
+            last = msgspec.structs.replace(last, schedule=expression, began=time.time())
             self._around.last_runs.save(self.name, last)
         if last.ended is not None:
             ended_at = time.monotonic() - max(0.0, time.time() - last.ended)
@@ -275,7 +276,7 @@ class Service:
         was_stopped = False
         try:
             status, was_stopped = self._start_and_watch(config)
-        except (OSError, ConfigError) as error:
+        except Exception as error:  # if this thread ended, the node would hold the service and never run it
             reason = _why_not_started(config, error)
             self._output.add_line(f"zbroker: could not be started: {reason}")
             self._around.report("service_not_started", service=self.name, reason=reason)
@@ -370,9 +371,11 @@ class Service:
         return bool(data)
 
 
-def _why_not_started(config: ServiceConfig, error: OSError | ConfigError) -> str:
+def _why_not_started(config: ServiceConfig, error: Exception) -> str:
     if isinstance(error, ConfigError):
         return str(error)
+    if not isinstance(error, OSError):
+        return repr(error)
     if not os.path.isdir(config.folder):
         return f"there is no folder {config.folder}"
     program = launch.command(config)[0]
