@@ -284,6 +284,13 @@ def test_a_dev_cluster_overwrites_no_file_of_others(name: str, tmp_path: Path) -
     assert (tmp_path / name).read_text() == "node: mine\n"
 
 
+@pytest.mark.parametrize(("nodes", "is_taken"), [("3", False), ("4", True)])
+def test_a_dev_cluster_says_if_it_takes_the_default_port_of_web(nodes: str, is_taken: bool, tmp_path: Path) -> None:
+    (tmp_path / "cluster.yaml").write_text("node: mine\n")  # so that no node starts
+    result = invoke("dev", "--nodes", nodes, "--data", str(tmp_path))
+    assert ("node4 uses port 5580, the default of `zbroker web`" in result.stderr) == is_taken
+
+
 # Servers that are not there ---
 
 

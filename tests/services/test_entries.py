@@ -116,6 +116,18 @@ def test_config_check_tries_commands_and_files(tmp_path, lines, line, says):
     assert "s3cret" not in result.output
 
 
+@pytest.mark.parametrize("listen", ["127.0.0.1:5560", "localhost:5553", "0.0.0.0:5550 --open"])
+def test_config_check_refuses_a_server_on_the_port_of_a_node(tmp_path, listen):
+    result = check(tmp_path, f"zbroker: web --listen {listen}")
+    assert result.exit_code == 1
+    assert "needs for itself; choose another port with --listen" in result.stderr
+
+
+@pytest.mark.parametrize("listen", ["127.0.0.1:5554", "192.0.2.1:5550 --open", "127.0.0.2:5550"])
+def test_config_check_takes_a_server_beside_the_nodes(tmp_path, listen):
+    assert check(tmp_path, f"zbroker: web --listen {listen}").exit_code == 0
+
+
 def test_config_check_finds_a_sub_source_in_a_file_of_bridges(tmp_path):
     (tmp_path / "bridges.yaml").write_text("bridges: {daq: {source: 'sub:tcp://127.0.0.1:1', sink: 'topic:a'}}")
     assert "store twice" in check(tmp_path, "zbroker: bridge --config bridges.yaml").output

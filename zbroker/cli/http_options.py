@@ -13,6 +13,8 @@ from zbroker._util.extras import missing_extra
 from zbroker.cli.parsing import ParsedText
 from zbroker.units import parse_host
 
+WEB_PORT = 5580
+"""The default of `zbroker web`. The fourth node of `zbroker dev` has it too, and both defaults are released."""
 FILE = click.Path(dir_okay=False)
 
 tls_key_option = click.option("--tls-key", type=FILE, help="The certificate's private key, if it is in another file.")

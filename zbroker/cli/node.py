@@ -37,6 +37,7 @@ import click
 from zbroker._util.signals import STOP_SIGNALS, handling_signals, not_ignored
 from zbroker._util.text import command_line, escape_text, quote_word
 from zbroker.cli.errors import check_system
+from zbroker.cli.http_options import WEB_PORT
 from zbroker.cli.parsing import LocalPath, WholeNumber, epilog
 from zbroker.cli.terminal import print_error, print_info
 from zbroker.errors import ConfigError
@@ -169,6 +170,7 @@ def dev(
         else:
             data = data if data.exists() else Path(os.path.expanduser(data))  # a shell leaves the ~ of --data=~/x
             print_info(f"{what}, until Ctrl-C; its data will stay in {data}")
+        _note_web_port(nodes, port)
         if keys:
             _make_dev_key(data.absolute() / DEV_KEY, port)
         if nodes == 1 and services is None:
@@ -181,6 +183,18 @@ def dev(
 
             return _run_node(load(files["node1"]), log_format, log_level, files["node1"])
         return _run_cluster(files, port, log_format, log_level)
+
+
+def _note_web_port(nodes: int, port: int) -> None:
+    """Says if a node has the default port of `zbroker web`, where `curl` would get no sensible answer."""
+    from zbroker.config.addresses import PORTS_PER_NODE
+
+    index, offset = divmod(WEB_PORT - port, PORT_STEP)
+    if 0 <= index < nodes and offset < PORTS_PER_NODE:
+        print_info(
+            f"node{index + 1} uses port {WEB_PORT}, the default of `zbroker web`; beside this cluster, run "
+            f"`zbroker web --listen 127.0.0.1:{WEB_PORT - offset + PORT_STEP - 1}`"
+        )
 
 
 def _check_services(files: Mapping[str, Path]) -> None:

@@ -14,10 +14,12 @@ import click
 from zbroker.bridge.settings import without_passwords
 from zbroker.cli.http_options import ServerCommand
 from zbroker.cli.programs import check_program
+from zbroker.config.addresses import PORTS_PER_NODE
 from zbroker.config.services import SUB_NEEDS_NODE, ServiceConfig
 from zbroker.errors import ConfigError, ZBrokerError
 from zbroker.node.services import launch
 from zbroker.security.keys import read_key
+from zbroker.units import Address
 
 if TYPE_CHECKING:
     from zbroker.config import Config
@@ -31,14 +33,14 @@ def check_services(config: Config) -> list[str]:
     """
     here = [service for service in config.services if config.node in service.nodes]
     for service in here:
-        _check_service(service, launch.node_environment(config))
+        _check_service(service, config)
     return [
         f"other users may write {file}, and so run commands as the node's user; take that right away with `chmod go-w`"
         for file in launch.writable_by_others(config.services)
     ]
 
 
-def _check_service(service: ServiceConfig, shared: Mapping[str, str]) -> None:
+def _check_service(service: ServiceConfig, config: Config) -> None:
     with _errors_at(service, "folder"):
         if not service.folder.is_dir():
             raise ConfigError(f"there is no folder {service.folder}")
@@ -46,11 +48,11 @@ def _check_service(service: ServiceConfig, shared: Mapping[str, str]) -> None:
         if service.key is not None:
             read_key(service.key)
     with _errors_at(service, "env_file"):
-        variables = launch.environment(service, shared)
+        variables = launch.environment(service, launch.node_environment(config))
     key = "zbroker" if service.is_zbroker else "command"
     with _errors_at(service, key), contextlib.chdir(service.folder), _environment(variables):
         if service.is_zbroker:
-            _parse(service)
+            _parse(service, config)
         else:
             check_program(service.words[0])
 
@@ -77,7 +79,7 @@ def _environment(variables: Mapping[str, str]) -> Iterator[None]:
         os.environ.update(before)
 
 
-def _parse(service: ServiceConfig) -> None:
+def _parse(service: ServiceConfig, config: Config) -> None:
     """Lets each command on the way parse its words, and runs none."""
     ctx = click.get_current_context().find_root()
     command = ctx.command
@@ -98,6 +100,7 @@ def _parse(service: ServiceConfig) -> None:
             raise click.UsageError("with --help, the command would end at once") from None
         if isinstance(command, ServerCommand):
             _check_server(command, ctx)
+            _check_port(ctx.params["listen"], config)
         elif program := ctx.params.get("command"):  # of `work` and `table lock`
             check_program(program[0])
         elif service.words[0] == "bridge":
@@ -145,3 +148,17 @@ def _check_server(command: ServerCommand, ctx: click.Context) -> None:
         if file and not Path(file).is_file():
             raise ConfigError(f"there is no file {Path(file).absolute()}")
     command.check(ctx)
+
+
+def _check_port(listen: Address, config: Config) -> None:
+    """Refuses the port of a node on this machine. A server that started first would keep that node from starting."""
+    here = config.this_node.address.host
+    for node in config.cluster.nodes:
+        base = node.address.port
+        if node.address.host != here or not base <= listen.port < base + PORTS_PER_NODE:
+            continue
+        hosts = {host.replace("localhost", "127.0.0.1") for host in (listen.host, node.listen or here)}
+        if len(hosts) == 1 or "0.0.0.0" in hosts:
+            raise ConfigError(
+                f"found port {listen.port}, which {node.name} needs for itself; choose another port with --listen"
+            )

@@ -11,6 +11,7 @@ from click.core import ParameterSource
 
 from zbroker.cli.http_options import (
     FILE,
+    WEB_PORT,
     ServerCommand,
     check_tls_options,
     check_web_extra,
@@ -92,7 +93,7 @@ def _read_settings(ctx: click.Context) -> WebSettings:
     "--listen",
     metavar="HOST:PORT",
     type=ParsedText(parse_address),
-    default="127.0.0.1:5580",
+    default=f"127.0.0.1:{WEB_PORT}",
     show_default=True,
     help="Where to serve. Any address but loopback needs --tls-cert, --behind-proxy, --anonymous or --open.",
 )
