@@ -1,6 +1,7 @@
 """The routes, at a real node without keys."""
 
 import asyncio
+import contextlib
 import itertools
 import json
 import os
@@ -9,20 +10,27 @@ import shlex
 import socket
 import subprocess
 from pathlib import Path
+from unittest.mock import AsyncMock
+from urllib.parse import urlencode
 
 import msgpack
+import msgspec
 import pytest
 import requests
 from support.tools import need
 from web.callers import PATIENCE, parse_events
 
 from zbroker import Producer
+from zbroker.client.cluster_wait import is_cluster_away
+from zbroker.errors import TopicRestoring
 from zbroker.security.keys import cluster_key
 from zbroker.web import pages
 from zbroker.web.bodies import BODY_BYTES_MAX
+from zbroker.web.bookmarks import Gap
 from zbroker.web.login import Login, closing
 from zbroker.web.parameters import CHOICES, Parameters, parse_choices
 from zbroker.web.problems import HttpError
+from zbroker.web.streams import Stream
 
 pytestmark = pytest.mark.keyless("test_rights.py has the logins")
 
@@ -358,6 +366,59 @@ def test_a_pattern_takes_new_topics_and_partitions_from_their_start(caller, admi
     producer.send(f"{topic}.a", b"3", partition=1).result()
     with caller.follow(f"{topic}.*", stream.last_id) as stream:
         assert stream.values(1) == [3]
+
+
+@pytest.mark.parametrize(
+    ("query", "expected"), [({"from_": "earliest", "until": "latest"}, [0, 1]), ({"last": 1}, [1])]
+)
+def test_a_new_stream_waits_for_a_restore_and_then_sends_what_was_asked_for(
+    servers, producer, topic, query, expected, monkeypatch
+):
+    producer.send_many(topic, [b"0", b"1"]).result()
+
+    async def follow():
+        login = Login([servers], PATIENCE, None)
+        await login.refresh()
+        restored = login.topics[topic]
+        login.topics[topic] = msgspec.structs.replace(restored, restoring=True)
+        monkeypatch.setattr(login, "refresh", AsyncMock())
+        text = urlencode({name.rstrip("_"): value for name, value in query.items()} | {"limit": len(expected)})
+        write = AsyncMock()
+        with contextlib.closing(
+            Stream(login, [topic], parse_choices(Parameters(text.encode(), CHOICES), "latest", 0))
+        ) as stream:
+            try:
+                with pytest.raises(TopicRestoring) as caught:
+                    await stream.open()
+                assert is_cluster_away(caught.value)
+                login.topics[topic] = restored
+                await stream.open()
+                await stream.run(write)
+            finally:
+                login.close()
+                await asyncio.gather(*closing)
+        return b"".join(call.args[0] for call in write.call_args_list)
+
+    assert list(map(int, re.findall(rb'"value":(\d)', asyncio.run(follow())))) == expected
+
+
+def test_a_stream_with_an_end_says_that_its_topic_was_deleted_while_it_was_away(caller, admin, producer, topic):
+    producer.send_many(topic, [b"0", b"1"]).result()
+    with caller.follow(topic, from_="earliest", until="latest") as stream:
+        assert stream.values(1) == [0]
+    admin.delete_topic(topic)
+    with caller.follow(topic, stream.last_id, from_="earliest", until="latest") as stream:
+        gap = stream.next()
+        assert (gap.name, gap.data.get("reason")) == ("gap", "topic_deleted")
+        assert stream.next().name == "end"
+
+
+def test_csv_without_a_limit_is_refused_if_records_are_damaged(monkeypatch):
+    gap = Gap("ovens", 0, "damaged", "offsets 3 to 5 are damaged")
+    page = pages.Page([], [gap], "p0", has_more=False, is_full=False)
+    monkeypatch.setattr(pages, "read_page", AsyncMock(return_value=page))
+    with pytest.raises(HttpError, match=r"offsets 3 to 5 are damaged.*`limit`"):
+        asyncio.run(pages.read_whole(None, "ovens", parse_choices(Parameters(b""), "earliest", 0)))
 
 
 def test_gaps_are_named(caller, admin, producer, topic):

@@ -17,6 +17,7 @@ module            owns
 `users`           whom a request acts as
 `login`           one user's clients
 `writing`         posted records
+`misfits`         why a schema has refused each record
 `tables`          a table's keys, with HTTP's conditions
 `bookmarks`       the positions in an event's id and in a page's `next`; pure
 `spans`           records that were read, and their JSON; pure

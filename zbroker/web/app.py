@@ -170,7 +170,10 @@ class WebApp:
         handler = handlers.get("GET" if request.method == "HEAD" else request.method)
         if handler is not None:
             return await handler(request)
-        allow = {"allow": ", ".join([*handlers, *["HEAD"] * ("GET" in handlers), "OPTIONS"])}
+        methods = list(handlers)
+        if "GET" in handlers:
+            methods.append("HEAD")
+        allow = {"allow": ", ".join([*methods, "OPTIONS"])}
         if request.method == "OPTIONS":
             return Response(status_code=204, headers=allow | origins.PREFLIGHT_HEADERS)
         raise HttpError(405, f"this route takes {allow['allow']}; {_advice(request)}", allow)

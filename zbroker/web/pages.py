@@ -114,6 +114,13 @@ async def read_page(login: Login, name: str, choices: Choices, limit: int, searc
 async def read_whole(login: Login, name: str, choices: Choices) -> Page:
     """Returns all chosen records, or raises `ZBrokerError`. A spreadsheet would not notice a missing rest."""
     page = await read_page(login, name, choices, choices.last or RECORDS_MAX, WHOLE_SEARCH_S)
+    for gap in page.gaps:
+        if gap.reason == "damaged":
+            raise HttpError(
+                409,
+                f"{gap.detail}, and a spreadsheet would not notice the missing rows; pass `limit` to get the other "
+                "records",
+            )
     if not page.has_more or len(page.entries) == choices.last:
         return page
     if page.is_full:

@@ -15,7 +15,7 @@ import msgspec
 
 from zbroker.client.topic_patterns import is_pattern, matches
 from zbroker.console.reading import aside
-from zbroker.errors import InvalidRequest, UnknownTopic, ZBrokerError, clone_error
+from zbroker.errors import InvalidRequest, TopicRestoring, UnknownTopic, ZBrokerError, clone_error
 from zbroker.protocol.messages import MetadataReply, Topic
 from zbroker.web.bookmarks import NONE, Gap, Position
 from zbroker.web.cursors import Cursor, for_each, locate, partitions_of
@@ -112,6 +112,9 @@ class Stream:
         if is_new:
             await self._locate_new()
             self._bookmark.has_begun = True
+        elif self._choices.until is not None:  # or its end would look as if the client had all records
+            missing = [name for name in self._names if self._bookmark.has(name) and name not in self._login.topics]
+            gaps += [Gap(name, None, "topic_deleted", f"topic {name!r} was deleted") for name in missing]
         # An id that lies behind a gap must not reach the client before the gap does.
         first_id = given_id if gaps else self._bookmark.format()
         self._output += b"id: %b\nretry: %d\n\n" % (first_id, RECONNECT_MS)
@@ -201,10 +204,17 @@ class Stream:
                     raise clone_error(refusal)
                 refused.add(topic.name)
 
-        # A topic that is being restored has not all its records yet, and cannot be read.
+        for topic in candidates:
+            if topic.restoring and self._must_wait_for(topic):
+                raise TopicRestoring(f"topic {topic.name!r} is being restored")
+        # Any other topic that is being restored joins the stream later, as a new topic does.
         candidates = [topic for topic in candidates if not topic.restoring]
         await for_each([topic for topic in candidates if topic.topic_id not in followed], probe)
         return [topic for topic in candidates if topic.name not in refused]
+
+    def _must_wait_for(self, topic: Topic) -> bool:
+        """Returns whether the stream would end without a topic's records, or lose its chosen start in the topic."""
+        return self._choices.until is not None or (topic.name in self._names and not self._bookmark.has_begun)
 
     async def _check_missing(self, name: str) -> None:
         """Raises `Forbidden` for a topic that the user may not see, and `UnknownTopic` if a new stream names it."""
