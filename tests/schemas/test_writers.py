@@ -9,7 +9,7 @@ import confluent_kafka
 import pytest
 import zmq
 from gateway.kafka_clients import RawClient, batch, rdkafka
-from gateway.programs import java, output
+from gateway.programs import java, running
 from schemas.readings import SCHEMA, bad, good, readings
 from support.bridges import PATIENCE, BridgeProcess, Mosquitto, count, fill, stored, tcp, values
 
@@ -178,9 +178,44 @@ def test_librdkafka_reports_what_is_not_stored_while_leaders_die(tmp_path):
 
 
 @pytest.mark.soak
+@pytest.mark.timeout(900)
 @pytest.mark.keyless("the program does not log in")
-def test_java_reports_what_is_not_stored_and_goes_on(shared_node, topic, tmp_path):
-    sent = readings(0, 500)
-    (tmp_path / "values").write_bytes(b"\n".join(sent))
-    failed = output(*java(), Path(__file__).parent / "Readings.java", shared_node.kafka, topic, tmp_path / "values")
-    check_reports(shared_node.servers, topic, sent, failed.encode().splitlines())
+@pytest.mark.parametrize("kills", [0, 3])
+def test_java_reports_what_is_not_stored_and_goes_on(tmp_path, kills):
+    command = [*java(), Path(__file__).parent / "Readings.java"]
+    outcomes = tmp_path / "outcomes"
+    with contextlib.ExitStack() as stack:
+        cluster = stack.enter_context(ClusterProcesses(tmp_path, topics={"fsync": "never"}, kafka={}))
+        cluster.admin.create_topic("readings", 1)
+        cluster.admin.set_schema("readings", SCHEMA)
+        bootstrap = ",".join(node.kafka for node in cluster.nodes.values())
+        program = stack.enter_context(running(outcomes, *command, bootstrap, "readings"))
+        sent = []
+
+        def send_more(count):
+            more = readings(len(sent), len(sent) + count)
+            sent.extend(more)
+            program.stdin.write(b"\n".join(more) + b"\n")
+            program.stdin.flush()
+
+        def answered():
+            return outcomes.read_bytes().count(b"\n")
+
+        for _ in range(kills):
+            victim = cluster.leader_of("readings")
+            before = len(sent)
+            send_more(5000)
+            wait_for(lambda before=before: answered() > before + 200, PATIENCE, "the first outcomes")
+            cluster.kill(victim)
+            assert answered() < len(sent), "no batch was on its way"
+            send_more(500)
+            wait_for(lambda: answered() == len(sent), PATIENCE, "all outcomes")
+            cluster.restart(victim)
+            cluster.wait_until_healed()
+        send_more(500)
+        program.stdin.close()
+        assert program.wait(PATIENCE) == 0
+        lines = [line.split(b" ", 1) for line in outcomes.read_bytes().splitlines()]
+        assert sorted(value for _, value in lines) == sorted(sent)
+        failed = {value for outcome, value in lines if outcome == b"failed"}
+        check_reports(cluster.servers, "readings", sent, failed)
