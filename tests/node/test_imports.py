@@ -15,6 +15,7 @@ def test_a_node_loads_nothing_that_only_others_need():
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
     assert "zbroker.broker.broker" in loaded
     assert not {"asyncio", "email", "ssl", "importlib.metadata", "zbroker.client", "zbroker.streams"} & set(loaded)
+    assert "zbroker.schemas" not in loaded
 
 
 def test_the_checksum_is_the_librarys_however_it_is_loaded(monkeypatch):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 
 import pytest
 from schemas.readings import SCHEMA, bad, good, reading, readings
@@ -10,6 +11,7 @@ from simulation.scenario import Scenario
 from simulation.schema_workload import MISFIT, Thermometer
 from simulation.schema_workload import SCHEMA as CELSIUS
 from support.bridges import PATIENCE, fill, stored, values
+from support.rawclient import RawClient
 from support.sql import write_all
 
 from zbroker import TopicPartition
@@ -18,6 +20,8 @@ from zbroker.bridge.refused_messages import RefusedMessages
 from zbroker.bridge.settings import BridgeSettings, End
 from zbroker.bridge.topic_sink import TopicSink
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.producer.sender import Sender
+from zbroker.errors import RequestTimedOut
 from zbroker.protocol.messages import AlterTopic, Produce
 from zbroker.testing.nodes import wait_for
 
@@ -129,3 +133,67 @@ def test_a_copy_notices_that_the_schema_is_gone(servers, admin, plain, topic):
         wait_for(lambda: admin.schema(topic) is None, PATIENCE)
         write_all(copy, stored(servers, plain))
     assert values(servers, topic) == sent
+
+
+def time_out_first_attempts(monkeypatch):
+    """Reports each batch's first attempt as timed out. Returns the list to which those batches are added."""
+    batches = []
+    on_reply = Sender._on_reply
+
+    def time_out(sender, batch, outcome, now):
+        if batch.attempts == 1:
+            batches.append(bytes(batch.encoded))
+            outcome = RequestTimedOut("no answer")
+        on_reply(sender, batch, outcome, now)
+
+    monkeypatch.setattr(Sender, "_on_reply", time_out)
+    return batches
+
+
+def write_until_moved(copy, records):
+    deadline = time.monotonic() + PATIENCE
+    with contextlib.suppress(PositionsMoved):
+        while records:
+            assert time.monotonic() < deadline
+            records = records[copy.write(records) :]
+        return False
+    return True
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("arrivals", ["at the end", "before the look", "after the look", "after each look"])
+def test_a_copy_repeats_nothing_when_timed_out_attempts_arrive_under_a_loosened_schema(
+    servers, admin, plain, monkeypatch, arrivals
+):
+    sink = admin.create_topic(f"{plain}-sink").name
+    padding = b" " * 60_000  # the records need several batches
+    sent = [reading(0), reading(1, "n/a"), *(reading(number) + padding for number in range(2, 20))]
+    fill(servers, plain, sent)
+    records = stored(servers, plain)
+    with open_copy(servers, plain, sink, None) as (copy, _), RawClient(servers) as raw:
+        write_all(copy, records[:1])
+        admin.set_schema(sink, SCHEMA)
+        with monkeypatch.context() as patch:
+            late = time_out_first_attempts(patch)
+            assert write_until_moved(copy, records[1:])
+        assert len(late) > 1
+        admin.remove_schema(sink)
+
+        def arrive(count):
+            for batch in late[:count]:
+                raw.ask(Produce(topic=sink), batch)
+            del late[:count]
+
+        if arrivals == "before the look":
+            arrive(len(late))
+        has_moved = True
+        while has_moved:
+            offset = start_of(copy, plain)
+            if arrivals == "after the look":
+                arrive(len(late))
+            elif arrivals == "after each look":
+                arrive(1)
+            has_moved = write_until_moved(copy, records[offset:])
+        arrive(len(late))
+    expected = good(sent) if arrivals == "at the end" else sent
+    assert list(map(bytes.strip, values(servers, sink))) == list(map(bytes.strip, expected))

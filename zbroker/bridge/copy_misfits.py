@@ -23,7 +23,7 @@ class CopyMisfits:
     """The misfits among the records that a copy is not yet done with.
 
     Attributes:
-        aside: those that are dropped, or were sent to `--errors-to`.
+        aside: the misfits that were dropped, or were sent to `--errors-to`.
     """
 
     def __init__(self, admin: BatchClient, refused: RefusedMessages) -> None:
@@ -35,7 +35,7 @@ class CopyMisfits:
         """What a leader has refused. Its library may judge a value otherwise than the bridge's."""
 
     def set_sink(self, source: str, sink: messages.Topic) -> None:
-        """Takes the description of a source topic's sink."""
+        """Sets the description of a source topic's sink."""
         self._sinks[source] = sink
 
     def set_aside(self, records: Sequence[Record], is_left_out: Callable[[Record], bool]) -> bool:

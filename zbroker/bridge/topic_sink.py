@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
+from functools import partial
 from itertools import groupby
 from math import inf
 from operator import attrgetter
@@ -31,6 +32,7 @@ from zbroker.bridge.topic_writer import describe_for_writing, open_producer, ope
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.lineage import Lineage
+from zbroker.client.producer.late_attempts import LateAttempts
 from zbroker.client.producer.producer import GaplessProducer
 from zbroker.client.records import Headers
 from zbroker.client.topic_patterns import matches
@@ -53,7 +55,7 @@ from zbroker.topics import TopicSettings, parse_setting
 
 COPIED_SETTINGS = ("cleanup", "max_batch")
 SINK_CHANGED = (OutOfOrderSequence, UnknownTopic)
-"""The errors of a `GaplessProducer` whose sink may have lost records."""
+"""The errors of a `GaplessProducer` whose sink may have lost records, or gained a late batch."""
 
 _place_of = attrgetter("topic", "partition")
 
@@ -79,6 +81,7 @@ class TopicSink(Sink):
         self._servers = settings.to_servers or (key_file and key_file.servers) or settings.servers
         self._key = settings.key if settings.to_key is None else settings.to_key
         self._admin = BatchClient(self._servers, settings.timeout, key=self._key)
+        self._late_attempts = LateAttempts()
         self._open_producer()
         self._is_same_cluster = False
         self._misfits: CopyMisfits | None = None
@@ -101,7 +104,8 @@ class TopicSink(Sink):
         `max_batch`, and would let later records pass one that is too large. So the first record goes alone."""
 
     def _open_producer(self) -> None:
-        self._producer = open_producer(self._servers, self._key, name=self._job.name, linger_ms=5, kind=GaplessProducer)
+        kind = partial(GaplessProducer, late_attempts=self._late_attempts)
+        self._producer = open_producer(self._servers, self._key, name=self._job.name, linger_ms=5, kind=kind)
         self._upload = Upload(self._producer)
 
     @property
@@ -116,7 +120,7 @@ class TopicSink(Sink):
             self._prepare(name)
 
     def _open_misfits(self) -> CopyMisfits:
-        """The topic of `--errors-to` is in the sink's cluster."""
+        """Returns the handler of misfits. The topic of `--errors-to` is in the sink's cluster."""
         settings = self._job.settings
         errors = None
         if settings.errors_to is not None:

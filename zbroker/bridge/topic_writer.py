@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from time import monotonic
 
 from zbroker import Delivery, Producer, TopicDescription
@@ -44,7 +44,7 @@ def open_producer(
     name: str,
     linger_ms: float,
     max_batch: int = 0,
-    kind: type[Producer] = Producer,
+    kind: Callable[..., Producer] = Producer,
 ) -> Producer:
     """A producer that outlasts outages, and whose `send` raises `BufferFull` after a tick."""
     return kind(
@@ -70,7 +70,7 @@ def describe_for_writing(admin: BatchClient, name: str) -> TopicDescription:
 def open_refused_messages(
     job: BridgeRun, errors: TopicDescription | None, servers: str | None, key: str | None
 ) -> RefusedMessages:
-    """Returns the way out for refused messages. `errors` is the topic of `--errors-to`."""
+    """Returns the handler of refused messages. `errors` is the topic of `--errors-to`."""
     if errors is None:
         return RefusedMessages(job, None)
     max_batch = parse_size(str(errors.settings["max_batch"]))

@@ -9,13 +9,14 @@ from codecs import BOM_UTF8
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
 from zbroker.errors import InvalidSchema
 from zbroker.protocol.batch import DECODE_ERRORS
 from zbroker.protocol.messages import TopicSchema
+from zbroker.protocol.violation import Violation
 from zbroker.schemas.cost import Analysis, check_draft, check_literals
 from zbroker.schemas.typed_decoder import typed_decoder
 
@@ -39,18 +40,6 @@ _decode_little_json = msgspec.json.Decoder().decode
 _decode_json = msgspec.json.Decoder(float_hook=float).decode
 _decode_msgpack = msgspec.msgpack.Decoder().decode
 _skip_msgpack = msgspec.msgpack.Decoder(msgspec.Raw).decode
-
-
-class Violation(NamedTuple):
-    """Why a value does not fit. `field` is a path such as `oven.celsius`, or empty for the value as a whole."""
-
-    field: str
-    cause: str
-
-    def __str__(self) -> str:
-        if not self.field:
-            return self.cause
-        return f"field {self.field!r}: {self.cause}"
 
 
 class Checker:

@@ -69,8 +69,11 @@ class Cost:
         visit: µs for each value.
         number: µs for a number of ordinary size.
         character: µs for each character of a string.
-        same, items, members, names: the subschemas for the value itself, for each item of an array, and for each
-            value and each name of an object.
+        same: the subschemas for the value itself.
+        items: the subschemas for each item of an array.
+        members: the subschemas for each value of an object.
+        names: the subschemas for each name of an object.
+        properties: the subschema for each named value of an object.
     """
 
     def __init__(self) -> None:
@@ -168,7 +171,7 @@ class Analysis:
     """Goes through a schema, and raises `InvalidSchema` for what a node does not take.
 
     Attributes:
-        subschemas: those that are objects and can apply to a value, each once.
+        subschemas: the subschemas that are objects and can apply to a value, each once.
     """
 
     def __init__(self, document: dict[str, Any]) -> None:

@@ -12,11 +12,12 @@ from time import monotonic
 from zbroker.console.reading import aside
 from zbroker.errors import InvalidRecord, InvalidSchema, ZBrokerError
 from zbroker.protocol.messages import Topic
-from zbroker.schemas.checker import Violation, checker_of
+from zbroker.protocol.violation import Violation
+from zbroker.schemas.checker import checker_of
 from zbroker.web.login import Login
 
 TURN_S = 0.02
-"""Of checking, before other requests get the thread."""
+"""Seconds of checking before other requests get the thread."""
 UNEXPLAINED = Violation("", "the cause is not known, since the schema may have changed; send the record again")
 
 

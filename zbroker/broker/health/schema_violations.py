@@ -6,7 +6,7 @@ from zbroker.broker.partitions.partition import Partition
 from zbroker.metadata.health.node_checks import TopicViolations, WriterViolations
 from zbroker.metadata.state import ClusterState
 from zbroker.protocol.messages import TopicSchema
-from zbroker.schemas.checker import Violation
+from zbroker.protocol.violation import Violation
 
 REMEMBERED_MS = 3_600_000
 """How long a writer is named after its last misfit."""

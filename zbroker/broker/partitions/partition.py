@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from operator import itemgetter
-from typing import Literal, Protocol
+from typing import TYPE_CHECKING, Literal, Protocol
 
 from zbroker.broker.cluster.controller_channel import READ_INDEX_MS
 from zbroker.broker.interfaces import ClientTransport, ReportEvent, Respond
@@ -73,8 +73,10 @@ from zbroker.protocol.peer_messages import AppendEntriesReply
 from zbroker.replication.catch_up_throttle import CatchUpThrottle, SendAppendEntries
 from zbroker.replication.leader import Leader, LeaderSettings
 from zbroker.replication.replica import LeaderAndIsr, Replica
-from zbroker.schemas.checker import Checker
 from zbroker.topics import SEGMENT_SIZE_MIN, TopicSettings
+
+if TYPE_CHECKING:
+    from zbroker.schemas.checker import Checker
 
 State = Literal["open", "stopping", "closing", "closed", "deleting", "deleted", "failed"]
 
@@ -167,7 +169,8 @@ class Partition:
         listener: state built from the records, such as a group coordinator.
         pending_reads: reads that the log has yet to answer; the partition stays open for them.
         restoring: a backup is being restored into the topic: other clients can neither read nor write it.
-        schema, checker: the topic's schema, and its compiled form once a batch has needed that.
+        schema: the topic's schema.
+        checker: the compiled schema; None until a batch has needed it.
         isr_unconfirmed: the metadata wait for the leader to confirm a smaller ISR, or a member that has restarted.
         lost_from: an unclean election may have lost committed records from this offset on; -1: none is known of.
     """

@@ -511,9 +511,10 @@ class RequestHandler:
         self, to: RequestContext, request: Produce, partition: Partition, batch: Frame, deadline: int
     ) -> Job:
         compacts = partition.settings.compacts
+        limit = self._batch_limit(request, partition)
         if compacts:
-            yield from check_keys(partition, batch, self._batch_limit(request, partition))
-        yield from self._schemas.check(to, partition, batch, self._batch_limit(request, partition))
+            yield from check_keys(partition, batch, limit)
+        yield from self._schemas.check(to, partition, batch, limit)
         yield unpacking_cost(batch)
         if request.replaces is not None:
             check_replaceable(partition, batch, request.replaces)

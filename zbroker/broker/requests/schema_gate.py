@@ -10,6 +10,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Generator, Iterator
 from itertools import accumulate
 from operator import length_hint
+from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 from zbroker.broker.backlog import BATCH_US, ITEM_US, Job
@@ -22,7 +23,10 @@ from zbroker.protocol.batch import BatchHeader, read_header, validate_batch
 from zbroker.protocol.compacted_batch import ValueRecord, iter_value_records
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import TopicSchema
-from zbroker.schemas.checker import Checker, Violation
+from zbroker.protocol.violation import Violation
+
+if TYPE_CHECKING:
+    from zbroker.schemas.checker import Checker
 
 AT_ONCE_US = 5_000
 """The most that a batch may cost at worst to be checked in its turn."""
@@ -112,6 +116,8 @@ class SchemaGate:
     def _compile(self, partition: Partition, schema: TopicSchema) -> Generator[int, None, Checker]:
         checker = self._checkers.get(schema)
         if checker is None:
+            from zbroker.schemas.checker import Checker  # a node without schemas never imports it
+
             checker = Checker(schema, is_node=True)
             self._checkers[schema] = checker
             yield BATCH_US

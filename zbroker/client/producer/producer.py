@@ -30,6 +30,7 @@ from zbroker.client.producer.accumulator import Accumulator
 from zbroker.client.producer.batch_appender import KeyedRecord
 from zbroker.client.producer.bulk_send import BulkSend
 from zbroker.client.producer.delivery import Appender, Delivery, DeliveryGroup, OnDelivery, unsettled
+from zbroker.client.producer.late_attempts import LateAttempts
 from zbroker.client.producer.partitioner import crc32
 from zbroker.client.producer.producer_loop import ProducerLoop
 from zbroker.client.producer.sender import SenderSettings
@@ -89,6 +90,7 @@ class Producer(BaseClient):
     """
 
     _is_gapless = False
+    _late_attempts: LateAttempts | None = None
 
     def __init__(
         self,
@@ -149,7 +151,7 @@ class Producer(BaseClient):
             transaction_timeout,
             self._is_gapless,
         )
-        sender = ProducerLoop(settings, accumulator, network, metadata, random_float)
+        sender = ProducerLoop(settings, accumulator, network, metadata, random_float, self._late_attempts)
         connection = Connection(sender, client_id, key=key_file)
         accumulator.wake = connection.wake
         accumulator.stall_reason = sender.stall_reason
@@ -440,9 +442,16 @@ class GaplessProducer(Producer):
 
     If a partition has lost acknowledged records, has forgotten the producer, or belongs to another topic by now, all
     further records for it fail with `OutOfOrderSequence`.
+
+    Args:
+        late_attempts: shared with the closed producers whose work this producer continues.
     """
 
     _is_gapless = True
+
+    def __init__(self, servers: str | None, *, late_attempts: LateAttempts, **options: Any) -> None:
+        self._late_attempts = late_attempts
+        super().__init__(servers, **options)
 
 
 def check_destination(topic: str, partition: int | None, timestamp: int | None) -> None:

@@ -18,6 +18,7 @@ from zbroker.client.producer.accumulator import Accumulator, record_too_large
 from zbroker.client.producer.delivery import ProducerBatch
 from zbroker.client.producer.direct_sender import DirectSender
 from zbroker.client.producer.failure_reporter import FailureReporter
+from zbroker.client.producer.late_attempts import LateAttempts
 from zbroker.client.producer.partitioner import crc32
 from zbroker.client.producer.producer_identity import ProducerIdentity
 from zbroker.client.producer.sender import Sender, SenderContext, SenderSettings
@@ -40,10 +41,11 @@ class ProducerLoop(LoopHandler):
         network: NetworkClient,
         metadata: MetadataCache,
         random: Callable[[], float],
+        late_attempts: LateAttempts | None = None,
     ) -> None:
         super().__init__(network, metadata)
         self.queues: dict[tuple[str, int], Sender] = {}
-        self._context = SenderContext(settings, accumulator, network, metadata, random)
+        self._context = SenderContext(settings, accumulator, network, metadata, random, late_attempts or LateAttempts())
         self.transactions = self._context.transactions
         self._accumulator = accumulator
         self._active: dict[Sender, None] = {}

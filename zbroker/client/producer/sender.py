@@ -41,7 +41,7 @@ that sequence. Their records then fail with an unknown outcome, and are not stor
 
 A transactional producer has neither: only its coordinator changes the epoch, and a failed batch aborts the transaction.
 A *gapless* producer fails a partition for good when its log may have lost acknowledged batches, and at a
-misfit.
+misfit. It leaves the copies that may still be on their way to its successor: see `late_attempts`.
 """
 
 from __future__ import annotations
@@ -60,6 +60,7 @@ from zbroker.client.network.routed_request import with_unknown_outcome
 from zbroker.client.producer.accumulator import Accumulator
 from zbroker.client.producer.batch_appender import PreparedRecords
 from zbroker.client.producer.delivery import ProducerBatch
+from zbroker.client.producer.late_attempts import LateAttempts
 from zbroker.client.producer.producer_identity import ProducerIdentity
 from zbroker.client.producer.stalled_partitions import StalledPartitions
 from zbroker.client.producer.transaction_manager import TransactionManager
@@ -78,7 +79,7 @@ from zbroker.errors import (
 )
 from zbroker.protocol import messages
 from zbroker.protocol.batch import encode_batch, set_producer
-from zbroker.schemas.checker import Violation
+from zbroker.protocol.violation import Violation
 from zbroker.units import Address
 
 MAX_IN_FLIGHT = 5
@@ -121,12 +122,14 @@ class SenderContext:
         network: NetworkClient,
         metadata: MetadataCache,
         random: Callable[[], float],
+        late_attempts: LateAttempts,
     ) -> None:
         self.settings = settings
         self.accumulator = accumulator
         self.network = network
         self.metadata = metadata
         self.random = random
+        self.late_attempts = late_attempts
         self.transactions: TransactionManager | None = None
         if settings.transactional_id:
             self.transactions = TransactionManager(
@@ -215,6 +218,8 @@ class Sender:
         self._last_error: ZBrokerError | None = None
         self._loss: ZBrokerError | None = None
         """Why a gapless producer sends nothing more."""
+        if context.settings.gapless:
+            self._take_over_late_attempts()
 
     @property
     def is_empty(self) -> bool:
@@ -415,7 +420,9 @@ class Sender:
     def _on_appended(self, batch: ProducerBatch, reply: messages.Reply) -> None:
         """A batch is in the log, or has left the socket if `acks` is none."""
         self.unacked.remove(batch)
-        self._replaced = None
+        if self._replaced is not None:
+            self._replaced = None
+            self._context.late_attempts.forget_all(self.tp)
         if self._last_error is not None:
             self._last_error = None
             self._probing = False
@@ -441,6 +448,8 @@ class Sender:
             self._split(batch)
         elif is_schema_refusal(error) and self._context.transactions is None:
             self._schema_refusals[batch] = error
+        elif isinstance(error, Conflict) and self._context.settings.gapless:
+            self._stop_at_late_attempt(error)
         elif isinstance(error, Conflict):
             self._fail_replaced(error)
         elif error.retriable:
@@ -512,11 +521,11 @@ class Sender:
     def _fail_misfits(self) -> None:
         """Fails the records that the schema has refused, and has the others sent again in their order."""
         settings = self._context.settings
-        first_sequence = self.unacked[0].sequence
-        may_have_copies = self._sequence_gap or any(batch.maybe_appended for batch in self.unacked)
         if settings.gapless:
             self._stop_at_misfits()
             return
+        first_sequence = self.unacked[0].sequence
+        may_have_copies = self._sequence_gap or any(batch.maybe_appended for batch in self.unacked)
         if settings.idempotent and may_have_copies:
             self._replaced = self._replaced or (self.unacked[0].epoch, first_sequence)
             self._replaced_until = max(self._replaced_until, *(batch.opened_at for batch in self.unacked))
@@ -554,9 +563,26 @@ class Sender:
 
     def _stop_at_misfits(self) -> None:
         """Fails the first batch's misfits as such, and all other records too, so that none gets in behind a misfit."""
+        self._context.late_attempts.add(self.tp, self._context.identity.producer_id, self.unacked)
         batch = self.unacked.popleft()
         self.unacked.extendleft(self._without_misfits(batch, self._schema_refusals.pop(batch)))
         self._loss = OutOfOrderSequence("the topic's schema has refused a record, which leaves a gap")
+        self.fail_all(self._loss)
+
+    def _take_over_late_attempts(self) -> None:
+        """Makes a gapless sender fence the batches that its predecessors have given up."""
+        context = self._context
+        if isinstance(context.identity, ProducerIdentity) and not context.identity.known:
+            context.late_attempts.pass_on(context.identity, context.metadata.cluster_id)
+        self._replaced = context.late_attempts.first(self.tp)
+
+    def _stop_at_late_attempt(self, error: ZBrokerError) -> None:
+        """Fails all records, because the log has a predecessor's batch that the owner may not have seen."""
+        late_attempts = self._context.late_attempts
+        self.cancel_requests()
+        late_attempts.forget_first(self.tp)
+        late_attempts.add(self.tp, self._context.identity.producer_id, self.unacked)
+        self._loss = OutOfOrderSequence(str(error))
         self.fail_all(self._loss)
 
     def _fail_replaced(self, error: ZBrokerError) -> None:
@@ -632,6 +658,7 @@ class Sender:
         """See the module."""
         self._restart_sequences()
         self.epoch += 1
+        self._context.late_attempts.note_epoch(self.epoch)
         self._out_of_order_count = 0
 
 

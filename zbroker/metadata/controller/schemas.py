@@ -6,7 +6,6 @@ from zbroker.errors import InvalidRequest, InvalidTopic
 from zbroker.metadata.records import MetadataRecord, SchemaChanged
 from zbroker.metadata.state import ClusterState, TopicState
 from zbroker.protocol.messages import AlterTopic
-from zbroker.schemas.checker import Checker
 from zbroker.topics import APP_TOPIC_PREFIX
 
 ALL_SCHEMAS_MAX = 8 << 20
@@ -17,7 +16,9 @@ def change_schema(state: ClusterState, topic: TopicState, request: AlterTopic) -
     """Returns the record for the schema that a request sets or removes, unless nothing changes.
 
     Raises:
-        InvalidSchema, InvalidTopic, InvalidRequest: the schema is wrong, or the topic takes none.
+        InvalidSchema: nodes do not accept the schema.
+        InvalidTopic: the topic cannot have a schema.
+        InvalidRequest: the request both sets and removes a schema, or the schemas of all topics are too large.
     """
     schema = request.schema
     if schema is None:
@@ -32,5 +33,7 @@ def change_schema(state: ClusterState, topic: TopicState, request: AlterTopic) -
     others = sum(len(each.schema.text) for each in state.topics.values() if each.schema and each is not topic)
     if others + len(schema.text) > ALL_SCHEMAS_MAX:
         raise InvalidRequest(f"the schemas of all topics may have {ALL_SCHEMAS_MAX >> 20} MiB; remove or shorten some")
+    from zbroker.schemas.checker import Checker  # a node without schemas never imports it
+
     Checker(schema, is_node=True)
     return [SchemaChanged(topic.topic_id, schema)]
