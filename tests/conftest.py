@@ -48,6 +48,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    gc.disable()  # until the tests are collected, which creates millions of objects that all stay
     folder = tempfile.TemporaryDirectory(prefix="zbroker-keys-")
     config.add_cleanup(folder.cleanup)
     set_test_key(Path(folder.name, "cluster.key") if config.getoption("keys") else None)
@@ -84,6 +85,7 @@ def pytest_collection_finish() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000)  # simulations make many objects and few cycles
+    gc.enable()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

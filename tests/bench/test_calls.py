@@ -13,6 +13,7 @@ from bench.probes import calls
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.timed
 def test_no_process_makes_more_calls_than_documented() -> None:
     command = [sys.executable, "-m", "bench.probes.calls", "--check", "bench/results/calls.json"]
     for _ in range(3):  # a stalled machine adds ticks and turns to a run, while new calls are in every run

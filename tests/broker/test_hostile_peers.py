@@ -81,6 +81,7 @@ def changed(rng: random.Random, frames: list[bytes]) -> list[bytes]:
     return [frames[0], msgspec.msgpack.encode(fields), *bodies]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_no_message_of_a_peer_reaches_an_assertion(seed: int) -> None:
     """Nor does a node stop for it."""

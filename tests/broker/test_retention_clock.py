@@ -78,6 +78,7 @@ def test_time_in_which_the_cluster_was_off_does_not_count() -> None:
     assert kept(simulated) == (1, 1)
 
 
+@pytest.mark.slow
 def test_records_grow_old_in_a_cluster_that_never_runs_for_long() -> None:
     simulated = a_topic(retention="1m")
     simulated.produce(b"x")
@@ -91,6 +92,7 @@ def test_records_grow_old_in_a_cluster_that_never_runs_for_long() -> None:
     assert kept(simulated) == (1, 1)
 
 
+@pytest.mark.slow
 def test_what_was_deleted_and_why_is_said_once_a_minute() -> None:
     simulated = a_topic(retention="5m", segment_size="1KiB")
     for _ in range(20):
@@ -113,6 +115,7 @@ def test_what_somebody_deletes_is_said_too() -> None:
     assert said == {"topic": "t", "partition": 0, "records": 2, "before": 2, "reason": "request"}
 
 
+@pytest.mark.slow
 def test_records_are_kept_no_more_than_a_quarter_longer_than_asked_for() -> None:
     """Though by `segment_age` a segment lasts a day, and goes with its last record only."""
     simulated = a_topic(retention="8m", segment_age="1d")

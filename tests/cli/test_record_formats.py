@@ -106,6 +106,7 @@ def test_keys_and_values_come_back_through_text(pairs: list[tuple[bytes, bytes]]
 # JSON ---
 
 
+@pytest.mark.slow
 @given(RECORDS, st.booleans())
 @example(record(None, None), False)
 @example(record(b"\xef\xbb\xbf\0\n\xe2\x80\xa8", b""), True)

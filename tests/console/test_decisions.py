@@ -89,6 +89,7 @@ def test_any_bytes_can_be_shown(data: bytes) -> None:
     assert len(to_json(detail)) < 10 * PREVIEW_BYTES
 
 
+@pytest.mark.slow
 def test_lengths_that_a_value_only_claims_take_no_memory() -> None:
     nested_arrays = (b"\xdc\x7d\x00" * 500).ljust(32_000, b"\xc1")
     tracemalloc.start()

@@ -63,6 +63,7 @@ ROWS = st.tuples(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(ROWS, min_size=1, max_size=4), st.sampled_from(sorted(codecs.BY_NAME.values())))
 def test_records_survive_both_ways(rows, codec):
     data = stamped(rows)

@@ -77,6 +77,7 @@ def check_topics_are_even(target: Assignment, members: dict[str, MemberSubscript
         assert not sizes or max(sizes) - min(sizes) <= 1
 
 
+@pytest.mark.slow
 @given(groups(equal=True))
 def test_equal_subscriptions_are_even_by_topic_and_in_total_and_little_moves(
     case: tuple[dict[str, MemberSubscription], TopicCatalog],

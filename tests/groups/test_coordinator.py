@@ -329,6 +329,7 @@ def test_taking_over_a_group_that_is_well_changes_nothing() -> None:
     assert assigned_partitions(told) == [("a", 0), ("a", 1), ("a", 2)], "it may not have heard what the last one said"
 
 
+@pytest.mark.slow
 def test_a_new_coordinator_looks_at_many_groups_in_slices() -> None:
     harness = CoordinatorHarness(a=1)
     for number in range(2500):

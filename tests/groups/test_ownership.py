@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from groups.simulated_group import GROUP, ScriptedMember, SimulatedGroup, as_plain, check_state
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
@@ -147,4 +148,4 @@ Ownership.TestCase.settings = settings(
     max_examples=150, stateful_step_count=80, deadline=None,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
 )  # fmt: skip
-TestOwnership = Ownership.TestCase
+TestOwnership = pytest.mark.slow(Ownership.TestCase)

@@ -16,6 +16,7 @@ ROUNDS = int(os.environ.get("ZBROKER_ROUNDS", "1"))
 CHUNKS, SEEDS, STEPS = 20, 75, 60
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(1 if CHOSEN else CHUNKS))
 def test_no_history_loses_what_was_flushed(seed: int) -> None:
     size = SEEDS * ROUNDS

@@ -211,6 +211,7 @@ def test_a_damaged_snapshot_is_none() -> None:
 Step = tuple[int, int, int, int]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 2), st.integers(1, 3), st.integers(0, 60),
                           st.integers(0, 9)), max_size=60), st.integers(0, 60))  # fmt: skip
 def test_snapshot_and_headers_lead_to_the_same_state_as_the_whole_log(steps: list[Step], cut: int) -> None:

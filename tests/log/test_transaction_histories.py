@@ -192,6 +192,7 @@ class TransactionHistory(History):
             self.drain()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(20))
 def test_every_reader_sees_what_the_markers_say(seed, monkeypatch):
     for module in (index, outcomes):

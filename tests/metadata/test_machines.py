@@ -80,6 +80,7 @@ def test_spellings_of_hosts(one, other, is_shared):
     assert (group_by_host({"x": one, "y": other})["y"] == "x") == is_shared
 
 
+@pytest.mark.slow
 @given(sizes=st.lists(st.integers(1, 4), min_size=1, max_size=5), replicas=st.integers(1, 4), data=st.data())
 def test_replicas_are_on_as_many_machines_as_there_are_whatever_the_racks(sizes, replicas, data):
     names = [f"{host}{number}" for host, size in zip("abcde", sizes, strict=False) for number in range(size)]

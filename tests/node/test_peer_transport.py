@@ -116,6 +116,7 @@ def descriptors() -> int:
 # Messages ---
 
 
+@pytest.mark.slow
 def test_both_lanes_keep_order_and_bytes(pair: tuple[End, End]) -> None:
     a, b = pair
     chance = random.Random(7)
@@ -165,6 +166,7 @@ def test_at_most_so_many_messages_are_taken_at_once(pair: tuple[End, End]) -> No
     assert [message[0] for message in taken] == [b"%d" % number for number in range(10)]
 
 
+@pytest.mark.slow
 def test_a_data_lane_that_is_full_delays_no_control_message(ports: tuple[int, int]) -> None:
     with (
         End(ports[0], {"b": ports[1]}, most=1) as a,

@@ -80,6 +80,7 @@ def test_the_layout_has_no_hole() -> None:
     assert position == oracle.HEADER == code.HEADER_SIZE
 
 
+@pytest.mark.slow
 @given(
     RECORDS,
     CODECS,
@@ -109,6 +110,7 @@ def test_what_the_code_builds_the_oracle_parses(
     assert validate_batch(batch, max_length=1 << 20).span == len(records)
 
 
+@pytest.mark.slow
 @given(
     RECORDS,
     CODECS,
@@ -143,6 +145,7 @@ def test_what_the_oracle_builds_the_code_parses(
     assert header.visible_max_timestamp == (time if appended else latest)
 
 
+@pytest.mark.slow
 @given(RECORDS, CODECS, st.integers(0, 2**62), I64, I64, st.integers(0, 2**31 - 1))
 def test_a_stamp_is_the_oracles(
     records: list[Any], codec: int, offset: int, time: int, run_time: int, epoch: int
@@ -166,6 +169,7 @@ def test_a_stamp_is_the_oracles(
     assert (batch[:60], batch[100:]) == (before[:60], before[100:])
 
 
+@pytest.mark.slow
 @given(RECORDS, CODECS, st.integers(0, 2**62), st.integers(0, 2**31 - 1), st.integers(0, 2**62))
 def test_set_producer_is_the_same_as_having_encoded_so(
     records: list[Any], codec: int, pid: int, epoch: int, sequence: int
@@ -193,6 +197,7 @@ def test_what_must_stay_apart_stays_apart() -> None:
         assert decode_records(batch, 0, read_header(batch)) == records
 
 
+@pytest.mark.slow
 def test_a_large_batch_makes_the_round_trip() -> None:
     """Larger than any window: 20 MiB, half of them noise."""
     noise = random.Random(1).randbytes(5 << 20)

@@ -237,6 +237,7 @@ def test_no_key_is_lost_and_no_deleted_one_comes_back(seed: int, flushed: bool) 
     world.check_healed()
 
 
+@pytest.mark.slow
 def test_the_histories_are_about_something() -> None:
     """Tombstones go while replicas are away, copies are begun anew, gaps are copied."""
     anew = lost = gaps = 0

@@ -88,6 +88,7 @@ def plant():
     return Plant({node: [one_of("a"), one_of("b"), one_of("c")] for node in NODES})
 
 
+@pytest.mark.slow
 def test_the_services_of_a_dead_controller_move_and_no_other_restarts(plant):
     before = plant.running()
     assert [len(names) for names in before.values()] == [1, 1, 1]
@@ -134,6 +135,7 @@ def test_a_drained_node_ends_its_service_before_another_node_starts_it(plant):
     assert (plant.running()["n2"], plant.copies()) == ([], ["a", "b", "c"])
 
 
+@pytest.mark.slow
 def test_files_that_differ_are_named_and_each_service_runs_once():
     files = {"n1": [one_of("a", ["n2"]), one_of("b")], "n2": [one_of("a", ["n1"])], "n3": []}
     plant = Plant(files)

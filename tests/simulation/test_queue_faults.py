@@ -58,6 +58,7 @@ def test_a_coordinator_that_is_cut_off_confirms_no_ack() -> None:
     assert [attempt.job.offset for attempt in worker.attempts] == [0, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [5, 40])
 def test_a_worker_that_starts_as_the_cluster_fails_goes_on_when_that_is_back(seconds) -> None:
     scenario = QueueScenario()
@@ -76,6 +77,7 @@ def test_a_worker_that_starts_as_the_cluster_fails_goes_on_when_that_is_back(sec
     assert not worker.told
 
 
+@pytest.mark.slow
 def test_a_worker_that_starts_cut_off_from_its_coordinator_is_told_and_can_try_again() -> None:
     scenario = QueueScenario()
     cluster, jobs = scenario.cluster, scenario.put()
@@ -122,6 +124,7 @@ def test_a_job_that_is_damaged_only_at_its_leader_comes_from_another_replica() -
     assert scenario.state.epoch > 0, "nobody has met the damage"
 
 
+@pytest.mark.slow
 def test_a_long_job_runs_once_through_fail_overs() -> None:
     scenario = QueueScenario({"lease": "2s"})
     cluster = scenario.cluster
@@ -138,6 +141,7 @@ def test_a_long_job_runs_once_through_fail_overs() -> None:
     assert (len(slow.attempts), len(other.attempts)) == (1, 0)
 
 
+@pytest.mark.slow
 def test_a_description_says_that_it_lacks_a_partition_without_a_leader() -> None:
     scenario = QueueScenario()
     cluster = scenario.cluster

@@ -110,6 +110,7 @@ def test_a_dead_job_keeps_the_log_until_somebody_decides(way_out: str) -> None:
     wait_until_said(scenario, is_held=False)
 
 
+@pytest.mark.slow
 def test_a_leader_that_does_not_hear_the_coordinator_deletes_nothing() -> None:
     scenario = aging(nodes=3)
     cluster = scenario.cluster

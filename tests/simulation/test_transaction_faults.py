@@ -20,6 +20,7 @@ from zbroker.topics import TRANSACTIONS_TOPIC
 # Reading ---
 
 
+@pytest.mark.slow
 def test_readers_get_what_is_committed_from_every_offset_and_by_push() -> None:
     scene = TransactionScenario(segment_size="1KiB")
     SimulatedConsumer("subscriber", scene.cluster, scene.history, ("t",))
@@ -48,6 +49,7 @@ def test_readers_get_what_is_committed_from_every_offset_and_by_push() -> None:
     assert [value for poll in scene.history.polls for _, value in poll.records] == shown
 
 
+@pytest.mark.slow
 def test_an_open_transaction_holds_readers_back_after_a_restart() -> None:
     scene = TransactionScenario()
     app = scene.app()

@@ -32,6 +32,7 @@ def test_a_node_that_has_no_cluster_yet_says_that_it_has_no_records() -> None:
     assert waits.endswith("; the data folder of n1 is new, and has no records")
 
 
+@pytest.mark.slow
 def test_the_identity_of_a_disk_outlives_a_power_failure() -> None:
     """Votes are kept in the folder in which the identity is: the folder itself has to be on the disk first."""
     for seed in range(20):

@@ -116,6 +116,7 @@ def test_flushed_records_are_set_aside_without_fsync_always_too():
     assert kept_by(site.healthy[0]) == kept != b""
 
 
+@pytest.mark.slow
 def test_an_old_epoch_table_is_corrected_from_the_batches():
     site = Site()
     disk = site.harmed.disk

@@ -215,6 +215,7 @@ def left_alone() -> tuple[Scenario, Machine, Machine]:
     return scenario, leader, follower
 
 
+@pytest.mark.slow
 def test_a_leader_alone_in_its_isr_asks_the_controller_whether_an_eligible_replica_leads() -> None:
     scenario, old, follower = left_alone()
     old.freeze()

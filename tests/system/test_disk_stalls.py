@@ -76,6 +76,7 @@ def test_a_new_leader_does_not_wait_for_a_follower_whose_disk_stalls() -> None:
     scenario.heal()
 
 
+@pytest.mark.slow
 def test_where_all_disks_stall_everything_goes_on_once_they_answer() -> None:
     scenario = Scenario()
     scenario.takes()

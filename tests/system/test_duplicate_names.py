@@ -52,6 +52,7 @@ def test_a_twin_that_comes_while_the_voter_restarts_does_not_keep_it_out() -> No
         scenario.cluster.run_until(scenario.in_sync, 20, "all in sync")
 
 
+@pytest.mark.slow
 def test_a_twin_does_not_take_the_place_of_a_node_that_restarts_and_does_not_vote() -> None:
     scenario = Scenario(nodes=4, replicas=4, min_insync=2)
     node = scenario.cluster.machines["n4"]

@@ -135,6 +135,7 @@ def test_a_deposed_leader_names_no_end() -> None:
     scenario.heal()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_what_was_acknowledged_outlives_a_power_failure_of_all(seed: int) -> None:
     """NS#7564: every machine loses its power at the moment of an acknowledgement."""

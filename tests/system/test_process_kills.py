@@ -134,7 +134,6 @@ def test_the_leader_and_then_its_successor_are_killed(cluster: ClusterProcesses)
         assert work.not_acknowledged() == []
 
 
-@pytest.mark.smoke
 def test_all_nodes_are_killed_at_the_same_instant(cluster: ClusterProcesses) -> None:
     topic = create(cluster, "t", partitions=2)
     with working(cluster.servers, topic, partitions=2) as work:

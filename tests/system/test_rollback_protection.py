@@ -64,6 +64,7 @@ def test_a_snapshot_of_a_running_node_is_refused_after_an_orderly_stop() -> None
     is_refused(scenario, victim)
 
 
+@pytest.mark.slow
 def test_a_snapshot_of_a_running_node_is_refused_after_a_crash_once_it_is_old_enough() -> None:
     scenario = Scenario()
     victim = scenario.followers[0]

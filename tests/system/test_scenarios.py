@@ -119,6 +119,7 @@ def test_a_node_that_is_given_a_partition_while_it_closes_its_logs_still_stops()
     cluster.run_until(lambda: not machine.is_up, 60, "it has stopped")
 
 
+@pytest.mark.slow
 def test_a_controller_that_stops_lets_go_of_what_it_has_handed_over() -> None:
     """Its own request is answered before its partitions follow the answer: it must not finish what others lead."""
     scenario = Scenario()

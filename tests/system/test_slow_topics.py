@@ -41,6 +41,7 @@ def test_an_idle_node_flushes_only_its_run_time(site):
     assert flushes_in_a_minute(site, lambda: None).keys() == {segment_of(METADATA)}
 
 
+@pytest.mark.slow
 def test_a_record_costs_one_flush_and_its_loss_is_noticed_after_a_minute(site):
     folder = partition_folder(site.topic_id, 0)
     machine = site.leader

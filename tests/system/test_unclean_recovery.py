@@ -167,6 +167,7 @@ def test_a_consumer_that_had_read_lost_records_is_told() -> None:
     assert (details["first"], details["next"]) == (4, 6)
 
 
+@pytest.mark.slow
 def test_kills_lose_nothing_that_was_written() -> None:
     """Nobody can tell a kill from a power failure; what the system had is all there."""
     scenario = Scenario(fsync="never")

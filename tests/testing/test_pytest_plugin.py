@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from zbroker.testing.simulator.clients import SimulatedAdmin, SimulatedConsumer, SimulatedProducer
 from zbroker.testing.simulator.cluster import SimulatedCluster
 from zbroker.testing.simulator.history import History, check
@@ -9,6 +11,7 @@ from zbroker.testing.simulator.history import History, check
 pytest_plugins = ["zbroker.testing.pytest_plugin"]
 
 
+@pytest.mark.slow
 def test_a_kill_loses_nothing(zbroker_simulation: SimulatedCluster) -> None:
     cluster, history = zbroker_simulation, History()
     SimulatedAdmin("admin", cluster).create_topic("sales", partitions=2)

@@ -168,6 +168,7 @@ def test_a_marker_is_repeated_for_long_only_by_a_node_that_still_coordinates(is_
     assert site.values() == [b"a"]
 
 
+@pytest.mark.slow
 def test_a_partition_without_a_leader_holds_the_next_transaction_until_its_topic_is_deleted():
     site = Site(replicas=1)
     site.write(b"a")
@@ -310,6 +311,7 @@ def test_a_later_commit_does_not_commit_the_transaction_whose_marker_was_lost():
     assert site.values() == []
 
 
+@pytest.mark.slow
 def test_a_producer_goes_on_within_its_timeout_where_its_last_marker_was_lost():
     site = Site(replicas=2, min_insync=1)
     site.write(b"a")

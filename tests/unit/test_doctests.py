@@ -5,6 +5,7 @@ from __future__ import annotations
 import doctest
 import importlib
 import pkgutil
+from pathlib import Path
 
 import pytest
 
@@ -17,7 +18,18 @@ MODULES = sorted(
 )
 
 
-@pytest.mark.parametrize("name", MODULES)
+def has_examples(name: str) -> bool:
+    path = Path(zbroker.__file__).parents[1].joinpath(*name.split("."))
+    source = path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
+    return b">>> " in source.read_bytes()
+
+
+def test_every_module_can_be_imported() -> None:
+    for name in MODULES:
+        assert importlib.import_module(name).__name__ == name
+
+
+@pytest.mark.parametrize("name", list(filter(has_examples, MODULES)))
 def test_examples(name: str) -> None:
     module = importlib.import_module(name)
     assert doctest.testmod(module).failed == 0

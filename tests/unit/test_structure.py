@@ -58,6 +58,7 @@ def reachable(module: str, graph: dict[str, set[str]]) -> set[str]:
     return found
 
 
+@pytest.mark.slow
 def test_no_two_modules_import_each_other() -> None:
     graph = {name: set(imports(tree)) for name, tree in modules().items()}
     reached = {name: reachable(name, graph) for name in graph}
@@ -67,6 +68,7 @@ def test_no_two_modules_import_each_other() -> None:
     assert not cycles
 
 
+@pytest.mark.slow
 def test_a_class_with_many_methods_is_named_with_its_reason() -> None:
     methods = {
         f"{name}.{node.name}": sum(isinstance(item, ast.FunctionDef | ast.AsyncFunctionDef) for item in node.body)
@@ -85,6 +87,7 @@ def sets_state(node: ast.AST) -> bool:
     return False
 
 
+@pytest.mark.slow
 def test_every_class_that_sets_a_state_is_checked_against_its_table() -> None:
     found = {
         node.name

@@ -225,6 +225,7 @@ def test_any_text_is_read_or_refused(text: str) -> None:
             assert str(problem).startswith("found ")
 
 
+@pytest.mark.slow
 @given(st.lists(st.builds(Address, HOSTS, st.integers(1, 65535)), min_size=1, unique=True))
 def test_servers_read_back(servers: list[Address]) -> None:
     texts = [str(server) for server in servers]

@@ -111,6 +111,7 @@ ROWS = st.builds(
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @example(given_to=[b"a", b"bb"])
 @given(given_to=st.lists(PLAIN | KEYED | ROWS, min_size=1, max_size=12))
 def test_a_pen_puts_in_whatever_it_is_given(given_to: list[Any]) -> None:

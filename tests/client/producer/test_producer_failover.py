@@ -53,6 +53,7 @@ def test_after_a_crash_it_goes_on_with_the_push(seed: int) -> None:
     producer.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5), ids=lambda seed: f"seed{seed}")
 def test_what_is_under_way_to_a_frozen_leader_goes_to_the_next_one_with_the_push(seed: int) -> None:
     world, producer = started(seed)
@@ -141,6 +142,7 @@ def test_while_nobody_leads_nothing_spins() -> None:
     producer.check()
 
 
+@pytest.mark.slow
 def test_a_leader_that_restarts_in_its_place_is_found_soon() -> None:
     world, producer = started(nodes=1)
     producer.keep_sending()

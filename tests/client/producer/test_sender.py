@@ -463,6 +463,7 @@ def test_linger_is_measured_from_a_batchs_first_record() -> None:
     assert 0.5 <= world.now - start < 0.6
 
 
+@pytest.mark.slow
 @given(seed=st.integers(0, 2**32))
 def test_whatever_the_network_does_no_record_is_lost_doubled_or_reordered(seed: int) -> None:
     rng = random.Random(seed)

@@ -125,6 +125,7 @@ def test_a_value_that_is_no_lock_is_never_overwritten(value):
     assert program.table.items() == {b"k": value}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (2, 3, 4))])
 def test_holders_never_overlap_and_numbers_rise_through_faults(seed):
     scenario = Scenario(seed, cleanup="compact")

@@ -578,6 +578,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["simulated", "real"])
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(steps=STEPS, room=st.sampled_from([1, 400, 1 << 20]), size=st.sampled_from([300, 900]))

@@ -592,4 +592,4 @@ class AnyDecisions(RuleBasedStateMachine):
 
 
 AnyDecisions.TestCase.settings = settings(max_examples=80, stateful_step_count=40, deadline=None)
-TestAnythingHappens = AnyDecisions.TestCase
+TestAnythingHappens = pytest.mark.slow(AnyDecisions.TestCase)

@@ -36,6 +36,7 @@ def loads(names: str, racks: str = "") -> dict[str, NodeLoad]:
     return {name: NodeLoad(racks[at] if racks else None) for at, name in enumerate(names)}
 
 
+@pytest.mark.slow
 def test_copies_and_leaderships_are_spread_evenly() -> None:
     uneven = {}
     for count, partitions, replicas in product(range(1, 10), range(1, 31), (1, 2, 3)):

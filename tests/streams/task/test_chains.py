@@ -153,6 +153,7 @@ def test_a_record_is_paired_again_when_the_other_side_is_corrected(how, options)
     assert (values(test), test.warnings) == ([[None], [1], [2]], [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("joined", [{"how": "asof", "ttl": "1m"}, {"how": "left", "within": "0"}])
 def test_what_corrections_need_is_forgotten_after_the_lateness(joined):
     app = App("app")

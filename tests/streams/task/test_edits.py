@@ -50,6 +50,7 @@ def test_a_new_step_in_front_of_a_window_gets_only_records(requests):
         assert counts(test) == [("a", 0, 60_000, 4)]
 
 
+@pytest.mark.slow
 def test_a_filter_moves_across_a_key_only_while_no_records_are_between_the_stages():
     refused = []
     for requests in range(REQUESTS):

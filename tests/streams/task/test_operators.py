@@ -132,6 +132,7 @@ def test_calendar_windows(windows: Any, start: str, end: str) -> None:
     assert found == tuple(datetime.fromisoformat(one).timestamp() * 1000 for one in (start, end))
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(st.lists(st.tuples(st.integers(0, 100), st.booleans()), max_size=15))
 def test_sessions_are_those_of_the_sorted_records(records: list[tuple[int, bool]]) -> None:

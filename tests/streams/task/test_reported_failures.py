@@ -156,6 +156,7 @@ def test_a_kill_before_the_first_commit_skips_nothing() -> None:
     assert values(test) == [[1, 1]]
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(st.integers(1, 20), st.integers(0, 30), st.integers(0, 10**9), st.lists(st.integers(0, 99), max_size=20))
 def test_hopping_windows_of_any_size_hop_and_origin(hop: int, more: int, origin: int, moments: list[int]) -> None:
@@ -189,6 +190,7 @@ def test_one_record_and_then_silence_gives_a_result(seconds: int, partitions: in
     assert counts(test) == [("k", 0, seconds * 1000, 1)]
 
 
+@pytest.mark.slow
 def test_a_replay_of_a_day_gives_what_the_day_gave() -> None:
     """sql-flow PR #234"""
     found = []
@@ -344,6 +346,7 @@ def test_closed_windows_and_sent_results_are_freed(kind: str) -> None:
     assert len(sizes) == 1
 
 
+@pytest.mark.slow
 def test_a_hundred_tasks_share_one_limit_of_memory() -> None:
     """kafka PR #12925"""
     with hoarder(memory="2MiB").simulate(partitions=100) as test:

@@ -58,6 +58,7 @@ def test_a_slow_stream_writes_in_proportion_to_its_records():
     assert found[1] < 2 * found[0] < 40
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crash", [False, True])
 def test_a_long_window_behind_resting_senders_closes_on_time(crash):
     test = window_counter(tumbling("1h"), rekey=True).simulate(partitions=2)
@@ -81,6 +82,7 @@ def test_time_goes_on_for_lateness_while_nothing_is_open():
     assert (len(counts(test)), times(test)) == (1, [300_000])
 
 
+@pytest.mark.slow
 def test_a_receiver_does_not_run_ahead_of_the_results_that_a_resting_sender_holds():
     test = chained().simulate(partitions=2)
     send_at(test, 0, 240_000)

@@ -126,6 +126,7 @@ def test_one_partial_aggregate_crosses_the_shuffle_for_many_records():
     assert committed(test).counts.processed == 1
 
 
+@pytest.mark.slow
 def test_hopping_windows_cost_the_same_however_many_overlap():
     def cost(size):
         test = counting(hopping(f"{size}s", "1s")).simulate()
@@ -137,6 +138,7 @@ def test_hopping_windows_cost_the_same_however_many_overlap():
     assert cost(100) < 1.5 * cost(10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [1, -1], ids=["in order", "backwards"])
 def test_open_sessions_cost_their_number(order):
     def cost(sessions):
