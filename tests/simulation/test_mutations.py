@@ -15,6 +15,7 @@ from broker import test_turns
 from simulation.faults import PROCESS, Profile
 from simulation.run import Simulation, simulate
 from simulation.scenario import Scenario, cut_off_with_a_record
+from system.test_first_writes import move
 
 from zbroker.broker.cluster import node_identity
 from zbroker.broker.cluster import peer_connections as mesh_module
@@ -404,6 +405,7 @@ MISTAKES: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
     (count_age_by_wall_clocks, "clocks", 0),
     (tell_the_log_start_with_records_only, "clocks", 0),
     (take_torn_writes_for_damage, "dark", 0),
+    (take_torn_writes_for_damage, "disk", 20),
     (write_now_without_writing, "dark", 0),
     (commit_alone_despite_followers, "dark", 0),
     (count_an_interrupted_send_as_unsent, "calm", 0),
@@ -416,23 +418,13 @@ MISTAKES: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
     (leave_a_new_folder_unflushed, "empty", 0),
 ]
 """Each with a profile that meets it, and the seed to begin with: one that noticed when it was looked for."""
-RARE: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
-    (lead_on_after_a_restart, DEPOSED, 0),
-    (ignore_pending, "mixed", 165),
-    (take_torn_writes_for_damage, "disk", 20),
-]
-"""Those that matter in one seed of twenty or less: tests of their own layer notice them each time."""
 SEEDS = 40
 SLIPS = ("AttributeError", "TypeError", "NameError")
 """What a mistake says that no longer fits the code: it would be noticed whatever it does."""
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("mistake", "profile", "first"),
-    [*MISTAKES, *(pytest.param(*rare, marks=pytest.mark.soak) for rare in RARE)],
-    ids=lambda each: getattr(each, "__name__", each),
-)
+@pytest.mark.soak
+@pytest.mark.parametrize(("mistake", "profile", "first"), MISTAKES, ids=lambda each: getattr(each, "__name__", each))
 def test_a_mistake_is_noticed(
     monkeypatch: Patch, mistake: Callable[[Patch], None], profile: str | Profile, first: int
 ) -> None:
@@ -445,14 +437,14 @@ def test_a_mistake_is_noticed(
     pytest.fail(f"nobody noticed in {SEEDS} seeds: {mistake.__doc__}")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("mistake", [forget_sequences_of_a_turn, count_a_turn_as_written])
 def test_a_mistake_in_a_turn_of_many_batches_is_noticed(monkeypatch: Patch, mistake: Callable[[Patch], None]) -> None:
     monkeypatch.setattr("simulation.run.FLEET_SHARE", 1.0)
     test_a_mistake_is_noticed(monkeypatch, mistake, "network", 0)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_mistakes_are_noticed_where_all_topics_take_the_fast_path(monkeypatch: Patch) -> None:
     real = Simulation._make_topic
     monkeypatch.setattr(
@@ -465,7 +457,7 @@ def test_mistakes_are_noticed_where_all_topics_take_the_fast_path(monkeypatch: P
             test_a_mistake_is_noticed(patch, mistake, "network", 0)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_folder_that_is_an_older_copy_and_is_believed_is_noticed(monkeypatch: Patch) -> None:
     """Nobody looks which history a disk continues, or compares logs after a restart, which would protect them too."""
     trust_a_restarted_replica(monkeypatch)
@@ -531,3 +523,55 @@ def test_votes_that_are_forgotten_at_the_start_are_noticed(monkeypatch: Patch) -
     forget_votes_at_start(monkeypatch)
     with pytest.raises(InvariantViolated, match=r"election-safety: n. voted for n. in epoch"):
         vote_twice_around_a_restart()
+
+
+def restart_the_only_replica_at_once() -> None:
+    """The leader is back before the controller has missed it."""
+    scenario = Scenario(replicas=1)
+    scenario.takes()
+    leader = scenario.leader
+    leader.lose_power()
+    leader.start()
+    scenario.cluster.run(3)
+    scenario.takes()
+    scenario.heal()
+
+
+def write_while_a_join_is_unconfirmed() -> None:
+    """The controller adds a follower to the ISR, and the leader hears from neither of them any more."""
+    scenario = Scenario(replicas=2, min_insync=1, session_timeout=3000)
+    cluster = scenario.cluster
+    controller = scenario.controller
+    move(scenario, [name for name in cluster.names if name != controller.name])
+    leader = scenario.leader
+    (follower,) = scenario.followers
+    follower.kill()
+    cluster.run_until(lambda: scenario.in_sync(leader.name), 30, "the leader is alone")
+    scenario.takes()
+    follower.start()
+    partition = leader.broker.replica_manager.find(scenario.topic_id, 0)
+    cluster.run_until(lambda: partition.leader.proposed is not None, 20, "the join is proposed")
+    cluster.network.cut(controller.name, leader.name)
+    scenario.cut((leader, follower))
+    cluster.run_until(scenario.in_sync, 5, "the follower has joined")
+    follower.kill()  # so the controller has no majority to remove it again
+    scenario.send()
+    follower.start()
+    scenario.heal()
+
+
+@pytest.mark.parametrize(
+    ("mistake", "script", "rule"),
+    [
+        (lead_on_after_a_restart, restart_the_only_replica_at_once, "election-safety"),
+        (ignore_pending, write_while_a_join_is_unconfirmed, "committed-on-isr"),
+    ],
+)
+def test_a_rare_mistake_is_noticed_by_script(
+    monkeypatch: Patch, mistake: Callable[[Patch], None], script: Callable[[], None], rule: str
+) -> None:
+    """Fewer than one seed in twenty meets these mistakes."""
+    script()
+    mistake(monkeypatch)
+    with pytest.raises(InvariantViolated, match=f"^{rule}"):
+        script()

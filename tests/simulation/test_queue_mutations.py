@@ -228,7 +228,7 @@ RARE: list[tuple[Callable[[Patch], None], str, Callable[[], None]]] = [
 SEEDS = 40
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("mistake", "rule", "profile", "nodes", "first"), MISTAKES, ids=[each[0].__name__ for each in MISTAKES]
 )
