@@ -287,8 +287,9 @@ components:
     Refused:
       description: >-
         400 malformed, 401 no or wrong credentials, 403 no right or a foreign origin, 404 no such topic, partition or
-        key, 405 another method, 408 too slow, 411 no Content-Length, 412 a condition does not hold, 413 too large,
-        415 compressed, 422 the topic refuses the record, 429 too many requests, 431 too many headers
+        key, 405 another method, 408 too slow, 409 CSV without `limit` would lack damaged records, 411 no Content-Length,
+        412 a condition does not hold, 413 too large, 415 compressed, 422 the topic refuses the record,
+        429 too many requests, 431 too many headers
       content:
         application/problem+json:
           schema: {$ref: "#/components/schemas/Problem"}
