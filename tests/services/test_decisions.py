@@ -65,12 +65,21 @@ def test_a_run_in_the_far_future_does_not_end_the_schedule():
     assert runs_of(schedule, minutes(at("2027-01-01T09:00"), 1)) == [at("2027-01-02T02:00")]
 
 
-def test_three_ends_within_five_minutes_fail_until_five_minutes_of_running():
+def test_a_service_that_runs_for_five_minutes_between_its_ends_does_not_fail():
     history = History()
-    for now in (0, 200, 400):
-        history.on_exit(Exit(0, now), is_scheduled=False)
-    assert not history.is_failing
-    history.on_exit(Exit(0, 450), is_scheduled=False)
+    for now in range(0, DAY, 300):
+        history.on_running(300)
+        history.on_exit(Exit(1, now), is_scheduled=False)
+        assert not history.is_failing
+
+
+@pytest.mark.parametrize("ran_s", [1, 200, 299])
+def test_three_ends_fail_until_five_minutes_of_running(ran_s):
+    history = History()
+    for number in range(3):
+        assert not history.is_failing
+        history.on_running(ran_s)
+        history.on_exit(Exit(0, number * ran_s), is_scheduled=False)
     history.on_running(299)
     assert history.is_failing
     history.on_running(300)

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import signal
-from collections import deque
 from typing import NamedTuple
 
 FAILING_ENDS = 3
 FAILING_WINDOW_S = 300.0
-"""So many ends within this time are a failure, and running for this long ends the failure."""
+"""So many ends are a failure, unless the service has run for this long in between. Such a run also ends the failure."""
 OVERDUE_S = 3600.0
 """A scheduled run that has held up the next run for this long is a failure. If it hangs, no run would ever follow."""
 
@@ -40,7 +39,7 @@ class History:
     def __init__(self) -> None:
         self.last_exit: Exit | None = None
         self.is_failing = False
-        self._ends: deque[float] = deque(maxlen=FAILING_ENDS)
+        self._ends = 0
 
     def on_exit(self, end: Exit, *, is_scheduled: bool) -> None:
         """Notes an end. For a service that should always run, status 0 is an end like any other."""
@@ -48,8 +47,8 @@ class History:
         if is_scheduled:
             self.is_failing = end.status != 0
             return
-        self._ends.append(end.at)
-        if len(self._ends) == FAILING_ENDS and end.at - self._ends[0] <= FAILING_WINDOW_S:
+        self._ends += 1
+        if self._ends >= FAILING_ENDS:
             self.is_failing = True
 
     def on_running(self, seconds: float) -> None:
@@ -64,4 +63,4 @@ class History:
     def forgive(self) -> None:
         """Ends a failure."""
         self.is_failing = False
-        self._ends.clear()
+        self._ends = 0
