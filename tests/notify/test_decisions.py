@@ -8,9 +8,10 @@ import pytest
 
 from zbroker.client.records import ClusterDescription, Finding, Record
 from zbroker.notify import messages, silence, tracker
+from zbroker.notify.context import NotifySettings
 from zbroker.notify.messages import RecordDigest
 from zbroker.notify.pacing import BURST, RETRY_MAX_S, Pacer
-from zbroker.notify.problems import combine, observe_cluster, observe_outage
+from zbroker.notify.problems import combine, observe_cluster, observe_outage, observe_topic
 from zbroker.notify.reports import report
 from zbroker.notify.silence import SilenceDetector
 from zbroker.notify.tracker import ProblemTracker
@@ -19,6 +20,7 @@ AFTER_S = 120
 PROBE_S = 5
 MINUTE = 60
 HOUR = 3600
+DAY = 24 * HOUR
 
 
 def down(node):
@@ -40,8 +42,9 @@ NO_ANSWER = observe_outage("timed out")
 
 
 class Copy:
-    def __init__(self):
-        self.tracker = ProblemTracker(AFTER_S)
+    def __init__(self, silent=("readings",), topics=("alarms",)):
+        settings = NotifySettings("", 10, AFTER_S, dict.fromkeys(silent, 600_000), topics, None, None)
+        self.tracker = ProblemTracker(AFTER_S, settings.watches)
         self.pacer = Pacer(1.5 * PROBE_S, AFTER_S)
         self.reaches_service = True
 
@@ -261,7 +264,7 @@ def test_whichever_copies_restart_beginnings_and_ends_alternate(seed):
 def writing(detector, *keys, is_readable=True):
     def observe(now):
         for key in keys:
-            detector.on_record(key)
+            detector.on_record(key, 0)
         return combine([WELL, detector.observe(now, is_readable=is_readable)])
 
     return observe
@@ -292,7 +295,7 @@ def test_time_in_which_the_topic_cannot_be_read_silences_no_key(site, detector):
 
 @pytest.mark.parametrize(("age_s", "told_at"), [(-(10**9), 600), (100, 500), (10**9, 300)])
 def test_a_key_from_before_the_start_gets_between_half_and_all_of_its_limit(site, detector, age_s, told_at):
-    detector.on_old_record(b"oven", age_s)
+    detector.on_old_record(b"oven", age_s, 0)
     site.run(20 * MINUTE, writing(detector))
     (time,) = site.times
     assert told_at <= time <= told_at + 20
@@ -300,12 +303,12 @@ def test_a_key_from_before_the_start_gets_between_half_and_all_of_its_limit(site
 
 @pytest.mark.parametrize("has_old_record", [True, False])
 def test_a_restart_does_not_take_a_silent_key_to_have_returned(site, detector, has_old_record):
-    detector.on_record(b"oven")
+    detector.on_record(b"oven", 0)
     site.run(20 * MINUTE, writing(detector))
     site.copies = [Copy()]
     detector = SilenceDetector("readings", 600_000)
     if has_old_record:
-        detector.on_old_record(b"oven", 1200)
+        detector.on_old_record(b"oven", 1200, 0)
     site.run(20 * MINUTE, writing(detector))
     site.run(20 * MINUTE, WELL)  # a copy without --silent
     assert site.titles == ["silent readings"]
@@ -314,23 +317,99 @@ def test_a_restart_does_not_take_a_silent_key_to_have_returned(site, detector, h
 
 
 def test_reading_the_history_again_does_not_take_a_silent_key_to_have_returned(site, detector):
-    detector.on_record(b"oven")
+    detector.on_record(b"oven", 0)
     site.run(20 * MINUTE, writing(detector))
-    detector.on_old_record(b"oven", 1200)
+    detector.on_old_record(b"oven", 1200, 0)
     site.run(20 * MINUTE, writing(detector))
     assert site.titles == ["silent readings"]
 
 
 def test_reading_the_history_again_and_again_does_not_hide_a_silent_key(site, detector):
-    detector.on_record(b"oven")
+    detector.on_record(b"oven", 0)
     for minutes in range(4, 24, 4):
         site.run(4 * MINUTE, writing(detector))
-        detector.on_old_record(b"oven", minutes * MINUTE)
+        detector.on_old_record(b"oven", minutes * MINUTE, 0)
     assert site.titles == ["silent readings"]
 
 
+def start_after(saved, *records):
+    """Returns a detector with a limit of two days. `records` are the age and the timestamp of the oven's records."""
+    detector = SilenceDetector("readings", 2 * DAY * 1000)
+    for age_s, timestamp in records:
+        detector.on_old_record(b"oven", age_s, timestamp)
+    detector.resume(saved)
+    detector.observe(0, is_readable=True)
+    return detector
+
+
+def is_silent_at(detector, now):
+    return bool(detector.observe(now, is_readable=True).problems)
+
+
+@pytest.mark.parametrize(
+    ("records", "day"),
+    [([(DAY, 7)], 3), ([(10**9, 7)], 3), ([(-(10**9), 7)], 5)],
+    ids=["right timestamp", "far too old", "in the future"],
+)
+def test_a_dead_device_is_told_in_a_plant_that_runs_ten_hours_a_day(records, day):
+    saved = {}
+    days = []
+    for _ in range(day):
+        detector = start_after(saved, *records)
+        days.append(is_silent_at(detector, 10 * HOUR))
+        saved = detector.silences()
+    assert days.index(True) == day - 1
+
+
+@pytest.mark.parametrize("records", [[(14 * DAY, 7)], []], ids=["in the history", "before the history"])
+def test_a_saved_silence_leaves_a_device_the_time_to_start(records):
+    detector = start_after({"oven": silence.Silence(2 * DAY - 1, 7)}, *records)
+    assert not is_silent_at(detector, silence.START_GRACE_S - 1)
+    assert is_silent_at(detector, silence.START_GRACE_S)
+
+
+@pytest.mark.parametrize(("seconds", "timestamp"), [(8 * HOUR, 7), (47 * HOUR, 8)], ids=["holiday", "has written"])
+def test_a_working_device_keeps_half_of_its_limit_after_a_holiday(seconds, timestamp):
+    detector = start_after({"oven": silence.Silence(seconds, 7)}, (15 * DAY, 7), (14 * DAY, timestamp))
+    assert not is_silent_at(detector, DAY - 1)
+
+
+def test_a_saved_silence_does_not_bring_back_a_retired_key():
+    detector = start_after({})
+    detector.on_tombstone(b"oven")
+    detector.resume({"oven": silence.Silence(DAY, 7)})
+    assert not is_silent_at(detector, 3 * DAY)
+
+
+def open_two_problems(site, detector):
+    detector.on_record(b"oven", 0)
+    site.run(20 * MINUTE, writing(detector))
+    site.run(5 * MINUTE, combine([WELL, observe_topic("alarms", "no such topic")]))
+    assert site.titles == ["silent readings", "unreadable alarms"]
+
+
+def test_the_problems_of_removed_options_are_closed_once(site, detector):
+    open_two_problems(site, detector)
+    site.copies = [Copy(silent=(), topics=("readings",)) for _ in site.copies]
+    site.run(55 * MINUTE, WELL)
+    assert len(site.inbox) == 2
+    site.run(2 * HOUR, WELL)
+    assert site.titles[2:] == ["2 problems resolved"]
+    assert site.body(2).startswith("No longer watched: oven has not written")
+    assert not any(entry.is_open for entry in site.shared.values())
+
+
+def test_a_copy_without_the_options_leaves_their_problems_to_the_others_also_after_an_outage(site, detector):
+    open_two_problems(site, detector)
+    site.copies.append(Copy(silent=(), topics=()))
+    site.run(2 * HOUR, WELL)
+    site.run(2 * HOUR, NO_ANSWER)
+    site.run(HOUR, WELL)
+    assert set(site.titles[2:]) == {"unavailable", "resolved: unavailable"}
+
+
 def test_a_tombstone_retires_a_key(site, detector):
-    detector.on_record(b"oven")
+    detector.on_record(b"oven", 0)
     detector.on_tombstone(b"oven")
     site.run(20 * MINUTE, writing(detector))
     assert site.inbox == []
@@ -339,7 +418,7 @@ def test_a_tombstone_retires_a_key(site, detector):
 def test_keys_are_bounded_and_long_keys_stay_apart(detector, monkeypatch):
     monkeypatch.setattr(silence, "KEYS_MAX", 3)
     for number in range(5):
-        detector.on_record(b"x" * 100 + b"%d" % number)
+        detector.on_record(b"x" * 100 + b"%d" % number, 0)
     detector.observe(0, is_readable=True)
     observation = detector.observe(600, is_readable=True)
     assert len(observation.problems) == 3

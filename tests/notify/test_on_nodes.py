@@ -7,11 +7,13 @@ import json
 import os
 import subprocess
 import sys
+import zlib
 
 import pytest
 from support.inboxes import SECRET, MailServer, Webhook
 
 from zbroker import Admin, KeyValueTable, Producer
+from zbroker.notify.shared_ledger import ledger_topic
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import ClusterProcesses, running_node, wait_for
 
@@ -245,6 +247,25 @@ def test_a_missing_topic_a_silent_key_and_its_return_are_told(node, admin, send,
 
     wait_for(has_returned, PATIENCE, "the return")
     assert titles(webhook)[2] == "resolved: silent readings"
+
+
+def test_a_saved_silence_is_continued_and_saved_again(key, node, admin, stack, start):
+    webhook = stack.enter_context(Webhook())
+    admin.create_topic("readings")
+    topic = ledger_topic(admin.cluster().id)
+    admin.create_topic(topic, 1, cleanup="compact")
+    table = stack.enter_context(KeyValueTable(node.servers, topic, key=key))
+    row = "silent.readings.3600000"
+    table.put(row, zlib.compress(b'[["oven",[3599,7]]]'))
+    start(node.servers, webhook.url, "--silent", "readings=1h")
+
+    def saved():
+        return dict(json.loads(zlib.decompress(table.get(row).value)))
+
+    wait_for(lambda: saved() != {"oven": [3599, 7]}, PATIENCE, "the new row")
+    seconds, timestamp = saved()["oven"]
+    assert 45 * 60 <= seconds < 50 * 60
+    assert timestamp == 7
 
 
 def test_findings_and_the_heartbeat_require_an_administrator(tmp_path, node, admin, stack, start):

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from zbroker import Admin
+from zbroker.notify.problems import SILENT, UNREADABLE, ProblemId, watch_id
 
 TICK_S = 0.25
 """How often the threads look for work."""
@@ -25,6 +26,12 @@ class NotifySettings:
     heartbeat: str | None
 
     @property
+    def watches(self) -> list[ProblemId]:
+        """What `--silent` and `--topic` watch."""
+        watches = [watch_id(SILENT, topic) for topic in self.silent]
+        return watches + [watch_id(UNREADABLE, topic) for topic in (*self.silent, *self.topics)]
+
+    @property
     def probe_interval_s(self) -> float:
         """How often the cluster is asked."""
         shortest_s = min([self.after_s, *(limit_ms / 1000 for limit_ms in self.silent.values())])
@@ -41,7 +48,7 @@ class Context:
     """What the threads share.
 
     Attributes:
-        admin: is replaced once it has ended, so no thread keeps it.
+        admin: a thread must not keep this client, because it is replaced after the nodes have refused its key.
         cluster_name: the servers, until a node has answered.
         cluster_id: None while the cluster is unavailable.
     """

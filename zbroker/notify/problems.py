@@ -30,6 +30,11 @@ UNAVAILABLE = ProblemId("unavailable")
 NOT_ADMIN = ProblemId("not_admin")
 
 
+def watch_id(code: str, topic: str) -> ProblemId:
+    """Returns the name under which the ledger notes that a copy watches a topic for `SILENT` or `UNREADABLE`."""
+    return ProblemId("watched", topic, code)
+
+
 class Problem(NamedTuple):
     """A problem in words. `unhealthy` is as in a finding."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from math import inf
 from typing import Any
 
@@ -13,7 +14,8 @@ from zbroker.errors import Diverged, MemberFenced, NotOwned, TopicChanged, ZBrok
 from zbroker.notify.context import TICK_S, Context
 from zbroker.notify.problems import Observation
 from zbroker.notify.sender import Sender
-from zbroker.notify.silence import KEYS_MAX, SilenceDetector
+from zbroker.notify.shared_ledger import SavedSilences, ledger_topic
+from zbroker.notify.silence import KEYS_MAX, SAVE_EVERY_S, SilenceDetector
 
 RETRY_S = 2.0
 HISTORY_RECORDS = 100_000
@@ -144,6 +146,9 @@ class SilenceReader(TopicReader):
         self._detector = SilenceDetector(topic, context.settings.silent[topic])
         self._mutex = threading.Lock()
         self._is_following = False
+        self._has_resumed = False
+        self._save_at = -inf
+        self._saving_error = ""
 
     def observe(self, now: float, *, has_leaders: bool) -> Observation:
         """Returns the silent keys. Any thread may call it."""
@@ -189,6 +194,35 @@ class SilenceReader(TopicReader):
             if not self._is_following:
                 positions = consumer.position()
                 self._is_following = all(positions.get((topic, number), 0) >= end for number, end in ends.items())
+            if self._is_following and self._detector.needs_saving and time.monotonic() >= self._save_at:
+                self._save_silences()
+
+    def _save_silences(self) -> None:
+        """Saves the keys' silences for the next run. The first time, it continues the silences of the last run."""
+        cluster_id = self._context.cluster_id
+        if cluster_id is None:
+            return
+        detector = self._detector
+        table = ledger_topic(cluster_id)
+        self._save_at = time.monotonic() + SAVE_EVERY_S
+        try:
+            with closing(SavedSilences(self._context, table, f"silent.{detector.topic}.{detector.limit_ms}")) as row:
+                saved = row.read()
+                with self._mutex:
+                    if not self._has_resumed:
+                        detector.resume(saved)
+                    silences = detector.silences()
+                self._has_resumed = True
+                if silences != saved:
+                    row.write(silences)
+        except ZBrokerError as error:
+            if error.code != self._saving_error:
+                self._context.warn(
+                    f"topic {table} cannot be used, so restarts postpone reports of keys in {detector.topic}: {error}"
+                )
+            self._saving_error = error.code
+        else:
+            self._saving_error = ""
 
     def _feed(self, records: Sequence[Record], ends: dict[int, int]) -> None:
         now = time.time()
@@ -196,6 +230,6 @@ class SilenceReader(TopicReader):
             if record.value is None:
                 self._detector.on_tombstone(record.key)
             elif record.offset < ends.get(record.partition, 0):
-                self._detector.on_old_record(record.key, now - record.timestamp / 1000)
+                self._detector.on_old_record(record.key, now - record.timestamp / 1000, record.timestamp)
             else:
-                self._detector.on_record(record.key)
+                self._detector.on_record(record.key, record.timestamp)

@@ -15,6 +15,7 @@ LABELS = {
     "flaps": "Problem again (its end is reported once it stays away)",
     "missed": "Happened, and has ended",
     "ended": "Resolved",
+    "unwatched": "No longer watched",
 }
 
 

@@ -35,7 +35,7 @@ class Sender:
         self._destination = destination
         self._mutex = threading.Lock()
         """Guards the tracker and the digest. It is never held during I/O."""
-        self._tracker = ProblemTracker(settings.after_s)
+        self._tracker = ProblemTracker(settings.after_s, settings.watches)
         self._digest = RecordDigest()
         self._problem_pacer = Pacer(settings.gather_s, settings.after_s)
         self._record_pacer = Pacer(TICK_S, settings.after_s)

@@ -2,6 +2,8 @@
 
 A copy takes the URL's lock, reads the ledger, tells what is still news, and writes the ledger. So no copy has to be
 elected, and a copy that cannot reach the service leaves the message to the others.
+
+The table also has a row with the saved silences of each `--silent` option. It needs no lock: any copy's count will do.
 """
 
 from __future__ import annotations
@@ -9,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import zlib
 from collections.abc import Iterator
+from typing import TypeVar
 
 import msgspec
 
@@ -16,6 +19,7 @@ from zbroker import KeyValueTable
 from zbroker.errors import LeaseLost, TopicExists, UnknownTopic
 from zbroker.notify.context import Context
 from zbroker.notify.problems import ProblemId
+from zbroker.notify.silence import Silence, Silences
 from zbroker.notify.tracker import Entry, Ledger
 from zbroker.topics import NOTIFY_TOPIC_PREFIX
 
@@ -23,50 +27,75 @@ LOCK_TTL_S = 15.0
 LOCK_WAIT_S = 60.0
 """How long a copy waits for another copy's delivery, before it takes that copy to be stuck."""
 
+Item = TypeVar("Item")
+
 
 def ledger_topic(cluster_id: str) -> str:
     """Returns the table's topic. With a fixed name, the topic of a new cluster would make a restore into it fail."""
     return NOTIFY_TOPIC_PREFIX + cluster_id[:8]
 
 
-class SharedLedger:
-    """One URL's row of the table. Every method raises `ZBrokerError` if the cluster cannot serve it."""
+class _Row:
+    """A row of the table, which holds a list. Every method raises `ZBrokerError` if the cluster cannot serve it."""
 
-    def __init__(self, context: Context, topic: str, url_id: str) -> None:
+    def __init__(self, context: Context, topic: str, key: str) -> None:
         self.topic = topic
         self._context = context
-        self._url_id = url_id
+        self._key = key
         self._table = KeyValueTable(context.settings.servers, topic, request_timeout=context.settings.timeout)
 
-    def read(self) -> Ledger:
-        """Returns the ledger. Creates the table if it is missing."""
+    def close(self) -> None:
+        """Closes the table."""
+        self._table.close()
+
+    def _get(self, shape: type[list[Item]]) -> list[Item]:
+        """Returns the row. Creates the table if it is missing."""
         try:
-            record = self._table.get(self._url_id)
+            record = self._table.get(self._key)
         except UnknownTopic:
             with contextlib.suppress(TopicExists):
                 self._context.admin.create_topic(self.topic, 1, cleanup="compact")
-            record = self._table.get(self._url_id)
+            record = self._table.get(self._key)
         if record is None:
-            return {}
+            return []
         try:
-            return dict(msgspec.json.decode(zlib.decompress(record.value), type=list[tuple[ProblemId, Entry]]))
+            return msgspec.json.decode(zlib.decompress(record.value), type=shape)
         except (msgspec.DecodeError, zlib.error):
-            return {}  # at worst, open problems are told again
+            return []  # at worst, open problems are told again, or a silent key is told later
+
+    def _put(self, items: list[Item]) -> None:
+        # Compressed, so that thousands of silent keys fit into a batch.
+        self._table.put(self._key, zlib.compress(msgspec.json.encode(items)))
+
+
+class SharedLedger(_Row):
+    """The row of one URL. Its key is the URL's id."""
+
+    def read(self) -> Ledger:
+        """Returns the ledger."""
+        return dict(self._get(list[tuple[ProblemId, Entry]]))
 
     def write(self, ledger: Ledger) -> None:
         """Replaces the ledger. The caller has the lock."""
-        # Compressed, so that thousands of silent keys fit into a batch.
-        self._table.put(self._url_id, zlib.compress(msgspec.json.encode(list(ledger.items()))))
+        self._put(list(ledger.items()))
 
     @contextlib.contextmanager
     def lock(self) -> Iterator[None]:
         """Keeps other copies from telling this URL anything during a block."""
         with (
             contextlib.suppress(LeaseLost),
-            self._table.lock(f"{self._url_id}.lock", ttl=LOCK_TTL_S, timeout=LOCK_WAIT_S),
+            self._table.lock(f"{self._key}.lock", ttl=LOCK_TTL_S, timeout=LOCK_WAIT_S),
         ):
             yield
 
-    def close(self) -> None:
-        """Closes the table."""
-        self._table.close()
+
+class SavedSilences(_Row):
+    """The row of one `--silent` option."""
+
+    def read(self) -> Silences:
+        """Returns the silences."""
+        return dict(self._get(list[tuple[str, Silence]]))
+
+    def write(self, silences: Silences) -> None:
+        """Replaces the silences."""
+        self._put(list(silences.items()))

@@ -2,11 +2,15 @@
 
 Silence is measured on a clock that runs only while the topic can be read, so an outage of the cluster silences no key.
 Timestamps count only for records from before the start, and a wrong clock costs at most half of the limit.
+
+Timestamps cannot tell a dead device from a plant that was switched off. So the silence that one run has counted is
+saved, and the next run continues from there.
 """
 
 from __future__ import annotations
 
 import zlib
+from typing import NamedTuple
 
 from zbroker.notify.messages import show_bytes
 from zbroker.notify.problems import SILENT, Observation, Problem, ProblemId
@@ -15,6 +19,19 @@ from zbroker.units import format_duration
 KEYS_MAX = 10_000
 """The most keys of a topic that are watched. A topic with more probably has a new key for each record."""
 KEY_BYTES_MAX = 64
+START_GRACE_S = 900.0
+"""The time that devices get to start with the plant, however long their saved silence is."""
+SAVE_EVERY_S = 300.0
+
+
+class Silence(NamedTuple):
+    """For how long a key has been silent. The timestamp of its newest record shows whether it has written since."""
+
+    seconds: int
+    timestamp: int
+
+
+Silences = dict[str, Silence]
 
 
 class SilenceDetector:
@@ -31,11 +48,33 @@ class SilenceDetector:
         self._clock_s = 0.0
         self._readable_at: float | None = None
         self._written_at: dict[str, float] = {}
+        self._timestamps: dict[str, int] = {}
         self._alive: set[str] = set()
         """Keys that have written since the start. An older record does not show that a key has returned."""
         self._deleted: dict[str, None] = {}
 
-    def on_old_record(self, key: bytes | None, age_s: float) -> None:
+    @property
+    def needs_saving(self) -> bool:
+        """Whether saved silences can matter. With a shorter limit, a start leaves a key no more than the grace."""
+        return self.limit_ms / 2000 > START_GRACE_S
+
+    def silences(self) -> Silences:
+        """Returns what the next run needs: the keys that have been silent for a while, but not yet for the limit."""
+        return {
+            key: Silence(int(self._clock_s - written_at), self._timestamps[key])
+            for key, written_at in self._written_at.items()
+            if SAVE_EVERY_S <= self._clock_s - written_at < self.limit_ms / 1000
+        }
+
+    def resume(self, saved: Silences) -> None:
+        """Continues the silences of an earlier run. Call it after the old records, which may lack a silent key."""
+        for key, (seconds, timestamp) in saved.items():
+            if key in self._alive or key in self._deleted or self._timestamps.get(key, timestamp) > timestamp:
+                continue
+            written_at = self._clock_s - min(seconds, self.limit_ms / 1000 - START_GRACE_S)
+            self._note(key, min(written_at, self._written_at.get(key, written_at)), timestamp)
+
+    def on_old_record(self, key: bytes | None, age_s: float, timestamp: int) -> None:
         """Takes a record from before the start. A new key gets at least half of the limit to write again.
 
         After an error, the reader gives the old records again. So a known key gets no new time from them.
@@ -43,15 +82,17 @@ class SilenceDetector:
         text = _key_text(key)
         written_at = self._clock_s - max(age_s, 0.0)
         if text not in self._written_at:
-            self._note(text, max(written_at, self._clock_s - self.limit_ms / 2000))
+            self._note(text, max(written_at, self._clock_s - self.limit_ms / 2000), timestamp)
         elif written_at > self._written_at[text]:
-            self._note(text, written_at)
+            self._note(text, written_at, timestamp)
             self._alive.discard(text)  # the timestamp may be wrong
+        else:
+            self._note(text, self._written_at[text], timestamp)
 
-    def on_record(self, key: bytes | None) -> None:
+    def on_record(self, key: bytes | None, timestamp: int) -> None:
         """Takes a new record."""
         text = _key_text(key)
-        self._note(text, self._clock_s)
+        self._note(text, self._clock_s, timestamp)
         if text in self._written_at:
             self._alive.add(text)
 
@@ -59,6 +100,7 @@ class SilenceDetector:
         """Stops watching a key until it writes again."""
         text = _key_text(key)
         self._written_at.pop(text, None)
+        self._timestamps.pop(text, None)
         self._alive.discard(text)
         self._deleted[text] = None
         if len(self._deleted) > KEYS_MAX:
@@ -81,10 +123,11 @@ class SilenceDetector:
         known = self._alive | self._deleted.keys()
         return Observation(problems, lambda name: name[:2] == (SILENT, self.topic) and name.key in known)
 
-    def _note(self, key: str, written_at: float) -> None:
+    def _note(self, key: str, written_at: float, timestamp: int) -> None:
         self._deleted.pop(key, None)
         if key in self._written_at or len(self._written_at) < KEYS_MAX:
             self._written_at[key] = written_at
+            self._timestamps[key] = max(timestamp, self._timestamps.get(key, timestamp))
         else:
             self.is_full = True
 

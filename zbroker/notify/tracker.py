@@ -3,21 +3,30 @@
 There is no queue of messages. The tracker compares the problems with the *ledger*, which says what the URL was last
 told about each. The difference is the next message. The ledger changes only once a message is delivered, so a failed
 delivery needs no handling here. Copies of the command share the ledger, so each hears what the others have told.
+
+Copies may have different options, so a copy cannot end a topic's problem just because it does not watch the topic.
+While such a problem is open, the copies that watch the topic keep renewing an entry named by `watch_id`. If none does,
+the option was removed. The entry is never open, so version 0.6.0 keeps it as an ended problem and sends nothing.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from zbroker.notify.problems import SILENT, UNAVAILABLE, Observation, Problem, ProblemId
+from zbroker.notify.problems import SILENT, UNAVAILABLE, UNREADABLE, Observation, Problem, ProblemId, watch_id
 
 FLAP_FACTOR = 30
 """A problem flaps if it returns within so many times `after_s` of its end. It then has to be gone for as long."""
 ENDED_KEPT = 1000
 """Ended problems that the ledger keeps, so that a copy which is behind does not tell them again."""
 SENTENCE_KEPT = 300
+RENEW_WATCH_S = 600.0
+UNWATCHED_S = 3600.0
+"""A topic's problems are closed once no copy has renewed its watch for this long."""
+MERGE_GAP_MAX_S = 60.0
+"""The most that the time between two merges counts, since nobody can renew a watch during an outage."""
 
 
 class Entry(NamedTuple):
@@ -34,7 +43,7 @@ Ledger = dict[ProblemId, Entry]
 class News(NamedTuple):
     """Something to tell. A problem is `missed` if it has ended before its beginning could be delivered."""
 
-    kind: Literal["began", "flaps", "ended", "missed"]
+    kind: Literal["began", "flaps", "ended", "missed", "unwatched"]
     name: ProblemId
     problem: Problem
 
@@ -76,9 +85,13 @@ class _Episode:
 
 
 class ProblemTracker:
-    """The problems and the ledger of one URL. Times are monotonic seconds."""
+    """The problems and the ledger of one URL. Times are monotonic seconds.
 
-    def __init__(self, after_s: float) -> None:
+    Args:
+        watches: the `watch_id` of everything that this copy's options watch.
+    """
+
+    def __init__(self, after_s: float, watches: Collection[ProblemId]) -> None:
         self.ledger: Ledger = {}
         self._after_s = after_s
         self._now = 0.0
@@ -86,6 +99,10 @@ class ProblemTracker:
         self._ended_at: dict[ProblemId, float] = {}
         self._unsaved: set[ProblemId] = set()
         self._has_merged = False
+        self._merged_at = 0.0
+        self._watches = watches
+        self._watch_ages_s: dict[ProblemId, float] = {}
+        """The time since each watch with open problems was renewed."""
 
     @property
     def is_saved(self) -> bool:
@@ -124,11 +141,13 @@ class ProblemTracker:
                 found.append(News("ended" if is_told else "missed", name, episode.problem))
             elif episode.has_lasted and not is_told:
                 found.append(News("flaps" if episode.flaps else "began", name, episode.problem))
+            elif is_told and self._watch_ages_s.get(watch_id(name.code, name.subject), 0.0) >= UNWATCHED_S:
+                found.append(News("unwatched", name, episode.problem))
         return found
 
     def on_delivered(self, news: Iterable[News]) -> None:
         """Enters news in the ledger."""
-        serial = 1 + max((entry.serial for entry in self.ledger.values()), default=0)
+        serial = self._next_serial()
         for kind, name, problem in news:
             entry = Entry(serial, is_open=False)
             if kind in ("began", "flaps"):
@@ -161,11 +180,30 @@ class ProblemTracker:
         for name, entry in shared.items():
             if name not in self.ledger or self.ledger[name].serial < entry.serial:
                 self._enter(name, entry)
+        self._age_watches()
         # This also fills a new table, as after a restore.
         self._unsaved = {name for name, entry in self.ledger.items() if shared.get(name) != entry}
 
+    def _age_watches(self) -> None:
+        """Counts the time since the last merge for each watch with open problems, and renews this copy's watches."""
+        elapsed_s = min(self._now - self._merged_at, MERGE_GAP_MAX_S)
+        self._merged_at = self._now
+        needed = {
+            watch_id(name.code, name.subject)
+            for name, entry in self.ledger.items()
+            if entry.is_open and name.code in (SILENT, UNREADABLE)
+        }
+        self._watch_ages_s = {watch: self._watch_ages_s.get(watch, 0.0) + elapsed_s for watch in needed}
+        for watch in self._watches:
+            if self._watch_ages_s.get(watch, 0.0) >= RENEW_WATCH_S:
+                self._enter(watch, Entry(self._next_serial(), is_open=False))
+
+    def _next_serial(self) -> int:
+        return 1 + max((entry.serial for entry in self.ledger.values()), default=0)
+
     def _enter(self, name: ProblemId, entry: Entry) -> None:
         self.ledger[name] = entry
+        self._watch_ages_s.pop(name, None)
         if entry.is_open:
             self._episode(name, Problem(entry.sentence)).has_lasted = True
         else:
