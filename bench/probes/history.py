@@ -25,7 +25,7 @@ import pyarrow.parquet as pq
 
 from zbroker import Admin, Producer
 from zbroker.history import files
-from zbroker.history.file_writer import open_writer
+from zbroker.history.file_writer import write_file
 from zbroker.testing.nodes import running_node
 
 RECORDS = 2_000_000
@@ -54,7 +54,9 @@ def query(sql, servers, archive):
     assert zbroker.query(sql, servers=servers, archive=archive).fetchall() is not None
 
 def alone(sql):
-    duckdb.connect().sql(sql).fetchall()
+    connection = duckdb.connect()
+    connection.execute("set enable_progress_bar = false")
+    connection.sql(sql).fetchall()
 
 began = time.process_time()
 globals()[sys.argv[1]](*sys.argv[2:])
@@ -107,9 +109,10 @@ def repeat_day(folder: Path, days: int) -> None:
     path.unlink()
     for day in range(days):
         moved = table.set_column(column, "_timestamp", pc.add(times, day * DAY_MS).cast(table.schema[column].type))
-        name = files.DataFile(files.day_of(FIRST_DAY_MS + day * DAY_MS), 0, day + 1, 1, 0, len(table)).name
-        with open_writer(folder / name, table.schema, footer) as writer:
-            writer.write_table(moved)
+        number = day + 1  # also the generation, since all files have the same offsets
+        name = files.DataFile(files.day_of(FIRST_DAY_MS + day * DAY_MS), 0, number, number, 0, len(table)).name
+        with (folder / name).open("wb") as file:
+            write_file(file, table.schema, footer, [moved])
 
 
 def measure(folder: Path, servers: str, run: int, records: int, days: int) -> list[Figure]:

@@ -5,9 +5,8 @@ from __future__ import annotations
 import shutil
 
 import duckdb
-import pyarrow.parquet as pq
 import pytest
-from support.archives import data_files
+from support.archives import change_a_bit, data_files
 
 from zbroker.cli.root import cli
 from zbroker.history.store import ArchiveError
@@ -58,14 +57,6 @@ def test_a_query_needs_no_columns_file_and_ignores_other_files(archive, topic):
     assert ("Thumbs.db",) not in archive.query("show tables")
 
 
-def change_a_bit(path, name):
-    metadata = pq.read_metadata(path)
-    column = metadata.row_group(0).column(metadata.schema.names.index(name))
-    data = bytearray(path.read_bytes())
-    data[(column.dictionary_page_offset or column.data_page_offset) + column.total_compressed_size - 5] ^= 4
-    path.write_bytes(data)
-
-
 def test_a_changed_bit_is_found_by_its_checksum(archive, topic, run, servers, capsys):
     archive.record(0, 1000)
     archive.catch_up()
@@ -93,3 +84,17 @@ def test_a_damaged_footer_is_no_reason_to_wait(archive, topic):
     with pytest.raises(ArchiveError, match="is damaged"):
         archive.numbers()
     assert f"{path.name} is damaged" in archive.catch_up(status=1)
+
+
+def test_a_restored_file_whose_records_were_archived_again_is_refused(archive, topic, run, servers):
+    archive.record(0, 2)
+    archive.catch_up()
+    (path,) = data_files(archive.folder)
+    copy = path.read_bytes()
+    path.unlink()
+    archive.record(2, 3)
+    archive.catch_up()
+    path.write_bytes(copy)
+    with pytest.raises(ArchiveError, match="have the same records from offset 0"):
+        archive.numbers()
+    assert "have the same records" in run(f"parquet:{archive.folder}", f"topic:{topic}", "--servers", servers)[1]

@@ -108,6 +108,19 @@ def test_a_compacted_topic_is_its_newest_values(archive, name, admin):
     assert archive.query(sql) == [("a", 4), ("c", 5)]
 
 
+@pytest.mark.parametrize("options", [(), ("--no-raw",)])
+def test_a_binary_key_differs_from_its_escaped_text(options, archive, name, admin):
+    admin.create_topic(name, cleanup="compact,delete")
+    keys = [b"\xff", rb"\xff", b"\xff" + rb"\xfe", rb"\xff" + b"\xfe"]
+    archive.record(0, 4, keys=keys)
+    assert archive.numbers() == [0, 1, 2, 3]
+    archive.catch_up(*options)
+    assert archive.numbers() == [0, 1, 2, 3]
+    archive.send({"n": 4}, None, keys=keys[1:3])
+    assert archive.numbers() == [0, 3, 4]
+    assert "_raw_key" in pq.read_table(archive.folder).column_names
+
+
 def test_names_of_topics_and_columns(servers, run, admin, name, tmp_path):
     archive = Archive(servers, run, f"{name}.hall1.oven", tmp_path / "it's [a=1] *")
     admin.create_topic(archive.topic)

@@ -26,6 +26,14 @@ def archived(folder, column="n"):
     return [value for path in files for value in pq.read_table(path, columns=[column])[column].to_pylist()]
 
 
+def change_a_bit(path, name):
+    metadata = pq.read_metadata(path)
+    column = metadata.row_group(0).column(metadata.schema.names.index(name))
+    data = bytearray(path.read_bytes())
+    data[(column.dictionary_page_offset or column.data_page_offset) + column.total_compressed_size - 5] ^= 4
+    path.write_bytes(data)
+
+
 class Archive:
     def __init__(self, servers, run, topic, root):
         self.servers = servers

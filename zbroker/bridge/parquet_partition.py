@@ -10,6 +10,8 @@ from functools import partial
 from math import inf
 from typing import Any
 
+import pyarrow as pa
+
 from zbroker import PartitionDescription, TopicPartition
 from zbroker.bridge.endpoint import Away, BridgeRun, Stopped
 from zbroker.bridge.parquet_schedule import Limits, bytes_behind
@@ -20,7 +22,7 @@ from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.errors import UnknownGroup
 from zbroker.history import files
 from zbroker.history.archive import TopicArchive, is_archive
-from zbroker.history.columns import Layout, declared_types
+from zbroker.history.columns import RAW_COLUMNS, Layout, declared_types
 from zbroker.history.continuation import ArchiveEnd, Continuation, positions_after
 from zbroker.history.conversion import Converter, describe_misfits
 from zbroker.history.file_writer import Spool
@@ -228,8 +230,12 @@ class PartitionArchiver:
             bool(converter.misfits),
         )
         footer = files.encode(Footer(positions, planned.history.compacts, dict(converter.misfits)))
-        write = partial(spool.write_to, schema=converter.layout.schema(raw=raw), footer=footer)
-        if not self._archive.add_file(file, converter.layout, write):
+        schema = converter.layout.schema(raw=raw)
+        file_layout = converter.layout
+        if converter.has_ambiguous_keys:
+            schema = schema.append(pa.field("_raw_key", RAW_COLUMNS["_raw_key"]))
+            file_layout = self._archive.add_columns({}, raw=True)
+        if not self._archive.add_file(file, file_layout, partial(spool.write_to, schema=schema, footer=footer)):
             return False
         self._job.messages += count
         self._report_columns(converter.layout, len(layout.columns), converter.misfits)

@@ -70,6 +70,8 @@ class ParquetSource(Source):
     def _files(self) -> Iterator[DataFile]:
         store = self._folder.store
         partitions = self._folder.partitions()
+        for found in partitions.values():
+            self._folder.check_no_overlap(found)
         if partitions:
             return heapq.merge(*partitions.values(), key=attrgetter("day"))
         if is_archive(store):

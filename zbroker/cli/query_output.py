@@ -39,7 +39,10 @@ def write_csv(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None]
     """Writes CSV that a spreadsheet can open safely, as `consume --csv` does."""
     as_cell = _terminal_cell if terminal.on_terminal() else text_cell
     converters = [str if is_number else as_cell for is_number in _are_numbers(result)]
-    lines = ["\ufeff" * terminal.is_output_a_new_file() + ",".join(map(as_cell, result.columns))]
+    header = ",".join(map(as_cell, result.columns))
+    if terminal.is_output_a_new_file():
+        header = "\ufeff" + header
+    lines = [header]
     for rows in _pages(_as_texts(result), ROWS_AT_ONCE, before_output):
         for row in rows:
             pairs = zip(converters, row, strict=True)

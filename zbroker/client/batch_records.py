@@ -2,25 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
 from zbroker.client.records import Record
-from zbroker.protocol.batch import BatchHeader, PayloadRecord
+from zbroker.protocol.batch import APPEND_TIME, BatchHeader, PayloadRecord
 from zbroker.protocol.chunks import Batch
 
 
-def records_of(batch: Batch, topic: str, partition: int, first: int) -> Iterator[Record]:
-    """Yields a batch's records from an offset on, as a consumer gets them."""
-    if not batch.header.is_control:
-        offsets, rows = batch.records(first)
-        yield from to_records(batch.header, topic, partition, offsets, rows)
+def records_of(batch: Batch, topic: str, partition: int, first: int) -> list[Record]:
+    """Returns a batch's records from an offset on, as a consumer gets them."""
+    if batch.header.is_control:
+        return []
+    offsets, rows = batch.records(first)
+    return to_records(batch.header, topic, partition, offsets, rows)
 
 
 def to_records(
     header: BatchHeader, topic: str, partition: int, offsets: Iterable[int], rows: Iterable[PayloadRecord]
 ) -> list[Record]:
     """Converts decoded rows of a batch to records."""
+    base = header.timestamp_of(0)
+    if header.stamp_attributes & APPEND_TIME:
+        return [
+            Record(topic, partition, offset, base, row.key, row.value, row.headers)
+            for offset, row in zip(offsets, rows, strict=True)
+        ]
     return [
-        Record(topic, partition, offset, header.timestamp_of(row.timestamp_delta), row.key, row.value, row.headers)
+        Record(topic, partition, offset, base + row.timestamp_delta, row.key, row.value, row.headers)
         for offset, row in zip(offsets, rows, strict=True)
     ]

@@ -4,10 +4,11 @@
 |---|---|
 | `locations`, `store`, `s3_store` | folders and buckets, with one conditional write |
 | `columns`, `conversion` | a topic's columns and their types; records as Arrow tables |
-| `files`, `file_writer` | the names, footers and encodings of the files |
+| `files`, `file_writer`, `seal` | the names, footers, encodings and checksums of the files |
 | `archive` | a topic's files, and how bridges add a file without overlapping |
 | `continuation`, `log_reader` | where the log continues the files, and its records from there |
 | `topic_table`, `live_files`, `views` | a topic's files and live records as one table |
+| `checked_files`, `periods` | how DuckDB reads a folder, and which files it needs |
 | `query`, `session`, `statement` | DuckDB over such tables |
 
 The bridges to and from an archive are `zbroker.bridge.parquet_sink` and `zbroker.bridge.parquet_source`.

@@ -18,7 +18,8 @@ import itertools
 import re
 import secrets
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
@@ -28,14 +29,16 @@ import pyarrow.parquet as pq
 from zbroker._util.extras import missing_extra
 from zbroker.history import files
 from zbroker.history.columns import ColumnType, Layout
-from zbroker.history.file_writer import open_writer
+from zbroker.history.file_writer import write_file
 from zbroker.history.files import DataFile, Footer
 from zbroker.history.locations import is_s3
+from zbroker.history.seal import Damaged, SealedReader
 from zbroker.history.store import ArchiveError, FolderStore, Store
 
 OWN_FOLDER = "__zbroker"
 """No user's topic has a name with two underscores in front."""
 MARKER = f"{OWN_FOLDER}/archive"
+VERIFY_BYTES = 4 << 20
 
 T = TypeVar("T")
 
@@ -134,22 +137,58 @@ class TopicFiles:
         """Returns what a file says about itself."""
         return self._read_footer(file.name, Footer)
 
-    def verify(self, file: DataFile) -> None:
-        """Reads a whole file. Raises `ArchiveError` if a page does not match its checksum."""
-        with self.reading(file.name) as source:
-            for group in range(source.num_row_groups):
-                source.read_row_group(group)
+    def check_no_overlap(self, found: Sequence[DataFile]) -> None:
+        """Raises `ArchiveError` if two of a partition's files have the same records.
+
+        That happens if a file is restored from a copy after a bridge has archived its records again.
+        """
+        for before, after in itertools.pairwise(found):
+            names_overlap = before.generation == after.generation and after.first < before.end
+            # A name may also cover offsets without records, which a restored topic uses again.
+            if names_overlap and after.first < self.footer(before).positions[-1].offset:
+                raise ArchiveError(
+                    f"{self.describe(before.name)} and {after.name} have the same records from offset {after.first} "
+                    "on; remove the file that was restored from a copy"
+                )
+
+    def may_have(self, file: DataFile, period: range) -> bool:
+        """Returns whether a file may have a timestamp of a period."""
+        with self._opening(file.name) as source:
+            times = SealedReader(source.read_at, source.size()).times
+        return times.start < period.stop and period.start < times.stop
+
+    def verify(self, name: str) -> None:
+        """Reads a whole file. Raises `ArchiveError` if a part of it does not match its checksum."""
+        with self._opening(name) as source:
+            reader = SealedReader(source.read_at, source.size())
+            if reader.is_sealed:
+                for start in range(0, reader.data_size, VERIFY_BYTES):
+                    reader.read(start, VERIFY_BYTES)
+            else:
+                file = pq.ParquetFile(source, page_checksum_verification=True)
+                for group in range(file.num_row_groups):
+                    file.read_row_group(group, use_threads=False)
 
     @contextlib.contextmanager
     def reading(self, name: str) -> Iterator[pq.ParquetFile]:
         """Opens a file. The block raises `ArchiveError` if the file is damaged."""
+        with self._opening(name) as source:
+            SealedReader(source.read_at, source.size())  # checks the footer
+            yield pq.ParquetFile(source, page_checksum_verification=True)
+
+    @contextlib.contextmanager
+    def _opening(self, name: str) -> Iterator[Any]:
         with self.store.open(self.path(name)) as source:
             try:
-                yield pq.ParquetFile(source, page_checksum_verification=True)
-            except (pa.ArrowInvalid, OSError) as error:
+                yield source
+            except (Damaged, pa.ArrowInvalid, OSError) as error:
                 if isinstance(error, OSError) and not _DAMAGE.search(str(error)):
                     raise
-                raise ArchiveError(f"{self.describe(name)} is damaged ({error}); restore or remove it") from None
+                raise self.damage_error(name, error) from None
+
+    def damage_error(self, name: str, cause: Exception) -> ArchiveError:
+        """Returns the error for a damaged file."""
+        return ArchiveError(f"{self.describe(name)} is damaged ({cause}); restore or remove it")
 
     def describe(self, name: str) -> str:
         """Returns a file's path for people."""
@@ -233,8 +272,8 @@ class TopicArchive(TopicFiles):
     def _add_columns_file(self, layout: Layout) -> None:
         path = self.path(files.columns_name(layout.version))
         if not self.store.exists(path):
-            schema = layout.schema(raw=layout.raw)
-            draft = self._write_draft("columns", lambda file: open_writer(file, schema, files.encode(layout)).close())
+            write = partial(write_file, schema=layout.schema(raw=layout.raw), footer=files.encode(layout), groups=[])
+            draft = self._write_draft("columns", write)
             self.store.move(self._draft_path(draft), path)
 
     def _write_draft(self, prefix: str, write: Callable[[Any], None]) -> str:

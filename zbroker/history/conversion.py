@@ -14,6 +14,7 @@ from typing import Annotated, Any
 
 import msgspec
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from zbroker._util.text import format_count
 from zbroker.client.record_json import UNREADABLE, VALUE, escaped_text
@@ -46,6 +47,8 @@ _FAST_TYPES: dict[ColumnType, Any] = {
     "json": msgspec.Raw,
 }
 _REFUSED_BY_MSGSPEC = re.compile(r'["\\\x00-\x1f]')
+_LIKE_AN_ESCAPE = r"\\x[89a-f][0-9a-f]"
+"""A key with such a text has the same `_key` as a binary key."""
 _NUMBER_STARTS = frozenset(bytes([first]) for first in b"-0123456789")
 
 Fields = dict[str, bytes]
@@ -62,6 +65,7 @@ class Converter:
 
     Attributes:
         misfits: by column, how many values did not fit.
+        has_ambiguous_keys: whether a table has `_raw_key` without `raw`, since `_key` does not identify a key.
     """
 
     def __init__(
@@ -74,6 +78,7 @@ class Converter:
     ) -> None:
         self.layout = layout
         self.misfits: Counter[str] = Counter()
+        self.has_ambiguous_keys = False
         self._add_columns = add_columns
         self._declared = declared
         self._raw = raw
@@ -209,6 +214,9 @@ class Converter:
             columns["_headers"] = pa.array(headers, LAST_COLUMNS["_headers"])
         if self._raw:
             columns |= {"_raw_key": keys, "_raw": values}
+        elif pc.any(pc.match_substring_regex(keys, _LIKE_AN_ESCAPE)).as_py():
+            self.has_ambiguous_keys = True
+            columns["_raw_key"] = keys
         return columns
 
 

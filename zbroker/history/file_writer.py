@@ -7,7 +7,7 @@ compressed, in a temporary file.
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
 import pyarrow as pa
@@ -15,6 +15,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from zbroker.history.files import FOOTER_KEY
+from zbroker.history.seal import ALL_TIMES, SealingWriter
 
 SPOOL_MEMORY_BYTES = 16 << 20
 """Smaller files never touch the local disk, which may be an SD card."""
@@ -32,22 +33,31 @@ def with_schema(table: pa.Table, schema: pa.Schema) -> pa.Table:
     return pa.Table.from_arrays(columns, schema=schema)
 
 
-def open_writer(file: Any, schema: pa.Schema, footer: bytes, with_nan: Collection[str] = ()) -> pq.ParquetWriter:
-    """Returns a writer with the archive's encodings.
+def write_file(
+    file: Any, schema: pa.Schema, footer: bytes, groups: Iterable[pa.Table], with_nan: Collection[str] = ()
+) -> None:
+    """Writes row groups to an open file, with the archive's encodings and its seal.
 
     Args:
         with_nan: the columns that have a NaN. They get no statistics: a minimum and a maximum leave NaN out, so DuckDB
             and Polars would skip rows that match a filter, and keep rows that do not.
     """
-    return pq.ParquetWriter(
-        file,
+    sealing = SealingWriter(file)
+    times: list[int] = []
+    with pq.ParquetWriter(
+        sealing,
         schema.with_metadata({FOOTER_KEY: footer}),
         compression="zstd",
         use_dictionary=[name for name in schema.names if name not in (*_DELTA_COLUMNS, "_raw")],
         column_encoding=dict.fromkeys(_DELTA_COLUMNS, "DELTA_BINARY_PACKED"),
         write_statistics=[name for name in schema.names if name not in with_nan],
         write_page_checksum=True,
-    )
+    ) as writer:
+        for group in groups:
+            writer.write_table(group)
+            times += pc.min_max(group["_timestamp"].cast(pa.int64())).as_py().values()
+        sealing.expect_footer()
+    sealing.finish(range(min(times, default=0), min(max(times, default=0) + 1, ALL_TIMES.stop)))
 
 
 class Spool:
@@ -71,9 +81,7 @@ class Spool:
 
     def write_to(self, file: Any, schema: pa.Schema, footer: bytes) -> None:
         """Writes all tables to an open file."""
-        with open_writer(file, schema, footer, self._with_nan) as writer:
-            for group in self._row_groups(schema):
-                writer.write_table(pa.concat_tables(group))
+        write_file(file, schema, footer, map(pa.concat_tables, self._row_groups(schema)), self._with_nan)
 
     def close(self) -> None:
         """Drops the tables."""

@@ -55,17 +55,19 @@ class LogReader:
         """
         piece: list[Record] = []
         piece_bytes = 0
-        for records in self._batches(end, size_max):
+        for records, size in self._batches(end, size_max):
             piece += records
-            piece_bytes += _payload_size(records)
+            piece_bytes += size
             if len(piece) >= PIECE_RECORDS or piece_bytes >= PIECE_BYTES:
-                yield piece
+                if piece:
+                    yield piece
                 piece = []
                 piece_bytes = 0
         if piece:
             yield piece
 
-    def _batches(self, end: int, size_max: float) -> Iterator[list[Record]]:
+    def _batches(self, end: int, size_max: float) -> Iterator[tuple[list[Record], int]]:
+        """Yields each batch's records, and its uncompressed size."""
         while self.offset < end and self.size < size_max:
             first = self.offset
             try:
@@ -80,18 +82,13 @@ class LogReader:
             if fetched.next_offset <= first:
                 return
             for at, header in iter_batches(fetched.batches):
-                records = list(records_of(Batch(fetched.batches, at, header), self._topic.name, self._partition, first))
+                records = records_of(Batch(fetched.batches, at, header), self._topic.name, self._partition, first)
                 if header.next_offset > end:
                     records = [record for record in records if record.offset < end]
                 self.size += header.size
-                yield records
+                yield records, header.uncompressed_size
             self.offset = min(fetched.next_offset, end)
             self._epoch = fetched.next_epoch if fetched.next_offset <= end else -1
-
-
-def _payload_size(records: list[Record]) -> int:
-    """Returns the bytes of the values, which a compressed batch does not show."""
-    return sum([len(record.value) for record in records if record.value])
 
 
 def append_time_at(client: BatchClient, topic: messages.Topic, partition: int, offset: int) -> int | None:

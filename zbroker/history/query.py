@@ -55,7 +55,7 @@ def query(
             interpreted in `time_zone`.
         until: include only records before this time, given in the same way.
         all_versions: include all records of a compacted topic, instead of the newest record of each key.
-        verify: first read all of the topics' files in the archive, and raise an error if a checksum is wrong.
+        verify: first check all of the topics' files in the archive, and not only the parts that the query reads.
         time_zone: the zone in which times are read and shown, such as `"Europe/Berlin"`. Defaults to the local zone.
         memory: DuckDB's memory limit, in bytes or as a size such as `"2GiB"`. Above the limit, DuckDB uses temporary
             files. Defaults to 512 MiB.
@@ -100,7 +100,7 @@ def query(
 
 def check_extra() -> None:
     """Raises `InvalidRequest` if a library is missing."""
-    if not all(map(importlib.util.find_spec, ("duckdb", "pyarrow"))):
+    if not all(map(importlib.util.find_spec, ("duckdb", "fsspec", "pyarrow"))):
         raise InvalidRequest(missing_extra("a query", "query"))
 
 

@@ -17,8 +17,10 @@ import duckdb
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import InvalidRequest, ServersUnreachable, UnknownTopic
 from zbroker.history.archive import TopicArchive, archived_topics, is_archive, open_store
+from zbroker.history.checked_files import CheckedFiles
 from zbroker.history.conversion import NO_COLUMN, describe_misfits
-from zbroker.history.statement import TablePath, literal, may_use, table_paths
+from zbroker.history.periods import period_of
+from zbroker.history.statement import TablePath, literal, may_use, syntax_nodes, table_paths
 from zbroker.history.store import ArchiveError, Store
 from zbroker.history.topic_table import OnProgress, Selection, TableLoader, TopicTable
 from zbroker.history.views import create_view, select_records
@@ -28,6 +30,8 @@ MEMORY_BYTES = 512 << 20
 NAMES_SHOWN = 50
 
 _SHOW_TABLES = re.compile(r"\s*show\s+(all\s+)?tables\s*;?\s*", re.IGNORECASE)
+_ARCHIVE_ERROR = re.compile(r"\bArchiveError: (.*?; restore or remove it)", re.DOTALL)
+"""DuckDB passes on only the text of an error in `CheckedFiles`."""
 _WHOLE_HOURS = re.compile(r"([+-])(\d\d?)(?::?00)?")
 
 
@@ -66,6 +70,8 @@ class QuerySession:
             }
         )
         self._remove_folder = weakref.finalize(self.connection, shutil.rmtree, self._folder, ignore_errors=True)
+        self._checked_files = CheckedFiles()
+        self.connection.register_filesystem(self._checked_files)
         self.connection.execute("set python_enable_replacements = false")
         self.connection.execute("set enable_progress_bar = false")
         if time_zone is not None and time_zone != "local":
@@ -83,9 +89,10 @@ class QuerySession:
         with explaining_errors():
             paths = {path: _topic_at(path, topics) for path in table_paths(self.connection, sql, topics)}
             _check_case(filter(None, paths.values()))
+            period = period_of(syntax_nodes(self.connection, sql))
             for path, topic in paths.items():
                 if topic is not None:
-                    self._add_view(path, topic, client, live, archived)
+                    self._add_view(path, self._table(topic, client, live, archived), period)
             result = self._bind(sql, parameters, [path for path, topic in paths.items() if topic is None], topics)
         for table in self._tables.values():
             self._report(table, sql)
@@ -115,9 +122,7 @@ class QuerySession:
             self._note(f"only the archive answers, so the newest records are missing: {error}")
             return None
 
-    def _add_view(
-        self, path: TablePath, topic: str, client: BatchClient, live: list[str] | None, archived: list[str]
-    ) -> None:
+    def _table(self, topic: str, client: BatchClient, live: list[str] | None, archived: list[str]) -> TopicTable:
         files = self._files_of(topic)
         if topic not in self._tables:
             is_live = live is not None and topic in live
@@ -128,7 +133,12 @@ class QuerySession:
             folder = Path(tempfile.mkdtemp(dir=self._folder))
             loader = TableLoader(topic, client if is_live else None, files, self._selection, folder, self._on_progress)
             self._tables[topic] = loader.load()
-        create_view(self.connection, path, select_records(self.connection, self._tables[topic], files, self._selection))
+        return self._tables[topic]
+
+    def _add_view(self, path: TablePath, table: TopicTable, period: range) -> None:
+        files = self._files_of(table.layout.topic)
+        rows = select_records(self.connection, self._checked_files, table, files, self._selection, period)
+        create_view(self.connection, path, rows)
 
     def _files_of(self, topic: str) -> TopicArchive | None:
         return None if self._store is None else TopicArchive(self._store, topic)
@@ -180,6 +190,8 @@ def explaining_errors() -> Iterator[None]:
     except duckdb.OutOfMemoryException as error:
         raise InvalidRequest(f"{_first_line(error)}; give the query more with --memory") from None
     except duckdb.Error as error:
+        if found := _ARCHIVE_ERROR.search(str(error)):
+            raise ArchiveError(found[1]) from None
         raise InvalidRequest(" ".join(str(error).partition("\n\nLINE")[0].split("\n"))) from None
 
 

@@ -38,14 +38,19 @@ def table_paths(connection: duckdb.DuckDBPyConnection, sql: str, topics: Collect
     statements = connection.extract_statements(sql)
     if len(statements) != 1 or statements[0].type not in _QUERIES:
         raise InvalidRequest("expected one query, such as `select * from readings`; a query changes no topic")
-    tree = json.loads(connection.execute("select json_serialize_sql(?)", [sql]).fetchall()[0][0])
+    nodes = syntax_nodes(connection, sql)
     known = {topic.casefold() for topic in topics}
-    if tree["error"]:  # DuckDB shows no tree for PIVOT and EXPLAIN
+    if not nodes:
         return [path for path in dict.fromkeys(_names_in(sql)) if ".".join(path).casefold() in known]
-    nodes = list(_nodes(tree))
     defined = {entry["key"].casefold() for node in nodes if "cte_map" in node for entry in node["cte_map"]["map"]}
     paths = (tuple(node["qualified_name"]["path"]) for node in nodes if node.get("type") == "BASE_TABLE")
     return [path for path in dict.fromkeys(paths) if ".".join(path).casefold() not in defined - known]
+
+
+def syntax_nodes(connection: duckdb.DuckDBPyConnection, sql: str) -> list[dict[str, Any]]:
+    """Returns all nodes of a query's syntax tree; no nodes for PIVOT and EXPLAIN, whose trees DuckDB does not show."""
+    tree = json.loads(connection.execute("select json_serialize_sql(?)", [sql]).fetchall()[0][0])
+    return [] if tree["error"] else list(_nodes(tree))
 
 
 def _nodes(tree: Any) -> Iterator[dict[str, Any]]:

@@ -45,7 +45,7 @@ class Selection:
     Attributes:
         since, until: timestamps in ms; `until` is not included.
         all_versions: whether a compacted topic has all its records, or the newest of each key.
-        verify: whether the checksums of the archive's files are checked first. DuckDB ignores checksums.
+        verify: whether all of the archive's files are checked first, and not only the parts that the query reads.
     """
 
     since: int | None = None
@@ -122,6 +122,8 @@ class TableLoader:
                 partitions = {}
             self._read_log(topic, partitions, table, is_last_attempt=is_last_attempt)
         for partition, found in partitions.items():
+            assert self._archive is not None
+            self._archive.check_no_overlap(found)
             table.archived += found
             if missing := list(gaps(found)):
                 count = format_count(sum(map(len, missing)), "offset")
@@ -131,7 +133,7 @@ class TableLoader:
         if self._archive is not None and self._selection.verify:
             for done, file in enumerate(table.archived):
                 self._on_progress(f"verifying {self._name}", done, len(table.archived))
-                self._archive.verify(file)
+                self._archive.verify(file.name)
         return table
 
     def _archived_layout(self, *, has_files: bool) -> Layout:

@@ -8,8 +8,11 @@ import duckdb
 import pyarrow as pa
 
 from zbroker.history.archive import TopicFiles
+from zbroker.history.checked_files import CheckedFiles
 from zbroker.history.columns import FIRST_COLUMNS, LAST_COLUMNS
+from zbroker.history.files import DataFile
 from zbroker.history.locations import is_s3
+from zbroker.history.seal import ALL_TIMES
 from zbroker.history.statement import TablePath, identifier, literal
 from zbroker.history.topic_table import Selection, TopicTable
 
@@ -23,22 +26,33 @@ _SQL_TYPES = {
     FIRST_COLUMNS["_timestamp"]: "timestamptz",
     LAST_COLUMNS["_headers"]: "struct(name varchar, value blob)[]",
 }
+_KEY = r"_key, case when regexp_matches(_raw_key::varchar, '\\x5Cx[89a-f][0-9a-f]') then _raw_key end"
+r"""Identifies a key. `_key` is the same for the byte 0xff and the text `\xff`, so such a text adds its bytes.
+
+Files have those bytes even with `--no-raw`. DuckDB's cast writes a backslash as `\x5C`.
+"""
 
 
 def select_records(
-    connection: duckdb.DuckDBPyConnection, table: TopicTable, archive: TopicFiles | None, selection: Selection
+    connection: duckdb.DuckDBPyConnection,
+    checked_files: CheckedFiles,
+    table: TopicTable,
+    archive: TopicFiles | None,
+    selection: Selection,
+    period: range,
 ) -> str:
-    """Returns the query that gives a topic's rows."""
+    """Returns the query that gives a topic's rows. Rows whose timestamps are not in `period` may be left out."""
     schema = table.layout.schema(raw=True)
     parts = []
-    paths = []
-    if archive is not None:
-        paths = [archive.store.full_path(archive.path(file.name)) for file in table.archived]
-    if archive is not None and paths and is_s3(archive.store.location):
-        parts.append(_select_from_bucket(connection, table.layout.topic, archive, paths, schema))
-        paths = []
-    if paths or table.live:
-        parts.append(_select_from_files([*paths, *table.live], schema))
+    paths = [glob.escape(path) for path in table.live]
+    if archive is not None and table.archived:
+        if is_s3(archive.store.location):
+            parts.append(_select_from_bucket(connection, table, archive, schema))
+        else:
+            needed = _needed_files(table, archive, selection, period)
+            paths = [checked_files.add(archive, file.name) for file in needed] + paths
+    if paths:
+        parts.append(_select_from_files(paths, schema))
     rows = " union all ".join(parts) or _select_nothing(schema)
     if selection.until is not None:
         rows = f"select * from ({rows}) where _timestamp < {_time(selection.until)}"
@@ -57,9 +71,21 @@ def create_view(connection: duckdb.DuckDBPyConnection, path: TablePath, rows: st
     connection.execute(f"create or replace view {'.'.join(names)} as {rows}")
 
 
+def _needed_files(table: TopicTable, archive: TopicFiles, selection: Selection, period: range) -> list[DataFile]:
+    if table.compacted and not selection.all_versions:  # a record of any time may replace a record of the period
+        return table.archived
+    if selection.since is not None:
+        period = range(max(period.start, selection.since), period.stop)
+    if selection.until is not None:
+        period = range(period.start, min(period.stop, selection.until))
+    if period == ALL_TIMES:
+        return table.archived
+    return [file for file in table.archived if archive.may_have(file, period)]
+
+
 def _select_from_files(paths: list[str], schema: pa.Schema) -> str:
     # With a schema, DuckDB need not open all files first, as it does for `union_by_name`.
-    files = ", ".join(literal(glob.escape(path)) for path in paths)
+    files = ", ".join(map(literal, paths))
     columns = ", ".join(
         f"{literal(one.name)}: {{name: {literal(one.name)}, type: '{_SQL_TYPES[one.type]}', default_value: null}}"
         for one in schema
@@ -68,12 +94,13 @@ def _select_from_files(paths: list[str], schema: pa.Schema) -> str:
 
 
 def _select_from_bucket(
-    connection: duckdb.DuckDBPyConnection, topic: str, archive: TopicFiles, paths: list[str], schema: pa.Schema
+    connection: duckdb.DuckDBPyConnection, table: TopicTable, archive: TopicFiles, schema: pa.Schema
 ) -> str:
     """DuckDB would have to download an extension for S3, so pyarrow reads the files."""
     import pyarrow.dataset
 
-    name = f"archive of {topic}"
+    name = f"archive of {table.layout.topic}"
+    paths = [archive.store.full_path(archive.path(file.name)) for file in table.archived]
     options = pyarrow.dataset.ParquetFragmentScanOptions(page_checksum_verification=True)
     file_format = pyarrow.dataset.ParquetFileFormat(default_fragment_scan_options=options)
     connection.register(name, pyarrow.dataset.dataset(paths, schema, file_format, archive.store.filesystem))
@@ -87,8 +114,8 @@ def _select_nothing(schema: pa.Schema) -> str:
 
 def _newest_of_each_key(rows: str) -> str:
     """A key that has moved because partitions were added has a record in two partitions. Their times decide."""
-    in_partition = "partition by _partition, _key order by _generation desc, _offset desc"
-    in_topic = "partition by _key order by _timestamp desc, _partition desc"
+    in_partition = f"partition by _partition, {_KEY} order by _generation desc, _offset desc"
+    in_topic = f"partition by {_KEY} order by _timestamp desc, _partition desc"
     rows = f"select * from ({rows}) qualify row_number() over ({in_partition}) = 1"
     return f"select * from ({rows}) qualify row_number() over ({in_topic}) = 1 and not _tombstone"
 

@@ -1,0 +1,101 @@
+"""A file system through which DuckDB reads an archive's folder. DuckDB itself ignores checksums.
+
+Only DuckDB knows which parts of which files a query needs, so the bytes are checked on their way to DuckDB.
+"""
+
+from __future__ import annotations
+
+import os
+from datetime import UTC, datetime
+from typing import Any
+
+import fsspec
+
+from zbroker.history.archive import TopicFiles
+from zbroker.history.seal import Damaged, SealedReader
+
+_NEVER_CHANGED = datetime.fromtimestamp(0, UTC)
+
+
+class CheckedFiles(fsspec.AbstractFileSystem):  # type: ignore[misc]
+    """Has the files that were added, and the methods that DuckDB calls."""
+
+    protocol = "zbroker"
+    cachable = False
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._files: dict[str, _File] = {}
+
+    def add(self, folder: TopicFiles, name: str) -> str:
+        """Returns the URL at which DuckDB finds a file."""
+        url = f"{self.protocol}://{folder.path(name)}"
+        self._files[url] = _File(folder, name)
+        return url
+
+    def exists(self, path: str) -> bool:
+        return path in self._files
+
+    def glob(self, path: str) -> list[str]:
+        return [path]
+
+    def size(self, path: str) -> int:
+        return self._files[path].size
+
+    def modified(self, path: str) -> datetime:
+        return _NEVER_CHANGED
+
+    def open(self, path: str, *_arguments: Any, **_options: Any) -> _Handle:
+        return _Handle(self._files[path])
+
+
+class _File:
+    """What all handles of a file share."""
+
+    def __init__(self, folder: TopicFiles, name: str) -> None:
+        self.folder = folder
+        self.name = name
+        self._path = folder.store.full_path(folder.path(name))
+        self._is_verified = False
+        self.size = os.stat(self._path).st_size
+
+    def read_at(self, size: int, start: int) -> bytes:
+        with open(self._path, "rb") as source:  # for each read, because DuckDB does not close all of its handles
+            source.seek(start)
+            return source.read(size)
+
+    def verify_once(self) -> None:
+        if not self._is_verified:
+            self.folder.verify(self.name)
+            self._is_verified = True
+
+
+class _Handle:
+    """A position in a file."""
+
+    def __init__(self, file: _File) -> None:
+        self._file = file
+        self._position = 0
+        self._reader: SealedReader | None = None
+
+    def seek(self, position: int) -> None:
+        self._position = position
+
+    def tell(self) -> int:
+        return self._position
+
+    def read(self, size: int) -> bytes:
+        file = self._file
+        try:
+            if self._reader is None:
+                self._reader = SealedReader(file.read_at, file.size)
+            data = self._reader.read(self._position, size)
+        except Damaged as error:
+            raise file.folder.damage_error(file.name, error) from None
+        self._position += len(data)
+        if not self._reader.is_sealed and self._position <= self._reader.data_size:
+            file.verify_once()
+        return data
+
+    def close(self) -> None:
+        self._reader = None

@@ -1,0 +1,80 @@
+"""Finds the period to which a query's `where` clause limits its table, so that other files can be left out. Pure.
+
+DuckDB has to decode each file's footer to skip the file, and through a view it skips none for `_timestamp::date`.
+A period may be too wide, since DuckDB still applies the clause. So whatever is not understood here sets no limit.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from datetime import date
+from typing import Any
+
+from zbroker.history.seal import ALL_TIMES
+
+Node = dict[str, Any]
+"""A node of DuckDB's syntax tree."""
+
+DAY_MS = 86_400_000
+MARGIN_MS = 2 * DAY_MS
+"""Covers the query's time zone, and a zone in the constant."""
+
+_TIME = re.compile(r"(\d{4}-\d\d-\d\d)([ T][0-2]\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-][01]\d(:\d\d)?)?)?", re.ASCII)
+_TIME_TYPES = ("date", "timestamp", "timestamptz")
+_LEFT_IS_LATER = ("COMPARE_EQUAL", "COMPARE_GREATERTHAN", "COMPARE_GREATERTHANOREQUALTO")
+_LEFT_IS_EARLIER = ("COMPARE_EQUAL", "COMPARE_LESSTHAN", "COMPARE_LESSTHANOREQUALTO")
+
+
+def period_of(nodes: Sequence[Node]) -> range:
+    """Returns the timestamps that can matter to a query, in ms, given all nodes of its tree."""
+    tables = [node for node in nodes if node.get("type") in ("BASE_TABLE", "TABLE_FUNCTION")]
+    if len(tables) != 1 or tables[0]["column_name_alias"] or any(node.get("sample") for node in nodes):
+        return ALL_TIMES
+    clause = next((node.get("where_clause") for node in nodes if node.get("from_table") is tables[0]), None)
+    since = ALL_TIMES.start
+    until = ALL_TIMES.stop
+    for earlier, later in _ordered_pairs(clause or {}):
+        if _is_timestamp(later) and (day := _day_of(earlier)) is not None:
+            since = max(since, day - MARGIN_MS)
+        if _is_timestamp(earlier) and (day := _day_of(later)) is not None:
+            until = min(until, day + DAY_MS + MARGIN_MS)
+    return range(since, until)
+
+
+def _ordered_pairs(condition: Node) -> Iterator[tuple[Node, Node]]:
+    """Yields pairs of expressions of which the first is at most the second, wherever a condition is true."""
+    kind = condition.get("type")
+    if kind == "CONJUNCTION_AND":
+        for child in condition["children"]:
+            yield from _ordered_pairs(child)
+    if kind == "COMPARE_BETWEEN":
+        yield condition["lower"], condition["input"]
+        yield condition["input"], condition["upper"]
+    if kind in _LEFT_IS_EARLIER:
+        yield condition["left"], condition["right"]
+    if kind in _LEFT_IS_LATER:
+        yield condition["right"], condition["left"]
+
+
+def _is_timestamp(expression: Node) -> bool:
+    return [name.lower() for name in _without_cast(expression).get("column_names", ())] == ["_timestamp"]
+
+
+def _day_of(expression: Node) -> int | None:
+    """Returns the start of a constant's date in UTC, in ms; None if the expression is no such constant."""
+    found = _TIME.fullmatch(_without_cast(expression).get("literal", {}).get("text", ""))
+    if found is None:
+        return None
+    try:
+        return (date.fromisoformat(found[1]) - date(1970, 1, 1)).days * DAY_MS
+    except ValueError:
+        return None
+
+
+def _without_cast(expression: Node) -> Node:
+    type_name = expression.get("type_expr", {}).get("type_name", "")
+    if expression["type"] == "OPERATOR_CAST" and type_name.lower() in _TIME_TYPES:
+        child: Node = expression["child"]
+        return child
+    return expression
