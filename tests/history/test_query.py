@@ -113,7 +113,7 @@ def test_a_binary_key_differs_from_its_escaped_text(options, archive, name, admi
     admin.create_topic(name, cleanup="compact,delete")
     keys = [b"\xff", rb"\xff", b"\xff" + rb"\xfe", rb"\xff" + b"\xfe"]
     archive.record(0, 4, keys=keys)
-    assert archive.numbers() == [0, 1, 2, 3]
+    assert archive.numbers(archive="") == [0, 1, 2, 3]
     archive.catch_up(*options)
     assert archive.numbers() == [0, 1, 2, 3]
     archive.send({"n": 4}, None, keys=keys[1:3])

@@ -42,7 +42,7 @@ class CheckedFiles(fsspec.AbstractFileSystem):  # type: ignore[misc]
     def size(self, path: str) -> int:
         return self._files[path].size
 
-    def modified(self, path: str) -> datetime:
+    def modified(self, _path: str) -> datetime:
         return _NEVER_CHANGED
 
     def open(self, path: str, *_arguments: Any, **_options: Any) -> _Handle:
