@@ -38,6 +38,7 @@ from zbroker.history.archive import check_conditional_writes, create_archive, is
 POLL_S = 0.2
 RETRY_FACTOR = 4
 RETRY_MAX_S = 30.0
+_REMOVED = "the group has removed this bridge, which it had not heard from in time; it joins again"
 _LOG_CHANGES = (Diverged, OffsetOutOfRange, TopicChanged)
 """Errors after which a file is begun again, from a position that is verified again."""
 
@@ -177,7 +178,7 @@ class ParquetSink:
             with contextlib.suppress(*_LOG_CHANGES):
                 member.poll(POLL_S)
         except MemberFenced:
-            self._job.warn("the group has removed this bridge, which it had not heard from in time; it joins again")
+            self._job.warn(_REMOVED)
         except ZBrokerError as error:
             self._job.wait_out(error)
         for topic in sorted({tp.topic for tp in self._owned}):
@@ -214,6 +215,9 @@ class ParquetSink:
 
     def _commit(self, member: Consumer, tp: TopicPartition, offset: int | None) -> None:
         if offset is not None and self._committed.get(tp) != offset:
-            with contextlib.suppress(NotOwned, MemberFenced):
-                member.commit({tp: offset}, COMMIT_INTERVAL_S)
-                self._committed[tp] = offset
+            try:
+                with contextlib.suppress(NotOwned):
+                    member.commit({tp: offset}, COMMIT_INTERVAL_S)
+                    self._committed[tp] = offset
+            except MemberFenced:  # only the first call after the removal raises it, and that need not be a poll
+                self._job.warn(_REMOVED)
