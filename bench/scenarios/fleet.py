@@ -19,7 +19,7 @@ from bench.peers import fleet
 from bench.peers.base import Client, Deployment, RunningServers, Unsupported, cpu_seconds, resident
 
 CPU, MEMORY, GENERATOR = "CPU µs", "MiB", "generator cores"
-SHARE = 0.4
+SHARE = 0.2
 """Of the plan's seconds, for each case: there are many, and each has thousands of round trips a second."""
 WARM_MS, JVM_WARM_MS = 400, 1500
 
@@ -38,9 +38,10 @@ VARIANTS: dict[str, dict[str, int]] = {
     "a topic each": {"topics": 200},
     CROWD: {"devices": 2000},
 }
-TOPIC_EACH = {"a topic each, fsync always": "fsync always", "a topic each, three nodes": "three nodes"}
+FLUSHED_TOPICS = "a topic each, fsync always"
+TOPIC_EACH = {FLUSHED_TOPICS: "fsync always", "a topic each, three nodes": "three nodes"}
 """Further clusters for a fleet in which each device has its own topic."""
-NAMES = (*CLUSTERS, *VARIANTS)
+NAMES = (*CLUSTERS, *VARIANTS, FLUSHED_TOPICS)
 """The cases that are published."""
 
 
@@ -56,6 +57,14 @@ def warm_up(environment: Environment, worker: Worker, name: str) -> None:
         rates.append(lap["records"] / lap["seconds"])
     worker.go(WARM_MS if name in seen else JVM_WARM_MS).answer()
     seen.add(name)
+
+
+def warm_up_topics(worker: Worker) -> None:
+    """Sends laps until the rate stops rising: a system may create a topic's files at the first write."""
+    rates: list[float] = []
+    while still_rising(rates):
+        lap = worker.go(WARM_MS).answer()
+        rates.append(lap["records"] / lap["seconds"])
 
 
 def leaders(running: RunningServers, topic: str, topics: int) -> str:
@@ -81,6 +90,8 @@ def case(name: str, deployment: Deployment, devices: int = 200, topics: int = 1,
             args = {"servers": servers, "topic": topic, "topics": topics, "devices": devices, **told}
             with environment.worker(client, "fleet", **args) as worker:
                 warm_up(environment, worker.ready(), name)
+                if topics > 1 and not environment.plan.quick:
+                    warm_up_topics(worker)
                 before = sum(map(cpu_seconds, running.pids))
                 lap = worker.go(int(environment.plan.seconds * SHARE * 1000)).answer()
                 spent = sum(map(cpu_seconds, running.pids)) - before
