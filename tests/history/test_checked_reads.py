@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from concurrent.futures import ThreadPoolExecutor
 
 import duckdb
 import pyarrow as pa
@@ -12,6 +13,8 @@ from support.archives import change_a_bit, data_files
 
 from zbroker.cli.root import cli
 from zbroker.history import seal
+from zbroker.history.archive import TopicFiles, open_store
+from zbroker.history.checked_files import CheckedFiles
 from zbroker.history.file_writer import write_file
 from zbroker.history.periods import DAY_MS, period_of
 from zbroker.history.statement import syntax_nodes
@@ -41,6 +44,23 @@ def test_every_byte_of_a_file_is_covered(monkeypatch):
         # Only the seal's magic and the footer's length remain, and then the file is checked as one without a seal.
         assert not reader.is_sealed
         assert at in range(data.index(b"zbseal01"), data.index(b"zbseal01") + 8) or at >= len(data) - 8
+
+
+def test_threads_that_share_a_handle_each_read_their_own_bytes(tmp_path):
+    """DuckDB's threads seek and read on one handle without a lock."""
+    table = pa.table({"_timestamp": pa.array(range(1000), pa.timestamp("ms", "UTC")), "_offset": range(1000)})
+    (tmp_path / "t").mkdir()
+    with (tmp_path / "t/f.parquet").open("wb") as file:
+        write_file(file, table.schema, b"", [table])
+    data = (tmp_path / "t/f.parquet").read_bytes()
+    files = CheckedFiles()
+    handle = files.open(files.add(TopicFiles(open_store(str(tmp_path)), "t"), "f.parquet"))
+    with ThreadPoolExecutor(1) as other:
+        handle.seek(4)
+        other.submit(handle.seek, 100).result()
+        assert handle.read(50) == data[4:54]
+        assert other.submit(handle.read, 50).result() == data[100:150]
+    assert handle.tell() == 54
 
 
 @pytest.mark.parametrize("is_sealed", [True, False])

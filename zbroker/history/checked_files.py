@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 from datetime import UTC, datetime
+from threading import get_ident
 from typing import Any
 
 import fsspec
@@ -71,29 +72,32 @@ class _File:
 
 
 class _Handle:
-    """A position in a file."""
+    """An open file with a position for each thread, because DuckDB's threads seek and read on it without a lock."""
 
     def __init__(self, file: _File) -> None:
         self._file = file
-        self._position = 0
+        # No `threading.local`: Python may forget a thread of DuckDB between two calls.
+        self._positions: dict[int, int] = {}
         self._reader: SealedReader | None = None
 
     def seek(self, position: int) -> None:
-        self._position = position
+        self._positions[get_ident()] = position
 
     def tell(self) -> int:
-        return self._position
+        return self._positions.get(get_ident(), 0)
 
     def read(self, size: int) -> bytes:
         file = self._file
+        start = self.tell()
         try:
-            if self._reader is None:
-                self._reader = SealedReader(file.read_at, file.size)
-            data = self._reader.read(self._position, size)
+            reader = self._reader or SealedReader(file.read_at, file.size)
+            self._reader = reader
+            data = reader.read(start, size)
         except Damaged as error:
             raise file.folder.damage_error(file.name, error) from None
-        self._position += len(data)
-        if not self._reader.is_sealed and self._position <= self._reader.data_size:
+        end = start + len(data)
+        self.seek(end)
+        if not reader.is_sealed and end <= reader.data_size:
             file.verify_once()
         return data
 
