@@ -34,3 +34,22 @@ def test_a_topic_is_missing_only_where_a_server_is_sure_of_it() -> None:
     now += UNKNOWN_GRACE + 0.1
     answer("unknown_topic")
     assert list(cluster.unknown_topics) == ["t"]
+
+
+def test_a_further_topic_is_looked_up_sooner_than_a_missing_topic_is_looked_up_again() -> None:
+    """A program that writes one record to each of many topics would wait out the long pause for each topic."""
+    exchange = NetworkClient()
+    cluster = MetadataCache((HERE,), exchange, lambda: 0.0)
+    cluster.track("first", 100.0)
+    cluster.step(100.0)
+    (call,) = exchange.requests.values()
+    nodes = [Node(name="n1", host=HERE.host, port=HERE.port)]
+    topics = [Topic(name="first", error="unknown_topic")]
+    reply = MetadataReply(id=call.id, cluster_id="c", metadata_offset=1, nodes=nodes, topics=topics)
+    exchange.on_reply(HERE, reply, None, 100.0)
+    cluster.track("first", 100.0)
+    cluster.step(100.005)
+    assert not exchange.requests
+    cluster.track("second", 100.005)
+    cluster.step(100.005)
+    assert len(exchange.requests) == 1

@@ -39,8 +39,8 @@ REFRESH_INTERVAL = 30.0
 """Seconds between refreshes without an event. They notice new partitions even if an announcement was lost."""
 REFRESH_BACKOFF = 0.02
 """Least seconds between a reply and the next request."""
-ANNOUNCED_BACKOFF = 0.002
-"""The same, if a newer version was announced."""
+NEWS_BACKOFF = 0.002
+"""The same, if the next reply will differ: a newer version was announced, or the client uses another topic."""
 URGENT_SHARE = 0.1
 """While a partition has no leader: the pause between two requests, as a share of the time that this has lasted."""
 URGENT_BACKOFF_MAX = 1.0
@@ -145,11 +145,13 @@ class MetadataCache:
 
     def track(self, topic: str, now: float) -> None:
         """Keeps a topic's metadata from now on."""
+        backoff = REFRESH_BACKOFF
         if topic not in self._tracked:
             self._tracked[topic] = -1.0
+            backoff = NEWS_BACKOFF
         if topic not in self.topics:
             self.unknown_topics.pop(topic, None)
-            self.request_refresh(now)
+            self._schedule_refresh(max(now, self._last_refresh_at + backoff))
 
     def track_all(self, now: float) -> None:
         """Keeps the metadata of every topic from now on."""
@@ -197,7 +199,7 @@ class MetadataCache:
         if self._announcer is not None:
             self.failures.pop(self._announcer, None)
         if self._all_topics or not change.topics or any(name in self._tracked for name in change.topics):
-            self._schedule_refresh(max(now, self._last_refresh_at + ANNOUNCED_BACKOFF))
+            self._schedule_refresh(max(now, self._last_refresh_at + NEWS_BACKOFF))
         else:
             self.request_refresh(now, UNRELATED_CHANGE_DELAY)
 
@@ -426,7 +428,7 @@ class MetadataCache:
             if address == self._announcer:
                 self.request_refresh(now)
             else:
-                self._schedule_refresh(now + ANNOUNCED_BACKOFF)
+                self._schedule_refresh(now + NEWS_BACKOFF)
 
     def _is_needed(self, now: float) -> bool:
         """Whether the client is waiting for metadata."""
