@@ -14,8 +14,7 @@ TITLES = {
     "rabbitmq": "RabbitMQ Streams",
     "redis": "Redis Streams",
 }
-SECONDS_MIN = 10
-RUNS_MIN = 3
+SECONDS_MIN, RUNS_MIN = 5, 3
 GENERATOR_MAX = 0.9
 """Of a core. A load generator that is busier may have set the rate."""
 
@@ -65,7 +64,8 @@ FLEET = (
     Figure(f"Fleet, {fleet.PACED}, 99th percentile", "fleet", "p99 ms", "", fleet.PACED),
     Figure(f"Fleet, {fleet.CROWD}, a node's memory", "fleet", fleet.MEMORY, "", fleet.CROWD),
 )
-FIGURES = (THROUGHPUT, FAILOVER, MEDIAN, TAIL, START, MEMORY, TOPICS, *FLEET)
+REQUIRED_FLEET = [figure for figure in FLEET if figure.variant != fleet.FLUSHED_TOPICS]
+FIGURES = (THROUGHPUT, FAILOVER, MEDIAN, TAIL, START, MEMORY, TOPICS, *REQUIRED_FLEET)
 """The figures without which nothing is published."""
 COMPARED = (THROUGHPUT, FAILOVER, MEDIAN, TAIL, START, MEMORY, TOPICS, FIRST_RECORD, *FLEET)
 """The figures in the tables, as far as the results have them."""

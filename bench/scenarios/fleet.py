@@ -19,7 +19,7 @@ from bench.peers import fleet
 from bench.peers.base import Client, Deployment, RunningServers, Unsupported, cpu_seconds, resident
 
 CPU, MEMORY, GENERATOR = "CPU µs", "MiB", "generator cores"
-SHARE = 0.2
+SHARE = 0.4
 """Of the plan's seconds, for each case: there are many, and each has thousands of round trips a second."""
 WARM_MS, JVM_WARM_MS = 400, 1500
 

@@ -20,7 +20,7 @@ def test_a_lost_and_a_repeated_job_are_noticed():
 
 def invented():
     """zbroker's workers take 100 µs, the peers' 160 µs; each other figure is 35."""
-    head = results.head(["bench"], {"nats": "2"}, runs=3, scale=1)
+    head = results.head(["bench"], {"nats": "2"}, runs=3, scale=1, races=list(command.RACES))
     found = results.Results(head | {"commit": "abc"})
     for _ in range(3):
         for case, contenders in command.RACES.items():
