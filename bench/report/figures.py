@@ -64,8 +64,7 @@ FLEET = (
     Figure(f"Fleet, {fleet.PACED}, 99th percentile", "fleet", "p99 ms", "", fleet.PACED),
     Figure(f"Fleet, {fleet.CROWD}, a node's memory", "fleet", fleet.MEMORY, "", fleet.CROWD),
 )
-REQUIRED_FLEET = [figure for figure in FLEET if figure.variant != fleet.FLUSHED_TOPICS]
-FIGURES = (THROUGHPUT, FAILOVER, MEDIAN, TAIL, START, MEMORY, TOPICS, *REQUIRED_FLEET)
+FIGURES = (THROUGHPUT, FAILOVER, MEDIAN, TAIL, START, MEMORY, TOPICS, *FLEET)
 """The figures without which nothing is published."""
 COMPARED = (THROUGHPUT, FAILOVER, MEDIAN, TAIL, START, MEMORY, TOPICS, FIRST_RECORD, *FLEET)
 """The figures in the tables, as far as the results have them."""
