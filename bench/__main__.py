@@ -122,7 +122,7 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--keys", action="store_true", help=keys.HELP)
     parser.add_argument("--json", type=Path, help="where every value goes")
     parser.add_argument("--case", default="", help="only cases whose name has this in it")
-    parser.add_argument("--seconds", type=float, help="how long a rate or a latency is measured: 5; 0.6 with --quick")
+    parser.add_argument("--seconds", type=float, help="how long a rate or a latency is measured: 10; 0.6 with --quick")
     parser.add_argument("--size", type=parse_size, help="of the log that is restarted: 10GiB; 128MiB")
     args = parser.parse_args(argv)
     unknown = set(args.scenarios) - {"all", *scenarios.names()}

@@ -44,7 +44,7 @@ class Plan:
     all_clients: bool = False
     read_all: bool = False
     runs: int = 3
-    seconds: float = 5.0
+    seconds: float = 10.0
     size: int = 10 << 30
 
 

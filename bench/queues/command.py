@@ -90,7 +90,7 @@ def main(argv: Sequence[str]) -> int:
     if args.peers != "none":
         versions |= peer_versions(found)
     command = ["python -m bench queues", *map(shlex.quote, argv)]
-    found.head = results.head(command, versions, runs=args.runs, scale=args.scale, races=list(RACES))
+    found.head = results.head(command, versions, runs=args.runs, scale=args.scale)
     try:
         with Bench(found, args.scale) as bench:
             for _ in range(args.runs):

@@ -14,7 +14,8 @@ TITLES = {
     "rabbitmq": "RabbitMQ Streams",
     "redis": "Redis Streams",
 }
-SECONDS_MIN, RUNS_MIN = 5, 3
+SECONDS_MIN = 10
+RUNS_MIN = 3
 GENERATOR_MAX = 0.9
 """Of a core. A load generator that is busier may have set the rate."""
 

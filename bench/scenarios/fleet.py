@@ -38,9 +38,10 @@ VARIANTS: dict[str, dict[str, int]] = {
     "a topic each": {"topics": 200},
     CROWD: {"devices": 2000},
 }
-TOPIC_EACH = {"a topic each, fsync always": "fsync always", "a topic each, three nodes": "three nodes"}
+FLUSHED_TOPICS = "a topic each, fsync always"
+TOPIC_EACH = {FLUSHED_TOPICS: "fsync always", "a topic each, three nodes": "three nodes"}
 """Further clusters for a fleet in which each device has its own topic."""
-NAMES = (*CLUSTERS, *VARIANTS)
+NAMES = (*CLUSTERS, *VARIANTS, FLUSHED_TOPICS)
 """The cases that are published."""
 
 

@@ -42,8 +42,8 @@ def test_the_measurement_begins_when_the_rate_has_stopped_rising(tmp_path, laps,
     client = Client("made up", (sys.executable, "-c", GENERATOR), frozenset(), args={"rates": rates}, jvm=jvm)
     sent = steps.produce(environment(tmp_path), client, "t", size=100)
     assert sent.laps == pytest.approx(laps)
-    assert (sent.rate, sent.end - sent.start) == (pytest.approx(77), 5e9)
-    assert sent.counts == (sum(laps) + 5 * 77,)
+    assert (sent.rate, sent.end - sent.start) == (pytest.approx(77), 10e9)
+    assert sent.counts == (sum(laps) + 10 * 77,)
 
 
 @pytest.mark.parametrize(("read_all", "offset", "count"), [(False, 1 + 8192, 1 << 20), (True, None, (1 << 20) + 8192)])
