@@ -121,7 +121,7 @@ class KeyValueTable(BaseAdmin):
                 bake(lock.fencing_number)
 
         Args:
-            ttl: seconds without a renewal after which another program may take the lock.
+            ttl: seconds without a renewal after which another program may take the lock. From 1 s to one day.
             timeout: seconds to wait while someone else holds the lock. 0 tries once, and None waits forever.
             holder: the name that others see; by default the host's name and the process id.
 
