@@ -31,7 +31,7 @@ def _parse_listen(text: str) -> Address:
 )
 @click.option(
     "--listen", metavar="HOST:PORT", type=ParsedText(_parse_listen), default="127.0.0.1:9092", show_default=True,
-    help="The address to listen on for Kafka clients.",
+    help="The numeric address and the port to listen on for Kafka clients.",
 )  # fmt: skip
 @click.option(
     "--advertised", metavar="HOST:PORT", type=ParsedText(parse_address),
@@ -43,9 +43,10 @@ def _parse_listen(text: str) -> Address:
 )  # fmt: skip
 @click.option(
     "--fetch-compression", type=click.Choice(["none", "lz4", "zstd"]), default="none", show_default=True,
-    help="The compression of records that are sent to consumers.",
+    help="The compression of records that are sent to consumers. It saves bandwidth and costs CPU time. Python's "
+    "clients require an additional library for each codec.",
 )  # fmt: skip
-@click.option("--tls-cert", metavar="FILE", default="", help="The certificate for TLS, in PEM.")
+@click.option("--tls-cert", metavar="FILE", default="", help="The certificate, in PEM. The port then accepts only TLS.")
 @click.option("--tls-key", metavar="FILE", default="", help="The certificate's private key, if it is in another file.")
 @click.option(
     "--open", is_flag=True, help="Allow access without a login, even though other machines can reach the gateway."

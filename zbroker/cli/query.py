@@ -47,7 +47,10 @@ INTERRUPTS_MAX = 10
 @click.option("--from", "start", metavar="TIME", help="Only records from this time on, such as 2026-03-03 or -1h.")
 @click.option("--until", metavar="TIME", help="Only records before this time.")
 @click.option(
-    "--time-zone", metavar="ZONE", help="Read and show times in this zone, such as Europe/Berlin.  [default: local]"
+    "--time-zone",
+    metavar="ZONE",
+    help="Read and show times in this zone: a name such as Europe/Berlin, or whole hours such as +01:00.  "
+    "[default: local]",
 )
 @click.option("--all-versions", is_flag=True, help="Show all records of a compacted topic, not each key's newest.")
 @click.option("--verify", is_flag=True, help="First read all of the topics' files, and fail if one is damaged.")

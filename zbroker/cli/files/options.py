@@ -96,14 +96,26 @@ _OPTIONS = (
         help="The input's encoding, if it is not UTF-8, UTF-16 or Windows-1252.",
     ),
     click.option(
-        "--delimiter", metavar="CHAR", type=ParsedText(_delimiter), help="The character between the cells of --csv."
+        "--delimiter",
+        metavar="CHAR",
+        type=ParsedText(_delimiter),
+        help="The character between the cells of --csv, or space for one or more spaces.",
     ),
     click.option("--decimal", metavar="point|comma", type=ParsedText(_decimal), help="The decimal mark of --csv."),
     click.option("--header-line", metavar="N", type=WholeNumber(1), help="The line of --csv with the columns' names."),
     click.option(
-        "--columns", metavar="NAME,…", type=ParsedText(_columns), help="The columns' names, if --csv has no header."
+        "--columns",
+        metavar="NAME,…",
+        type=ParsedText(_columns),
+        help="The columns' names, if --csv has no header. With --header-line, they replace that line's names.",
     ),
-    click.option("--skip-rows", metavar="N", type=WholeNumber(0), help="Skip N rows below the header, such as units."),
+    click.option(
+        "--skip-rows",
+        metavar="N",
+        type=WholeNumber(0),
+        help="Skip N rows below the header, such as units. Without a header, skip the first N rows. "
+        "Blank lines do not count.",
+    ),
     click.option(
         "--text-field", "text_fields", metavar="NAME", multiple=True, help="A column of --csv that stays text."
     ),
