@@ -88,6 +88,9 @@ class _FollowUps(threading.local):
 class ZBroker(dramatiq.Broker):
     """A Dramatiq broker that stores messages in zbroker. It is safe to create and use it before a fork.
 
+    All queues of a process share one connection, although Dramatiq starts a thread for each queue. Delayed messages
+    wait in the cluster, not in a worker's memory.
+
     Args:
         servers: `"host:port"` of one or more nodes, as for `Producer`.
         key: the path of a key file, as for `Producer`.

@@ -166,7 +166,8 @@ class _Command(click.Command):
     "--speed",
     metavar="FACTOR",
     type=ParsedText(_read_speed),
-    help="Keep the intervals between the records' timestamps, divided by FACTOR.",
+    help="Keep the intervals between the records' timestamps, divided by FACTOR. A record with an earlier timestamp "
+    "than the previous record is sent immediately.",
 )
 @click.option(
     "--last-values",
@@ -233,7 +234,13 @@ def bridge(ctx: click.Context, /, config: Path | None, **options: Any) -> None:
     parquet: files    waits                           each record in one file
 
     The bridge runs until Ctrl-C or SIGTERM, and waits for nodes that are down. Its exit status is 0 if it has dropped
-    nothing and left nothing unsent.
+    nothing and left nothing unsent. Its last line is `zbroker: bridge ended: N messages, M dropped`. Dropped messages
+    include records that retention deleted before they were read, MQTT messages that arrived at a full buffer before any
+    node had answered, and messages that were not stored at the end, unless their sender will repeat them. The bridge
+    never prints a password.
+
+    A parquet: sink requires --group. With --no-raw, a file still has the column _raw_key if _key is ambiguous, because
+    a key contains text that looks like an escaped byte.
     """
     bridges = read_settings(ctx, config, options)
     if config is not None:

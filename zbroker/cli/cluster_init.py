@@ -57,6 +57,9 @@ def init(
 
     DIR/NAME gets node.yaml, cluster.yaml, cluster.key and a systemd unit. Nothing is overwritten. The command prints
     what to copy where, and what to run.
+
+    The unit runs as the user zbroker, and expects the folder at /var/lib/zbroker/NAME. It first looks for the zbroker
+    command at the path that the command has now, and then in /opt/zbroker/.venv/bin, /usr/local/bin and /usr/bin.
     """
     from zbroker.config.cluster_folders import expand_processes, name_after, write_folders
     from zbroker.security.keys import read_cluster_key

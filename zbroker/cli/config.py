@@ -37,6 +37,12 @@ def check(file: Path, only_services: bool) -> None:
 
     Nothing is started. An error names the file, the line and the column. If the command reports a new data folder
     although the node has records, `data:` points to the wrong folder.
+
+    The services that this node may run are checked too. For bridge, web, console and notify, the check covers how the
+    options fit together. It also covers a bridge's --config file, the extras that bridge, web and console require, the
+    files and folders of web and console, whether a node on this machine has their port, and the form of notify's URLs.
+    For app run, work and table lock, it checks that the .py file or the program exists. For other commands, it checks
+    each option separately. It warns if other users can write to a YAML file, an env_file or a script.
     """
     check_system()
     from zbroker.config import load

@@ -177,6 +177,9 @@ def consume(
     With --group, it commits the offsets of the records that it has written, and --from only applies to partitions
     without a committed offset. If a signal interrupts a write, the group reads those records again. Records that are
     written to a pipe count as read, even if the next program fails before it has read them.
+
+    With --csv and --parquet, a row contains the record's key, time (in UTC), partition and offset, and then a column
+    for each field of its value.
     """
     for other in ({"key_separator": separator}, {"null": null}):
         check_exclusive(json=as_json, format=form is not None, csv=as_csv, parquet=parquet, **other)

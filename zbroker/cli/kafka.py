@@ -35,7 +35,8 @@ def _parse_listen(text: str) -> Address:
 )  # fmt: skip
 @click.option(
     "--advertised", metavar="HOST:PORT", type=ParsedText(parse_address),
-    help="The address to advertise to clients, if it differs from --listen.",
+    help="The address to advertise to clients, if it differs from --listen. In a node's file, the default is "
+    "the listening address, with 0.0.0.0 or :: replaced by the node's host.",
 )  # fmt: skip
 @click.option(
     "--auto-create", metavar="PARTITIONS", type=WholeNumber(0, 4096), default=0,

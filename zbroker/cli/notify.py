@@ -122,7 +122,8 @@ def notify(
     message.
 
     Each URL is an Apprise URL, which names a service and a recipient. Without arguments, the URLs are taken from
-    ZBROKER_NOTIFY, which keeps passwords out of the process list.
+    ZBROKER_NOTIFY, which keeps passwords out of the process list. The command never prints a URL, only its number
+    and its scheme.
     """
     destinations = check_options(urls, silent, topics, group, heartbeat, test=test)
     if test:

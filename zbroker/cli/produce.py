@@ -202,7 +202,10 @@ def produce(
     Encodings are handled as with --text.
 
     With --csv and --jsonl, a row or an object is the value, with all its fields. Delimiter, encoding, header and
-    decimal mark are detected; ambiguous input is refused. A file is checked before its first record is sent.
+    decimal mark are detected; ambiguous input is refused. A file is checked before its first record is sent. With
+    --jsonl, objects stay as they are, apart from whitespace. If --on-error skips an object, the other objects on its
+    line are loaded, unless the bad object has unbalanced quotes or braces. A space is never detected as the delimiter.
+    Quoted cells, and times that are not ISO 8601, take longer to load.
 
     At the start, a node must answer within --timeout. After that, the command retries each record for
     --delivery-timeout, so it survives restarts of nodes. The exit status is 0 only if every record was acknowledged.

@@ -72,7 +72,8 @@ def set_schema(
 ) -> None:
     """Give a topic the schema in a JSON or YAML file.
 
-    The last 1,000 records are checked first. With --mode refuse, they must all fit.
+    The last 1,000 records are checked first. With --mode refuse, they must all fit. The command refuses a file with a
+    misspelled keyword or with the same key twice, and a document that would check nothing, such as a sample record.
     """
     document = _read_document(file)
     encoding = encoding or _present_encoding(admin, name)

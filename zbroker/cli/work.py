@@ -90,7 +90,7 @@ class _TakesCommand(click.Command):
     type=WholeNumber(0, LEASES_MAX - 1),
     default=0,
     show_default=True,
-    help="How many extra jobs to lease in advance. This speeds up short commands.",
+    help="How many extra jobs to lease in advance. This speeds up short commands. It has no effect with attempts=1.",
 )
 @click.option(
     "--job-timeout", metavar="SECONDS", type=SECONDS, help="Kill a command after this long, and retry its job."

@@ -64,7 +64,8 @@ def query(
 
     Returns:
         A DuckDB relation, with methods such as `df`, `pl`, `to_arrow_reader` and `fetchall`. It contains the records
-            that were committed at the time of the call, even if you fetch the result later or more than once.
+            that were committed at the time of the call, even if you fetch the result later or more than once. If a
+            damaged file is found while you fetch the result, the error is DuckDB's.
 
     Raises:
         InvalidRequest: the query or an argument is invalid.

@@ -2,7 +2,8 @@
 
 Flushing a file that has grown also commits the file system's journal, which writes about 12 KiB and takes a second trip
 to the disk. An overwrite needs neither. So a log whose flushes are small fills some space ahead of its batches. It has
-to write the zeros: the first write into space from `fallocate` changes the file's metadata, too.
+to write the zeros: the first write into space from `fallocate` changes the file's metadata, too. File systems that
+never overwrite in place, such as Btrfs and ZFS, gain nothing from unused space.
 
 Unused space is no part of the segment, and only a log that is open, or was not closed, has any: it is trimmed when the
 segment is rolled, truncated, closed or recovered. It ends at a multiple of `PAGE`. Zeros that end elsewhere are a torn

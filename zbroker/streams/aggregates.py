@@ -228,12 +228,16 @@ def _by_time(kind: str, field: Field, replaces: Callable[[int, int], bool]) -> A
 
 
 def least(field: Field = None) -> Aggregate:
-    """Finds the smallest value of a field."""
+    """Finds the smallest value of a field.
+
+    Strings are compared as text. Numeric strings cause an error if their order as text differs from their order as
+    numbers, as with `"10"` and `"9.5"`.
+    """
     return _extreme("least", field, operator.lt, min)
 
 
 def greatest(field: Field = None) -> Aggregate:
-    """Finds the largest value of a field."""
+    """Finds the largest value of a field. Numeric strings are treated as in `least`."""
     return _extreme("greatest", field, operator.gt, max)
 
 
@@ -249,6 +253,8 @@ def last(field: Field = None) -> Aggregate:
 
 def top(n: int, by: Field = None, *, ties: bool = False) -> Aggregate:
     """Lists the `n` values whose field `by` is largest, in descending order: `top(3, by="price")`.
+
+    Numeric strings are treated as in `least`.
 
     Args:
         ties: also keep all values whose field equals the field of the last value in the list.

@@ -244,6 +244,9 @@ class App:
 
         The boundaries between batches are arbitrary. The other arguments are the same as for `each`.
 
+        If a call fails, the frame is split in half repeatedly until the failing row is found. Rows that have succeeded
+        are not passed again.
+
         Args:
             frames: `"polars"` for a `polars.DataFrame`, `"arrow"` for a `pyarrow.Table`. Requires the extra of the same
                 name.

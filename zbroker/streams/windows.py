@@ -226,6 +226,7 @@ def hopping(
 
         hopping("7d", every="1d", tz="Europe/Berlin")  # the last seven local days, at each midnight
         hopping("12mo", every="1mo", tz="Europe/Berlin")
+        hopping("24h", every="8h", offset="6h", tz="Europe/Berlin")  # the last three shifts
 
     `grace`, `tz` and `offset` are the same as for `tumbling`. Raises `InvalidApp` if `every` is longer than `size`.
     """

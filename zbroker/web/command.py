@@ -129,6 +129,9 @@ def web(listen: Address, tls_cert: str | None, tls_key: str | None, **_others: A
     Scripts and devices POST records to /topics/NAME, and web pages follow /events?topic=NAME. /openapi.json describes
     all routes. If the cluster has keys, requests log in with HTTP Basic: the user name and the password are `user` and
     `secret` of their key file. No request acts with your own key.
+
+    The server listens immediately, and waits if the cluster is not running yet. The exit status is 0 after SIGTERM, and
+    1 if the cluster rejects the server's key.
     """
     settings = _read_settings(click.get_current_context())
 

@@ -253,7 +253,7 @@ components:
     last:
       name: last
       in: query
-      description: Begin with the newest so many matching records
+      description: Begin with the newest so many matching records, counted over all partitions
       schema: {type: integer, minimum: 1, maximum: 10000}
     key: {name: key, in: query, description: Only records with this key, schema: {type: string}}
     filter:

@@ -394,7 +394,8 @@ class BaseConsumer(BaseClient):
     def ended(self) -> bool:
         """Whether a consumer with `until_end` has returned all records.
 
-        In a group, this is True only after all records have also been marked as processed.
+        In a group, this is True only after all records have also been marked as processed. It stays False while a
+        rewind after an aborted transaction is pending.
         """
         if not self._has_ended():
             return False
@@ -582,7 +583,8 @@ class Consumer(BaseConsumer):
         assignor: `"sticky"` or `"range"`. The group uses the assignor that most of its members ask for.
         rack: the name of a nearby node or rack. The member preferably gets partitions whose leader is there.
         on_assigned: called with a list of new (topic, partition) pairs, before their first record is returned. All
-            three callbacks run inside `poll` or the iteration. They may call `seek` and `commit`, but not `poll`.
+            three callbacks run inside `poll` or the iteration. They may call `seek`, `pause` and `commit`, but not
+            `poll`.
         on_revoked: called before partitions are revoked. At that point, all records returned from these partitions are
             processed, so a `commit()` includes them. `close()` also calls `on_revoked`; in that case, a `commit()`
             excludes unprocessed records.
@@ -644,7 +646,7 @@ class Consumer(BaseConsumer):
         """Yields records one at a time, and waits for new records.
 
         The iteration ends after `wakeup()` or `close()`. With `until_end`, it also ends after the last record. Asking
-        for the next record marks all earlier records as processed.
+        for the next record marks all earlier records as processed. The iteration decompresses one batch at a time.
         """
         self._check_open()
         subscription = self._subscription

@@ -196,7 +196,8 @@ class Producer(BaseClient):
                 accepts.
             key: bytes, a str or None. Records with the same key go to the same partition, in order.
             partition: the partition number. By default the key determines the partition.
-            timestamp: milliseconds since the epoch. Defaults to the current time.
+            timestamp: milliseconds since the epoch. Defaults to the current time. A timestamp in seconds, microseconds
+                or nanoseconds is refused.
             headers: (name, bytes or None) pairs, or a dict.
             on_delivery: called as `on_delivery(metadata, None)` on success, or `on_delivery(None, error)` on failure.
                 The callback runs on the client's thread and must not block.
@@ -323,7 +324,9 @@ class Producer(BaseClient):
 
         Raises:
             TransactionAborted: the transaction had no effect. The producer can begin the next transaction.
-            InvalidRequest: `records` omits a record that the consumer has returned, or repeats a record.
+            InvalidRequest: `records` omits a record that the consumer has returned, or repeats a record. It is also
+                raised if the same records are rejected ten times in a row, and when you leave a block in which you have
+                polled or have added records to the list.
             ProducerFenced: a newer producer has taken the id. This producer cannot be used any more.
             ZBrokerError: if the error has `outcome_unknown`, the transaction may be committed. After `WaitTimedOut` the
                 producer keeps trying.

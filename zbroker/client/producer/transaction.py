@@ -469,6 +469,11 @@ class Transaction(BaseTransaction):
         `poll` rewinds to the first uncommitted records. Prefer `producer.transaction(consumer, records)`, which checks
         that the offsets match the records that the block has processed.
 
+        If a block fails before this call, the consumer is rewound only if it was passed to an earlier block, and no
+        other consumer of the same thread or task has uncommitted records. Otherwise the consumer continues reading. The
+        next block to which you pass the consumer then aborts, and rewinds the consumer. If all of a producer's blocks
+        have failed so far, a consumer with `until_end` also rewinds at the end of its input, up to ten times.
+
         Raises:
             TransactionAborted: the offsets were refused, for instance because other members now own the partitions.
         """

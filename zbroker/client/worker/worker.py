@@ -96,7 +96,9 @@ class QueueWorker(BaseWorker):
                 calling thread. A thread that exceeds `job_timeout` cannot be stopped, and takes no other job until its
                 handler returns.
             prefetch: how many extra jobs to lease in advance. This makes short jobs several times faster. Prefetched
-                jobs are released at `stop`, or once they have waited for a whole `lease`.
+                jobs are released at `stop`, or once they have waited for a whole `lease`. The number applies to the
+                whole worker. If the queue has `attempts=1`, the worker logs a warning and prefetches nothing. The
+                worker reads `attempts` only when it starts.
             until_empty: return once the queue has no waiting, delayed or leased job.
 
         Raises:
