@@ -44,7 +44,7 @@ def test_a_page_that_says_something_else_is_noticed(results: Results) -> None:
     ("spoil", "reason"),
     [
         (lambda results: results.head.update(quick=True), "--quick"),
-        (lambda results: results.head.update(seconds=2), "less than 5 s"),
+        (lambda results: results.head.update(seconds=2), "less than 10 s"),
         (lambda results: results.head.update(keys=True), "--keys"),
         (lambda results: results.head.update(commit=None), "differed from their commit"),
         (lambda results: results.head["versions"].pop("kafka"), "a peer is missing"),
