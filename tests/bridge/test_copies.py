@@ -10,8 +10,12 @@ import zmq
 from click.testing import CliRunner
 from msgspec.structs import replace
 from support.bridges import PATIENCE, count, fill, numbers, stored, tcp, values
+from support.sql import write_all
 
-from zbroker import Admin, Producer
+from zbroker import Admin, Producer, TopicPartition
+from zbroker.bridge.endpoint import BridgeRun
+from zbroker.bridge.settings import BridgeSettings, End
+from zbroker.bridge.topic_sink import TopicSink
 from zbroker.cli.root import cli
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.security.keys import cluster_key
@@ -143,6 +147,26 @@ def test_a_running_copy_waits_for_its_deleted_sink(servers, admin, topic, bridge
     copier.wait_to_say("has to be restored or created again")
     admin.create_topic(f"{topic}.copy")
     wait_for(lambda: values(servers, f"{topic}.copy") == numbers(0, 4), PATIENCE)
+
+
+@pytest.mark.parametrize("committed", [None, 0])
+def test_a_sink_that_is_replaced_before_the_next_commit_gets_all_records(servers, admin, topic, committed):
+    sink = f"{topic}.copy"
+    tp = TopicPartition(topic, 0)
+    fill(servers, topic, numbers(0, 2))
+    if committed is not None:
+        admin.reset_group(topic, {tp: committed}, [tp])
+    settings = BridgeSettings(End("topic", topic), End("topic", sink), servers, group=topic)
+    with (
+        BatchClient(servers, PATIENCE) as client,
+        contextlib.closing(TopicSink(BridgeRun(settings, print, print), client)) as copy,
+    ):
+        copy.open([topic])
+        copy.starts([tp])
+        write_all(copy, stored(servers, topic))
+        admin.delete_topic(sink)
+        admin.create_topic(sink)
+        assert copy.starts([tp]) == {tp: 0}
 
 
 def test_an_emptied_sink_goes_on_at_the_groups_offset_and_says_how_to_copy_all(servers, admin, topic, run):

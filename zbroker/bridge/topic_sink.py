@@ -63,6 +63,7 @@ _place_of = attrgetter("topic", "partition")
 class _Route(NamedTuple):
     """What the records of one source partition need."""
 
+    source_id: str
     sink: messages.Topic
     lineage: Lineage
     guard: CircleGuard
@@ -90,6 +91,8 @@ class TopicSink(Sink):
         self._routes: dict[tuple[str, int], _Route] = {}
         self._ends: dict[tuple[str, int], int] = {}
         """By source partition: an offset that its sink has reached."""
+        self._copied: dict[tuple[str, int], int] = {}
+        """By source topic id and partition: the offset after the last record that this bridge has copied."""
         self._gaps: dict[tuple[str, int], int] = {}
         """By source partition: the sink's offset from which its copies lie behind a gap."""
         self._uncommitted_ends: dict[TopicPartition, int] = {}
@@ -195,10 +198,14 @@ class TopicSink(Sink):
                 source = PartitionHistory(self._source, source_topic, tp.partition)
                 sink = PartitionHistory(self._admin, sink_topic, tp.partition)
                 sink_end = self._gaps.get(tp, sink.end)
-                group_offset = committed.get((source_topic.topic_id, tp.partition))
+                source_key = (source_topic.topic_id, tp.partition)
+                group_offset = committed.get(source_key)
+                if sink_end == 0 and source_key in self._copied:
+                    # The group's offset trails the consumer, which would otherwise continue after these records.
+                    group_offset = max(group_offset or 0, self._copied[source_key])
                 if (offset := CopyPosition(self._job, source, sink, group_offset, sink_end).find()) is not None:
                     starts[tp] = offset
-                self._routes[tp] = _Route(sink_topic, source.lineage, guard)
+                self._routes[tp] = _Route(source_topic.topic_id, sink_topic, source.lineage, guard)
                 self._ends[tp] = sink.end
             assert self._misfits is not None
             self._misfits.set_sink(name, sink_topic)
@@ -316,6 +323,7 @@ class TopicSink(Sink):
             self._job.messages += len(copies)
             self._job.note_progress(monotonic())
             self._begun.add(tp[0])
+            self._copied[self._routes[tp].source_id, tp[1]] = records[end - 1].offset + 1
             if not has_gap:
                 self._gaps.pop(tp, None)
             # A producer's first batch has no predecessor that the log could miss.
@@ -351,7 +359,7 @@ class TopicSink(Sink):
                     return
                 if record.offset >= label_end or record.partition != partition or record.topic != topic:
                     topic, partition = _place_of(record)
-                    sink, lineage, guard = self._routes[topic, partition]
+                    _, sink, lineage, guard = self._routes[topic, partition]
                     name = sink.name
                     topic_id = lineage.first_written_in(record.offset)
                     label_end = lineage.shared_ends[topic_id]
