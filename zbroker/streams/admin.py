@@ -158,10 +158,12 @@ class AppAdmin(StreamsClient):
         return AppDescription(name, _workers(group), tuple(registry), tuple(ClusterHost(self).call(describe_tasks)))
 
     def skip(self, name: str, *, dry_run: bool = False) -> list[str]:
-        """Makes each failed task skip the record that caused its failure. Returns the tasks' error messages.
+        """Makes each failed task skip the record that caused its failure, when the task next starts.
 
-        The records are skipped when the tasks next start. If a task has stopped because its input records were deleted,
-        all tasks skip their deleted input records. The result then also has messages that describe the deleted records.
+        If any task has stopped because its input records were deleted, all tasks skip their deleted input records.
+
+        Returns:
+            The error message of each failed task, and a message for each further range of deleted records.
         """
         logs = _stages(name, self._registry(name))
         host = ClusterHost(self)
