@@ -96,10 +96,10 @@ class ZBroker(dramatiq.Broker):
         key: the path of a key file, as for `Producer`.
         namespace: the prefix of topic and queue names. Dramatiq's queue `default` becomes the topic and the queue
             `NAMESPACE.default`, which are created on first use.
-        settings: the settings of the work queues, such as `{"lease": "10s"}`. The setting `attempts` limits the retries
-            after worker crashes and after failed follow-up work (see `emit_after`). For exceptions in an actor, use
-            Dramatiq's `max_retries`.
-        delivery_timeout: seconds for which sending a message waits for its acknowledgement.
+        settings: the settings of the work queues, such as `{"lease": "10s"}`. The setting `attempts` limits how often a
+            message is tried if its worker crashes, or if work after the actor fails, such as storing the result (see
+            `emit_after`). To limit the retries after an exception in an actor, use Dramatiq's `max_retries`.
+        delivery_timeout: seconds to wait for the acknowledgement of a sent message.
         wait_for_cluster: workers wait for the cluster at the start, as in `QueueWorker`. Sending is not affected.
         middleware: a list of middleware, as for any Dramatiq broker.
     """
@@ -127,7 +127,7 @@ class ZBroker(dramatiq.Broker):
         super().__init__(middleware)
 
     def declare_queue(self, queue_name: str) -> None:
-        """Declares a queue locally. This does not use the network, because actors call it at import time."""
+        """Declares a queue locally. The method does not use the network, because actors call it at import time."""
         if queue_name not in self.queues:
             self.emit_before("declare_queue", queue_name)
             self.queues[queue_name] = self._name(queue_name)

@@ -25,11 +25,11 @@ class ZBrokerError(Exception):
     """The base class of all zbroker errors.
 
     Attributes:
-        code: the wire code, stable across versions.
-        hint: `"retry"`, `"refresh"` or `"give_up"`.
+        code: the error's name in the protocol. It stays the same across versions.
+        hint: what a client should do: `"retry"` after a pause, `"refresh"` its metadata and retry, or `"give_up"`.
         retriable: whether sending the same request again can succeed.
         message: the error message, which says what is wrong and how to fix it.
-        details: facts for programs, such as the range of offsets in the log; may be empty.
+        details: a dict of values for programs to use, such as the log's range of offsets. It may be empty.
         outcome_unknown: True if the request may have taken effect although it failed.
     """
 
@@ -73,25 +73,25 @@ def _unpickle(
 
 
 class InternalError(ZBrokerError):
-    """The node met an unexpected state; its log has the details."""
+    """An unexpected error occurred in the node. The node's log has the details."""
 
     code = "internal"
 
 
 class MalformedMessage(ZBrokerError):
-    """The frames are not a message of this protocol; the error message names the field."""
+    """The message does not follow the zbroker protocol. The error message names the invalid field."""
 
     code = "malformed"
 
 
 class UnknownOperation(ZBrokerError):
-    """The node does not know the operation that the message's head names."""
+    """The node does not know this type of request (the `op` field of the message)."""
 
     code = "unknown_operation"
 
 
 class UnsupportedVersion(ZBrokerError):
-    """The node supports none of the versions that the client offers, or the data are from a newer version."""
+    """The node and the client have no version in common, or the data was written by a newer version."""
 
     code = "unsupported_version"
 
@@ -103,25 +103,25 @@ class MessageTooLarge(ZBrokerError):
 
 
 class KeyRefused(ZBrokerError):
-    """The client's key is missing, not wanted, unknown, or for another cluster; `details["reason"]` says which."""
+    """The key is missing, unknown or for another cluster, or the cluster uses no keys. See `details["reason"]`."""
 
     code = "key_refused"
 
 
 class Forbidden(ZBrokerError):
-    """The user lacks a right; the error message includes the command that grants it."""
+    """The user lacks a required right. The error message shows the command that grants the right."""
 
     code = "forbidden"
 
 
 class UsersChanged(ZBrokerError):
-    """The users have changed since the version that the request names."""
+    """The request to change users is out of date: the list of users has changed since the client read it."""
 
     code = "users_changed"
 
 
 class ClusterMismatch(ZBrokerError):
-    """The node belongs to another cluster than the client expects."""
+    """The node belongs to a different cluster than the client expects."""
 
     code = "cluster_mismatch"
 
@@ -130,26 +130,30 @@ class ClusterMismatch(ZBrokerError):
 
 
 class CorruptBatch(ZBrokerError):
-    """A batch's CRC-32C does not match its bytes: the batch was damaged on its way."""
+    """A batch was damaged in transit: its CRC-32C checksum does not match its contents."""
 
     code = "corrupt_batch"
     hint = "retry"
 
 
 class InvalidBatch(ZBrokerError):
-    """A batch contradicts itself: a length, the span or the payload does not fit its header."""
+    """A batch's header does not match its contents, for example in the length or the number of records."""
 
     code = "invalid_batch"
 
 
 class UnsupportedAttribute(ZBrokerError):
-    """The node does not know the batch's compression type, or one of its critical attributes."""
+    """The batch uses a compression type or a required attribute that the node does not know."""
 
     code = "unsupported_attribute"
 
 
 class InvalidRecord(ZBrokerError):
-    """A batch is malformed (skip the offsets `first` to `next`), or has records that a topic refuses (`reason`)."""
+    """The topic refuses a record, for example because of its schema, or a batch has records that cannot be decoded.
+
+    If a schema refuses the record, `details["reason"]` is `"schema"`. If a batch cannot be decoded, `details["first"]`
+    is its first offset, and reading can continue at `details["next"]`.
+    """
 
     code = "invalid_record"
 
@@ -160,13 +164,13 @@ def is_schema_refusal(error: ZBrokerError | None) -> bool:
 
 
 class InvalidTimestamp(ZBrokerError):
-    """A record's timestamp is not in milliseconds since the epoch: searches by time would go wrong."""
+    """A record's timestamp is not in milliseconds since the epoch. Such a timestamp would break searches by time."""
 
     code = "invalid_timestamp"
 
 
 class DataDamaged(ZBrokerError):
-    """Records on disk are damaged; details give the range `first` to `next` that cannot be read."""
+    """Records are damaged on disk, starting at offset `details["first"]`. Reading can continue at `details["next"]`."""
 
     code = "damaged"
 
@@ -181,67 +185,67 @@ class InvalidTopic(ZBrokerError):
 
 
 class InvalidSchema(ZBrokerError):
-    """A schema is not a valid JSON Schema, is too costly to check, or does not fit the topic's recent records."""
+    """A schema is not a valid JSON Schema, is too costly to check, or does not match the topic's recent records."""
 
     code = "invalid_schema"
 
 
 class InvalidSetting(ZBrokerError):
-    """A setting is unknown or out of range, or the cluster cannot fulfil it."""
+    """A setting is unknown, its value is out of range, or the cluster cannot provide what the setting asks for."""
 
     code = "invalid_setting"
 
 
 class UnknownTopic(ZBrokerError):
-    """There is no topic of that name or id. Topics are not created by using them."""
+    """There is no topic with this name or id. Topics are not created automatically."""
 
     code = "unknown_topic"
     hint = "refresh"
 
 
 class UnknownPartition(ZBrokerError):
-    """The topic has no partition of that number."""
+    """The topic has no partition with this number."""
 
     code = "unknown_partition"
     hint = "refresh"
 
 
 class TopicExists(ZBrokerError):
-    """A topic of that name exists, or one whose name differs only in case."""
+    """A topic with this name already exists. Names that differ only in case count as the same name."""
 
     code = "topic_exists"
 
 
 class TopicChanged(ZBrokerError):
-    """The topic was deleted, or deleted and created again: the request's topic id is out of date."""
+    """The topic id in the request is out of date, because the topic was deleted and possibly created again."""
 
     code = "topic_changed"
     hint = "refresh"
 
 
 class TopicRestoring(ZBrokerError):
-    """A backup is being restored into the topic; reads and writes work once that is done."""
+    """A backup is being restored into the topic. The topic cannot be read or written until the restore ends."""
 
     code = "restoring"
     hint = "retry"
 
 
 class NotLeader(ZBrokerError):
-    """This node does not lead the partition; details may name the node that does."""
+    """This node is not the partition's leader. The error's `details` may name the leader."""
 
     code = "not_leader"
     hint = "refresh"
 
 
 class StaleEpoch(ZBrokerError):
-    """The request and the node have different leader epochs for the partition: one of them is behind."""
+    """The request and the node have different leader epochs for the partition. One of the two epochs is out of date."""
 
     code = "stale_epoch"
     hint = "refresh"
 
 
 class NotEnoughReplicas(ZBrokerError):
-    """Fewer in-sync replicas than `min_insync` have the record: it may be kept or lost."""
+    """The partition has fewer in-sync replicas than `min_insync` requires. The record may be kept or lost."""
 
     code = "not_enough_replicas"
     hint = "retry"
@@ -252,13 +256,17 @@ class NotEnoughReplicas(ZBrokerError):
 
 
 class OffsetOutOfRange(ZBrokerError):
-    """The offset is outside the log; details give the log's range, `start` to `end`."""
+    """The offset is outside the log. The log's range is `details["start"]` to `details["end"]`."""
 
     code = "offset_out_of_range"
 
 
 class Diverged(ZBrokerError):
-    """The log no longer holds the reader's last record; details give `epoch` and `end`."""
+    """Records that the reader has already received are no longer in the log.
+
+    In a node's reply, `details["end"]` is the offset from which the log differs, and `details["epoch"]` is the leader
+    epoch that ends there.
+    """
 
     code = "diverged"
 
@@ -267,19 +275,19 @@ class Diverged(ZBrokerError):
 
 
 class UnknownProducer(ZBrokerError):
-    """The partition does not know this producer id, and the batch does not start at sequence 0."""
+    """The partition does not know this producer id, and the batch's sequence number is not 0."""
 
     code = "unknown_producer"
 
 
 class OutOfOrderSequence(ZBrokerError):
-    """The batch's sequence does not follow the producer's last one: an earlier batch is missing."""
+    """The batch's sequence number is not the next one for this producer, so an earlier batch is missing."""
 
     code = "out_of_order_sequence"
 
 
 class ProducerFenced(ZBrokerError):
-    """A newer epoch of the same producer has written: the older producer must stop."""
+    """A newer producer with the same id and a higher epoch has taken over. The older producer must stop."""
 
     code = "producer_fenced"
 
@@ -291,7 +299,7 @@ class InvalidRequest(ZBrokerError):
 
 
 class Conflict(ZBrokerError):
-    """A conditional write was refused: the log, or the key, is no longer as the writer expected."""
+    """A conditional write was refused, because the log or the key is not in the state that the writer expected."""
 
     code = "conflict"
 
@@ -300,26 +308,26 @@ class Conflict(ZBrokerError):
 
 
 class TransactionAborted(ZBrokerError):
-    """The transaction was aborted and had no effect; details give the `reason`. The producer can continue."""
+    """The transaction was aborted and had no effect. `details["reason"]` says why. The producer can continue."""
 
     code = "transaction_aborted"
 
 
 class InvalidTransactionState(ZBrokerError):
-    """No transaction is open, the partition was not added to it, or it has ended with the opposite outcome."""
+    """The transaction is not open, does not include the partition, or has already ended with the opposite outcome."""
 
     code = "invalid_transaction_state"
 
 
 class TransactionBusy(ZBrokerError):
-    """The producer's previous transaction is still being ended."""
+    """The producer's previous transaction is still being committed or aborted."""
 
     code = "transaction_busy"
     hint = "retry"
 
 
 class UnknownTransaction(ZBrokerError):
-    """The coordinator does not know the transactional id with that producer id: it was never used, or has expired."""
+    """The coordinator does not know this transactional id and producer id. They were never used, or have expired."""
 
     code = "unknown_transaction"
 
@@ -328,45 +336,45 @@ class UnknownTransaction(ZBrokerError):
 
 
 class NotCoordinator(ZBrokerError):
-    """This node does not coordinate the group, queue or transaction; details may name the node that does."""
+    """This node is not the coordinator of the group, queue or transaction. `details` may name the coordinator."""
 
     code = "not_coordinator"
     hint = "refresh"
 
 
 class UnknownGroup(ZBrokerError):
-    """There is no group of that name."""
+    """There is no group with this name."""
 
     code = "unknown_group"
 
 
 class UnknownQueue(ZBrokerError):
-    """There is no queue of that name: it was never declared, or it was deleted."""
+    """There is no queue with this name. The queue was never declared, or was deleted."""
 
     code = "unknown_queue"
 
 
 class GroupNotEmpty(ZBrokerError):
-    """The group has members, and the request needs a group without any."""
+    """The group has members, but this request works only on an empty group."""
 
     code = "group_not_empty"
 
 
 class MemberFenced(ZBrokerError):
-    """The member was removed: its session expired, or another took its name. Others may own its partitions."""
+    """The member was removed from its group, because it timed out or was replaced. Others may own its partitions."""
 
     code = "member_fenced"
 
 
 class StaleMemberEpoch(ZBrokerError):
-    """The member's epoch is out of date; its next heartbeat tells the member what it owns now."""
+    """The member's epoch is out of date. The member gets its current assignment with its next heartbeat."""
 
     code = "stale_member_epoch"
     hint = "retry"
 
 
 class NotOwned(ZBrokerError):
-    """The member does not own the partition, or no longer does, and cannot commit its offset."""
+    """The member cannot commit the partition's offset, because the partition is not currently assigned to it."""
 
     code = "not_owned"
 
@@ -383,14 +391,14 @@ class RequestTimedOut(ZBrokerError):
 
 
 class DiskFull(ZBrokerError):
-    """The node's disk is full: it serves reads and refuses writes until there is room."""
+    """The node's disk is full. The node still serves reads, but refuses writes until there is room."""
 
     code = "disk_full"
     hint = "retry"
 
 
 class LimitReached(ZBrokerError):
-    """The node has reached a limit, such as of file descriptors, or lacks a permission; the message says which."""
+    """The node has reached a limit, such as the number of open files, or lacks a permission. See the error message."""
 
     code = "limit_reached"
     hint = "retry"
@@ -419,7 +427,7 @@ class ShuttingDown(ZBrokerError):
 
 
 class Overloaded(ZBrokerError):
-    """Too many requests or bytes are in flight at the node, or too many clients are connected."""
+    """The node has too many requests or bytes in progress, or too many connected clients."""
 
     code = "overloaded"
     hint = "retry"
@@ -435,7 +443,7 @@ class ConfigError(ZBrokerError):
 
 
 class DataFolderError(ZBrokerError):
-    """The data folder cannot be used: in use, of a newer version, of another node, not writable."""
+    """The data folder is in use, is not writable, belongs to another node, or was written by a newer version."""
 
     code = "data_folder"
 
@@ -447,7 +455,7 @@ class NameTaken(ZBrokerError):
 
 
 class BackupError(ZBrokerError):
-    """The backup folder cannot be used: it is damaged, in use, of another cluster, or not a backup."""
+    """The backup folder is damaged, is in use, belongs to another cluster, or does not contain a backup."""
 
     code = "backup"
 
@@ -472,45 +480,45 @@ class DeliveryTimeout(ZBrokerError):
 
 
 class BufferFull(ZBrokerError):
-    """The producer's buffer is full, and the producer is set to raise rather than wait."""
+    """The producer's buffer is full, and `send` may not wait for room, or has waited for `max_block` seconds."""
 
     code = "buffer_full"
     hint = "retry"
 
 
 class ClientClosed(ZBrokerError):
-    """The client was closed, or its process forked after it was used."""
+    """The client was closed, or it is being used in a child process that was forked after the client started."""
 
     code = "closed"
 
 
 class SerializationError(ZBrokerError):
-    """A serializer or deserializer refused a key or a value."""
+    """A serializer or deserializer could not convert a key or a value."""
 
     code = "serialization"
 
 
 class WaitTimedOut(ZBrokerError, TimeoutError):
-    """A local wait (`result`, `flush`) timed out; the operation itself continues."""
+    """A call such as `result` or `flush` has stopped waiting after its timeout. The operation itself continues."""
 
     code = "wait_timed_out"
     hint = "retry"
 
 
 class LeaseLost(ZBrokerError):
-    """A lease has expired: a job's `ack` was refused because another worker has the job, or a table lock was lost."""
+    """A table lock was lost, or a job's `ack` was refused because its lease expired and another worker has the job."""
 
     code = "lease_lost"
 
 
 class InvalidApp(ZBrokerError):
-    """A stream app cannot start: its program is wrong, or does not fit its topics or its stored state."""
+    """A stream app cannot start, because its definition is invalid or does not match its topics or its stored state."""
 
     code = "invalid_app"
 
 
 class AppFailed(ZBrokerError):
-    """A task of a stream app has stopped, for instance at a record that raised an exception. Nothing is lost."""
+    """A task of a stream app has stopped, for example because a record caused an exception. Nothing is lost."""
 
     code = "app_failed"
 
@@ -556,8 +564,8 @@ def error_from_code(
 ) -> ZBrokerError:
     """Returns the exception for an error reply.
 
-    A newer node may send a code that this version does not know. It becomes an `InternalError` with the code in its
-    message and in `.details["code"]`, and with the hint that the node gave.
+    A newer node may send a code that this version does not know. In that case, the result is an `InternalError` with
+    the hint that the node sent. The unknown code is in the error's message and in `.details["code"]`.
 
     >>> error_from_code("unknown_topic", "there is no topic 'x'", {}).retriable
     True

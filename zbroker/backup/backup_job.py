@@ -59,8 +59,9 @@ def backup(
         timeout: seconds to wait for each answer of a node, and for an open transaction.
 
     Returns:
-        A report of what was saved. `problems` lists what could not be saved, and `damaged` lists missing or truncated
-            files. To find damage inside a file, call `restore` with `dry_run`, which reads everything.
+        A report of what was saved. Its `problems` field lists what could not be saved, and its `damaged` field lists
+            missing or truncated files. To find damage inside a file, call `restore` with `dry_run=True`, which reads
+            every file completely.
 
     Raises:
         BackupError: the folder belongs to another cluster, is damaged or in use, or its disk is full.

@@ -60,7 +60,8 @@ class BackupReport(msgspec.Struct):
         apps: the stream apps that can continue from the backup.
         new_records: the number of records that this run added.
         new_bytes: the number of bytes that this run added.
-        removed_bytes: the size of the saved data that the cluster has since deleted. `prune` removes this data.
+        removed_bytes: the size of the data that is still in the backup, but was deleted from the cluster. `prune`
+            removes this data.
         notes: informational messages.
         problems: a message for everything that could not be saved.
         damaged: a message for each missing or truncated file.

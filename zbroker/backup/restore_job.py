@@ -155,8 +155,8 @@ def restore(
     Records keep their offsets and timestamps, and groups and queues continue from their saved positions. Other clients
     cannot use a topic until it is completely restored. After an interruption, repeat the call to resume.
 
-    A stream app can continue if all its topics are restored. If you omit `topics` and restore to a different cluster,
-    the users are restored too.
+    If all topics of a stream app are restored, the app can continue without a reset. If you omit `topics` and restore
+    to a different cluster, the users are restored too.
 
     Args:
         topics: names, or patterns such as `sensors.*`. Defaults to all topics that the cluster had at the last backup.

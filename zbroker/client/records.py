@@ -41,7 +41,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 
 
 class RecordMetadata(msgspec.Struct, frozen=True, gc=False):
-    """The place of a delivered record in the log.
+    """The position in the log at which a delivered record is stored.
 
     `offset` is -1 with `acks="none"`. `durability` is `"flushed"` (on disk, after fsync), `"written"` (in the
     operating system's cache) or `"none"` (given to the socket).
@@ -55,7 +55,7 @@ class RecordMetadata(msgspec.Struct, frozen=True, gc=False):
 
 
 class NodeDescription(msgspec.Struct, frozen=True):
-    """A node of the cluster. If the node did not answer, the fields that it reports itself are None."""
+    """A node of the cluster. If the node did not answer, fields that only the node knows are None."""
 
     name: str
     host: str
@@ -104,11 +104,11 @@ class UnhealthyPartition(msgspec.Struct, frozen=True):
     moving: bool
     """Whether the partition is moving. It keeps its old replicas until the new replicas are in sync."""
     unclean: bool
-    """Whether the leader was chosen in an unclean election. If True, committed records may be missing."""
+    """Whether the leader was out of sync when it was elected. If True, committed records may be missing."""
     waiting_for: tuple[str, ...] = ()
     """The nodes that must come back before a leader can be elected. Empty if the partition has a leader."""
     lost_disks: tuple[str, ...] = ()
-    """The nodes that lost the records because their disk was replaced or wiped. Empty if the partition has a leader."""
+    """The nodes that lost the partition's records with a replaced or wiped disk. Empty if there is a leader."""
     lost_from: int | None = None
     """The first offset at which an unclean election may have lost committed records. None if no records were lost."""
 
@@ -125,7 +125,7 @@ class Finding(msgspec.Struct, frozen=True):
     command: str
     """The command that solves the problem; empty if there is none."""
     unhealthy: bool
-    """True if something does not work, or if the cluster can survive fewer failures than its configuration intends."""
+    """True if something does not work, or if the cluster tolerates fewer failures than it is configured for."""
 
 
 class ClusterDescription(msgspec.Struct, frozen=True):
@@ -144,14 +144,14 @@ class ClusterDescription(msgspec.Struct, frozen=True):
     can_lose: int | None = None
     """How many more machines can fail, in the worst case, while the cluster continues to work.
 
-    This requires that a majority of the voters remains, and that each partition keeps `min_insync` in-sync replicas.
+    The cluster works while a majority of the voters is up and each partition has `min_insync` in-sync replicas.
     """
     limited_by: str = ""
     """The reason why `can_lose` is not higher."""
     topics: int = 0
     """The number of topics, excluding internal topics."""
     feature_level: int | None = None
-    """The feature level that the cluster uses, which every node must support. None if no node answered."""
+    """The feature level that the cluster uses. Every node must support this level. None if no node answered."""
     origin: str = ""
     """The id of the original cluster, if this cluster was restored from a backup. Otherwise equal to `id`."""
 
@@ -185,15 +185,15 @@ class PartitionDescription(msgspec.Struct, frozen=True):
     damaged: tuple[tuple[int, int], ...] = ()
     """Offset ranges that cannot be read."""
     unclean: bool = False
-    """Whether the leader was chosen in an unclean election. If True, committed records may be missing."""
+    """Whether the leader was out of sync when it was elected. If True, committed records may be missing."""
     waiting_for: tuple[str, ...] = ()
     """The nodes that must come back before a leader can be elected. Empty if the partition has a leader."""
     lost_disks: tuple[str, ...] = ()
-    """The nodes that lost the records because their disk was replaced or wiped. Empty if the partition has a leader."""
+    """The nodes that lost the partition's records with a replaced or wiped disk. Empty if there is a leader."""
     lost_from: int | None = None
     """The first offset at which an unclean election may have lost committed records. None if no records were lost."""
     held_back_at: int | None = None
-    """The first offset of the oldest open transaction, where readers wait. None if no transaction is open."""
+    """The first offset of the oldest open transaction, or None if none is open. Readers wait at this offset."""
 
     @property
     def missing(self) -> tuple[str, ...]:
@@ -213,14 +213,17 @@ class TopicDescription(msgspec.Struct, frozen=True):
     insync_later: int | None = None
     """The future value of `min_insync`, or None if no change is pending.
 
-    The value takes effect as soon as every partition has this number of in-sync replicas.
+    The value takes effect as soon as every partition has at least `insync_later` in-sync replicas.
     """
     schema: TopicSchema | None = None
     """The schema's `text`, `encoding` and `mode`; None if the topic has no schema."""
 
 
 class SchemaMisfit(msgspec.Struct, frozen=True):
-    """A record that does not fit a schema. `field` is a path such as `oven.celsius`, or empty for the whole value."""
+    """A record that does not fit a schema.
+
+    `field` is the path of the invalid field, such as `oven.celsius`. It is empty if the value as a whole is invalid.
+    """
 
     partition: int
     offset: int
@@ -259,7 +262,7 @@ class GroupSummary(msgspec.Struct, frozen=True):
 
     name: str
     state: str
-    """`"empty"` (no members), `"stable"` (every member owns its target assignment) or `"assigning"` (a rebalance)."""
+    """`"empty"` (no members), `"stable"` (every member has its partitions) or `"assigning"` (during a rebalance)."""
     members: int
 
 
@@ -275,8 +278,8 @@ class MemberDescription(msgspec.Struct, frozen=True):
     state: str
     """The member's state: `"stable"`, `"releasing"`, `"waiting"` or `"away"`.
 
-    A releasing member must give up partitions. A waiting member waits for other members to give up partitions. `"away"`
-    means that a static member has stopped and has not restarted yet.
+    `"releasing"` means that the member must give up partitions. `"waiting"` means that the member waits for other
+    members to give up partitions. `"away"` means that a static member has stopped and has not restarted yet.
     """
     topics: tuple[str, ...]
     """The topic names and patterns of the member's subscription."""
@@ -343,8 +346,8 @@ class QueueDescription(msgspec.Struct, frozen=True):
     waiting: int
     """The number of jobs that no worker has taken yet.
 
-    A new job with a delay is counted as waiting at first. It is counted as delayed once the queue has read the job,
-    which happens when workers ask for jobs.
+    A new job with a delay is counted as waiting until the queue has read it, and as delayed after that. The queue reads
+    new jobs when workers ask for jobs.
     """
     delayed: int
     """The number of jobs that wait for a delay to pass, or for an earlier job with the same key."""
@@ -395,7 +398,7 @@ class TransactionDescription(msgspec.Struct, frozen=True):
 
 
 class ProducerDescription(msgspec.Struct, frozen=True):
-    """A producer whose state a partition stores, as returned by `Admin.producers`."""
+    """A producer that a partition keeps track of, as returned by `Admin.producers`."""
 
     producer_id: int
     producer_epoch: int
@@ -418,7 +421,7 @@ class ServiceDescription(msgspec.Struct, frozen=True):
     """The time since the service's process started or ended."""
     restarts: int | None = None
     last_exit: str = ""
-    """A description of the process's last exit. Exits that the node requested are not included."""
+    """A description of the process's last exit. Exits are ignored if the node itself asked the process to stop."""
     last_status: int | None = None
     """The exit status that belongs to `last_exit`. It is negative if a signal ended the process."""
     last_exit_ago: float | None = None
@@ -435,7 +438,7 @@ class ServiceDescription(msgspec.Struct, frozen=True):
     output: tuple[str, ...] = ()
     """The last lines of the service's output, with control characters escaped. Only `describe_service` sets this."""
     waiting: dict[str, float] = {}
-    """How long each waiting bridge has been retrying. A bridge waits when it cannot use its source or its sink."""
+    """How long each bridge has been retrying because it cannot use its source or its sink. Lists only these bridges."""
     waiting_causes: dict[str, str] = {}
     """A human-readable reason for each bridge in `waiting`."""
 

@@ -41,8 +41,9 @@ def query(
 
         frame = zbroker.query("select * from readings where celsius > ?", [90], archive="/mnt/nas/plant").df()
 
-    Each topic is one table, which contains both the archived records and the records in the cluster. The `zbroker`
-    logger logs a warning if records are missing from the result, or if a field is null because of its type.
+    Each topic is one table, which contains both the archived records and the records in the cluster. A warning is
+    written to the `zbroker` logger if records are missing from the result, or if a field is null because its value has
+    the wrong type.
 
     Args:
         sql: one query in DuckDB's SQL.
@@ -55,17 +56,18 @@ def query(
             interpreted in `time_zone`.
         until: include only records before this time, given in the same way.
         all_versions: include all records of a compacted topic, instead of the newest record of each key.
-        verify: first check all of the topics' files in the archive, and not only the parts that the query reads.
+        verify: before the query runs, check all of the topics' files in the archive. By default, only the parts that
+            the query reads are checked.
         time_zone: the zone in which times are read and shown, such as `"Europe/Berlin"`. Defaults to the local zone.
         memory: DuckDB's memory limit, in bytes or as a size such as `"2GiB"`. Above the limit, DuckDB uses temporary
             files. Defaults to 512 MiB.
         key: the path of a key file, as for `Consumer`.
-        timeout: seconds that a node has to answer.
+        timeout: seconds to wait for a node's answer.
 
     Returns:
         A DuckDB relation, with methods such as `df`, `pl`, `to_arrow_reader` and `fetchall`. It contains the records
             that were committed at the time of the call, even if you fetch the result later or more than once. If a
-            damaged file is found while you fetch the result, the error is DuckDB's.
+            damaged file is found while you fetch the result, DuckDB raises one of its own exceptions.
 
     Raises:
         InvalidRequest: the query or an argument is invalid.

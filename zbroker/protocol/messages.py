@@ -1411,7 +1411,7 @@ class RestartServiceReply(Message, tag_field="op", tag="restart_service"):
 
 
 class User(msgspec.Struct, omit_defaults=True, frozen=True, kw_only=True):
-    """A user with its keys and rights. Each right is on a name, or on a prefix that ends in `*`."""
+    """A user with its keys and rights. Each right applies to a name, or to a prefix that ends in `*`."""
 
     name: Annotated[str, Meta(description="the user's name")]
     keys: Annotated[tuple[str, ...], Meta(description="up to four public keys in Z85, the newest last")] = ()

@@ -163,7 +163,8 @@ class AppAdmin(StreamsClient):
         If any task has stopped because its input records were deleted, all tasks skip their deleted input records.
 
         Returns:
-            The error message of each failed task, and a message for each further range of deleted records.
+            The error message of each failed task, and a message for each additional range of deleted records that is
+                skipped.
         """
         logs = _stages(name, self._registry(name))
         host = ClusterHost(self)

@@ -123,7 +123,7 @@ def count() -> Aggregate:
 
 
 def total(field: Field = None) -> Aggregate:
-    """Sums a field: `total("amount")`. A sum of floats is rounded only once, at the end."""
+    """Sums a field: `total("amount")`. Floats are added exactly, and only the final sum is rounded."""
     return Aggregate(
         _describe("total", field),
         getter(field),
@@ -164,10 +164,11 @@ def stddev(field: Field = None) -> Aggregate:
 def quantile(share: float, field: Field = None) -> Aggregate:
     """Computes a quantile of a field: `quantile(0.99, "latency")`. 0.5 gives the median.
 
-    With up to 512 distinct values, the result equals that of `numpy.quantile`. With more, the result is interpolated
-    between two approximate values, each with a relative error of at most 0.8 %. The error is smaller if the values are
-    close together. The state holds up to 512 counters. If the values cover a wide range, it can hold more: up to 64
-    counters for each range between two powers of two that contains values.
+    With up to 512 distinct values, the result equals that of `numpy.quantile`. With more distinct values, the result is
+    interpolated between two approximate values, each with a relative error of at most 0.8 %. The error is smaller if
+    the values are close together. The state holds up to 512 counters. If the values cover a wide range, the state can
+    hold more counters. The limit is then 64 counters for each interval between consecutive powers of two (such as 4 to
+    8) that contains values.
     """
     if isinstance(share, bool) or not isinstance(share, int | float) or not 0 <= share <= 1:
         raise InvalidApp(f"quantile: found {share!r}, expected a share from 0 to 1 first, as in quantile(0.99, 'x')")
@@ -230,8 +231,8 @@ def _by_time(kind: str, field: Field, replaces: Callable[[int, int], bool]) -> A
 def least(field: Field = None) -> Aggregate:
     """Finds the smallest value of a field.
 
-    Strings are compared as text. Numeric strings cause an error if their order as text differs from their order as
-    numbers, as with `"10"` and `"9.5"`.
+    Strings are compared as text. Strings that contain numbers cause an error if they sort differently as text and as
+    numbers. For example, `"10"` sorts before `"9.5"` as text.
     """
     return _extreme("least", field, operator.lt, min)
 
@@ -252,12 +253,12 @@ def last(field: Field = None) -> Aggregate:
 
 
 def top(n: int, by: Field = None, *, ties: bool = False) -> Aggregate:
-    """Lists the `n` values whose field `by` is largest, in descending order: `top(3, by="price")`.
+    """Lists the `n` record values with the largest `by` field, in descending order: `top(3, by="price")`.
 
     Numeric strings are treated as in `least`.
 
     Args:
-        ties: also keep all values whose field equals the field of the last value in the list.
+        ties: also keep all values that tie with the last value in the list. The list can then be longer than `n`.
     """
     if not isinstance(n, int) or n < 1:
         raise InvalidApp(f"top: found {n!r}, expected a number of values first, as in top(3, by='price')")

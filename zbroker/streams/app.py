@@ -63,24 +63,24 @@ class App:
             beginning.
         on_out_of_range: what to do if records were deleted before the app processed them. With `"earliest"`, the app
             logs a warning and continues.
-        on_error: a topic for records that raise an exception. Without it, such a record stops the app.
-        guarantee: with `"at_least_once"`, a pipeline's last stage writes its results before it commits, which is
-            faster. This applies only if the stage has no state.
+        on_error: a topic for records that raise an exception. Without `on_error`, an exception stops the app.
+        guarantee: `"at_least_once"` is faster than the default, but results may be written twice. A pipeline's last
+            stage then writes its results before it commits. The setting has no effect if that stage has state.
 
-        late: a topic for late records. They are counted and logged in any case.
+        late: a topic for late records. Late records are counted and logged even without this topic.
         idle: if a partition has no new record for this long, event time advances without waiting for the partition.
-        future: a record whose time is this far ahead of the broker's clock is treated as late.
+        future: a record is treated as late if its time is ahead of the broker's clock by more than this duration.
 
-        tasks: the number of tasks after a `.key()`, which is fixed at the first start. Defaults to the number of input
-            partitions, up to 8.
+        tasks: the number of tasks that process the records after a `.key()`. The number is fixed when the app first
+            starts. Defaults to the number of input partitions, up to 8.
         concurrency: how many calls of an async function run at a time.
         memory: the size of all caches and buffers of a worker. State that does not fit stays on disk.
         state_dir: the folder for the local copy of the state. Defaults to `ZBROKER_STATE_DIR`, then to
             `~/.cache/zbroker/streams`.
-        session_timeout: after this long, the tasks of a killed or frozen worker move to other workers.
+        session_timeout: if a worker is killed or freezes, its tasks move to other workers after this time.
         stuck_after: if one call of a function takes this long, the worker gives its tasks to other workers.
-        commit_interval: how long the app may delay a commit if no result is waiting for the commit. A longer interval
-            means fewer writes.
+        commit_interval: how often the app commits work that has produced no result. Results are committed at once. A
+            longer interval means fewer writes.
         http: `"host:port"` at which the worker serves `/metrics`.
 
     Raises:
@@ -152,10 +152,11 @@ class App:
 
         Args:
             value_type: a msgspec `Struct`, a dataclass, or any type that msgspec decodes; values are checked against
-                it. `str` is plain text and `bytes` raw bytes. Null values are skipped, unless the type is `… | None`.
-            time: the field, or a function, that gives a record's event time in ms since the epoch, in ISO 8601 or as a
-                `datetime`. Defaults to the record's timestamp.
-            deserializer: `"json"`, `"msgpack"`, or a function of the bytes.
+                it. Pass `str` for plain text, or `bytes` for raw bytes. Null values are skipped, unless the type is
+                `… | None`.
+            time: a field name or a function that gives a record's event time. The time can be in ms since the epoch, an
+                ISO 8601 string or a `datetime`. Defaults to the record's timestamp.
+            deserializer: `"json"`, `"msgpack"`, or a function that decodes the bytes.
         """
         nullable = type(None) in get_args(value_type)
         read_time = None if time is None else Function(getter(time)).check(1)
@@ -207,10 +208,12 @@ class App:
                     yield {"machine": fault.machine}
 
         Args:
-            to: the topic for the results. They keep the record's key, unless they are `Out(value, key=…)`.
-            key: a field or a function that gives each record a new key, as in `Stream.key`. Without it, `State` and
-                `Timer` belong to the record's own key.
-            on_timer: called when a key's `Timer` is due. It may take the `State` and the `Timer`, and yield results.
+            to: the topic for the results. A result has the key of its input record. For a different key, yield
+                `Out(value, key=…)`.
+            key: a field or a function that gives each record a new key, as in `Stream.key`. By default, `State` and
+                `Timer` are kept for the record's existing key.
+            on_timer: called when a key's `Timer` is due. This function may have `State` and `Timer` parameters, and may
+                yield results.
             ttl: delete a key's `State` after the key has had no record for this long, in event time.
             name: the name of the pipeline, under which its state is stored. Defaults to the function's name.
             serializer: encodes the results, as in `Stream.to`.
@@ -236,20 +239,20 @@ class App:
         serializer: Serializer = "json",
         on_error: str | None = None,
     ) -> Callable[[F], F]:
-        """Decorates a function that receives batches of values as data frames, and returns the results as rows.
+        """Decorates a function that gets each batch of values as a data frame. The returned rows are the results.
 
             @app.batches(readings, to="hot", key="sensor")
             def hot(frame: polars.DataFrame):
                 return frame.filter(polars.col("celsius") > 80)
 
-        The boundaries between batches are arbitrary. The other arguments are the same as for `each`.
+        Do not rely on where one batch ends and the next begins. The other arguments are the same as for `each`.
 
         If a call fails, the frame is split in half repeatedly until the failing row is found. Rows that have succeeded
         are not passed again.
 
         Args:
-            frames: `"polars"` for a `polars.DataFrame`, `"arrow"` for a `pyarrow.Table`. Requires the extra of the same
-                name.
+            frames: `"polars"` for a `polars.DataFrame`, `"arrow"` for a `pyarrow.Table`. Install the package's `polars`
+                or `arrow` extra, respectively.
             key: the column with the keys of the results. Without it, results have no key.
         """
         library, source = load_library(frames), self._builder.use(stream)
@@ -281,7 +284,8 @@ class App:
             wait_for_cluster: if the cluster is not ready, log a message and wait instead of raising an error.
 
         Raises:
-            ServersUnreachable: no node answered at the start. A running app waits until an outage is over.
+            ServersUnreachable: no node answered at the start. Once the app is running, it waits during an outage
+                instead of raising this error.
             UnknownTopic: one of the app's topics does not exist.
             InvalidApp: the program is invalid, or does not match its topics or its stored state.
             AppFailed: a task has stopped. If a function has raised an exception, that exception is the `__cause__`.
@@ -299,9 +303,12 @@ class App:
 
     @contextlib.contextmanager
     def started(self, servers: str | None = None) -> Iterator[App]:
-        """Runs a worker in the background during a `with` block, for tests and notebooks. Sets no signal handlers.
+        """Runs a worker in the background during a `with` block, for tests and notebooks.
 
-        Raises the same errors as `run`. A task's error is logged at once, and raised at the end of the block.
+        No signal handlers are installed.
+
+        Raises the same errors as `run`. If a task fails, its error is logged immediately, and is raised at the end of
+        the block.
         """
         startup = self._startup(servers, until_end=False)
         worker = startup.start()
@@ -349,8 +356,8 @@ class App:
         may use the view.
 
         Args:
-            name: the name of a function with `State`, a table's topic, or a pipeline with an `aggregate`. With windows,
-                a key's value is the list of its open windows.
+            name: the name of a function with `State`, a table's topic, or a pipeline with an `aggregate`. If the
+                pipeline has windows, the view returns a list of each key's open windows.
         """
         return StateView(self.pipelines(), name, self._state_reader(self._last_servers, self.settings.key).open_stores)
 

@@ -32,7 +32,8 @@ class State(msgspec.Struct, Generic[T]):
             seen.value = (seen.value or 0) + 1
 
     Attributes:
-        value: None at first. Assign to it, or change it in place. None deletes the key's state.
+        value: the state, which is None at first. Assign a new value, or change the value in place. Assigning None
+            deletes the key's state.
     """
 
     key: bytes = b""
@@ -48,8 +49,8 @@ class Timer(msgspec.Struct):
     Each key has one timer. When it is due, `on_timer` is called.
 
     Attributes:
-        now: the time of the record, or the time for which the timer was set, in ms since the epoch. It never decreases,
-            even for a record that is out of order.
+        now: the current event time, in ms since the epoch. This is the record's time or, in `on_timer`, the time for
+            which the timer was set. `now` never decreases, even for a record that is out of order.
         due: when the timer fires, or None if it is not set.
     """
 

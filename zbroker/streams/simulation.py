@@ -142,7 +142,7 @@ class AppSimulation:
         Args:
             value: bytes and text are sent as they are, anything else as JSON. None is a tombstone.
             timestamp: the record's timestamp. Defaults to `now`.
-            run: False only writes the record. Use this to build up a backlog, or together with `step`.
+            run: False only writes the record. Use False to build up a backlog, or to run the app one `step` at a time.
         """
         count, key = len(self._logs(topic)), key_bytes(key)
         if partition is None:
@@ -193,7 +193,10 @@ class AppSimulation:
         return StateView(self.pipelines, name, open_stores)
 
     def advance(self, duration: Duration) -> None:
-        """Advances the clock without new records. After the app's `idle` time, windows close and timers fire."""
+        """Advances the clock without new records.
+
+        Once the app's `idle` time has passed, event time advances too, so windows close and timers fire.
+        """
         end = self.host.seconds + milliseconds("advance", duration) / 1000
         self._repeat(self._step)
         while self.host.seconds < end:
@@ -210,7 +213,7 @@ class AppSimulation:
         self.crash()
 
     def crash(self) -> None:
-        """Kills the worker, and starts a new worker with an empty disk. Requests in flight still arrive."""
+        """Kills the worker, and starts a new worker with an empty disk. Requests that were sent still arrive."""
         self._start(self._settings)
 
     def step(self) -> bool:

@@ -135,8 +135,8 @@ class Stream:
 
         orders.filter(lambda order: order.amount > 100).map(lambda order: order.user).to("big-spenders")
 
-    A function gets a record's value, or the whole `Record` if its parameter has that type. It may be `async`. Every
-    method raises `InvalidApp` if an argument is invalid.
+    A function that you pass to a method gets each record's value. If the function's parameter is annotated as `Record`,
+    it gets the whole record. The function may be `async`. Every method raises `InvalidApp` if an argument is invalid.
     """
 
     def __init__(self, builder: Builder, node: Node, *, rekeyed: bool = False, changes: Node | None = None) -> None:
@@ -170,11 +170,11 @@ class Stream:
     def key(self, field: Field | msgspec.UnsetType = msgspec.UNSET) -> Stream:
         """Gives each record a new key: `.key("user")`, or `.key(lambda order: order.user)`.
 
-        Text becomes UTF-8, and numbers and tuples become JSON. Each record is sent through an internal topic to the
-        task that handles its key. If the producer already sets the right key, omit `.key()`: the app is then about
-        twice as fast.
+        A string key is encoded as UTF-8. A number or a tuple is encoded as JSON. Each record is sent through an
+        internal topic to the task that handles its key. If the producer already sets the right key, omit `.key()`: the
+        app is then about twice as fast.
 
-        Without an argument, records are repartitioned by their existing keys. Use this if the same key occurs in
+        Without an argument, records are repartitioned by their existing keys. Use this form if the same key occurs in
         several partitions of a topic.
         """
         if field is msgspec.UNSET:
@@ -192,8 +192,9 @@ class Stream:
 
         Args:
             late: the topic for records whose window has closed. Defaults to the app's `late`.
-            allowed_lateness: how long a closed window still accepts records, in event time. Such records produce a
-                corrected result. Later windows and joins accept these corrections for the same duration.
+            allowed_lateness: how long a closed window still accepts records, in event time. For these records, the
+                window emits a corrected result. Windows and joins later in the chain accept the corrected results for
+                the same duration.
         """
         if not isinstance(windows, Windows):
             raise InvalidApp(
@@ -240,7 +241,7 @@ class Stream:
         return Stream(self._builder, step, changes=step)
 
     def changes(self) -> Stream:
-        """Emits a window's current result at each commit that changes the window, instead of one final result.
+        """Emits a window's current result at each commit that changes the window, instead of only its final result.
 
         Call this directly after `aggregate`.
         """
@@ -268,14 +269,15 @@ class Stream:
             readings.key("sensor").join(calibrations.key("sensor"), how="asof")
 
         Args:
-            other: a stream or a table. A join with a table uses the key's current value, and does not accept time
-                limits.
+            other: a stream or a table. A join with a table uses the key's current value, so you cannot pass time limits
+                such as `within`.
             within: how far apart in event time two records may be, in either direction. The limit is inclusive.
             before: how much earlier than this stream's record the other record may be. Defaults to `within`, or 0.
             after: how much later than this stream's record the other record may be. Defaults to `within`, or 0.
             how: `"left"` also emits `Pair(left, None)` for a record without a match, once `after` and `grace` have
-                passed. `"asof"` pairs each record of this stream with the other stream's newest record at or before its
-                time, or with None. `before` can limit the age of that record.
+                passed. `"asof"` pairs each record of this stream with the newest record of the other stream that has
+                the same or an earlier time. If there is no such record, `right` is None. Pass `before` to limit how old
+                the other record may be.
             grace: how long the join waits for records that are out of order.
             late: the topic for records that come too late for a match. Defaults to the app's `late`.
             ttl: how long an as-of join keeps a record of the other stream after a newer record has replaced it.
@@ -386,7 +388,8 @@ class Stream:
 
         Args:
             name: the pipeline's name, under which its state is kept. Defaults to the topic's name.
-            serializer: `"json"` (bytes pass unchanged), `"msgpack"`, a function, or None for plain text and bytes.
+            serializer: `"json"`, `"msgpack"`, a function, or None for plain text and bytes. With `"json"`, a value that
+                is already bytes is written unchanged.
             on_error: the topic for records that raise an exception. Defaults to the app's `on_error`.
         """
         self._builder.finish(self._builder.use(self), name or topic, topic, serializer, on_error)

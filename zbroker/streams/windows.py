@@ -200,8 +200,9 @@ def tumbling(size: Duration, *, grace: Duration = GRACE, tz: str | None = None, 
     Args:
         size: a duration, or months such as `"1mo"`. Weeks begin on Monday.
         grace: how long after its end, in event time, a window still accepts records.
-        tz: an IANA time zone whose clocks the windows follow, so that a day may have 23 or 25 hours. Defaults to UTC.
-        offset: shifts the start of the windows by this duration, from midnight or from the full minute or hour.
+        tz: an IANA time zone. The windows follow its local time, so a day may have 23 or 25 hours. Defaults to UTC.
+        offset: moves the start of each window by this duration. Without it, windows start at midnight, or at the full
+            minute or hour.
 
     Raises:
         InvalidApp: a duration or the time zone is invalid.
@@ -277,7 +278,7 @@ def _check_whole_hours(name: str, duration: Duration, length: int) -> None:
 def session(gap: Duration, *, grace: Duration = GRACE) -> Windows:
     """Returns session windows, which group each key's records into periods of activity.
 
-    With `session("30m")`, 30 minutes without a record end a session. A session starts at its first record, and ends
-    `gap` after its last record. `grace` is the same as for `tumbling`.
+    With `session("30m")`, a session ends when its key has had no record for 30 minutes. A session starts at its first
+    record, and ends `gap` after its last record. `grace` is the same as for `tumbling`.
     """
     return SessionWindows(milliseconds("gap", gap, least=1), milliseconds("grace", grace))

@@ -114,8 +114,8 @@ def duplicates(journals: Iterable[Journal]) -> list[Duplicate]:
 def taken_over(journals: Iterable[Journal], partitions: Iterable[int], name: str, since: float) -> dict[int, float]:
     """Returns, for each partition, the time when another member took over from the member `name`.
 
-    This is the first time after `since` at which another member received records from the partition. The time is
-    infinity if no other member received records.
+    The takeover time is the earliest time after `since` at which another member received records from the partition.
+    The time is infinity if no other member received records.
     """
     runs = by_partition(journals)
     return {

@@ -32,7 +32,7 @@ class MemberProcess:
     Attributes:
         name: the member's name in journals and descriptions.
         died_at: the monotonic time when it was killed. None while it runs, and after a graceful stop.
-        stopped_at: when it was asked to stop.
+        stopped_at: the time when the member was asked to stop.
         frozen: the start and end of each period in which it was frozen.
     """
 

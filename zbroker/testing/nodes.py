@@ -38,7 +38,7 @@ def free_ports(count: int = PORTS_A_NODE, host: str = "127.0.0.1") -> int:
     """Finds `count` consecutive free ports, and returns the first.
 
     The ports are reserved for this process: other callers on this machine get different ports. The reservation ends
-    when this process exits, or after it has made very many newer reservations.
+    when this process exits, or earlier if this process makes a very large number of later reservations.
     """
     for _ in range(1000):
         base = random.SystemRandom().randrange(LOWEST_PORT, HIGHEST_PORT - count)  # whatever a test has seeded
@@ -152,7 +152,7 @@ class NodeProcess:
 
         Args:
             topics: defaults for new topics, as in the configuration file.
-            http: serve metrics and health on the port after the node's four ports.
+            http: serve metrics and health on the first port after the four ports that the node uses.
             cluster: the `cluster:` section of the configuration. By default the node forms a cluster alone.
             key: the cluster's key file, or `""` for no key. Defaults to `ZBROKER_TEST_KEY`.
             kafka: the settings of a Kafka gateway, which gets a free port. Pass `{}` for the defaults.
@@ -195,7 +195,10 @@ class NodeProcess:
             raise
 
     def spawn(self) -> NodeProcess:
-        """Starts the process without waiting. Use this if a cluster requires several nodes to become ready."""
+        """Starts the process without waiting.
+
+        Use this method if the node cannot become ready until other nodes have started.
+        """
         assert not self.running, "the node runs already"
         if self._process is not None:
             self._ended()
@@ -320,7 +323,7 @@ class ClusterProcesses:
             voters: the names of the voters, as in the configuration file.
             racks: the rack of each node, by node name.
             session_timeout: the cluster's `session_timeout`, as in the configuration file.
-            http: serve metrics and health on the port after each node's four ports.
+            http: serve metrics and health on the first port after the four ports that each node uses.
             key: the cluster's key file, as for `NodeProcess`.
             kafka: the settings of a Kafka gateway, as for `NodeProcess`.
         """
@@ -357,7 +360,7 @@ class ClusterProcesses:
         self.close()
 
     def start(self, timeout: float = 40.0) -> ClusterProcesses:
-        """Starts all stopped nodes, and waits until they are ready. If a node fails to start, all are killed."""
+        """Starts all stopped nodes, and waits until they are ready. If a node fails to start, all nodes are killed."""
         try:
             for node in self.nodes.values():
                 if not node.running:

@@ -201,7 +201,8 @@ class Admin(BaseAdmin):
             admin.create_topics([f"sensor-{n}" for n in range(1000)], retention="30d", exist_ok=True)
 
         If a name is refused, the other topics are still created. The call then raises the first error, whose message
-        says how many topics were created. The timeout starts again for every 100 topics.
+        says how many topics were created. The client's `timeout` applies to each set of 100 topics, not to the whole
+        call.
 
         Args:
             exist_ok: skip topics that already exist, even if their settings differ.
@@ -218,9 +219,10 @@ class Admin(BaseAdmin):
         """Changes a topic's settings, adds partitions (`partitions=`), or changes the number of `replicas=`.
 
         The topic stays available. Old replicas are removed once the new replicas are in sync; `describe_topic` shows
-        the progress. Unless you have set `min_insync` yourself, `min_insync` increases with the number of replicas. For
-        example, a change from one replica to three raises `min_insync` to 2, once every partition has two replicas in
-        sync.
+        the progress.
+
+        If you have not set `min_insync` yourself, adding replicas also increases `min_insync`. For example, a change
+        from one replica to three raises `min_insync` to 2, once every partition has two replicas in sync.
 
         Raises:
             UnknownTopic: the topic does not exist.
@@ -247,9 +249,9 @@ class Admin(BaseAdmin):
             schema: a dict, or the class of a msgspec Struct or of a pydantic model.
             encoding: how the values are encoded: `"json"` or `"msgpack"`.
             mode: `"refuse"` rejects values that do not fit the schema, and `"warn"` stores them. In both modes, the
-                cluster reports such values as a problem (a `Finding`).
-            force: skip the check of the last 1,000 records. By default, the mode `"refuse"` requires that all these
-                records fit the schema.
+                cluster reports values that do not fit in `cluster().findings`.
+            force: set the schema without checking the topic's last 1,000 records. Without `force`, the mode `"refuse"`
+                requires that all these records fit the schema.
 
         Raises:
             InvalidSchema: the schema is invalid or too costly to check, or recent records do not fit it.
@@ -275,7 +277,8 @@ class Admin(BaseAdmin):
     def infer_schema(self, topic: str, *, encoding: SchemaEncoding = "json") -> dict[str, Any]:
         """Infers a JSON Schema from a topic's last 1,000 records, and returns it.
 
-        If at most 5% of a field's values have a certain type, the schema does not allow that type.
+        Rare types are left out. If a type occurs in at most 5% of a field's values, the schema does not allow that type
+        for the field.
 
         Raises:
             InvalidSchema: the topic has no values in this encoding.
@@ -287,7 +290,7 @@ class Admin(BaseAdmin):
         return self._run(schema_operations.remove_schema(topic))
 
     def topics(self, *, internal: bool = False) -> list[TopicDescription]:
-        """Returns all topics, sorted by name, without offsets and sizes. For offsets and sizes, use `describe_topic`.
+        """Returns all topics, sorted by name. Offsets and sizes are not included; use `describe_topic` to get them.
 
         Args:
             internal: include zbroker's own topics, whose names begin with `__`.
@@ -307,9 +310,9 @@ class Admin(BaseAdmin):
 
             sizes = {topic.name: sum(one.size or 0 for one in topic.partitions) for topic in admin.overview().topics}
 
-        Use this for dashboards. The numbers can be out of date during a fail-over, because leaders answer without
-        confirming that they are still leaders. `describe_topic` does not have this limitation. A number is None if the
-        leader does not answer, or if the user may not read the topic.
+        Use this method for dashboards. The numbers can be out of date during a fail-over, because leaders answer
+        without confirming that they are still leaders. The numbers of `describe_topic` are up to date even then. A
+        number is None if the leader does not answer, or if the user may not read the topic.
 
         Args:
             groups: also describe all consumer groups. This takes one more request per group.
@@ -317,7 +320,10 @@ class Admin(BaseAdmin):
         return self._run(overview_operations.overview(groups))
 
     def events(self) -> list[ClusterEvent]:
-        """Returns the cluster's history, oldest first: node failures and changes of leaders, voters and topics."""
+        """Returns the cluster's events, oldest first.
+
+        Events are node failures and changes of leaders, voters and topics.
+        """
         return self._run(overview_operations.events())
 
     def watch(self) -> Iterator[ClusterOverview]:
@@ -328,7 +334,7 @@ class Admin(BaseAdmin):
                     print(event.time, event.sentence)
 
         The iteration never ends. Changes that happen close together may be merged into one overview. Offsets, sizes,
-        rates and findings are not included.
+        rates and the cluster's problems (`findings`) are not included.
 
         Raises:
             ServersUnreachable: no node has answered for half of the client's timeout.
@@ -359,8 +365,9 @@ class Admin(BaseAdmin):
     def accept_loss(self, name: str, partition: int, node: str | None = None) -> TopicDescription:
         """Makes an out-of-sync replica the partition's leader (unclean election). This cannot be undone.
 
-        Use this if a partition has no leader because it waits for a node that will never come back. Acknowledged
-        records that the new leader lacks are lost, and consumers that have read them raise `Diverged`.
+        Use this method if a partition has no leader and is waiting for a node that will never come back. If the new
+        leader lacks acknowledged records, these records are lost. Consumers that have already read the lost records
+        raise `Diverged`.
 
         Args:
             node: the replica to elect. Defaults to the running replica with the most records.
@@ -383,7 +390,9 @@ class Admin(BaseAdmin):
         return self._run(operations.drain(node, undo))
 
     def finish_upgrade(self) -> int:
-        """Raises the cluster's feature level to the newest level, and returns it. Older nodes can no longer join.
+        """Enables the features of the newest version, and returns the cluster's new feature level.
+
+        Afterwards, nodes that run an older version can no longer join the cluster.
 
         Raises:
             UnsupportedVersion: a node is down or runs an older version; the error names it.
@@ -391,9 +400,11 @@ class Admin(BaseAdmin):
         return self._run(operations.finish_upgrade())
 
     def forget_node(self, node: str) -> None:
-        """Removes a node from the cluster permanently. The node must be down, have no replicas and not be a voter.
+        """Removes a node from the cluster permanently.
 
-        The cluster then refuses the node's data folder. With an empty folder the node can join again.
+        The node must be down, must have no replicas, and must not be a voter.
+
+        Afterwards, the node cannot rejoin with its old data folder. It can join again with an empty folder.
 
         Raises:
             InvalidRequest: the cluster still needs the node; the error says what to do first.
@@ -406,7 +417,7 @@ class Admin(BaseAdmin):
         Voters are the nodes that elect the controller.
 
         Args:
-            action: `"add"`, `"remove"`, or `"replace"` for a voter that has a new disk.
+            action: `"add"`, `"remove"` or `"replace"`. Use `"replace"` for a voter that has a new disk.
 
         Returns:
             The names of the voters. A replaced node is a voter again once its new disk has caught up.
@@ -414,13 +425,15 @@ class Admin(BaseAdmin):
         return self._run(operations.change_voters(node, action))
 
     def recover_quorum(self, *, accept: bool = False) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Lets the cluster continue with the remaining voters after most voters are permanently lost.
+        """Makes the cluster work again with the remaining voters, after a majority of the voters is permanently lost.
 
-        This cannot be undone. Data that was stored only on the lost voters is lost too: the newest changes to topics,
-        and records without another replica. The `servers` of this client must be among the remaining nodes.
+        This cannot be undone. Data that was stored only on the lost voters is lost too. This can include the newest
+        changes to topics, and records that have no replica on another node. The `servers` of this client must be among
+        the remaining nodes.
 
         Args:
-            accept: True makes the change, and waits for a controller. False only returns what would happen.
+            accept: with True, the call makes the change and waits until a controller is elected. With False, the call
+                changes nothing and only returns what would happen.
 
         Returns:
             The names of the remaining voters, and the names of the lost voters.
@@ -448,8 +461,8 @@ class Admin(BaseAdmin):
             at: `"earliest"`, `"latest"` (the high watermark), or a time as a `datetime` or `("time", milliseconds)`. A
                 time selects the first record at or after that time.
             partitions: the partition numbers. Defaults to all partitions.
-            isolation: with `"committed"`, `"latest"` is the first offset of the oldest open transaction, if a
-                transaction is open.
+            isolation: with `"committed"`, an open transaction changes the meaning of `"latest"`. The result is then the
+                first offset of the oldest open transaction.
         """
         if isolation is not None:
             check_choice("isolation", isolation, Isolation)
@@ -485,7 +498,8 @@ class Admin(BaseAdmin):
             The old and new offset of each partition, sorted by topic and partition.
 
         Raises:
-            GroupNotEmpty: the group has members. A static member counts until its session ends.
+            GroupNotEmpty: the group has members. A static member that has stopped still counts as a member until its
+                session ends.
             UnknownGroup: the group does not exist, and no topics were passed.
             UnknownTopic: a topic does not exist.
             UnknownPartition: a topic has no such partition.
@@ -509,7 +523,7 @@ class Admin(BaseAdmin):
         return self._run(group_operations.delete_group(name))
 
     def declare_queue(self, name: str, /, *topics: str, **settings: Any) -> QueueDescription:
-        """Creates a queue, or adds topics to it and changes its settings. Omitted settings stay unchanged.
+        """Creates a queue. If the queue exists, adds the given topics to it and changes only the given settings.
 
             admin.declare_queue("resize", "photos", attempts=3, order="key")
 
@@ -532,7 +546,11 @@ class Admin(BaseAdmin):
         return self._run(queue_operations.queues(), timeout_each_step=True)
 
     def jobs(self, name: str, state: str = "dead", limit: int = 1000) -> list[JobDescription]:
-        """Returns a queue's first `limit` jobs in a state (`"dead"`, `"delayed"` or `"leased"`), sorted by offset."""
+        """Returns up to `limit` jobs of a queue that are in the given state, sorted by offset.
+
+        The state is `"dead"`, `"delayed"` or `"leased"`. A dead job has used all its attempts, or was rejected. A
+        leased job is held by a worker.
+        """
         return self._run(queue_operations.jobs(name, state, limit), timeout_each_step=True)
 
     def redrive(self, name: str, jobs: Iterable[tuple[str, int, int]] | None = None) -> int:
@@ -558,7 +576,7 @@ class Admin(BaseAdmin):
 
         Raises:
             UnknownQueue: the queue does not exist.
-            UnknownTopic: the queue does not have one of the topics.
+            UnknownTopic: one of the topics is not in the queue.
         """
         return self._run(queue_operations.remove_topics(name, topics))
 
@@ -582,11 +600,11 @@ class Admin(BaseAdmin):
         return self._run(transaction_operations.describe_transaction(name))
 
     def abort_transaction(self, which: str | TransactionDescription) -> TransactionDescription:
-        """Aborts an open transaction, and returns its description from before the abort.
+        """Aborts an open transaction, and returns the description that it had before the abort.
 
         Args:
-            which: a transactional id, or a `TransactionDescription`. With a description, only that transaction is
-                aborted, and never a later transaction of the same id.
+            which: a transactional id, or a `TransactionDescription`. If you pass a description, only the described
+                transaction is aborted, never a later transaction with the same id.
 
         Raises:
             UnknownTransaction: the id was never used, or has expired.
@@ -595,11 +613,11 @@ class Admin(BaseAdmin):
         return self._run(transaction_operations.abort_transaction(which))
 
     def producers(self, topic: str, partition: int) -> list[ProducerDescription]:
-        """Returns the idempotent and transactional producers whose state a partition stores, sorted by id."""
+        """Returns the idempotent and transactional producers that a partition keeps track of, sorted by id."""
         return self._run(transaction_operations.producers(topic, partition))
 
     def services(self) -> list[ServiceDescription]:
-        """Returns a description of each service on each of its nodes, sorted by service name and node.
+        """Returns one description for each service and each node that runs it, sorted by service name and node.
 
         Requires an administrator's key.
         """
@@ -638,8 +656,8 @@ class Admin(BaseAdmin):
         Args:
             rate: the user's rate limit on each node, for writing and for reading. Pass a string such as `"1MiB/s"`, or
                 a number of bytes per second.
-            **rights: `read`, `write` and `manage` take topics, and `group` takes groups. Pass names, or prefixes that
-                end in `*`.
+            **rights: the topics that the user may `read`, `write` or `manage`, and the consumer groups that the user
+                may use (`group`). Pass names, or prefixes that end in `*`.
 
         Raises:
             InvalidRequest: the user exists, or a name is malformed.
@@ -655,8 +673,8 @@ class Admin(BaseAdmin):
         """Revokes rights of a user. Pass the rights as in `add_user`.
 
         Raises:
-            InvalidRequest: the user would keep a right through a wider right. For example, you cannot revoke
-                `read="sensors.a"` from a user who has `read="sensors.*"`.
+            InvalidRequest: a broader right of the user includes the right that you want to revoke. For example, you
+                cannot revoke `read="sensors.a"` from a user who has `read="sensors.*"`.
         """
         return self._run(user_operations.deny(new_user(name, admin, rights)))
 
@@ -665,7 +683,10 @@ class Admin(BaseAdmin):
         return self._run(user_operations.remove_user(name))
 
     def apply_users(self, users: Iterable[User]) -> None:
-        """Replaces the list of users. Existing users keep their keys. For new users, call `add_key`."""
+        """Replaces the list of users. Existing users keep their keys.
+
+        New users have no key until you call `add_key`.
+        """
         return self._run(user_operations.apply_users(list(users)))
 
     def add_key(self, name: str, file: str | Path) -> User:

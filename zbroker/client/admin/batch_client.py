@@ -103,7 +103,7 @@ class BatchClient(Admin):
         """Appends batches of a backup to a topic that is being restored. Batches that the log already has are skipped.
 
         Args:
-            after: the end offset of the previous batches.
+            after: the end offset of the batches that were restored before these batches.
 
         Returns:
             The log end offset, once everything is committed.
@@ -140,7 +140,7 @@ class BatchClient(Admin):
         kafka_configs: dict[str, str] | None = None,
         ancestors: tuple[messages.Ancestor, ...] = (),
     ) -> messages.Topic:
-        """Creates a topic that accepts only the records of a backup. Returns the topic if it already exists.
+        """Creates a topic that accepts only the records of a backup. If the topic already exists, returns that topic.
 
         Args:
             restored_from: the topic's id in the backup.
@@ -215,7 +215,7 @@ class BatchClient(Admin):
             time.sleep(COMMIT_BACKOFF)  # the coordinator may not know the topic yet
 
     def declared_queues(self) -> list[messages.Queue]:
-        """Returns the queues on which the user has a right."""
+        """Returns the queues for which the user has a right."""
         return retry_if_suspended(lambda: self._run(queue_operations.declared()), self._timeout)
 
     def queue_cursors(self, queue: str) -> messages.DescribeQueueReply:
@@ -246,7 +246,7 @@ class BatchClient(Admin):
     def restore_jobs(
         self, queue: str, cursors: Iterable[messages.QueueCursor], jobs: Iterable[messages.JobListing]
     ) -> None:
-        """Restores a queue's cursors (read positions), and the unfinished jobs before the cursors.
+        """Restores a queue's cursors (read positions), and the unfinished jobs at offsets before the cursors.
 
         This works only for topics that are being restored.
         """

@@ -28,7 +28,7 @@ def _awaited(call: Callable[Concatenate[Admin, P], T]) -> Callable[Concatenate[A
 
 
 class AsyncAdmin(BaseAdmin):
-    """The asyncio version of `Admin`. It has the same arguments and methods, and the methods are awaited."""
+    """The asyncio version of `Admin`. It has the same arguments and methods, but you must await the methods."""
 
     create_topic = _awaited(Admin.create_topic)
     create_topics = _awaited(Admin.create_topics)

@@ -22,7 +22,8 @@ class AsyncConsumer(BaseConsumer):
     """The asyncio version of `Consumer`, with the same arguments. Use it from one task at a time.
 
     Read with `async for` or `await poll()`. `on_assigned`, `on_revoked` and `on_lost` may be coroutine functions. A
-    background thread sends a group's heartbeats, so they continue while a handler blocks the event loop.
+    background thread sends the heartbeats to the group, so the heartbeats continue even while a handler blocks the
+    event loop.
     """
 
     _new_waiter = staticmethod(task_waiter)
@@ -48,7 +49,7 @@ class AsyncConsumer(BaseConsumer):
         return self
 
     async def __anext__(self) -> Any:
-        """Returns the next record. If the call times out or is cancelled, you can continue: no record is skipped."""
+        """Returns the next record. No record is skipped if the call times out or is cancelled."""
         if not self._subscription.interrupted:
             for record in self._cursor:
                 return record

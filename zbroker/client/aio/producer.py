@@ -74,7 +74,8 @@ async def _wait_settled(bridge: Bridge, batches: Iterable[ProducerBatch]) -> Non
 class AsyncTransaction(BaseTransaction):
     """The asyncio version of `Transaction`.
 
-    Cancelling the block aborts the transaction. Cancelling during the commit leaves the outcome unknown.
+    If the task is cancelled inside the `async with` block, the transaction is aborted. If the task is cancelled during
+    the commit, the outcome is unknown.
     """
 
     async def send(

@@ -21,7 +21,7 @@ from zbroker.errors import InvalidRequest, ZBrokerError, clone_error
 
 
 class AsyncQueueWorker(BaseWorker):
-    """The asyncio version of `QueueWorker`, with the same arguments. All methods except `stop` are awaited.
+    """The asyncio version of `QueueWorker`, with the same arguments. Await all methods except `stop`.
 
     A background thread renews leases, so a job keeps its lease even if a handler blocks the event loop.
     """
@@ -31,7 +31,7 @@ class AsyncQueueWorker(BaseWorker):
     async def take(self, timeout: float | None = 1.0, max_jobs: int = 1) -> list[Job]:
         """Returns the next jobs, like `QueueWorker.take`.
 
-        If the call is cancelled, jobs that still arrive for the call are returned to the queue.
+        If the call is cancelled, any jobs that arrive for it afterwards are put back into the queue.
         """
         return await self._take(timeout, max_jobs)
 
@@ -40,9 +40,9 @@ class AsyncQueueWorker(BaseWorker):
     ) -> None:
         """Calls the handler for each job in its own task, like `QueueWorker.run`.
 
-        A handler that is not async blocks the event loop while it runs. `job_timeout` cancels a job's task. Cancelling
-        `run` cancels all tasks and releases their jobs. No signal handlers are installed. To stop gracefully on
-        SIGTERM, call `loop.add_signal_handler(signal.SIGTERM, worker.stop)`.
+        A handler that is not async blocks the event loop while it runs. If a job exceeds `job_timeout`, its task is
+        cancelled. Cancelling `run` cancels all tasks and releases their jobs. No signal handlers are installed. To stop
+        gracefully on SIGTERM, call `loop.add_signal_handler(signal.SIGTERM, worker.stop)`.
         """
         self._begin_run(handler, concurrency, prefetch)
         try:

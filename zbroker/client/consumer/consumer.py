@@ -327,9 +327,9 @@ class BaseConsumer(BaseClient):
             end_wait()
 
     def wakeup(self) -> None:
-        """Interrupts the consumer's waiting call. If no call is waiting, the next call is interrupted.
+        """Interrupts a consumer that is waiting for records. If the consumer is not waiting, interrupts its next call.
 
-        A `for` loop ends after its current record, and `poll` returns an empty list, even if records are available. No
+        A `for` loop ends after its current record. `poll` returns an empty list, even if records are available. No
         record is skipped: the next call returns the remaining records. You can call `wakeup` from any thread, and from
         a signal handler.
         """
@@ -340,7 +340,10 @@ class BaseConsumer(BaseClient):
     # Positions ---
 
     def seek(self, topic: str, partition: int, offset: StartOption) -> None:
-        """Moves a partition's position to an offset, `"earliest"`, `"latest"` or a time, as with `start`."""
+        """Moves a partition's position to an offset, a time, `"earliest"` or `"latest"`.
+
+        The formats are the same as for the consumer's `start`.
+        """
         self._check_open()
         tp, start = self._check_readable(topic, partition), parse_start(offset)
         if self._input is not None:
@@ -364,8 +367,8 @@ class BaseConsumer(BaseClient):
     def position(self, topic: str | None = None, partition: int | None = None) -> Any:
         """Returns the offset of the next record that the consumer will return from a partition.
 
-        Without arguments, returns `{(topic, partition): offset}` for all partitions. A position that is not known yet
-        is None, or is missing from the dict.
+        Without arguments, returns `{(topic, partition): offset}` for all partitions. If a partition's position is not
+        known yet, the position is None or the partition is missing from the dict.
         """
         positions = self._collector.positions()
         if topic is None:
@@ -373,7 +376,7 @@ class BaseConsumer(BaseClient):
         return positions.get(TopicPartition(topic, 0 if partition is None else partition))
 
     def assignment(self) -> list[TopicPartition]:
-        """Returns the partitions that this consumer reads. Partitions that it has not discovered yet are missing."""
+        """Returns the partitions that this consumer reads. The result includes only partitions discovered so far."""
         if self._group is not None:
             return self._subscription.assignment()
         return sorted(self._fetcher.partitions.copy())
@@ -381,7 +384,8 @@ class BaseConsumer(BaseClient):
     def high_watermarks(self) -> dict[TopicPartition, int]:
         """Returns the offset up to which each partition can be read, as last reported to this consumer.
 
-        The record at that offset cannot be read yet: it is not committed, or an open transaction holds it back.
+        The record at that offset cannot be read yet. Either the record is not committed, or the consumer must wait for
+        an open transaction to end.
         """
         return {tp: fetcher.merger.high_watermark for tp, fetcher in self._fetcher.partitions.copy().items()}
 
@@ -394,8 +398,8 @@ class BaseConsumer(BaseClient):
     def ended(self) -> bool:
         """Whether a consumer with `until_end` has returned all records.
 
-        In a group, this is True only after all records have also been marked as processed. It stays False while a
-        rewind after an aborted transaction is pending.
+        In a group, `ended` is True only after all records have also been marked as processed. After an aborted
+        transaction, `ended` stays False if the consumer still has to return the transaction's input records again.
         """
         if not self._has_ended():
             return False
@@ -406,7 +410,7 @@ class BaseConsumer(BaseClient):
     def pause(self, topic: str | None = None, partition: int | None = None) -> None:
         """Stops returning records from a partition, a topic or all topics, until `resume` is called.
 
-        In a group, a partition is no longer paused after it has been assigned to another member.
+        In a group, a partition's pause ends when the partition is assigned to another member.
         """
         self._set_paused(topic, partition, True)
 
@@ -559,21 +563,21 @@ class Consumer(BaseConsumer):
             combined with `group`.
         on_out_of_range: what to do if a position is outside the log. With `"raise"`, every call raises
             `OffsetOutOfRange` until you `seek`. With `"earliest"` or `"latest"`, the consumer logs a warning and
-            continues there. The default is to raise, with one exception. If retention has deleted the record, the
-            consumer continues at the earliest record if it is a group member, or if its `start` is `"earliest"`, a time
-            or `("last", N)`. A position set by `seek` always raises.
+            continues there. By default the consumer raises the error, with one exception for records that retention has
+            deleted. In that case, a group member continues at the earliest record. So does a consumer whose `start` is
+            `"earliest"`, a time or `("last", N)`. The exception does not apply to a position that you set with `seek`.
         until_end: stop at the end offsets that the partitions had at the time of the first `poll`. The consumer waits
-            for transactions that were open at that time. In a group only this member's partitions count, and a member
-            without partitions stops as soon as all partitions are assigned to other members.
-        until: stop each partition before its first record at or after this time. A `datetime`, a `timedelta` (that long
-            ago) or `("time", milliseconds)`. In all other respects, `until` works like `until_end`.
+            for transactions that were open at that time. In a group, a member stops at the end of its own partitions. A
+            member without partitions stops as soon as all partitions are assigned to other members.
+        until: stop each partition before its first record at or after this time. Pass a `datetime`, a `timedelta` (that
+            long ago) or `("time", milliseconds)`. In all other respects, `until` works like `until_end`.
         isolation: `"committed"` skips the records of aborted transactions, and waits at the start of an open
             transaction. `"uncommitted"` returns all records immediately.
 
-        group: the group's name. Its members share the partitions. Each partition begins at its committed offset, or at
-            `start` if no offset is committed.
-        instance: a stable name that makes this process a static member. After a restart or a crash the member gets the
-            same partitions back, if it returns within `session_timeout`.
+        group: the group's name. Its members share the partitions. Reading begins at each partition's committed offset,
+            or at `start` if no offset is committed.
+        instance: a stable name that makes this process a static member. If the member returns within `session_timeout`
+            after a restart or a crash, it gets the same partitions back.
         auto_commit: commit processed records every `commit_interval` seconds, before partitions are revoked, and at
             `close()`. A record counts as processed once you call `poll` again, or your loop asks for the next record.
             `close()` and the end of a `with` block do not mark records as processed.
@@ -581,21 +585,23 @@ class Consumer(BaseConsumer):
         max_poll_interval: the maximum time between two calls to the consumer, in seconds. After this time the member is
             considered stuck, and leaves the group.
         assignor: `"sticky"` or `"range"`. The group uses the assignor that most of its members ask for.
-        rack: the name of a nearby node or rack. The member preferably gets partitions whose leader is there.
-        on_assigned: called with a list of new (topic, partition) pairs, before their first record is returned. All
-            three callbacks run inside `poll` or the iteration. They may call `seek`, `pause` and `commit`, but not
-            `poll`.
-        on_revoked: called before partitions are revoked. At that point, all records returned from these partitions are
-            processed, so a `commit()` includes them. `close()` also calls `on_revoked`; in that case, a `commit()`
-            excludes unprocessed records.
+        rack: the name of a nearby node or rack. The group prefers to give this member partitions whose leader is on
+            that node or in that rack.
+        on_assigned: called with a list of new (topic, partition) pairs, before their first record is returned.
+            `on_assigned`, `on_revoked` and `on_lost` run inside `poll` or the iteration. They may call `seek`, `pause`
+            and `commit`, but not `poll`.
+        on_revoked: called before partitions are revoked. At that point, all records returned from these partitions
+            count as processed, so a `commit()` in the callback includes them. `close()` also calls `on_revoked`. During
+            `close()`, a `commit()` in the callback leaves out records that do not count as processed yet.
         on_lost: called with partitions that may already belong to other members.
 
         buffer_bytes: the size of the buffer for fetched records, after decompression. Fetching pauses when it is full.
         fetch_bytes: approximate size of one fetch.
-        request_timeout: seconds that a node has to answer; also the default timeout of `commit()`.
+        request_timeout: seconds to wait for a node's answer. This is also the default timeout of `commit()`.
         deserializer: decodes values: `"msgpack"`, `"json"` or a function. With None, values are bytes.
         key_deserializer: decodes keys in the same way.
-        sub_rcvhwm: how many pushed messages ZeroMQ queues for this consumer. Dropped messages are fetched instead.
+        sub_rcvhwm: the ZeroMQ queue limit for messages that leaders push to this consumer. If ZeroMQ drops a message,
+            the consumer fetches its records instead.
         client_id: a name for this client's thread and log lines, and for `group describe`.
 
     In a group, the following loop does not lose records, even if it is interrupted:
@@ -614,18 +620,20 @@ class Consumer(BaseConsumer):
     Raises:
         DataDamaged: records are damaged on disk. Call `skip_damaged()` or `seek()` to continue after them. Any other
             read tries the same records again.
-        InvalidRecord: a batch is malformed. Continue as after `DataDamaged`.
-        SerializationError: a deserializer has failed. Continue as after `DataDamaged`.
-        Diverged: an unclean election has removed records that were already returned. It is raised once. `details` has
-            `"topic"`, `"partition"` and the affected offsets, from `"first"` up to but excluding `"next"`. The next
-            call continues at `"first"`. Other elections lose nothing, and raise no error.
+        InvalidRecord: a batch is malformed. Call `skip_damaged()` or `seek()` to continue.
+        SerializationError: a deserializer has failed. Call `skip_damaged()` or `seek()` to continue.
+        Diverged: an out-of-sync replica has become the leader (unclean election), and lacks records that the consumer
+            has already returned. The error is raised once. `details` has `"topic"`, `"partition"` and the affected
+            offsets, from `"first"` up to but excluding `"next"`. The next call continues at `"first"`. Other elections
+            lose nothing, and raise no error.
         TopicChanged: the topic was deleted and created again. The next call reads the new topic from its start.
-        ServersUnreachable: a node is up, but its advertised address cannot be reached from here. This is raised only at
-            the start. Once the consumer has reached all partitions, it logs a warning and keeps trying.
+        ServersUnreachable: a node is up, but its advertised address cannot be reached from here. The error is raised
+            only until the consumer has reached all its partitions for the first time. After that, the consumer logs a
+            warning and keeps trying.
         MemberFenced: the member was removed from its group. Its uncommitted records can no longer be committed, and
             other members may process them again. `details["reason"]` is `"session"` (no heartbeat in time),
-            `"max_poll_interval"` (no call in time) or `"replaced"` (another process uses the same `instance`). The next
-            call rejoins the group, except after `"replaced"`: then every call raises.
+            `"max_poll_interval"` (no call in time) or `"replaced"` (another process uses the same `instance`). After
+            `"replaced"`, every call raises this error. After the other reasons, the next call rejoins the group.
     """
 
     _new_waiter = staticmethod(thread_waiter)
@@ -636,8 +644,8 @@ class Consumer(BaseConsumer):
         Calling `poll` marks the records of earlier calls as processed.
 
         Returns:
-            All records that are ready, up to about 8 MiB. An empty list after `timeout`, after `wakeup()`, and at the
-                end with `until_end`.
+            All records that are ready, up to about 8 MiB. The list is empty if `timeout` has passed, if `wakeup()` was
+                called, or if a consumer with `until_end` has reached the end.
         """
         more = None if self._woken else self._collector.collect_in_hand(max_records)
         return run(self._poll, timeout, max_records) if more is None else more
@@ -663,17 +671,17 @@ class Consumer(BaseConsumer):
             consumer.commit(record)  # its partition, up to and including this record
             consumer.commit({("sales", 0): 17})  # the next record to process is at offset 17
 
-        Without arguments, `commit` excludes records that a transaction still has to commit, for example the records of
-        an aborted transaction.
+        Without arguments, `commit` leaves out records whose offsets must be committed by a transaction, for example the
+        input records of an aborted transaction.
 
         Args:
             offsets: a record, or `{(topic, partition): next offset}`. Defaults to all records returned so far.
             timeout: seconds to wait. Defaults to `request_timeout`.
 
         Raises:
-            NotOwned: this member does not own the partitions in `details["partitions"]`. The other partitions are
-                committed. Without arguments, the error also lists partitions that moved to other members before all
-                their returned records were committed. Those members process these records again.
+            NotOwned: this member does not own the partitions in `details["partitions"]`. The offsets of the other
+                partitions are committed. If you passed no `offsets`, the error also lists partitions that moved to
+                other members while they had uncommitted records. The new owners process these records again.
             MemberFenced: the member was removed from its group.
             RequestTimedOut: the coordinator did not answer in time.
 
@@ -692,13 +700,14 @@ class Consumer(BaseConsumer):
     def close(self, timeout: float = CLOSE_TIMEOUT) -> None:
         """Closes the consumer. You can call this from any thread. A second call does nothing.
 
-        A group member commits its processed records and leaves the group. This takes up to `timeout` seconds if the
-        coordinator cannot be reached. The records returned last do not count as processed, and are delivered again. If
-        you have processed them, call `commit()` first.
+        A group member commits its processed records and leaves the group. If the coordinator cannot be reached, closing
+        takes up to `timeout` seconds. The most recently returned records do not count as processed, so they will be
+        delivered again. If you have processed them, call `commit()` first.
 
         Raises:
-            InvalidRequest: the consumer is used with `producer.transaction(consumer, records)` and has reached its end
-                (`until_end`), but some records that it returned were never committed. The consumer is closed anyway.
+            InvalidRequest: the consumer has reached its end (`until_end`), but some records that it returned were never
+                committed. This check applies only to a consumer that is used with
+                `producer.transaction(consumer, records)`. The consumer is closed anyway.
         """
         check_timeout(timeout)
         if self._closed_reason is None and not self._closing:

@@ -357,7 +357,7 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
         delivery = producer.send("sales", b"17.50")
         print(delivery.result(timeout=5).offset)
 
-    It is pending until the record is delivered or has failed.
+    The delivery is pending until the record is delivered or has failed.
     """
 
     _batch: ProducerBatch

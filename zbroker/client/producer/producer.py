@@ -62,27 +62,29 @@ class Producer(BaseClient):
         servers: `"host:port"` of one or more nodes, as a list or separated by commas. Defaults to `ZBROKER_SERVERS`,
             then to the servers in the key file, then to `localhost:5550`.
         key: the path of a key file. Defaults to `ZBROKER_KEY`. `""` means no key.
-        acks: when a record counts as delivered. `"all"`: once it is committed; retries neither duplicate nor reorder
-            records. `"leader"`: once it is in the leader's log; a retry may duplicate the record. `"none"`: once it is
-            passed to the socket.
+        acks: when a record counts as delivered. With `"all"`, the record must be committed, and retries neither
+            duplicate nor reorder records. With `"leader"`, the record must be in the leader's log, and a retry may
+            duplicate it. With `"none"`, the record only has to be passed to the socket.
         linger_ms: milliseconds that a batch waits for more records. Must be less than `delivery_timeout`. A batch is
-            sent earlier if it is full, or if you wait for it with `Delivery.result` or `flush`. It is sent later if
-            five batches of its partition are unacknowledged. With 0 and `acks="all"`, a single record is sent
-            immediately.
+            sent earlier if it is full, or if you wait for it with `Delivery.result` or `flush`. A batch is sent later
+            if five batches of its partition are still unacknowledged. With `linger_ms=0` and `acks="all"`, a single
+            record is sent immediately.
         batch_bytes: approximate size of a batch; a larger record is sent alone.
         compression: `"none"`, `"lz4"` or `"zstd"`, for each batch as a whole.
         buffer_bytes: the size of the buffer for unacknowledged records. `send` waits while it is full.
-        delivery_timeout: seconds after which a record that is not acknowledged fails. If a record shares its batch with
-            older records, it can fail earlier, by up to 1/8 of this timeout. Time in which the process was stopped
+        delivery_timeout: a record fails if it is not acknowledged within this many seconds. If a record shares its
+            batch with older records, it can fail up to 1/8 of this time earlier. Time in which the process was stopped
             (Ctrl-Z) does not count.
-        request_timeout: seconds that a node has to answer; then the producer reconnects and sends the request again.
+        request_timeout: seconds to wait for a node's answer. After this time, the producer reconnects and sends the
+            request again.
         block_on_full: False makes `send` raise `BufferFull` instead of waiting while the buffer is full.
         max_block: the longest that `send` waits for room in the buffer, in seconds. None means no limit.
         serializer: encodes values: `"msgpack"`, `"json"` or a function. A value of None is not encoded.
         key_serializer: encodes keys in the same way.
         client_id: a name for this client's thread and log lines.
         transactional_id: enables `transaction`. The producer connects immediately, and fences any earlier producer with
-            the same id. Keep the id across restarts, and give each running producer its own id.
+            the same id, so that the earlier producer can no longer write. Keep the id across restarts, and give each
+            running producer its own id.
         transaction_timeout: seconds after which the cluster aborts a transaction that is still open.
 
     Raises:
@@ -205,10 +207,10 @@ class Producer(BaseClient):
         Raises:
             BufferFull: the buffer is full, and `block_on_full` is False or `max_block` has passed. In `on_delivery` or
                 a signal handler, a full buffer raises immediately, because waiting would deadlock.
-            MessageTooLarge: the record exceeds the size limit. If the producer only learns this later, the `Delivery`
-                fails instead.
-            UnknownPartition: the topic has no such partition. If the producer only learns this later, the `Delivery`
-                fails instead.
+            MessageTooLarge: the record exceeds the size limit. If the producer finds this out only after `send` has
+                returned, the `Delivery` fails instead.
+            UnknownPartition: the topic has no such partition. If the producer finds this out only after `send` has
+                returned, the `Delivery` fails instead.
             InvalidTopic: the topic's name is not allowed.
             SerializationError: the key or the value cannot be encoded.
             ClientClosed: the producer was closed, or the process has forked.
@@ -304,8 +306,9 @@ class Producer(BaseClient):
                 tx.send("orders", b"17")
                 tx.send("stock", b"-1")
 
-        Leaving the block commits the transaction. An exception or a failed record aborts it. Other threads wait until
-        this transaction has ended before they begin their own transactions.
+        Leaving the block commits the transaction. The transaction is aborted if the block raises an exception, or if a
+        record cannot be delivered. Other threads wait until this transaction has ended before they begin their own
+        transactions.
 
         Pass a consumer and its records to commit their offsets too. Each record is then processed exactly once:
 
@@ -318,15 +321,16 @@ class Producer(BaseClient):
             consumer: a consumer with a `group` and `auto_commit=False`. If you pass a number instead, the number is
                 used as `timeout`.
             records: one record or a list. In each partition, these must be the consumer's next uncommitted records.
-                After an abort, pass them to a new block, or let the next `poll` return them again.
+                After an abort, pass the same records to a new transaction, or call `poll`, which returns them again.
             timeout: the time limit in seconds, which applies separately to entering and to leaving the block. Defaults
                 to `delivery_timeout`.
 
         Raises:
             TransactionAborted: the transaction had no effect. The producer can begin the next transaction.
-            InvalidRequest: `records` omits a record that the consumer has returned, or repeats a record. It is also
-                raised if the same records are rejected ten times in a row, and when you leave a block in which you have
-                polled or have added records to the list.
+            InvalidRequest: `records` omits a record that the consumer has returned, or repeats a record. The error is
+                also raised when you leave the block, if you have called `poll` or added records to `records` inside the
+                block. Finally, it is raised if you keep passing the same records after they were rejected ten times in
+                a row.
             ProducerFenced: a newer producer has taken the id. This producer cannot be used any more.
             ZBrokerError: if the error has `outcome_unknown`, the transaction may be committed. After `WaitTimedOut` the
                 producer keeps trying.
@@ -365,8 +369,8 @@ class Producer(BaseClient):
         """Waits until all records are acknowledged or have failed, then closes. A second call does nothing.
 
         Args:
-            timeout: the longest wait, in seconds. Defaults to `delivery_timeout`. Records that are still pending then
-                fail with `ClientClosed`. A transaction whose block is still open is aborted.
+            timeout: the longest wait, in seconds. Defaults to `delivery_timeout`. After this time, records that are
+                still pending fail with `ClientClosed`. A transaction whose block is still open is aborted.
 
         Raises:
             InvalidRequest: called from `on_delivery` or a signal handler, where waiting would deadlock.

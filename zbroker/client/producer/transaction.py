@@ -465,14 +465,17 @@ class Transaction(BaseTransaction):
     def commit_offsets(self, consumer: Consumer, offsets: Any = None) -> None:
         """Commits a consumer's offsets as part of this transaction. Pass `offsets` as in `Consumer.commit`.
 
-        The consumer needs a `group` and `auto_commit=False`. If the transaction is not committed, the consumer's next
-        `poll` rewinds to the first uncommitted records. Prefer `producer.transaction(consumer, records)`, which checks
-        that the offsets match the records that the block has processed.
+        The consumer needs a `group` and `auto_commit=False`. If the transaction is not committed, the consumer rewinds:
+        its next `poll` starts again at the first uncommitted records. Prefer `producer.transaction(consumer, records)`,
+        which checks that the offsets match the records that the block has processed.
 
-        If a block fails before this call, the consumer is rewound only if it was passed to an earlier block, and no
-        other consumer of the same thread or task has uncommitted records. Otherwise the consumer continues reading. The
-        next block to which you pass the consumer then aborts, and rewinds the consumer. If all of a producer's blocks
-        have failed so far, a consumer with `until_end` also rewinds at the end of its input, up to ten times.
+        If a transaction fails before it reaches `commit_offsets`, the producer may not know which consumer to rewind.
+        The consumer is rewound only if two conditions hold. First, you have passed the consumer to an earlier
+        transaction. Second, no other consumer of the same thread or task has uncommitted records.
+
+        Otherwise the consumer continues reading. The next transaction to which you pass the consumer is then aborted,
+        and the consumer is rewound at that point. A consumer with `until_end` may reach the end of its input first. If
+        all the producer's transactions have failed so far, the consumer rewinds there, up to ten times.
 
         Raises:
             TransactionAborted: the offsets were refused, for instance because other members now own the partitions.

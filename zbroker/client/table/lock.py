@@ -59,12 +59,12 @@ def _may_pass(error: ZBrokerError) -> bool:
 
 
 class TableLock:
-    """A lock that `KeyValueTable.lock` has taken. It is renewed until it is released or lost. Thread-safe.
+    """A lock that `KeyValueTable.lock` has taken. The lock is renewed until it is released or lost. Thread-safe.
 
     Attributes:
-        fencing_number: a number that is larger for each new holder of the lock. Pass the number to the resource that
-            the lock protects. The resource can then reject a former holder, for example a paused process that has not
-            noticed that it lost the lock.
+        fencing_number: a number that increases each time the lock gets a new holder. Pass the number to the resource
+            that the lock protects. The resource can then reject a former holder, for example a paused process that has
+            not noticed that it lost the lock.
     """
 
     def __init__(self, lease: Lease, run: Run) -> None:
@@ -87,7 +87,7 @@ class TableLock:
 
     @property
     def time_left(self) -> float:
-        """Seconds for which the lock stays held without a further renewal; 0 if it is not held."""
+        """Seconds until the lock is lost if it is not renewed again. 0 if the lock is not held."""
         if not self.held:
             return 0.0
         return max(self._lease.expires_at - self._lease.clock(), 0.0)

@@ -42,14 +42,16 @@ class KeyValueTable(BaseAdmin):
             revision = table.put("oven.limit", b"220")
             table.put("oven.limit", b"230", expected=revision)
 
-    Keys and values are bytes, or strings, which are encoded as UTF-8. A key's revision is the offset of its record. A
-    read sees all writes, from any client, that completed before the read began. The whole table is kept in memory.
+    Keys and values are bytes or strings. Strings are encoded as UTF-8. A key's revision is the offset of its record. A
+    read sees every write that completed before the read began, including writes by other clients. The whole table is
+    kept in memory.
 
     Args:
         servers: `"host:port"` of one or more nodes, as for `Admin`.
         topic: the name of the topic.
         key: the path of a key file, as for `Admin`.
-        request_timeout: seconds to wait for each answer. A conditional write is also retried for this long.
+        request_timeout: seconds to wait for each answer. A conditional write, such as `put` with `expected`, is also
+            retried for up to this time.
 
     Every call raises `UnknownTopic` if the topic is missing, and `InvalidRequest` if the topic is not compacted or has
     several partitions. If a write fails with `outcome_unknown`, the write may have taken effect, or may take effect
@@ -153,15 +155,19 @@ class KeyValueTable(BaseAdmin):
     def watch(self, prefix: bytes | str = b"", *, mark_ready: bool) -> Iterator[Record | None]: ...
 
     def watch(self, prefix: bytes | str = b"", *, mark_ready: bool = False) -> Iterator[Record | None]:
-        """Yields the current records whose keys begin with `prefix`, then every change until the table is closed.
+        """Yields the current records whose keys begin with `prefix`, and then every change.
+
+        The iteration ends when the table is closed.
 
         A value of None means that the key was deleted. The watch can miss changes because of compaction, or because the
-        topic was recreated. It then yields the differences between the last state that it saw and the current state. In
-        that case, a deletion has the offset -1. A running watch logs a message and waits if the cluster is down or the
-        topic is deleted.
+        topic was recreated. In that case, the watch yields the differences between the last state that it saw and the
+        current state. A deletion among these differences has the offset -1.
+
+        If the cluster goes down or the topic is deleted, a running watch logs a message and waits.
 
         Args:
-            mark_ready: yield None once, between the current records and the changes, even if there are no records.
+            mark_ready: yield None once, after the current records and before the first change. None is yielded even if
+                there are no current records.
         """
         self._check_open()
         reader = self._new_reader(self._reader.topic.name, _as_bytes(prefix, "prefix"))
@@ -226,7 +232,11 @@ class KeyValueTable(BaseAdmin):
         return run(self._call, operation, timeout_each_step=True)
 
     def close(self) -> None:
-        """Closes the table. Its watches end, its locks expire, and a call in another thread raises `ClientClosed`."""
+        """Closes the table.
+
+        The table's `watch` iterations end, and its locks expire. A call that is running in another thread raises
+        `ClientClosed`.
+        """
         if self._closed_reason is None:
             self._stop()
             self._closed_reason = "the table was closed"

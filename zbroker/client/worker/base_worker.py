@@ -88,7 +88,10 @@ class BaseWorker(BaseClient):
         return loop, connection
 
     def stop(self) -> None:
-        """Stops taking jobs. `run` returns once the running jobs are done. Until then, `take` returns no jobs.
+        """Stops taking jobs.
+
+        `run` returns once the running jobs are done. `take` returns no jobs from the call of `stop` until `run` has
+        returned.
 
         `stop` itself returns immediately. You can call it from any thread, a job handler or a signal handler, even
         before `run`.

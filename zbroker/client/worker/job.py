@@ -30,11 +30,13 @@ class Leases(Protocol):
 
 
 class Job:
-    """A record that is leased to this worker. It has the fields of `Record`, and `attempt`, which starts at 1.
+    """A record that is leased to this worker.
+
+    A job has the fields of `Record`, and the field `attempt`, which starts at 1.
 
     Report its outcome with `ack`, `retry`, `reject` or `release`. These methods never wait, and any thread may call
-    them. Only the first call has an effect. The outcome is sent with the next `take`, or after 5 ms. The worker's
-    `flush` waits until the outcome is committed.
+    them. Only the first outcome that you report for a job counts. The outcome is sent with the next `take`, or after 5
+    ms. The worker's `flush` waits until the outcome is committed.
     """
 
     __slots__ = (
@@ -70,8 +72,8 @@ class Job:
     def lost(self) -> bool:
         """Whether the job may have been given to another worker.
 
-        This is True if the lease has expired or was not renewed in time, or if `job_timeout` has passed. The handler is
-        not interrupted, so a long-running handler can check this and stop early.
+        `lost` is True if the lease has expired or was not renewed in time, or if `job_timeout` has passed. The worker
+        does not interrupt the handler. A long-running handler can check `lost` and stop early.
         """
         return self._is_revoked or (not self._is_settled and self._leases.is_overdue())
 
@@ -82,12 +84,16 @@ class Job:
     def retry(self, delay: float | datetime.timedelta | None = None, error: object = "") -> None:
         """Marks this attempt as failed. The job is retried after `delay` seconds (default: the queue's back-off).
 
-        If this was the last attempt, the job is dead, and is listed with the first 1,000 bytes of `error`.
+        If this was the last attempt, the job becomes dead and is not retried. `Admin.jobs` lists the dead job with the
+        first 1,000 bytes of `error`.
         """
         self._leases.settle(self, "retry", None if delay is None else _delay_ms(delay), error_text(error))
 
     def reject(self, error: object = "") -> None:
-        """Marks the job as dead, without further attempts. It is listed with the first 1,000 bytes of `error`."""
+        """Marks the job as dead, so that it is not retried.
+
+        `Admin.jobs` lists the job with the first 1,000 bytes of `error`.
+        """
         self._leases.settle(self, "reject", None, error_text(error))
 
     def release(self, delay: float | datetime.timedelta | None = None) -> None:
@@ -122,7 +128,7 @@ def error_text(error: object) -> str:
 def job_headers(
     delay: float | datetime.timedelta | None = None, not_before: datetime.datetime | int | None = None
 ) -> list[tuple[str, bytes]]:
-    """Returns the headers that delay a job. They affect only queues: consumers get the record immediately.
+    """Returns the headers that delay a job. Only queues apply the delay; consumers get the record immediately.
 
     >>> job_headers(delay=2.5)
     [('zbroker-delay', b'2500')]

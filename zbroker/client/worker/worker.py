@@ -36,8 +36,9 @@ class QueueWorker(BaseWorker):
         with QueueWorker("localhost:5550", "photos", queue="resize") as worker:
             worker.run(resize, concurrency=4)
 
-    A background thread renews the leases, however long a job takes. Before its first job, the worker creates or updates
-    the queue, unless the queue already has the given `topics` and `settings`. The worker is thread-safe.
+    A background thread renews each job's lease, so the worker keeps the job no matter how long the job takes. Before it
+    takes its first job, the worker creates the queue if necessary. If an existing queue lacks the given `topics` or
+    `settings`, the worker updates the queue. The worker is thread-safe.
 
     Args:
         servers: `"host:port"` of one or more nodes, as for `Consumer`.
@@ -45,12 +46,13 @@ class QueueWorker(BaseWorker):
         queue: the queue's name.
         settings: the queue's settings, such as `{"attempts": 3, "lease": "10s"}`.
         job_timeout: seconds after which a job fails if no outcome has been reported. None means no limit. The timeout
-            starts when the job arrives. For a prefetched job, it starts when the handler starts.
+            starts when the job arrives. For a prefetched job, the timeout starts when the handler starts.
         deserializer: decodes values: `"msgpack"`, `"json"` or a function. A job that cannot be decoded is rejected.
         key_deserializer: decodes keys in the same way.
-        request_timeout: seconds that a node has to answer. Once the worker has reached the cluster, it retries forever.
-        wait_for_cluster: also retry forever at the start. Meanwhile the worker logs a message, and `take` returns no
-            jobs.
+        request_timeout: seconds to wait for a node's answer. After the worker's first successful contact with the
+            cluster, failed requests are retried forever.
+        wait_for_cluster: if the cluster cannot be reached at the start, keep trying forever. Meanwhile the worker logs
+            a message, and `take` returns no jobs.
         key: the path of a key file, as for `Consumer`.
         client_id: the worker's name in logs and lists.
 
@@ -65,9 +67,9 @@ class QueueWorker(BaseWorker):
     def take(self, timeout: float | None = 1.0, max_jobs: int = 1) -> list[Job]:
         """Returns up to `max_jobs` jobs as soon as any are available, or an empty list after `timeout` seconds.
 
-        Report an outcome for each job. The call can take up to a second longer than `timeout` if a response is in
-        flight. The first call also waits for the queue to be declared, for up to `request_timeout`. If Ctrl-C
-        interrupts the call, its jobs are released.
+        For each job, call `ack`, `retry`, `reject` or `release`. The call can take up to a second longer than `timeout`
+        if a response is in flight. The first call also waits up to `request_timeout` for the queue to be created or
+        updated. If Ctrl-C interrupts the call, the jobs that it has taken are put back into the queue.
 
         Raises:
             ServersUnreachable: no node has answered the first call, or the coordinator has never answered. A later call
@@ -83,22 +85,23 @@ class QueueWorker(BaseWorker):
     def run(self, handler: Handler, *, concurrency: int = 1, prefetch: int = 0, until_empty: bool = False) -> None:
         """Calls `handler(job)` for each job, until `stop` is called. A job is acknowledged if the handler returns.
 
-        If the handler raises an `Exception`, the job is retried. Any other exception, such as `SystemExit`, stops the
-        worker and is then raised by `run`.
+        If the handler raises an `Exception`, the job is retried. An exception that is not a subclass of `Exception`,
+        such as `SystemExit`, stops the worker. `run` then raises that exception.
 
-        In the main thread, Ctrl-C and SIGTERM stop the worker gracefully, unless the program has its own signal
-        handlers. A second signal releases the running jobs, and raises `KeyboardInterrupt` or `SystemExit`.
+        If `run` is called in the main thread, Ctrl-C and SIGTERM stop the worker gracefully, unless the program has its
+        own signal handlers. A second signal releases the running jobs, and raises `KeyboardInterrupt` or `SystemExit`.
 
-        If a handler forks, the child process exits when the handler returns or raises in the child.
+        If a handler forks, the child process exits as soon as its copy of the handler returns or raises an exception.
 
         Args:
             concurrency: how many handlers run at a time, each in its own thread. With 1, the handler runs in the
-                calling thread. A thread that exceeds `job_timeout` cannot be stopped, and takes no other job until its
-                handler returns.
-            prefetch: how many extra jobs to lease in advance. This makes short jobs several times faster. Prefetched
-                jobs are released at `stop`, or once they have waited for a whole `lease`. The number applies to the
-                whole worker. If the queue has `attempts=1`, the worker logs a warning and prefetches nothing. The
-                worker reads `attempts` only when it starts.
+                calling thread. A handler that exceeds `job_timeout` cannot be stopped. Its thread takes no other job
+                until the handler returns.
+            prefetch: how many extra jobs to lease in advance. The number is for the whole worker, not for each thread.
+                Prefetching makes short jobs several times faster. Prefetched jobs are put back into the queue when you
+                call `stop`, or when they have waited as long as the queue's `lease` setting. If the queue has
+                `attempts=1`, the worker logs a warning and prefetches nothing. The worker reads `attempts` only when it
+                starts.
             until_empty: return once the queue has no waiting, delayed or leased job.
 
         Raises:
@@ -129,7 +132,7 @@ class QueueWorker(BaseWorker):
     def close(self, timeout: float = CLOSE_TIMEOUT) -> None:
         """Commits the reported job outcomes and leaves the queue. Takes at most `timeout` seconds.
 
-        Jobs for which no outcome was reported fail.
+        A job fails if you have not reported its outcome.
         """
         try:
             run(self._leave, timeout)

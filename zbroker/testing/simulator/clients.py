@@ -59,7 +59,7 @@ DELIVERY_TIMEOUT = 8.0
 
 
 class SimulatedClient:
-    """The base class of simulated clients. It runs a real client's core with simulated sockets and time.
+    """The base class of simulated clients. It runs a real client's logic with simulated sockets and time.
 
     Attributes:
         network: the network state, as in a real client.
@@ -97,7 +97,10 @@ class SimulatedClient:
         return None
 
     def on_push(self, push: messages.Push, body: bytes | None) -> None:
-        """Handles a message that a node has pushed: a batch of records or a beacon."""
+        """Handles a message that a node has pushed: either a batch of records or a beacon.
+
+        A beacon contains no records, and only reports where the partition ends.
+        """
 
     def run_once(self) -> None:
         """Runs one iteration of the client's loop."""
@@ -389,8 +392,7 @@ class SimulatedConsumer(SimulatedClient):
 
     Attributes:
         positions: the next offset, by topic and partition.
-        errors: the errors that the consumer has reported, except for errors that simulated faults are expected to
-            cause.
+        errors: the errors that the consumer has reported, except for the expected results of simulated faults.
         is_slow: the probability that the application skips a chance to read.
     """
 
@@ -428,7 +430,10 @@ class SimulatedConsumer(SimulatedClient):
         return wanted
 
     def on_push(self, push: messages.Push, body: bytes | None) -> None:
-        """Handles a message that a node has pushed: a batch of records or a beacon."""
+        """Handles a message that a node has pushed: either a batch of records or a beacon.
+
+        A beacon contains no records, and only reports where the partition ends.
+        """
         self.fetcher.on_push(None, push, body, self.now)
 
     def _take_ready(self) -> None:
@@ -493,7 +498,10 @@ class SimulatedConsumer(SimulatedClient):
 
     @property
     def diverged(self) -> list[Diverged]:
-        """The `Diverged` errors so far. It is a bug if such an error reports committed records that were not lost."""
+        """The `Diverged` errors so far.
+
+        If one of these errors reports committed records as lost although they were not lost, zbroker has a bug.
+        """
         return [error for error in self.errors if isinstance(error, Diverged)]
 
 
@@ -724,7 +732,7 @@ class SimulatedAdmin(SimulatedClient):
         return topic_id
 
     def limit_clients(self, **rights: Any) -> None:
-        """Adds a user, and makes all clients that are created later connect as this user, except for admin clients.
+        """Adds a user. All clients that are created afterwards connect as this user, except for admin clients.
 
         The keyword arguments are fields of `User`, such as the user's rights.
         """

@@ -658,8 +658,8 @@ class SimulatedCluster:
 
     Attributes:
         seed: the seed of all random choices.
-        steady: all messages and disk requests take a constant time, and nothing is lost at random. The trace then
-            changes only if the brokers' behaviour changes, and is easy to read.
+        steady: if True, all messages and disk requests take a constant time, and nothing is lost at random. The trace
+            then changes only if the brokers' behaviour changes, and is easy to read.
         push_loss: the probability that a subscriber misses a pushed message.
         busy: the maximum delay before a node handles its waiting requests, in microseconds. This simulates a busy node.
         trace: the log of simulated events.

@@ -83,7 +83,7 @@ class History:
 
     Attributes:
         excused: partitions that may lose acknowledged records, each with the reason.
-        spared: for each excused partition, the first offset that may be lost. Earlier records must not be lost.
+        spared: for each partition in `excused`, the first offset that may be lost. Earlier records must not be lost.
         deleted: for each partition, the offset below which its records were deleted.
     """
 
