@@ -46,7 +46,7 @@ class SubSource(Writer):
         Event.AWAY_10_DAYS: NOBODY_LISTENS,
         Event.AWAY_60_DAYS: NOBODY_LISTENS,
         Event.SITE_IMAGE: Outcome(
-            "Records that were stored after the disk image was made are lost. The PUB socket also drops its messages "
+            "Records that are newer than the disk image are lost. The PUB socket also drops its messages "
             "while the bridge is down.",
             lost=(Round.UNSAVED, Round.MEANWHILE),
         ),
@@ -168,8 +168,8 @@ COUNTS_DELETED = Outcome(
     says="4 records of .* were deleted before the bridge read them",
 )
 IS_AHEAD = Outcome(
-    "The sink keeps the records that the source has lost. The bridge continues with the new records, and neither "
-    "skips nor repeats a record.",
+    "The destination keeps the records that the source topic has lost. The bridge continues with the new records, "
+    "and neither skips nor repeats a record.",
     says="records that .* has got, from offset",
 )
 
@@ -262,8 +262,8 @@ class SqlSink(Sink):
         Event.AWAY_60_DAYS: COUNTS_DELETED,
         Event.RESTORE: IS_AHEAD,
         Event.SITE_IMAGE: Outcome(
-            "The stored offset now refers to a different record. With `--on-diverged newer`, the bridge continues at "
-            "the first new record.",
+            "The bridge's stored offset now refers to a different record. Restart the bridge with "
+            "`--on-diverged newer` to continue at the first new record.",
             says="--on-diverged",
             remedy=lambda part: part.options.extend(["--on-diverged", "newer"]),
         ),
@@ -310,7 +310,7 @@ class Copy(Sink):
         Event.RESTORE: IS_AHEAD,
         Event.SITE_IMAGE: IS_AHEAD,
         Event.MORE_PARTITIONS: Outcome(
-            "The bridge prints the command that adds the missing partitions to its sink.",
+            "The bridge prints the command that adds the missing partitions to the destination topic.",
             says="has 4 partitions, and its sink",
             remedy=lambda part: part.plant.zbroker(*part.advice(), at=part.plant.centre),
         ),

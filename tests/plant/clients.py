@@ -214,13 +214,14 @@ class StreamApp(Relay):
     group_expires = False
     outcomes: ClassVar = {
         Event.NEW_TOPIC: Outcome(
-            "The old topic may have had unprocessed records. After `zbroker app skip`, the app continues with its "
-            "state.",
+            "The app stops because the old topic may have had unprocessed records. After `zbroker app skip`, the app "
+            "continues and keeps its state.",
             says="was deleted and created again",
             remedy=Part.follow_advice,
         ),
         Event.AWAY_60_DAYS: Outcome(
-            "Retention has deleted unprocessed records. After `zbroker app skip`, the app continues with its state.",
+            "Retention has deleted unprocessed records. After `zbroker app skip`, the app continues and keeps its "
+            "state.",
             lost=(Round.EARLY,),
             says="offset [0-9]+ is not there",
             remedy=Part.follow_advice,
@@ -263,7 +264,7 @@ class KafkaClient(Relay):
     outcomes: ClassVar = {
         Event.NEW_TOPIC: Outcome(
             "Kafka's consumers keep their offsets from the old topic. If the new topic has already reached these "
-            "offsets, the consumers skip its earlier records. The gateway logs the command that reads the skipped "
+            "offsets, the consumers skip the records before them. The gateway's log shows how to read the skipped "
             "records.",
             partly_lost=(Round.MEANWHILE,),
             says="was created again while group kafka",

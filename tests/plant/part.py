@@ -178,7 +178,7 @@ class Part:
 
 
 LOSES_UNSAVED = Outcome(
-    "Records that were stored after the backup or the disk image was made are lost. The part continues.",
+    "The part continues, but records that are newer than the backup or the disk image are lost.",
     lost=(Round.UNSAVED,),
 )
 EXPIRED = "the offsets of group .* have expired.*`zbroker group reset"
@@ -214,8 +214,8 @@ class Reader(Part):
     group_expires = True
     outcomes: ClassVar = {
         Event.AWAY_60_DAYS: Outcome(
-            'The group\'s offsets have expired, and so have the oldest records. The part starts at `"latest"`, and '
-            "logs the command that rewinds the group to the remaining records.",
+            'The group\'s offsets and the oldest records have expired. The part starts at `"latest"`. '
+            "Its log shows the command that rewinds the group to the remaining records.",
             lost=(Round.EARLY, Round.MEANWHILE),
             says=EXPIRED,
         ),
@@ -258,7 +258,7 @@ class Relay(Reader):
         Event.RESTORE: LOSES_UNSAVED,
         Event.SITE_IMAGE: LOSES_UNSAVED,
         Event.AWAY_60_DAYS: Outcome(
-            'The group\'s offsets have expired, and so have the oldest records. The part starts at `"earliest"`.',
+            'The group\'s offsets and the oldest records have expired. The part starts at `"earliest"`.',
             lost=(Round.EARLY,),
             says=EXPIRED,
         ),
