@@ -16,6 +16,7 @@ def test_a_node_loads_nothing_that_only_others_need():
     assert "zbroker.broker.broker" in loaded
     assert not {"asyncio", "email", "ssl", "importlib.metadata", "zbroker.client", "zbroker.streams"} & set(loaded)
     assert "zbroker.schemas" not in loaded
+    assert "hashlib" not in loaded  # with OpenSSL, a tenth of an idle node's memory
 
 
 def test_the_checksum_is_the_librarys_however_it_is_loaded(monkeypatch):

@@ -6,7 +6,6 @@ Only the YAML is checked here. A program, folder or key file that is missing fai
 
 from __future__ import annotations
 
-import hashlib
 import re
 import shlex
 from collections.abc import Mapping, Sequence
@@ -71,6 +70,8 @@ class ServiceConfig(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def digest(self) -> str:
         """A hash of what the entry runs. It leaves out paths, which differ between machines."""
+        import hashlib  # it loads OpenSSL, which costs a node without services 3 MiB
+
         return hashlib.sha256(repr((self.words, self.is_zbroker, self.env, self.schedule)).encode()).hexdigest()[:8]
 
 
