@@ -49,7 +49,8 @@ class ZBrokerError(Exception):
         return self.hint != "give_up"
 
     def __str__(self) -> str:
-        return self.message or self.__class__.__doc__ or self.code
+        summary = (self.__class__.__doc__ or "").partition("\n")[0]
+        return self.message or summary or self.code
 
     def __reduce__(self) -> tuple[Any, ...]:
         facts = (self.message, self.outcome_unknown, self.details, self.hint)
@@ -245,7 +246,10 @@ class StaleEpoch(ZBrokerError):
 
 
 class NotEnoughReplicas(ZBrokerError):
-    """The partition has fewer in-sync replicas than `min_insync` requires. The record may be kept or lost."""
+    """The partition has fewer in-sync replicas than `min_insync`, or too few nodes are up to place replicas.
+
+    A record that fails with this error may be kept or lost.
+    """
 
     code = "not_enough_replicas"
     hint = "retry"

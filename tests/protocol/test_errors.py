@@ -72,7 +72,7 @@ def test_every_class_is_one_code_with_a_sentence() -> None:
     assert len({kind.code for kind in KINDS}) == len(KINDS)
     for kind in KINDS:
         assert kind.__doc__
-        assert str(kind()) == kind.__doc__
+        assert str(kind()) == kind.__doc__.splitlines()[0]
         assert kind.hint in ("retry", "refresh", "give_up")
         assert kind().retriable == (kind.hint != "give_up")
 
