@@ -491,7 +491,7 @@ class BufferFull(ZBrokerError):
 
 
 class ClientClosed(ZBrokerError):
-    """The client was closed, or it is being used in a child process that was forked after the client started."""
+    """The client was closed, or it was used before a fork and is now used in the child process."""
 
     code = "closed"
 

@@ -104,7 +104,7 @@ class UnhealthyPartition(msgspec.Struct, frozen=True):
     moving: bool
     """Whether the partition is moving. It keeps its old replicas until the new replicas are in sync."""
     unclean: bool
-    """Whether the leader was out of sync when it was elected. If True, committed records may be missing."""
+    """Whether the leader was chosen in an unclean election. If True, committed records may be missing."""
     waiting_for: tuple[str, ...] = ()
     """The nodes that must come back before a leader can be elected. Empty if the partition has a leader."""
     lost_disks: tuple[str, ...] = ()
@@ -185,7 +185,7 @@ class PartitionDescription(msgspec.Struct, frozen=True):
     damaged: tuple[tuple[int, int], ...] = ()
     """Offset ranges that cannot be read."""
     unclean: bool = False
-    """Whether the leader was out of sync when it was elected. If True, committed records may be missing."""
+    """Whether the leader was chosen in an unclean election. If True, committed records may be missing."""
     waiting_for: tuple[str, ...] = ()
     """The nodes that must come back before a leader can be elected. Empty if the partition has a leader."""
     lost_disks: tuple[str, ...] = ()

@@ -123,7 +123,7 @@ def count() -> Aggregate:
 
 
 def total(field: Field = None) -> Aggregate:
-    """Sums a field: `total("amount")`. Floats are added exactly, and only the final sum is rounded."""
+    """Sums a field: `total("amount")`. Floats are added with extra precision, and the sum is rounded at the end."""
     return Aggregate(
         _describe("total", field),
         getter(field),

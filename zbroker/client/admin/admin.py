@@ -546,7 +546,7 @@ class Admin(BaseAdmin):
         return self._run(queue_operations.queues(), timeout_each_step=True)
 
     def jobs(self, name: str, state: str = "dead", limit: int = 1000) -> list[JobDescription]:
-        """Returns up to `limit` jobs of a queue that are in the given state, sorted by offset.
+        """Returns the first `limit` jobs of a queue that are in the given state, sorted by offset.
 
         The state is `"dead"`, `"delayed"` or `"leased"`. A dead job has used all its attempts, or was rejected. A
         leased job is held by a worker.
@@ -617,7 +617,7 @@ class Admin(BaseAdmin):
         return self._run(transaction_operations.producers(topic, partition))
 
     def services(self) -> list[ServiceDescription]:
-        """Returns one description for each service and each node that runs it, sorted by service name and node.
+        """Returns one description for each service and each node that may run it, sorted by service name and node.
 
         Requires an administrator's key.
         """

@@ -99,7 +99,7 @@ class SimulatedClient:
     def on_push(self, push: messages.Push, body: bytes | None) -> None:
         """Handles a message that a node has pushed: either a batch of records or a beacon.
 
-        A beacon contains no records, and only reports where the partition ends.
+        A beacon contains no records. It reports where the partition ends.
         """
 
     def run_once(self) -> None:
@@ -432,7 +432,7 @@ class SimulatedConsumer(SimulatedClient):
     def on_push(self, push: messages.Push, body: bytes | None) -> None:
         """Handles a message that a node has pushed: either a batch of records or a beacon.
 
-        A beacon contains no records, and only reports where the partition ends.
+        A beacon contains no records. It reports where the partition ends.
         """
         self.fetcher.on_push(None, push, body, self.now)
 
