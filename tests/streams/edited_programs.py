@@ -321,7 +321,7 @@ CHANGES = [
     ),
     Change(
         "changing `late=`, `on_error=`, the fraction in `quantile`, an as-of join's `before`, or a table join's `how`",
-        "The state is kept. Records that have expired because of `ttl` are not restored",
+        "The state is kept. Records that `ttl` has dropped are not restored",
         "goes on",
         [
             setting("late", ANY, late=(None, "late")),
@@ -350,8 +350,8 @@ CHANGES = [
     ),
     Change(
         "adding or removing a pipeline",
-        "The other pipelines continue. A new pipeline starts from the beginning. The app keeps the state of a removed "
-        "pipeline, and reports this",
+        "The other pipelines continue. A new pipeline begins at the app's `start`. The app keeps the state of a "
+        "removed pipeline, and reports this",
         "goes on",
         [setting("other pipeline", ANY, has_copy=(False, True))],
     ),
@@ -368,9 +368,10 @@ CHANGES = [
         [setting("name", ANY, given={"name": None}, output=("out", "renamed"))],
     ),
     Change(
-        "changing the inputs or where they are merged, `time=`, windows, aggregates, joins, `broadcast`, the field or "
-        "position of `.key()`, or the type in `State[…]`; lowering `grace` below its value at the first start",
-        "The app refuses to start. Reset the pipeline, or give it a new name",
+        "lowering `grace` below its original value, or changing any of these:<br>• the inputs, where they are merged, "
+        "`time=` or `broadcast`<br>• the field or position of `.key()`<br>• the type in `State[…]`"
+        "<br>• anything else about windows, aggregates or joins",
+        "The app refuses to start. Reset or rename the pipeline",
         "refused",
         [
             setting("input", ANY, reversible=False, source=("in", "other")),
@@ -390,8 +391,9 @@ CHANGES = [
         ],
     ),
     Change(
-        "if a later aggregate or join receives a window's [corrections](windows.md#corrections-in-later-steps): "
-        "shortening `allowed_lateness`, or changing that window's `.changes()` or the aggregate's `ttl`",
+        "any of these, if a window sends [corrections](windows.md#corrections-in-later-steps) to a later aggregate or "
+        "join:<br>• shortening the window's `allowed_lateness`<br>• adding `.changes()` to the window"
+        "<br>• adding `ttl` to the later aggregate",
         "The app refuses to start, because a correction could be counted twice. Reset or rename the pipeline",
         "refused",
         [
@@ -401,10 +403,9 @@ CHANGES = [
         ],
     ),
     Change(
-        "adding or removing a `.process` directly before a stateful step, or the only step between `.key()` and a "
-        "join with a `broadcast` table",
-        "The app refuses to start, because the pipeline would be split into different stages. Reset or rename the "
-        "pipeline",
+        "adding or removing either of these:<br>• a `.process` before a stateful step, with no `.key()` in between"
+        "<br>• the only step between `.key()` and a join with a `broadcast` table",
+        "The app refuses to start, because its stages would change. Reset or rename the pipeline",
         "refused",
         [
             adding("process", "behind", NOT_BROADCAST),
