@@ -11,6 +11,11 @@ from zbroker.testing.nodes import running_node
 
 pytestmark = pytest.mark.slow
 
+LEFT_OUT = (
+    "the users were restored before, so these missing users count as removed and are not restored: oven; "
+    "`zbroker user add` creates a user with a new key"
+)
+
 
 @pytest.fixture
 def old(tmp_path, monkeypatch):
@@ -35,10 +40,21 @@ def test_key_files_work_in_the_new_cluster_and_a_removed_user_stays_so(old, tmp_
         with Producer(node.servers, key="oven.key") as producer:
             assert producer.send("readings", b"21").result(30).offset == 0
         admin.remove_user("oven")
-        assert restore(node.servers, "saved").notes[-1] == "users that were removed since the restore stay so: oven"
+        assert restore(node.servers, "saved").notes[-1] == LEFT_OUT
     old[1].remove_user("oven")
     old[1].delete_topic("readings")
     assert restore(old[0].servers, "saved").users == 0
+
+
+def test_restoring_a_deleted_topic_does_not_bring_back_a_removed_user(old, tmp_path):
+    with running_node(tmp_path / "new", key="cluster.key") as node, Admin(node.servers) as admin:
+        restore(node.servers, "saved")
+        admin.remove_user("oven")
+        admin.delete_topic("readings")
+        report = restore(node.servers, "saved")
+        assert [user.name for user in admin.users()] == ["nightly"]
+        assert [topic.name for topic in admin.topics()] == ["readings"]
+        assert LEFT_OUT in report.notes
 
 
 def test_a_backup_without_the_right_to_the_users_says_so(old, tmp_path, monkeypatch):

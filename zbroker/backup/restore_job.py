@@ -219,7 +219,7 @@ class _RestoreJob:
                 self._client, manifest, [one.saved for one in plans], every=bool(plans and not patterns)
             )
             apps = self._prepare_apps(report, manifest, chosen)
-            users = [] if patterns else users_to_restore(self._client, manifest, report.notes, is_repeated=not plans)
+            users = [] if patterns else users_to_restore(self._client, manifest, report.notes)
         except ZBrokerError as error:
             if not dry_run:
                 raise

@@ -27,12 +27,11 @@ def save_users(client: BatchClient, cluster: MetadataReply, manifest: Manifest, 
     report.users = len(manifest.users or ())
 
 
-def users_to_restore(client: BatchClient, manifest: Manifest, notes: list[str], *, is_repeated: bool) -> list[User]:
-    """The saved users that the cluster lacks. None that was removed on purpose comes back.
+def users_to_restore(client: BatchClient, manifest: Manifest, notes: list[str]) -> list[User]:
+    """Returns the saved users that the cluster lacks, unless an earlier restore has added its users.
 
     Args:
-        notes: gets sentences about the others.
-        is_repeated: an earlier restore has opened all topics.
+        notes: gets sentences about the users that are not restored.
     """
     cluster = client.metadata()
     if cluster.cluster_id == manifest.cluster_id or manifest.users == []:
@@ -57,9 +56,15 @@ def users_to_restore(client: BatchClient, manifest: Manifest, notes: list[str], 
     if taken := [user.name for user in unknown if user.keys and user.name in present]:
         notes.append(f"the cluster has users of these names with other keys, and they stay so: {', '.join(taken)}")
     missing = [user for user in unknown if user.name not in present]
-    if is_repeated and len(unknown) < len(manifest.users):
+    # Only a restore brings a saved key into another cluster, and a restore adds all its users in one request.
+    was_restored = len(unknown) < len(manifest.users)
+    if was_restored:
         if missing:
-            notes.append(f"users that were removed since the restore stay so: {', '.join(one.name for one in missing)}")
+            names = ", ".join(user.name for user in missing)
+            notes.append(
+                f"the users were restored before, so these missing users count as removed and are not restored: {names}"
+                "; `zbroker user add` creates a user with a new key"
+            )
         return []
     if missing and set(cluster.cluster_keys).isdisjoint(manifest.cluster_keys):
         notes.append(
