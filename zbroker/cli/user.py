@@ -22,7 +22,7 @@ _OPTIONS = {
     "read": ("TOPIC", "Read this topic. A * at the end matches any suffix. Each option may be repeated."),
     "write": ("TOPIC", "Write this topic."),
     "manage": ("TOPIC", "Create, alter, move and delete this topic, and delete its records."),
-    "group": ("GROUP", "Join, describe, reset and delete this consumer group."),
+    "group": ("GROUP", "Use, describe and change the consumer group, queue and transactional id with this name."),
     "app": ("APP", "Run this stream app. Grants the rights on its group and its internal topics."),
 }
 

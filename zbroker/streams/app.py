@@ -72,11 +72,12 @@ class App:
         future: a record is treated as late if its time is ahead of the broker's clock by more than this duration.
 
         tasks: the number of tasks that process the records after a `.key()`. The number is fixed when the app first
-            starts. Defaults to the number of input partitions, up to 8.
+            starts. Defaults to the number of input partitions, up to 8. A join with a table uses the table's number of
+            partitions instead, unless the table has `broadcast`.
         concurrency: how many calls of an async function run at a time.
         memory: the size of all caches and buffers of a worker. State that does not fit stays on disk.
         state_dir: the folder for the local copy of the state. Defaults to `ZBROKER_STATE_DIR`, then to
-            `~/.cache/zbroker/streams`.
+            `zbroker/streams` in `XDG_CACHE_HOME` or `~/.cache`.
         session_timeout: if a worker is killed or freezes, its tasks move to other workers after this time.
         stuck_after: if one call of a function takes this long, the worker gives its tasks to other workers.
         commit_interval: how often the app commits work that has produced no result. Results are committed at once. A

@@ -162,7 +162,8 @@ class Admin(BaseAdmin):
         servers: `"host:port"` of one or more nodes, as a list or separated by commas. Defaults to `ZBROKER_SERVERS`,
             then to the servers in the key file, then to `localhost:5550`.
         key: the path of a key file. Defaults to `ZBROKER_KEY`. `""` means no key.
-        timeout: the longest that a call may take, in seconds.
+        timeout: the longest that a call may take, in seconds. Calls with many steps, such as `create_topics` and
+            `redrive`, apply the limit to each step.
         client_id: a name for this client's thread and log lines.
 
     Every call raises `ServersUnreachable` if no node answers in time. If a node refuses the request, the call raises

@@ -671,8 +671,8 @@ class Consumer(BaseConsumer):
             consumer.commit(record)  # its partition, up to and including this record
             consumer.commit({("sales", 0): 17})  # the next record to process is at offset 17
 
-        Without arguments, `commit` leaves out records whose offsets must be committed by a transaction, for example the
-        input records of an aborted transaction.
+        If you use this consumer with `producer.transaction`, `commit()` without arguments skips the records that a
+        transaction still has to commit, such as the input of an aborted transaction.
 
         Args:
             offsets: a record, or `{(topic, partition): next offset}`. Defaults to all records returned so far.
@@ -685,8 +685,8 @@ class Consumer(BaseConsumer):
             MemberFenced: the member was removed from its group.
             RequestTimedOut: the coordinator did not answer in time.
 
-        If an error has `outcome_unknown`, the offsets may have been committed. Otherwise the refused offsets were not
-        committed.
+        If an error has `outcome_unknown`, the offsets may have been committed. Otherwise no offset was committed,
+        except as described for `NotOwned`.
         """
         run(self._commit, offsets, timeout)
 
