@@ -10,7 +10,7 @@ from itertools import chain, islice
 from zbroker._util.lease_limit import LEASES_MAX
 from zbroker.protocol.batch import APPEND_TIME, BatchHeader, Headers, PayloadRecord
 from zbroker.protocol.messages import LeasedJob, Work
-from zbroker.queues.chunks import Gap, TooManyHeaders
+from zbroker.queues.chunks import Chunk, Gap, TooManyHeaders
 from zbroker.queues.ledger import Ledger, Requester
 from zbroker.queues.reader import Reader, Source, Topic
 from zbroker.queues.records import BY_RUN_TIME, BY_WALL, EXPIRED, Lease, hash_key
@@ -176,13 +176,12 @@ class Dispatcher:
         by_key = ledger.settings.order == "key"
         while source.ahead and demand.room and ledger.budget > 0:
             chunk = source.ahead[0]
-            offset = cursor.offset
+            first = offset = cursor.offset
             self._reader.touch(chunk)
             while offset < chunk.stop and demand.room and ledger.budget > 0:
                 ledger.budget -= RECORD_US
                 record = chunk.record(offset, ledger)
-                is_read = not isinstance(record, Gap) or isinstance(record, TooManyHeaders)
-                if is_read and source.discards.offsets and source.discards.has(offset, chunk.header.leader_epoch):
+                if source.discards.offsets and _is_discarded(source, chunk, offset, record):
                     record = Gap(offset + 1, chunk.header.leader_epoch)
                 if isinstance(record, Gap):
                     self._pass_over(source, offset, record)
@@ -199,9 +198,10 @@ class Dispatcher:
                 if header.leader_epoch != cursor.epoch:
                     source.advance(cursor, offset, header.leader_epoch)
                 cursor.offset = offset
-                source.set_cursor(cursor)
                 if is_aside and ledger.is_full:
                     break
+            if offset != first:
+                source.set_cursor(cursor)
             if offset >= chunk.stop:
                 self._reader.on_passed(source)
             if ledger.is_full:
@@ -274,6 +274,12 @@ class Dispatcher:
         )
         demand.jobs.append(job)
         return True
+
+
+def _is_discarded(source: Source, chunk: Chunk, offset: int, record: PayloadRecord | Gap) -> bool:
+    """Returns whether an offset has a record whose job was discarded before the cursor reached it."""
+    is_read = not isinstance(record, Gap) or isinstance(record, TooManyHeaders)
+    return is_read and source.discards.has(offset, chunk.header.leader_epoch)
 
 
 def _due_time(headers: Headers, batch: BatchHeader) -> tuple[int, int]:

@@ -160,8 +160,10 @@ class PartitionJobs:
             self._enter_key(lease.key, offset)
             self._leased_keys.add(lease.key)
         page = self.pages.get(offset >> 6)
+        if page is None:
+            return
         bit = 1 << (offset & 63)
-        if page is not None and page.present & bit:
+        if page.present & bit:
             self._withdraw(page, bit)
             page.leased |= bit
             self.aside -= 1

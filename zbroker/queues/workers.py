@@ -209,7 +209,9 @@ class Workers:
         groups = worker.groups
         if groups and self._ledger.moment.feature_level < QUEUE_CHANGES_LEVEL:
             return 0  # an older node reads no other group
-        for step in range(len(groups)):
+        if groups and len(groups[worker.filling]) < GROUP_LEASES:
+            return worker.filling
+        for step in range(1, len(groups)):
             number = (worker.filling + step) % len(groups)
             if len(groups[number]) < GROUP_LEASES:
                 break
