@@ -252,7 +252,8 @@ class CsvReader:
         cells = self._split(lines)
         if cells is None or len(cells) <= places[-1] or 8 * max(map(len, lines)) > self._limit:
             return None
-        if any(any(each) for at, each in enumerate(cells) if at not in places):
+        unnamed = set(range(len(cells))).difference(places)
+        if any(any(cells[at]) for at in unnamed):
             return None
         cells = [cells[at] for at in places]
         if not any(map(all, cells)) or not set(filter(None, names)).isdisjoint(cells[0]):

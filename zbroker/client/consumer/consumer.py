@@ -671,8 +671,9 @@ class Consumer(BaseConsumer):
             consumer.commit(record)  # its partition, up to and including this record
             consumer.commit({("sales", 0): 17})  # the next record to process is at offset 17
 
-        If you use this consumer with `producer.transaction`, `commit()` without arguments skips the records that a
-        transaction still has to commit, such as the input of an aborted transaction.
+        If you use this consumer with `producer.transaction`, `commit()` without arguments does not commit a
+        transaction's input. For example, the input of an aborted transaction stays uncommitted until a later
+        transaction commits it.
 
         Args:
             offsets: a record, or `{(topic, partition): next offset}`. Defaults to all records returned so far.
