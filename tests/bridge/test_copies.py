@@ -13,7 +13,7 @@ from support.bridges import PATIENCE, count, fill, numbers, stored, tcp, values
 from support.sql import write_all
 
 from zbroker import Admin, Producer, TopicPartition
-from zbroker.bridge.endpoint import BridgeRun
+from zbroker.bridge.endpoint import BridgeRun, PositionsMoved
 from zbroker.bridge.settings import BridgeSettings, End
 from zbroker.bridge.topic_sink import TopicSink
 from zbroker.cli.root import cli
@@ -149,6 +149,18 @@ def test_a_running_copy_waits_for_its_deleted_sink(servers, admin, topic, bridge
     wait_for(lambda: values(servers, f"{topic}.copy") == numbers(0, 4), PATIENCE)
 
 
+@contextlib.contextmanager
+def open_copy(servers, topic, said):
+    """Yields the open sink of a copy of the topic. Its warnings are appended to `said`."""
+    settings = BridgeSettings(End("topic", topic), End("topic", f"{topic}.copy"), servers, group=topic)
+    with (
+        BatchClient(servers, PATIENCE) as client,
+        contextlib.closing(TopicSink(BridgeRun(settings, said.append, said.append), client)) as copy,
+    ):
+        copy.open([topic])
+        yield copy
+
+
 @pytest.mark.parametrize("committed", [None, 0])
 def test_a_sink_that_is_replaced_before_the_next_commit_gets_all_records(servers, admin, topic, committed):
     sink = f"{topic}.copy"
@@ -156,17 +168,52 @@ def test_a_sink_that_is_replaced_before_the_next_commit_gets_all_records(servers
     fill(servers, topic, numbers(0, 2))
     if committed is not None:
         admin.reset_group(topic, {tp: committed}, [tp])
-    settings = BridgeSettings(End("topic", topic), End("topic", sink), servers, group=topic)
-    with (
-        BatchClient(servers, PATIENCE) as client,
-        contextlib.closing(TopicSink(BridgeRun(settings, print, print), client)) as copy,
-    ):
-        copy.open([topic])
+    with open_copy(servers, topic, []) as copy:
         copy.starts([tp])
         write_all(copy, stored(servers, topic))
         admin.delete_topic(sink)
         admin.create_topic(sink)
         assert copy.starts([tp]) == {tp: 0}
+
+
+def test_a_replaced_sink_with_another_writer_is_reported_before_the_first_commit(servers, admin, topic):
+    sink = f"{topic}.copy"
+    tp = TopicPartition(topic, 0)
+    fill(servers, topic, numbers(0, 2))
+    said = []
+    with open_copy(servers, topic, said) as copy:
+        copy.starts([tp])
+        write_all(copy, stored(servers, topic))
+        admin.delete_topic(sink)
+        admin.create_topic(sink)
+        fill(servers, sink, [b"other"])
+        copy.starts([tp])
+    assert "has no copy of a record" in "".join(said)
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_a_partitions_first_copy_does_not_go_into_a_replaced_sink(servers, admin, name, run, has_begun):
+    sink = f"{name}.copy"
+    admin.create_topic(name, 2)
+    partitions = [TopicPartition(name, 0), TopicPartition(name, 1)]
+    fill(servers, name, [b"old"], partition=1)
+    run(f"topic:{name}", f"topic:{sink}", "--group", name, "--until-end")
+    fill(servers, name, [b"first"], partition=0)
+    fill(servers, name, [b"new"], partition=1)
+    records = {record.value: record for record in stored(servers, name)}
+    said = []
+    with open_copy(servers, name, said) as copy:
+        copy.starts(partitions)
+        if has_begun:
+            write_all(copy, [records[b"first"]])
+        admin.delete_topic(sink)
+        admin.create_topic(sink, 2)
+        fill(servers, sink, [b"other"], partition=1)
+        with pytest.raises(PositionsMoved):
+            write_all(copy, [records[b"new"]])
+        copy.starts(partitions)
+    assert values(servers, sink) == [b"other"]
+    assert f"the sink {sink}/1 has no copy of a record" in "".join(said)
 
 
 def test_an_emptied_sink_goes_on_at_the_groups_offset_and_says_how_to_copy_all(servers, admin, topic, run):

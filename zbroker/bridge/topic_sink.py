@@ -93,6 +93,8 @@ class TopicSink(Sink):
         """By source partition: an offset that its sink has reached."""
         self._copied: dict[tuple[str, int], int] = {}
         """By source topic id and partition: the offset after the last record that this bridge has copied."""
+        self._unwritten: set[tuple[str, int]] = set()
+        """The source partitions of which no copy has arrived since their position was found."""
         self._gaps: dict[tuple[str, int], int] = {}
         """By source partition: the sink's offset from which its copies lie behind a gap."""
         self._uncommitted_ends: dict[TopicPartition, int] = {}
@@ -200,13 +202,14 @@ class TopicSink(Sink):
                 sink_end = self._gaps.get(tp, sink.end)
                 source_key = (source_topic.topic_id, tp.partition)
                 group_offset = committed.get(source_key)
-                if sink_end == 0 and source_key in self._copied:
-                    # The group's offset trails the consumer, which would otherwise continue after these records.
+                if source_key in self._copied:
+                    # The group's offset trails the consumer, which would otherwise skip these records silently.
                     group_offset = max(group_offset or 0, self._copied[source_key])
                 if (offset := CopyPosition(self._job, source, sink, group_offset, sink_end).find()) is not None:
                     starts[tp] = offset
                 self._routes[tp] = _Route(source_topic.topic_id, sink_topic, source.lineage, guard)
                 self._ends[tp] = sink.end
+                self._unwritten.add(tp)
             assert self._misfits is not None
             self._misfits.set_sink(name, sink_topic)
         self._uncommitted_ends.clear()
@@ -259,14 +262,30 @@ class TopicSink(Sink):
 
     def _has_reached(self, name: str, topic_id: str, ends: dict[int, int]) -> bool:
         """Returns whether a sink is the same topic as before, and its partitions are as long."""
-        try:
-            topic = find_topic(self._admin, name)
-        except UnknownTopic:
-            return False
-        if topic.topic_id != topic_id or len(topic.partitions) <= max(ends):
+        topic = self._find_sink(name, topic_id)
+        if topic is None or len(topic.partitions) <= max(ends):
             return False
         found = self._admin.offsets(name, partitions=ends)
         return all(found[number] >= end for number, end in ends.items())
+
+    def _find_sink(self, name: str, topic_id: str) -> messages.Topic | None:
+        """Returns a sink's metadata, or None if the sink was deleted or replaced."""
+        try:
+            topic = find_topic(self._admin, name)
+        except UnknownTopic:
+            return None
+        return topic if topic.topic_id == topic_id else None
+
+    def _would_enter_new_sink(self, records: Sequence[Record]) -> bool:
+        """Returns whether a record would be a partition's first copy, and its sink was deleted or replaced.
+
+        The producer notices a replaced topic only in partitions to which it has written.
+        """
+        if not self._unwritten:
+            return False
+        sinks = [self._routes[tp].sink for tp in self._unwritten.intersection(map(_place_of, records))]
+        identities = {(sink.name, sink.topic_id) for sink in sinks}
+        return any(self._find_sink(name, topic_id) is None for name, topic_id in identities)
 
     def _postpone_check(self) -> None:
         self._check_at = monotonic() + self._job.settings.timeout
@@ -278,6 +297,7 @@ class TopicSink(Sink):
         self.in_flight = 0
         self._begun.clear()
         self._routes.clear()
+        self._unwritten.clear()
         self._uncommitted_ends.clear()
         raise PositionsMoved
 
@@ -287,6 +307,10 @@ class TopicSink(Sink):
         self.idle()
         assert self._misfits is not None
         new = records[self.in_flight :] if records[0].topic in self._begun else records[self.in_flight : 1]
+        if self._would_enter_new_sink(new):
+            if not self._deliveries:
+                self._start_again()
+            new = []  # the records in flight are settled first
         if self._misfits.set_aside(new, self._has_come_back):
             with contextlib.suppress(BufferFull):
                 self._send(new, self._misfits)
@@ -323,6 +347,7 @@ class TopicSink(Sink):
             self._job.messages += len(copies)
             self._job.note_progress(monotonic())
             self._begun.add(tp[0])
+            self._unwritten.discard(tp)
             self._copied[self._routes[tp].source_id, tp[1]] = records[end - 1].offset + 1
             if not has_gap:
                 self._gaps.pop(tp, None)
