@@ -216,17 +216,29 @@ def test_a_partitions_first_copy_does_not_go_into_a_replaced_sink(servers, admin
     assert f"the sink {sink}/1 has no copy of a record" in "".join(said)
 
 
-def test_an_emptied_sink_goes_on_at_the_groups_offset_and_says_how_to_copy_all(servers, admin, topic, run):
+def test_an_emptied_sink_goes_on_at_the_groups_offset(servers, admin, topic, run):
     command = (f"topic:{topic}", "topic:{topic}.copy", "--group", topic, "--until-end")
     fill(servers, topic, numbers(0, 5))
     run(*command)
     admin.delete_records(f"{topic}.copy", 0, 5)
-    assert f"`zbroker group reset {topic} --topic {topic} --to earliest --yes`" in run(*command)[1]
+    assert "trusts its group's offset, 5" in run(*command)[1]
     assert values(servers, f"{topic}.copy") == []
     reset = ["group", "reset", topic, "--topic", topic, "--to", "earliest", "--yes", "--servers", servers]
     assert CliRunner().invoke(cli, reset).exit_code == 0
     run(*command)
     assert values(servers, f"{topic}.copy") == numbers(0, 5)
+
+
+def test_the_advice_for_an_emptied_sink_works_after_more_records_were_copied(servers, admin, topic, run):
+    options = ("--group", topic, "--until-end")
+    fill(servers, topic, numbers(0, 3))
+    run(f"topic:{topic}", f"topic:{topic}.copy", *options)
+    admin.delete_records(f"{topic}.copy", 0, 3)
+    fill(servers, topic, numbers(3, 5))
+    _, said = run(f"topic:{topic}", f"topic:{topic}.copy", *options)
+    assert "run the bridge with a new topic as its sink and `--from earliest`" in said
+    run(f"topic:{topic}", f"topic:{topic}.new", *options, "--from", "earliest")
+    assert values(servers, f"{topic}.new") == numbers(0, 5)
 
 
 def test_the_last_copy_is_found_behind_other_records_and_aborted_transactions(servers, admin, topic, run):

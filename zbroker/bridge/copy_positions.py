@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from zbroker._util.text import command_line
 from zbroker.bridge.copy_labels import source_label
 from zbroker.bridge.endpoint import BridgeRun, Stopped
 from zbroker.bridge.resuming import resume
@@ -109,10 +108,9 @@ class CopyPosition:
         """Warns if the source still has records that the sink may have got or not."""
         problem = f"the sink {self._sink_place} has no copy of a record of {self._source_place} to continue from"
         if self._has_progress:
-            reset = command_line("group reset", self._job.settings.group, topic=self._source.topic.name, to="earliest")
             self._job.warn(
-                f"{problem}, so the bridge trusts its group's offset, {self._committed}; to copy all again, stop the "
-                f"bridge and run `{reset} --yes`"
+                f"{problem}, so the bridge trusts its group's offset, {self._committed}; to copy the earlier records "
+                "too, run the bridge with a new topic as its sink and `--from earliest`"
             )
         elif self._committed is None and self._sink.start == self._sink.end and self._source.start < self._source.end:
             self._job.warn(f"{problem}, and the group has no offset; records that the sink once had may be repeated")
