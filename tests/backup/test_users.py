@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import pytest
+from click.testing import CliRunner
 
 from zbroker import Admin, Producer
 from zbroker.backup import backup, restore
+from zbroker.cli.root import cli
+from zbroker.client.admin.batch_client import BatchClient
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import running_node
 
 pytestmark = pytest.mark.slow
 
 LEFT_OUT = (
-    "the users were restored before, so these missing users count as removed and are not restored: oven; "
-    "`zbroker user add` creates a user with a new key"
+    "saved users that may have been removed on purpose are not restored; if an interruption has left them out, "
+    "or you want them all back, run the command again with --users: oven"
 )
 
 
@@ -57,6 +60,45 @@ def test_restoring_a_deleted_topic_does_not_bring_back_a_removed_user(old, tmp_p
         assert LEFT_OUT in report.notes
 
 
+def test_a_removed_user_stays_removed_after_all_saved_keys_were_replaced(old, tmp_path):
+    with running_node(tmp_path / "new", key="cluster.key") as node, Admin(node.servers) as admin:
+        restore(node.servers, "saved")
+        admin.remove_user("oven")
+        admin.add_key("nightly", "nightly2.key")
+        admin.retire_keys("nightly")
+        assert LEFT_OUT in restore(node.servers, "saved").notes
+        assert [user.name for user in admin.users()] == ["nightly"]
+
+
+def test_a_user_added_after_the_most_urgent_topic_does_not_keep_the_saved_users_out(old, tmp_path):
+    with running_node(tmp_path / "new", key="cluster.key") as node, Admin(node.servers) as admin:
+        restore(node.servers, "saved", ["readings"])
+        admin.add_user("panel", "panel.key", read="readings")
+        assert restore(node.servers, "saved").users == 2
+        assert [user.name for user in admin.users()] == ["nightly", "oven", "panel"]
+
+
+def test_the_flag_completes_a_restore_that_was_interrupted_between_two_requests_for_users(old, tmp_path, monkeypatch):
+    restore_users = BatchClient.restore_users
+    with running_node(tmp_path / "new", key="cluster.key") as node, Admin(node.servers) as admin:
+        with monkeypatch.context() as patch:
+            patch.setattr(BatchClient, "restore_users", lambda client, users: restore_users(client, users[:1]))
+            restore(node.servers, "saved")
+        assert LEFT_OUT in restore(node.servers, "saved").notes
+        result = CliRunner().invoke(cli, ["restore", "saved", "--users", "--servers", node.servers])
+        assert result.exit_code == 0, result.output
+        assert admin.users() == old[1].users()
+
+
+def test_the_flag_restores_a_user_into_the_cluster_that_was_backed_up(old):
+    node, admin = old
+    saved = admin.users()
+    admin.remove_user("oven")
+    admin.delete_topic("readings")
+    assert restore(node.servers, "saved", ["readings"], users=True).users == 1
+    assert admin.users() == saved
+
+
 def test_a_backup_without_the_right_to_the_users_says_so(old, tmp_path, monkeypatch):
     monkeypatch.setenv("ZBROKER_KEY", "nightly.key")
     kept, lacking = backup(old[0].servers, "saved"), backup(old[0].servers, "other")
@@ -71,7 +113,7 @@ def test_another_cluster_key_and_a_name_that_is_taken_are_named(old, tmp_path, m
     with running_node(tmp_path / "new", key="other.key") as node, Admin(node.servers) as admin:
         nightly = admin.add_user("nightly", "nightly2.key")
         taken, other = restore(node.servers, "saved").notes
-        assert taken.endswith("they stay so: nightly")
+        assert taken.endswith("unless you remove these users and restore with --users: nightly")
         assert nightly in admin.users()
         assert "zbroker key refresh" in other
         admin.refresh_key("oven.key")

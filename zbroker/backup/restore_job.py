@@ -145,6 +145,7 @@ def restore(
     topics: Sequence[str] = (),
     *,
     removed: bool = False,
+    users: bool = False,
     replicas: int | None = None,
     dry_run: bool = False,
     timeout: float = 10.0,
@@ -156,12 +157,13 @@ def restore(
     cannot use a topic until it is completely restored. After an interruption, repeat the call to resume.
 
     If all topics of a stream app are restored, the app can continue without a reset. If you omit `topics` and restore
-    to a different cluster, the users are restored too.
+    to a different cluster, the users are restored too, unless an earlier restore may have added them already.
 
     Args:
         topics: names, or patterns such as `sensors.*`. Defaults to all topics that the cluster had at the last backup.
             To restore a topic that was deleted before the last backup, pass its name.
         removed: also restore deleted topics, and records that the cluster had removed before the last backup.
+        users: restore all saved users that the cluster lacks, even users that were removed on purpose.
         replicas: how many nodes keep each partition. Defaults to the topic's original number of replicas, or to the
             number of nodes if the cluster has fewer nodes.
         dry_run: only read and check the files of the backup, or the files of the given `topics`. The report lists
@@ -180,7 +182,7 @@ def restore(
         BackupFolder(Path(path), create=False) as folder,
     ):
         run = _RestoreJob(client, folder, progress)
-        return run.run(list(topics), replicas, removed=removed, dry_run=dry_run)
+        return run.run(list(topics), replicas, removed=removed, all_users=users, dry_run=dry_run)
 
 
 class _RestoreJob:
@@ -196,7 +198,9 @@ class _RestoreJob:
         """By topic id."""
         self._stopped = False
 
-    def run(self, patterns: list[str], replicas: int | None, *, removed: bool, dry_run: bool) -> RestoreReport:
+    def run(
+        self, patterns: list[str], replicas: int | None, *, removed: bool, all_users: bool, dry_run: bool
+    ) -> RestoreReport:
         """Restores topics, or with `dry_run` only checks them."""
         manifest = self._folder.load()
         assert manifest is not None
@@ -219,7 +223,12 @@ class _RestoreJob:
                 self._client, manifest, [one.saved for one in plans], every=bool(plans and not patterns)
             )
             apps = self._prepare_apps(report, manifest, chosen)
-            users = [] if patterns else users_to_restore(self._client, manifest, report.notes)
+            users = []
+            if all_users or not patterns:
+                is_repeated = not plans or len(plans) < len(chosen)
+                users = users_to_restore(
+                    self._client, manifest, report.notes, is_requested=all_users, is_repeated=is_repeated
+                )
         except ZBrokerError as error:
             if not dry_run:
                 raise

@@ -27,14 +27,18 @@ def save_users(client: BatchClient, cluster: MetadataReply, manifest: Manifest, 
     report.users = len(manifest.users or ())
 
 
-def users_to_restore(client: BatchClient, manifest: Manifest, notes: list[str]) -> list[User]:
-    """Returns the saved users that the cluster lacks, unless an earlier restore has added its users.
+def users_to_restore(
+    client: BatchClient, manifest: Manifest, notes: list[str], *, is_requested: bool, is_repeated: bool
+) -> list[User]:
+    """Returns the saved users that the cluster lacks. Users that may have been removed return only on request.
 
     Args:
         notes: gets sentences about the users that are not restored.
+        is_requested: the caller has asked for all missing users.
+        is_repeated: an earlier restore has opened some of the topics.
     """
     cluster = client.metadata()
-    if cluster.cluster_id == manifest.cluster_id or manifest.users == []:
+    if manifest.users == [] or (cluster.cluster_id == manifest.cluster_id and not is_requested):
         return []
     if manifest.users is None:
         if cluster.cluster_keys:
@@ -54,19 +58,25 @@ def users_to_restore(client: BatchClient, manifest: Manifest, notes: list[str]) 
     keys = {key for user in present.values() for key in user.keys}
     unknown = [user for user in manifest.users if keys.isdisjoint(user.keys)]
     if taken := [user.name for user in unknown if user.keys and user.name in present]:
-        notes.append(f"the cluster has users of these names with other keys, and they stay so: {', '.join(taken)}")
+        notes.append(
+            "existing users do not get their saved keys, unless you remove these users and restore with --users: "
+            + ", ".join(taken)
+        )
     missing = [user for user in unknown if user.name not in present]
-    # Only a restore brings a saved key into another cluster, and a restore adds all its users in one request.
-    was_restored = len(unknown) < len(manifest.users)
-    if was_restored:
-        if missing:
-            names = ", ".join(user.name for user in missing)
-            notes.append(
-                f"the users were restored before, so these missing users count as removed and are not restored: {names}"
-                "; `zbroker user add` creates a user with a new key"
-            )
+    if not missing:
         return []
-    if missing and set(cluster.cluster_keys).isdisjoint(manifest.cluster_keys):
+    # Only a restore brings a saved key into another cluster. If all such keys were removed since, the users have had
+    # more changes than the additions of those that are there now.
+    has_saved_key = len(unknown) < len(manifest.users)
+    may_be_removed = has_saved_key or (is_repeated and client.users_version() > len(present))
+    if may_be_removed and not is_requested:
+        names = ", ".join(user.name for user in missing)
+        notes.append(
+            "saved users that may have been removed on purpose are not restored; if an interruption has left them out, "
+            f"or you want them all back, run the command again with --users: {names}"
+        )
+        return []
+    if set(cluster.cluster_keys).isdisjoint(manifest.cluster_keys):
         notes.append(
             "this cluster has another key than the saved one, so each key file needs "
             "`zbroker key refresh FILE --key cluster.key`"

@@ -111,6 +111,11 @@ def _print_backup(folder: Path, report: BackupReport) -> None:
     help="Also restore what the cluster had deleted before the last backup: expired records and topics.",
 )
 @click.option(
+    "--users",
+    is_flag=True,
+    help="Restore all saved users that the cluster lacks, even users that were removed on purpose.",
+)
+@click.option(
     "--replicas",
     type=WholeNumber(1),
     help="Number of replicas of each partition. Without it, as many as before, or as many as there are nodes.",
@@ -122,6 +127,7 @@ def restore(
     folder: Path,
     topics: tuple[str, ...],
     removed: bool,
+    users: bool,
     replicas: int | None,
     dry_run: bool,
     as_json: bool,
@@ -144,7 +150,7 @@ def restore(
     try:
         with _copy_progress() as progress:
             report = fill(
-                servers, folder, topics, removed=removed,
+                servers, folder, topics, removed=removed, users=users,
                 replicas=replicas, dry_run=dry_run, timeout=timeout, progress=progress,
             )  # fmt: skip
     except KeyboardInterrupt:

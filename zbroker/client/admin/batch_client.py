@@ -170,6 +170,10 @@ class BatchClient(Admin):
         )  # fmt: skip
         self._run(ask(message, messages.AlterTopicReply))
 
+    def users_version(self) -> int:
+        """Returns how many requests have changed the cluster's users."""
+        return self._run(ask(messages.DescribeUsers(), messages.DescribeUsersReply)).version
+
     def restore_users(self, users: Sequence[messages.User]) -> None:
         """Adds users with their keys. Skips users whose names already exist."""
         self._run(user_operations.alter(lambda known: {user.name: user for user in users} | known))
