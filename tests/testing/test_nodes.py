@@ -79,6 +79,12 @@ def test_nodes_stop_in_order_one_after_another(tmp_path: Path) -> None:
         assert [node.rack for node in cluster.admin.cluster().nodes if node.name == "node2"] == ["shelf-b"]
 
 
+def test_a_node_in_a_relative_folder_keeps_its_data_where_it_says(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    with running_node(Path("node")) as node:
+        assert (node.data / "node.json").exists()
+
+
 def test_a_test_that_fails_leaves_no_process(tmp_path: Path) -> None:
     seen: list[int] = []
 

@@ -157,6 +157,7 @@ class NodeProcess:
             key: the cluster's key file, or `""` for no key. Defaults to `ZBROKER_TEST_KEY`.
             kafka: the settings of a Kafka gateway, which gets a free port. Pass `{}` for the defaults.
         """
+        folder = folder.absolute()  # the node would read a relative path as relative to its configuration file
         folder.mkdir(parents=True, exist_ok=True)
         self.name = name
         self.port = port if port is not None else free_ports(PORTS_A_NODE + 1)
