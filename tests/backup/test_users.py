@@ -15,8 +15,8 @@ from zbroker.testing.nodes import running_node
 pytestmark = pytest.mark.slow
 
 LEFT_OUT = (
-    "saved users that may have been removed on purpose are not restored; if an interruption has left them out, "
-    "or you want them all back, run the command again with --users: oven"
+    "these saved users may have been removed on purpose, and are not restored: oven; if an interruption has left them "
+    "out, or you want them all back, run the command again with --users"
 )
 
 
@@ -90,13 +90,26 @@ def test_the_flag_completes_a_restore_that_was_interrupted_between_two_requests_
         assert admin.users() == old[1].users()
 
 
-def test_the_flag_restores_a_user_into_the_cluster_that_was_backed_up(old):
+def test_the_flag_restores_only_users_into_the_cluster_that_was_backed_up(old):
+    node, admin = old
+    saved = admin.users()
+    admin.remove_user("oven")
+    planned = restore(node.servers, "saved", users=True, dry_run=True)
+    assert planned.notes == ["--users restores these users, with their saved keys: oven"]
+    assert len(admin.users()) == 1
+    report = restore(node.servers, "saved", users=True)
+    assert (report.users, report.topics, report.groups) == (1, [], 0)
+    assert admin.users() == saved
+
+
+def test_the_flag_restores_users_together_with_a_named_topic(old):
     node, admin = old
     saved = admin.users()
     admin.remove_user("oven")
     admin.delete_topic("readings")
-    assert restore(node.servers, "saved", ["readings"], users=True).users == 1
+    restore(node.servers, "saved", ["readings"], users=True)
     assert admin.users() == saved
+    assert [topic.name for topic in admin.topics()] == ["readings"]
 
 
 def test_a_backup_without_the_right_to_the_users_says_so(old, tmp_path, monkeypatch):
@@ -113,7 +126,7 @@ def test_another_cluster_key_and_a_name_that_is_taken_are_named(old, tmp_path, m
     with running_node(tmp_path / "new", key="other.key") as node, Admin(node.servers) as admin:
         nightly = admin.add_user("nightly", "nightly2.key")
         taken, other = restore(node.servers, "saved").notes
-        assert taken.endswith("unless you remove these users and restore with --users: nightly")
+        assert "do not get their saved keys: nightly;" in taken
         assert nightly in admin.users()
         assert "zbroker key refresh" in other
         admin.refresh_key("oven.key")

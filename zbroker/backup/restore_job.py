@@ -163,7 +163,8 @@ def restore(
         topics: names, or patterns such as `sensors.*`. Defaults to all topics that the cluster had at the last backup.
             To restore a topic that was deleted before the last backup, pass its name.
         removed: also restore deleted topics, and records that the cluster had removed before the last backup.
-        users: restore all saved users that the cluster lacks, even users that were removed on purpose.
+        users: restore all saved users that the cluster lacks, even users that were removed on purpose. In the cluster
+            that was backed up, no topics are restored unless you pass `topics`.
         replicas: how many nodes keep each partition. Defaults to the topic's original number of replicas, or to the
             number of nodes if the cluster has fewer nodes.
         dry_run: only read and check the files of the backup, or the files of the given `topics`. The report lists
@@ -206,6 +207,8 @@ class _RestoreJob:
         assert manifest is not None
         report = RestoreReport(manifest.cluster_name, manifest.finished)
         chosen = _choose_topics(manifest, patterns, removed=removed)
+        if all_users and not patterns and self._client.metadata().cluster_id == manifest.cluster_id:
+            chosen = []  # the cluster still has its topics, or has deleted them on purpose
         if not removed:
             for copy in (copy for topic in chosen for copy in topic.partitions):
                 copy.start_offset = max(copy.start_offset, copy.log_start)

@@ -33,7 +33,7 @@ def users_to_restore(
     """Returns the saved users that the cluster lacks. Users that may have been removed return only on request.
 
     Args:
-        notes: gets sentences about the users that are not restored.
+        notes: gets sentences for the report.
         is_requested: the caller has asked for all missing users.
         is_repeated: an earlier restore has opened some of the topics.
     """
@@ -59,8 +59,8 @@ def users_to_restore(
     unknown = [user for user in manifest.users if keys.isdisjoint(user.keys)]
     if taken := [user.name for user in unknown if user.keys and user.name in present]:
         notes.append(
-            "existing users do not get their saved keys, unless you remove these users and restore with --users: "
-            + ", ".join(taken)
+            f"these users exist, and do not get their saved keys: {', '.join(taken)}; to restore their keys, remove "
+            "the users and run the command again with --users"
         )
     missing = [user for user in unknown if user.name not in present]
     if not missing:
@@ -69,11 +69,13 @@ def users_to_restore(
     # more changes than the additions of those that are there now.
     has_saved_key = len(unknown) < len(manifest.users)
     may_be_removed = has_saved_key or (is_repeated and client.users_version() > len(present))
-    if may_be_removed and not is_requested:
-        names = ", ".join(user.name for user in missing)
+    names = ", ".join(user.name for user in missing)
+    if is_requested:
+        notes.append(f"--users restores these users, with their saved keys: {names}")
+    elif may_be_removed:
         notes.append(
-            "saved users that may have been removed on purpose are not restored; if an interruption has left them out, "
-            f"or you want them all back, run the command again with --users: {names}"
+            f"these saved users may have been removed on purpose, and are not restored: {names}; if an interruption "
+            "has left them out, or you want them all back, run the command again with --users"
         )
         return []
     if set(cluster.cluster_keys).isdisjoint(manifest.cluster_keys):
