@@ -417,7 +417,7 @@ class StorageFailed(ZBrokerError):
 
 
 class NotReady(ZBrokerError):
-    """The node is starting: it is still reading its logs."""
+    """The node cannot answer yet, for example because it is starting, or an open transaction has a group's offset."""
 
     code = "not_ready"
     hint = "retry"

@@ -321,7 +321,7 @@ CHANGES = [
     ),
     Change(
         "changing `late=`, `on_error=`, the fraction in `quantile`, an as-of join's `before`, or a table join's `how`",
-        "The state is kept. Records that `ttl` has dropped are not restored",
+        "The state is kept. A longer `before` does not bring back records that `ttl` has dropped",
         "goes on",
         [
             setting("late", ANY, late=(None, "late")),
