@@ -369,7 +369,7 @@ CHANGES = [
     ),
     Change(
         "lowering `grace` below its original value, or changing any of these:<br>• the inputs, where they are merged, "
-        "`time=` or `broadcast`<br>• the field or position of `.key()`<br>• the type in `State[…]`"
+        "the field of `time=`, or `broadcast`<br>• the field or position of `.key()`<br>• the type in `State[…]`"
         "<br>• anything else about windows, aggregates or joins",
         "The app refuses to start. Reset or rename the pipeline",
         "refused",

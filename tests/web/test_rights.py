@@ -115,6 +115,17 @@ def test_anonymous_requests_act_as_that_user_while_it_is_no_administrator(lab):
     assert f"--anonymous: {user.stem} is an administrator" in web.said()
 
 
+def test_an_anonymous_caller_is_not_told_the_path_of_a_refused_key(lab):
+    user = lab.user(read=lab.topic())
+    with WebProcess(lab.folder, lab.servers, "--anonymous", user, "--timeout", "30") as web:
+        anonymous = Caller(web.port)
+        assert anonymous.get("/topics").status == 200
+        lab.admin.remove_user(user.stem)
+        wait_for(lambda: anonymous.get("/topics").status == 401, 30)
+        detail = anonymous.get("/topics").json["detail"]
+    assert detail == "the cluster refuses the key of --anonymous, so requests need credentials"
+
+
 def test_the_options_that_an_address_needs(tmp_path, monkeypatch):
     key = cluster_key(tmp_path / "cluster.key")
     key.write()

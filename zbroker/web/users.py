@@ -89,16 +89,24 @@ class Users:
             login = await self._log_in(authorization, host)
         elif self._anonymous is not None:
             login = self._anonymous
-            try:
-                await self._check_anonymous(login)
-            except ConfigError:
-                raise Forbidden("the user of --anonymous is an administrator, so requests need credentials") from None
+            await self._admit_anonymous(login)
         else:
             raise KeyRefused("this cluster has keys; send `user` and `secret` of your key file with HTTP Basic")
         if login.error is not None:
             raise clone_error(login.error)
         login.used_at = monotonic()
         return login
+
+    async def _admit_anonymous(self, login: Login) -> None:
+        """Raises unless a request without credentials may use the login. The errors do not name the key file."""
+        try:
+            if login.error is not None:
+                raise clone_error(login.error)
+            await self._check_anonymous(login)
+        except ConfigError:
+            raise Forbidden("the user of --anonymous is an administrator, so requests need credentials") from None
+        except KeyRefused:
+            raise KeyRefused("the cluster refuses the key of --anonymous, so requests need credentials") from None
 
     async def _log_in(self, authorization: str, host: str) -> Login:
         login = self._by_header.get(authorization)
