@@ -74,13 +74,13 @@ def _unpickle(
 
 
 class InternalError(ZBrokerError):
-    """An unexpected error occurred in the node. The node's log has the details."""
+    """An unexpected error occurred in the client, or in the node, whose log then has the details."""
 
     code = "internal"
 
 
 class MalformedMessage(ZBrokerError):
-    """The message does not follow the zbroker protocol. The error message names the invalid field."""
+    """The message does not follow the zbroker protocol. The error message says why."""
 
     code = "malformed"
 
@@ -92,7 +92,7 @@ class UnknownOperation(ZBrokerError):
 
 
 class UnsupportedVersion(ZBrokerError):
-    """The node and the client have no version in common, or the data was written by a newer version."""
+    """A node's version does not fit the client, the request or the stored data."""
 
     code = "unsupported_version"
 
@@ -291,7 +291,7 @@ class OutOfOrderSequence(ZBrokerError):
 
 
 class ProducerFenced(ZBrokerError):
-    """A newer producer with the same id and a higher epoch has taken over. The older producer must stop."""
+    """The producer must stop, because a newer one has taken its id, or the cluster lost its last transactions."""
 
     code = "producer_fenced"
 
@@ -359,13 +359,13 @@ class UnknownQueue(ZBrokerError):
 
 
 class GroupNotEmpty(ZBrokerError):
-    """The group has members, but this request works only on an empty group."""
+    """The group has members, or offsets in an open transaction, which prevent this request."""
 
     code = "group_not_empty"
 
 
 class MemberFenced(ZBrokerError):
-    """The member was removed from its group, because it timed out or was replaced. Others may own its partitions."""
+    """The member is no longer in its group, for example after a timeout. Others may own its partitions."""
 
     code = "member_fenced"
 
@@ -387,7 +387,7 @@ class NotOwned(ZBrokerError):
 
 
 class RequestTimedOut(ZBrokerError):
-    """The node could not finish the request within the request's timeout."""
+    """The request was not finished or not answered within its timeout."""
 
     code = "timed_out"
     hint = "retry"
@@ -409,7 +409,7 @@ class LimitReached(ZBrokerError):
 
 
 class StorageFailed(ZBrokerError):
-    """The node's disk failed; the node is stopping."""
+    """The node's disk failed. Unless only a read failed, the node stops."""
 
     code = "storage_failed"
     hint = "refresh"
@@ -431,7 +431,7 @@ class ShuttingDown(ZBrokerError):
 
 
 class Overloaded(ZBrokerError):
-    """The node has too many requests or bytes in progress, or too many connected clients."""
+    """The node has too many requests, bytes, clients, groups or members, or a user exceeds its rate."""
 
     code = "overloaded"
     hint = "retry"
@@ -447,7 +447,7 @@ class ConfigError(ZBrokerError):
 
 
 class DataFolderError(ZBrokerError):
-    """The data folder is in use, is not writable, belongs to another node, or was written by a newer version."""
+    """The data folder cannot be used, for example because it is locked, damaged, outdated or another node's."""
 
     code = "data_folder"
 
@@ -459,19 +459,19 @@ class NameTaken(ZBrokerError):
 
 
 class BackupError(ZBrokerError):
-    """The backup folder is damaged, is in use, belongs to another cluster, or does not contain a backup."""
+    """The backup folder is damaged, in use or not writable, belongs to another cluster, or contains no backup."""
 
     code = "backup"
 
 
 class AddressInUse(ZBrokerError):
-    """Another process uses one of the node's ports."""
+    """A port cannot be opened, usually because another process uses it."""
 
     code = "address_in_use"
 
 
 class ServersUnreachable(ZBrokerError):
-    """No server answered in time."""
+    """No server answered in time, or a required node is unreachable."""
 
     code = "unreachable"
     hint = "retry"
@@ -503,7 +503,7 @@ class SerializationError(ZBrokerError):
 
 
 class WaitTimedOut(ZBrokerError, TimeoutError):
-    """A call such as `result` or `flush` has stopped waiting after its timeout. The operation itself continues."""
+    """A call has stopped waiting after its timeout. After `result` or `flush`, the operation itself continues."""
 
     code = "wait_timed_out"
     hint = "retry"
