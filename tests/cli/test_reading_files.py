@@ -11,7 +11,7 @@ from datetime import datetime
 
 import pytest
 
-from zbroker.cli.files import load
+from zbroker.cli.files import cells, columns, load, times
 from zbroker.cli.files.csv_input import CsvReader
 from zbroker.cli.files.rows import BadInput, ReadOptions
 from zbroker.cli.files.times import TimeReader
@@ -137,6 +137,8 @@ def test_each_form_gives_the_records_of_the_clean_file(saved, chunk, monkeypatch
         ("c,d\nTRUE,1\nfalse,1\n,1\n", "true false null"),
         ("c,d\n=\"007\",1\n'=A1,1\n'tis,1\n", '"007" "=A1" "\'tis"'),
         ("c,d\n100%,1\n", '"100%"'),
+        ("c,d\n3.,x\n1.5,y\n", "3 1.5"),
+        ('c,d\n"\'\tindented",1\n', '"\\tindented"'),
         ("Device,XY\nOperator,Bo\n\nc,d\n1,2\n3,4\n", "1 3"),
         ("c,d\n1,2\n\nx,y\n3,4\n", None),
         ("c,d\nx,y\n\nz,w\n", '"x" "z"'),
@@ -538,3 +540,18 @@ def test_an_empty_key_is_no_key_in_both_formats():
 def test_half_a_surrogate_pair_is_refused_with_its_cause():
     with pytest.raises(BadInput, match="half of a character"):
         read('{"k":"\\ud800"}\n', is_csv=False)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "matches", "others"),
+    [
+        (columns._INTEGERS, ["1\n\n-2\n"], ["1\n2", "-\n"]),
+        (columns._PLAIN["."], ["1.5\n\n2\n"], ["3.\n", "1\n2"]),
+        (times._ALL_WITH_ZONE, ["2026-04-03T10:00:00.5Z\n"], ["2026-04-03T10:00:00.Z\n", "2026-04-03T10:00:00"]),
+        (times._ALL_WITHOUT_ZONE, ["2026-04-03 10:00:00\n"], ["2026-04-03 10:00:00.\n", "2026-04-03 10:00:00"]),
+        (cells._UNUSUAL, ["0", "00", "-0.5"], ["0x"]),
+    ],
+    ids=["integers", "fractions", "times with a zone", "times without a zone", "unusual numbers"],
+)
+def test_possessive_groups_give_back_a_failed_repetition_before_python_3_11_5(pattern, matches, others):
+    assert [text for text in (*matches, *others) if pattern.fullmatch(text)] == matches

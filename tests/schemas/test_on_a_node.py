@@ -171,6 +171,16 @@ def test_the_sql_sink_takes_types_from_the_schema(servers, admin, plain, tmp_pat
     assert [found[name] for name in (*types, "at", "other")] == ["BIGINT", "DOUBLE", "TEXT", "DATETIME", "NUMERIC"]
 
 
+def test_a_csv_file_with_a_word_in_a_boolean_column_is_not_loaded_in_part(servers, admin, plain, tmp_path):
+    admin.set_schema(plain, {"properties": {"ok": {"type": "boolean"}}})
+    (tmp_path / "in.csv").write_text("n,ok\n1,true\n2,ERR\n3,false\n")
+    with (tmp_path / "in.csv").open() as file:
+        command = [sys.executable, "-m", "zbroker", "produce", plain, "--csv", "--servers", servers]
+        done = subprocess.run(command, stdin=file, capture_output=True, text=True)
+    assert "line 3" in done.stderr
+    assert values(servers, plain) == []
+
+
 def test_csv_takes_types_from_the_schema_and_names_the_line_of_a_misfit(servers, admin, plain):
     properties = {"id": {"type": "string"}, "n": {"type": "integer", "maximum": 99}, "ok": {"type": "boolean"}}
     admin.set_schema(plain, {"properties": properties})

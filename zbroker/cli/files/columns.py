@@ -21,9 +21,10 @@ _MEASURED = re.compile(r"^[-+]|[.,]|[eE][-+]")
 """In a number: what no serial number has."""
 _SCIENTIFIC = re.compile(r"[1-9]e[0-9]{1,2}")
 _INTEGER = r"-?+(?:0|[1-9][0-9]{0,14}+)"
-_INTEGERS = re.compile(rf"(?:(?:{_INTEGER})?+\n)*+")
-_PLAIN = {mark: re.compile(rf"(?:(?:{_INTEGER}(?:[{mark}][0-9]++)?+)?+\n)*+") for mark in MARKS}
-_PROTECTED = re.compile(r"""="([^"]*)"|'('*\s*[-=+@].*)""", re.DOTALL)
+# Before Python 3.11.5, a possessive repetition keeps what a failed attempt has consumed, unless its group is atomic.
+_INTEGERS = re.compile(rf"(?>(?>{_INTEGER})?+\n)*+")
+_PLAIN = {mark: re.compile(rf"(?>(?>{_INTEGER}(?>[{mark}][0-9]++)?+)?+\n)*+") for mark in MARKS}
+_PROTECTED = re.compile(r"""="([^"]*)"|'((?:'*\s*[-=+@]|[\t\r]).*)""", re.DOTALL)
 """Text that was protected from a spreadsheet."""
 
 _SPECIAL = bytes(range(32)).replace(b"\n", b"") + b"\"'\\"
@@ -107,8 +108,8 @@ class Column:
 
     def observe(self, cells: Sequence[str], lines: Sequence[int]) -> None:
         """Takes note of some cells."""
-        is_settled = self.holds is float and self.mark and not self._is_stated
-        if self.holds is bool or self.holds is str or is_settled:
+        is_settled = self.holds is bool or (self.holds is float and self.mark)
+        if self.holds is str or (is_settled and not self._is_stated):
             return
         joined = "\n".join(cells) + "\n"
         if joined.count("\n") == len(cells) and (common := self._common_kind(joined)) and common in self._first:

@@ -24,9 +24,10 @@ _MONTH_NUMBERS = {name[:size]: at for at, name in enumerate(_MONTHS.split(), 1) 
 _NUMBER = re.compile(r"([0-9]{1,20})(?:[.,][0-9]{1,20})?")
 _DATE_AND_HOUR = re.compile(r"20\d\d(0[1-9]|1[0-2])[0-3]\d[0-2]\d")
 _ISO = re.compile(r"\d{4}-\d\d-\d\d(?:[T ]\d\d:\d\d(?::\d\d(?:[.,]\d+)?)?(?:Z|[+-]\d\d(?::?\d\d)?)?)?|\d{8}T\d{6}Z?")
-_PLAIN = r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d++)?+"
-_ALL_WITH_ZONE = re.compile(rf"(?:{_PLAIN}(?:Z|[+-]\d\d:\d\d)\n)*+", re.ASCII)
-_ALL_WITHOUT_ZONE = re.compile(rf"(?:{_PLAIN}\n)*+", re.ASCII)
+# The groups are atomic, because `(?:…)*+` accepts incomplete repetitions before Python 3.11.5.
+_PLAIN = r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?>\.\d++)?+"
+_ALL_WITH_ZONE = re.compile(rf"(?>{_PLAIN}(?:Z|[+-]\d\d:\d\d)\n)*+", re.ASCII)
+_ALL_WITHOUT_ZONE = re.compile(rf"(?>{_PLAIN}\n)*+", re.ASCII)
 _ROUNDING = 0.0005
 """Half a microsecond, in ms: more than a float of this century's seconds is off by."""
 _WRITTEN = re.compile(
