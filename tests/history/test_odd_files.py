@@ -9,6 +9,8 @@ import pytest
 from support.archives import change_a_bit, data_files
 
 from zbroker.cli.root import cli
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.errors import DataDamaged
 from zbroker.history.store import ArchiveError
 
 ROWS_WITH_NAN = {"v > 5": 1, "v != 1": 1, "v = 'nan'": 1, "isnan(v)": 1, "v <= 1": 2}
@@ -72,6 +74,38 @@ def test_a_changed_bit_is_found_by_its_checksum(archive, topic, run, servers, ca
     status, said = run(f"parquet:{archive.folder}", f"topic:{topic}", "--servers", servers)
     assert status == 1
     assert f"{path.name} is damaged" in said
+
+
+def test_verify_checks_the_files_of_a_compacted_topic_although_the_log_answers(archive, name, admin):
+    admin.create_topic(name, cleanup="compact")
+    archive.record(0, 1000, keys=[b"%d" % number for number in range(1000)])
+    archive.catch_up()
+    (path,) = data_files(archive.folder)
+    change_a_bit(path, "_raw")
+    with pytest.raises(ArchiveError, match="checksum"):
+        archive.query("select count(*) from T", verify=True)
+
+
+@pytest.mark.parametrize("damaged", [2, 3, 5])
+def test_queries_report_records_that_were_damaged_in_the_log(archive, topic, run, monkeypatch, caplog, damaged):
+    archive.record(0, 2)
+    archive.catch_up()
+    for number in range(2, 6):
+        archive.record(number, number + 1)
+    read = BatchClient.read
+
+    def read_around_damage(client, topic, partition, offset, *epoch, **options):
+        if offset == damaged:
+            raise DataDamaged("a batch is damaged", first=damaged, next=damaged + 1)
+        return read(client, topic, partition, offset, *epoch, **options | {"size": 1})
+
+    with monkeypatch.context() as patch:
+        patch.setattr(BatchClient, "read", read_around_damage)
+        assert f"offsets {damaged} to {damaged} of {topic}/0 are damaged" in archive.catch_up(status=1)
+        archive.record(6, 7)
+        run(*archive.arguments, "--until-end")
+    assert archive.numbers() == [number for number in range(7) if number != damaged]
+    assert f"the archive lacks 1 offset of {topic}/0, the first at {damaged}" in caplog.text
 
 
 def test_a_damaged_footer_is_no_reason_to_wait(archive, topic):

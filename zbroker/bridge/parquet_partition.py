@@ -100,7 +100,10 @@ class PartitionArchiver:
         history = planned.history
         size_max = Limits.of(history.topic.settings, None).file_bytes
         target = history.end if end is None else min(end, history.end)
-        reader = LogReader(self._admin, history.topic, history.partition, planned.offset, self._report_damage)
+        # Queries learn from the files' names which offsets are missing, so no file may span damaged offsets.
+        reader = LogReader(
+            self._admin, history.topic, history.partition, planned.offset, self._report_damage, stops_at_damage=True
+        )
         with contextlib.closing(Spool()) as spool:
             if not self._write(planned, reader, spool, target, size_max):
                 return False
@@ -109,7 +112,7 @@ class PartitionArchiver:
         if reader.offset >= target:
             self._since = began
             return True
-        if reader.size >= size_max:
+        if reader.size >= size_max or reader.is_at_damage:
             return False
         # An open transaction holds the other records back.
         if end is not None:
@@ -225,7 +228,7 @@ class PartitionArchiver:
             self._tp.partition,
             planned.number,
             generation,
-            min(planned.first, first_record.offset),
+            max(min(planned.first, first_record.offset), reader.damage_end),
             reader.offset,
             bool(converter.misfits),
         )

@@ -23,11 +23,14 @@ class LogReader:
 
     Args:
         on_damage: gets the offsets that the leader cannot read, which are skipped.
+        stops_at_damage: stop before damaged offsets that follow a record, instead of skipping them.
 
     Attributes:
         offset: all records before it have been yielded.
         size: the bytes that they have in the log.
         stable_end: where the committed records ended at the last fetch.
+        damage_end: the offset after the last damaged offset that was skipped, or 0.
+        is_at_damage: whether the reader has stopped before damaged offsets.
     """
 
     def __init__(
@@ -37,10 +40,16 @@ class LogReader:
         partition: int,
         offset: int,
         on_damage: Callable[[range], None],
+        *,
+        stops_at_damage: bool = False,
     ) -> None:
         self.offset = offset
         self.size = 0
         self.stable_end = offset
+        self.damage_end = 0
+        self.is_at_damage = False
+        self._stops_at_damage = stops_at_damage
+        self._has_records = False
         self._client = client
         self._topic = topic
         self._partition = partition
@@ -74,7 +83,10 @@ class LogReader:
                 size = int(min(FETCH_BYTES, size_max - self.size))
                 fetched = self._client.read(self._topic, self._partition, first, self._epoch, size=size)
             except DataDamaged as error:
-                self.offset = offset_behind(error, first) or first + 1
+                if self._stops_at_damage and self._has_records:
+                    self.is_at_damage = True
+                    return
+                self.offset = self.damage_end = offset_behind(error, first) or first + 1
                 self._epoch = -1
                 self._on_damage(range(first, self.offset))
                 continue
@@ -86,6 +98,7 @@ class LogReader:
                 if header.next_offset > end:
                     records = [record for record in records if record.offset < end]
                 self.size += header.size
+                self._has_records = self._has_records or bool(records)
                 yield records, header.uncompressed_size
             self.offset = min(fetched.next_offset, end)
             self._epoch = fetched.next_epoch if fetched.next_offset <= end else -1

@@ -113,6 +113,7 @@ class TableLoader:
         topic = None if self._client is None else find_topic(self._client, self._name)
         partitions = {} if self._archive is None else self._archive.partitions()
         table = TopicTable(self._archived_layout(has_files=bool(partitions)))
+        stored = [file for found in partitions.values() for file in found]
         if topic is None:
             last = max((found[-1] for found in partitions.values()), key=lambda file: file.day, default=None)
             table.compacted = bool(last and self._archive and self._archive.footer(last).compacted)
@@ -131,8 +132,8 @@ class TableLoader:
                     f"the archive lacks {count} of {self._name}/{partition}, the first at {missing[0].start}"
                 )
         if self._archive is not None and self._selection.verify:
-            for done, file in enumerate(table.archived):
-                self._on_progress(f"verifying {self._name}", done, len(table.archived))
+            for done, file in enumerate(stored):
+                self._on_progress(f"verifying {self._name}", done, len(stored))
                 self._archive.verify(file.name)
         return table
 
