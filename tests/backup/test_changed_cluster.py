@@ -130,8 +130,16 @@ def test_another_history_takes_the_place_of_the_old_one_which_stays_aside(cluste
     assert values(saved) == [batch(offset, 2) for offset in range(7)]
     old = manifest(saved).replaced
     assert [path for path in files(saved) if os.path.dirname(path) in old] != []
+
+
+def test_pruning_keeps_the_only_copy_of_records_that_the_cluster_has_lost(cluster: Cluster, saved: Path) -> None:
+    run(cluster, saved)
+    old = list(files(saved))
+    cluster.errors[0, 5] = [Diverged(epoch=1, end=3)]
+    cluster.epoch = 2
     run(cluster, saved, prune=True)
-    assert len(list(files(saved))) == 1
+    run(cluster, saved, prune=True)
+    assert set(old) < set(files(saved))
 
 
 def test_a_log_that_ends_before_its_backup_is_another_history(cluster: Cluster, saved: Path) -> None:

@@ -7,6 +7,7 @@ in between. What the cluster has deleted stays in the folder until `prune`. A ba
 from __future__ import annotations
 
 import contextlib
+import posixpath
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -318,8 +319,10 @@ class BackupJob:
     def _prune(self) -> None:
         """Removes from the manifest what the cluster has removed, unless a restore still needs it."""
         manifest, needed = self._manifest, self._restored_from
-        manifest.replaced = []
         manifest.topics = [topic for topic in manifest.topics if not topic.deleted or topic.topic_id in needed]
+        # A replaced copy has records that the cluster has lost, not deleted. It stays for as long as its topic.
+        folders = {posixpath.dirname(copy.folder) for topic in manifest.topics for copy in topic.partitions}
+        manifest.replaced = [folder for folder in manifest.replaced if posixpath.dirname(folder) in folders]
         for topic in manifest.topics:
             for copy in topic.partitions if topic.topic_id not in needed else ():
                 copy.files = copy.files_from(copy.log_start)
