@@ -125,6 +125,17 @@ def test_offsets_without_records_are_no_gap_and_hide_none(place, producer):
     assert place.read() == [b"0", b"1", b"2"]
 
 
+def test_a_record_that_fails_with_its_transaction_has_the_reason(place):
+    with (
+        place.producer(linger_ms=10_000) as producer,
+        contextlib.suppress(ZeroDivisionError),
+        producer.transaction() as tx,
+    ):
+        delivery = tx.send(place.name, b"late")
+        raise ZeroDivisionError
+    assert delivery.exception().details["reason"] == "application"
+
+
 def test_after_an_abort_records_are_tried_again_or_come_again(place, producer, consumer):
     records = take(consumer)
     copy(place, producer, consumer, records, fails=True)

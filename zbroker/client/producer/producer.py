@@ -64,7 +64,7 @@ class Producer(BaseClient):
         key: the path of a key file. Defaults to `ZBROKER_KEY`. `""` means no key.
         acks: when a record counts as delivered. With `"all"`, the record must be committed, and retries neither
             duplicate nor reorder records. With `"leader"`, the record must be in the leader's log, and a retry may
-            duplicate it. With `"none"`, the record only has to be passed to the socket.
+            duplicate or reorder it. With `"none"`, the record only has to be passed to the socket.
         linger_ms: milliseconds that a batch waits for more records. Must be less than `delivery_timeout`. A batch is
             sent earlier if it is full, or if you wait for it with `Delivery.result` or `flush`. A batch is sent later
             if five batches of its partition are still unacknowledged. With `linger_ms=0` and `acks="all"`, a single

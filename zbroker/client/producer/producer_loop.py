@@ -22,7 +22,7 @@ from zbroker.client.producer.late_attempts import LateAttempts
 from zbroker.client.producer.partitioner import crc32
 from zbroker.client.producer.producer_identity import ProducerIdentity
 from zbroker.client.producer.sender import Sender, SenderContext, SenderSettings
-from zbroker.client.producer.transaction_manager import TransactionManager
+from zbroker.client.producer.transaction_manager import TransactionManager, abort_reason
 from zbroker.client.records import TopicPartition
 from zbroker.errors import ClientClosed, KeyRefused, TransactionAborted, UnknownPartition, ZBrokerError, clone_error
 
@@ -94,7 +94,8 @@ class ProducerLoop(LoopHandler):
             current.abort(ClientClosed("the producer was closed"))
         is_complete = current is not None and current.is_ending and not current.calls  # before the look at batches
         if current is not None and current.error is not None:
-            self._fail_unfinished(TransactionAborted(f"the record's transaction is aborted: {current.error}"))
+            message = f"the record's transaction is aborted: {current.error}"
+            self._fail_unfinished(TransactionAborted(message, reason=abort_reason(current.error)))
             manager.notify()
         is_flushed = is_complete and len(self._context.finished) == len(accumulator.incomplete)
         return manager.step(now, is_flushed=is_flushed, has_sent=bool(self.queues))

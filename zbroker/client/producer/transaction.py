@@ -20,7 +20,7 @@ from zbroker.client.consumer.consumer import BaseConsumer, Consumer, transaction
 from zbroker.client.consumer.transaction_input import Claim, TransactionInput
 from zbroker.client.latch import check_not_client_thread, check_timeout
 from zbroker.client.producer.delivery import Delivery, DeliveryGroup, OnDelivery
-from zbroker.client.producer.transaction_manager import TransactionManager, TransactionState
+from zbroker.client.producer.transaction_manager import TransactionManager, TransactionState, abort_reason
 from zbroker.client.records import Record
 from zbroker.client.waiter import Waiter, run
 from zbroker.errors import (
@@ -318,7 +318,7 @@ class BaseTransaction:
             )
         if is_unknown:
             return type(cause)(f"the transaction of {name!r} {fate}: {cause}", outcome_unknown=True, **cause.details)
-        reason = cause.details.get("reason") if isinstance(cause, TransactionAborted) else cause.code
+        reason = abort_reason(cause)
         if reason == "timeout":
             message = f"{cause}. Keep transactions shorter, or raise transaction_timeout"
         elif reason == "operator":

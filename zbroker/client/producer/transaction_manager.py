@@ -34,6 +34,11 @@ from zbroker.protocol import messages
 from zbroker.protocol.batch import NO_PRODUCER
 
 
+def abort_reason(cause: ZBrokerError) -> str | None:
+    """Returns the `reason` of the `TransactionAborted` that an error causes."""
+    return cause.details.get("reason") if isinstance(cause, TransactionAborted) else cause.code
+
+
 class TransactionState:
     """One transaction, between the application's threads and the client's."""
 
