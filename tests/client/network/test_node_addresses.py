@@ -80,7 +80,7 @@ def test_the_told_address_first_and_then_the_one_that_was_typed(
         "node1 is asked at localhost:15550: it does not answer at 172.17.0.2:5550, its address in the cluster's "
         "configuration (nobody answers); correct that address, or set a separate address for clients"
     )
-    assert "advertised: HOST:PORT" in said
+    assert said.endswith("advertised: HOST:PORT}`")
     # A node that starts again may have another address by then: what it tells is tried anew.
     lose(cluster, TYPED, 2.0)
     assert leader(cluster) == TOLD

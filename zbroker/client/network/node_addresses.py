@@ -261,5 +261,5 @@ class NodeAddresses:
         return (
             f"it does not answer at {advertised}, its address in the cluster's configuration ({reason}); correct that "
             f"address, or set a separate address for clients: `{name}: {{address: {advertised}, advertised: "
-            "HOST:PORT}}`"
+            "HOST:PORT}`"
         )
