@@ -150,7 +150,7 @@ class UnsupportedAttribute(ZBrokerError):
 
 
 class InvalidRecord(ZBrokerError):
-    """The topic refuses a record, for example because of its schema, or a batch has records that cannot be decoded.
+    """A topic refused a record (for example, because of its schema), or a batch cannot be decoded.
 
     If a schema refuses the record, `details["reason"]` is `"schema"`. If a batch cannot be decoded, `details["first"]`
     is its first offset, and reading can continue at `details["next"]`.

@@ -90,7 +90,7 @@ class BaseWorker(BaseClient):
     def stop(self) -> None:
         """Stops taking jobs.
 
-        `run` returns once the running jobs are done. `take` returns no jobs from the call of `stop` until `run` has
+        `run` returns once the running jobs are done. After you call `stop`, `take` returns no jobs until `run` has
         returned.
 
         `stop` itself returns immediately. You can call it from any thread, a job handler or a signal handler, even
