@@ -333,7 +333,7 @@ CHANGES = [
     ),
     Change(
         "changing `allowed_lateness`, or the `ttl` of state",
-        "The state is kept. Expired windows are not restored. A new `ttl` is measured from the next record",
+        "The state is kept. Expired windows are not restored. If you add `ttl`, it is measured from the next record",
         "goes on",
         [
             setting("lateness", WINDOWS[:2], lateness=("0", "1h")),
