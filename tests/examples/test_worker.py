@@ -91,5 +91,9 @@ def test_every_record_is_counted_once_whatever_dies(tmp_path: Path) -> None:
         lags = [one.lag for one in cluster.admin.describe_group("totals").offsets]
     assert lags == [0] * PARTITIONS
     expected = "".join(f"key-{n} {sent // KEYS} {1.5 * sent / KEYS:.2f}\n" for n in range(KEYS))
-    assert [err for _, err in ended] == [""] * 3
+    frozen_log, *other_logs = [err for _, err in ended]
+    # A worker that was frozen while it released partitions finds its commit refused when it resumes.
+    refused = "positions were not committed before a release: group 'totals' has no member"
+    assert [line for line in frozen_log.splitlines() if not line.startswith(refused)] == []
+    assert other_logs == ["", ""]
     assert ended[-1][0] == expected
