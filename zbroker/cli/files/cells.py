@@ -26,6 +26,8 @@ class Kind(Enum):
 
 
 NUMBERS = (Kind.INTEGER, Kind.POINT, Kind.COMMA, Kind.POINT_OR_GROUP, Kind.COMMA_OR_GROUP)
+FORMULA = re.compile(r"'*\s*[-=+@]|[\t\r]")
+"""The beginning of text that an export protects with an apostrophe, which loading removes again."""
 MARKS = {".": Kind.POINT, ",": Kind.COMMA}
 NO_VALUE = frozenset(("n/a", "#n/a", "#nv", "nan", "-nan", "+nan", "null", "\\n"))
 """These are null even in a column without a number."""

@@ -14,7 +14,17 @@ from typing import NamedTuple
 
 import msgspec
 
-from zbroker.cli.files.cells import INFINITE, MARKS, NO_VALUE, NUMBERS, Kind, as_json_number, kind_of, number_kind_of
+from zbroker.cli.files.cells import (
+    FORMULA,
+    INFINITE,
+    MARKS,
+    NO_VALUE,
+    NUMBERS,
+    Kind,
+    as_json_number,
+    kind_of,
+    number_kind_of,
+)
 from zbroker.cli.files.rows import DIGITS_AS_ZEROS, Note, shown
 
 _MEASURED = re.compile(r"^[-+]|[.,]|[eE][-+]")
@@ -24,7 +34,7 @@ _INTEGER = r"-?+(?:0|[1-9][0-9]{0,14}+)"
 # Before Python 3.11.5, a possessive repetition keeps what a failed attempt has consumed, unless its group is atomic.
 _INTEGERS = re.compile(rf"(?>(?>{_INTEGER})?+\n)*+")
 _PLAIN = {mark: re.compile(rf"(?>(?>{_INTEGER}(?>[{mark}][0-9]++)?+)?+\n)*+") for mark in MARKS}
-_PROTECTED = re.compile(r"""="([^"]*)"|'((?:'*\s*[-=+@]|[\t\r]).*)""", re.DOTALL)
+_PROTECTED = re.compile(rf"""="([^"]*)"|'((?:{FORMULA.pattern}).*)""", re.DOTALL)
 """Text that was protected from a spreadsheet."""
 
 _SPECIAL = bytes(range(32)).replace(b"\n", b"") + b"\"'\\"

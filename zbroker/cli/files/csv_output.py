@@ -8,6 +8,7 @@ from datetime import datetime, timedelta
 
 import msgspec
 
+from zbroker.cli.files.cells import FORMULA
 from zbroker.cli.files.rows import Note, shown
 from zbroker.cli.formatting import escape_text
 from zbroker.client.record_json import VALUE, RawFields
@@ -16,7 +17,6 @@ from zbroker.client.records import Record
 
 WARNINGS_MAX = 20
 
-_FORMULA = re.compile(r"'*\s*[-=+@]|[\t\r]")
 _NEGATIVE_NUMBER = re.compile(r" *-(?:[0-9]+(?:[.,][0-9]*)?|[.,][0-9]+)(?:[eE][-+]?[0-9]+)?\s*", re.ASCII)
 _PLAIN_NUMBER = re.compile(rb"\s*+(-?[0-9]++(?:\.[0-9]++)?(?:[eE][-+]?[0-9]++)?)\s*+")
 _NEEDS_QUOTES = re.compile(r'[,;"\t\r\n]|^\s|\s$|^$')
@@ -29,7 +29,7 @@ def text_cell(text: str) -> str:
     >>> print(text_cell("=1+1"), text_cell('5" pipe'), text_cell(""), text_cell("-3.5"))
     '=1+1 "5"" pipe" "" -3.5
     """
-    if _FORMULA.match(text) and not _NEGATIVE_NUMBER.fullmatch(text):
+    if FORMULA.match(text) and not _NEGATIVE_NUMBER.fullmatch(text):
         text = "'" + text
     return '"' + text.replace('"', '""') + '"' if _NEEDS_QUOTES.search(text) else text
 
