@@ -86,7 +86,8 @@ class LogReader:
                 if self._stops_at_damage and self._has_records:
                     self.is_at_damage = True
                     return
-                self.offset = self.damage_end = offset_behind(error, first) or first + 1
+                self.offset = offset_behind(error, first) or first + 1
+                self.damage_end = self.offset
                 self._epoch = -1
                 self._on_damage(range(first, self.offset))
                 continue

@@ -176,7 +176,8 @@ class Dispatcher:
         by_key = ledger.settings.order == "key"
         while source.ahead and demand.room and ledger.budget > 0:
             chunk = source.ahead[0]
-            first = offset = cursor.offset
+            first = cursor.offset
+            offset = first
             self._reader.touch(chunk)
             while offset < chunk.stop and demand.room and ledger.budget > 0:
                 ledger.budget -= RECORD_US
