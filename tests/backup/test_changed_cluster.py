@@ -142,6 +142,18 @@ def test_pruning_keeps_the_only_copy_of_records_that_the_cluster_has_lost(cluste
     assert set(old) < set(files(saved))
 
 
+def test_pruning_removes_an_old_copy_together_with_its_deleted_topic(cluster: Cluster, saved: Path) -> None:
+    run(cluster, saved)
+    cluster.errors[0, 5] = [Diverged(epoch=1, end=3)]
+    cluster.epoch = 2
+    run(cluster, saved)
+    assert len(manifest(saved).replaced) == 1
+    cluster.topics = []
+    run(cluster, saved, prune=True)
+    assert manifest(saved).replaced == []
+    assert list(files(saved)) == []
+
+
 def test_a_log_that_ends_before_its_backup_is_another_history(cluster: Cluster, saved: Path) -> None:
     run(cluster, saved)
     cluster.end = 2

@@ -126,7 +126,10 @@ def test_another_cluster_key_and_a_name_that_is_taken_are_named(old, tmp_path, m
     with running_node(tmp_path / "new", key="other.key") as node, Admin(node.servers) as admin:
         nightly = admin.add_user("nightly", "nightly2.key")
         taken, other = restore(node.servers, "saved").notes
-        assert "do not get their saved keys: nightly;" in taken
+        assert taken == (
+            "these users exist, and do not get their saved keys: nightly; to restore their keys, remove the users and "
+            "run the command again with --users"
+        )
         assert nightly in admin.users()
         assert "zbroker key refresh" in other
         admin.refresh_key("oven.key")
