@@ -22,9 +22,10 @@ import click
 import msgspec
 import pytest
 
-from zbroker import errors, kafka_metrics, topics
+from zbroker import errors, topics
 from zbroker.cli.root import cli
 from zbroker.kafka.errors import Code
+from zbroker.kafka_shared import metrics as kafka_metrics
 from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS
 from zbroker.protocol import batch, messages
 

@@ -14,9 +14,10 @@ import pytest
 from gateway.kafka_clients import WAIT, RawClient, RawTransaction, batch, batches_in, create, gateway_pid
 from prometheus_client.parser import text_string_to_metric_families
 
-from zbroker import config, kafka_settings
+from zbroker import config
 from zbroker.errors import AddressInUse, ConfigError
 from zbroker.kafka.errors import Code
+from zbroker.kafka_shared import settings as kafka_settings
 from zbroker.testing.nodes import free_ports, running_node, wait_for
 from zbroker.units import Address, parse_address
 

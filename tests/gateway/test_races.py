@@ -18,7 +18,7 @@ from zbroker.kafka.client.cluster_client import ClusterClient
 from zbroker.kafka.client.request_loop import Call, RequestLoop
 from zbroker.kafka.connection import Connection
 from zbroker.kafka.errors import Code
-from zbroker.kafka_settings import GatewaySettings
+from zbroker.kafka_shared.settings import GatewaySettings
 from zbroker.protocol import messages
 from zbroker.security.keys import find_key
 from zbroker.testing.nodes import wait_for

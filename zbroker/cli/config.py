@@ -46,7 +46,7 @@ def check(file: Path, only_services: bool) -> None:
     """
     check_system()
     from zbroker.config import load
-    from zbroker.kafka_settings import check_installed, tls_context
+    from zbroker.kafka_shared.settings import check_installed, tls_context
     from zbroker.node.listeners import bind_address, ephemeral_ports
 
     found = load(file)

@@ -73,7 +73,7 @@ def kafka(
 
     import msgspec
 
-    from zbroker import kafka_settings
+    from zbroker.kafka_shared import settings as kafka_settings
     from zbroker.node.monitoring import event_log, stderr_writer
 
     kafka_settings.check_installed()

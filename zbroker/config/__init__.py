@@ -25,7 +25,7 @@ from zbroker.config.addresses import CLIENT_PORTS, PORTS_PER_NODE
 from zbroker.config.services import ServiceConfig, read_dev_services, read_services
 from zbroker.config.yaml import YamlValue
 from zbroker.errors import InvalidSetting
-from zbroker.kafka_settings import FETCH_COMPRESSIONS, GatewaySettings, default_advertised
+from zbroker.kafka_shared.settings import FETCH_COMPRESSIONS, GatewaySettings, default_advertised
 from zbroker.machines import first_voters, group_by_host, plain_host
 from zbroker.units import (
     Address,

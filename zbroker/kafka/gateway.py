@@ -24,8 +24,8 @@ from zbroker.kafka.read_ahead import ReadAheads
 from zbroker.kafka.sequences import Sequences
 from zbroker.kafka.share_session import ShareSession
 from zbroker.kafka.subscriptions import Subscriptions
-from zbroker.kafka_metrics import DOWN, METRICS, Counts, encode_line
-from zbroker.kafka_settings import GatewaySettings
+from zbroker.kafka_shared.metrics import DOWN, METRICS, Counts, encode_line
+from zbroker.kafka_shared.settings import GatewaySettings
 
 MEMORY_MAX = 512 << 20
 """Bytes of requests and responses that all connections may hold. Beyond that, the one with the most is closed."""

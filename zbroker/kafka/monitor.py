@@ -9,7 +9,7 @@ import struct
 from zbroker.kafka.brokers import Broker, Brokers
 from zbroker.kafka.client.cluster_client import ClusterClient
 from zbroker.kafka.log import warn
-from zbroker.kafka_settings import GatewaySettings
+from zbroker.kafka_shared.settings import GatewaySettings
 from zbroker.protocol import messages
 
 INTERVAL = 0.5

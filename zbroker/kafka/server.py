@@ -22,8 +22,8 @@ from zbroker.kafka.connection import Connection
 from zbroker.kafka.gateway import Gateway
 from zbroker.kafka.log import logger, warn
 from zbroker.kafka.pacing import new_event_loop, paced
-from zbroker.kafka_metrics import registry
-from zbroker.kafka_settings import GatewaySettings, tls_context
+from zbroker.kafka_shared.metrics import registry
+from zbroker.kafka_shared.settings import GatewaySettings, tls_context
 from zbroker.security.keys import find_key
 from zbroker.units import Address
 

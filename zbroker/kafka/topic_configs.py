@@ -1,4 +1,4 @@
-"""What a change of Kafka's configs asks of a topic. Pure. `zbroker.kafka_configs` has the table of them all."""
+"""What a change of Kafka's configs asks of a topic. Pure. `zbroker.kafka_shared.configs` has the table of them all."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from zbroker import topics
-from zbroker.kafka_configs import CONFIGS, parse_config, to_configs
+from zbroker.kafka_shared.configs import CONFIGS, parse_config, to_configs
 from zbroker.protocol.messages import SettingText, Topic
 
 ANY_NODES = 255

@@ -106,7 +106,7 @@ class TopicAltered(msgspec.Struct, tag_field="kind", tag="topic_altered", frozen
 
 
 class KafkaConfigsChanged(msgspec.Struct, tag_field="kind", tag="kafka_configs_changed", frozen=True):
-    """All that a topic keeps of what Kafka's clients have set; see `zbroker.kafka_configs`."""
+    """All that a topic keeps of what Kafka's clients have set; see `zbroker.kafka_shared.configs`."""
 
     topic_id: str
     configs: dict[str, str]

@@ -20,8 +20,8 @@ import msgspec
 
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.errors import AddressInUse
-from zbroker.kafka_metrics import DOWN, Counts, decode_line, exposition
-from zbroker.kafka_settings import GatewaySettings, check_installed, open_listener, tls_context
+from zbroker.kafka_shared.metrics import DOWN, Counts, decode_line, exposition
+from zbroker.kafka_shared.settings import GatewaySettings, check_installed, open_listener, tls_context
 from zbroker.node.restart_loop import keep_running
 
 SILENCE_MAX_S = 10

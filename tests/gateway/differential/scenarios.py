@@ -13,7 +13,7 @@ from zbroker.kafka.apis.configs import GROUP
 from zbroker.kafka.consumer_protocol import encode_assignment, encode_subscription
 from zbroker.kafka.records import HEADER, TRANSACTIONAL
 from zbroker.kafka.share_session import ACCEPT, REJECT, RELEASE, RENEW
-from zbroker.kafka_configs import CONFIGS
+from zbroker.kafka_shared.configs import CONFIGS
 from zbroker.testing.nodes import wait_for
 
 SCENARIOS = []

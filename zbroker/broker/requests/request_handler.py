@@ -64,7 +64,7 @@ from zbroker.errors import (
     UnknownTopic,
     ZBrokerError,
 )
-from zbroker.kafka_configs import unpacked_limit
+from zbroker.kafka_shared.configs import unpacked_limit
 from zbroker.metadata.controller import partition_leaders, unclean_recovery
 from zbroker.metadata.controller.node_removal import forget_node
 from zbroker.metadata.controller.queues import delete_queue

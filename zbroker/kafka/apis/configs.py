@@ -10,7 +10,7 @@ from zbroker.kafka.errors import Code, KafkaError
 from zbroker.kafka.gateway import Session
 from zbroker.kafka.topic_configs import Change, TopicConfigs, resolve
 from zbroker.kafka.wire import Fields, Message
-from zbroker.kafka_configs import BOOLEAN, CONFIGS, INT, LIST, to_configs
+from zbroker.kafka_shared.configs import BOOLEAN, CONFIGS, INT, LIST, to_configs
 from zbroker.protocol import messages
 
 TOPIC, BROKER, GROUP = 2, 4, 32

@@ -25,7 +25,7 @@ from zbroker.kafka.pacing import paced
 from zbroker.kafka.records import SHORT_BYTES
 from zbroker.kafka.sequences import Writer
 from zbroker.kafka.wire import Fields, Message
-from zbroker.kafka_configs import LONG_MAX, unpacked_limit
+from zbroker.kafka_shared.configs import LONG_MAX, unpacked_limit
 from zbroker.protocol import messages
 from zbroker.units import parse_size
 

@@ -12,7 +12,7 @@ from zbroker.kafka.apis.membership import check_right, group_name
 from zbroker.kafka.errors import REFUSALS, Code, KafkaError, share_failure
 from zbroker.kafka.gateway import Session, ShareMember
 from zbroker.kafka.wire import Fields, Message
-from zbroker.kafka_configs import INT, STRING
+from zbroker.kafka_shared.configs import INT, STRING
 from zbroker.protocol import messages
 from zbroker.queue_settings import QueueSettings
 

@@ -11,7 +11,7 @@ import msgspec
 
 from zbroker import topics
 from zbroker.errors import InvalidSetting
-from zbroker.kafka_configs import altered_configs
+from zbroker.kafka_shared.configs import altered_configs
 from zbroker.metadata.controller.placement import place_replicas
 from zbroker.metadata.controller.placement_candidates import first_leaders, placement_candidates
 from zbroker.metadata.controller.reassignment import start_reassignment

@@ -12,7 +12,7 @@ from functools import lru_cache
 
 from zbroker import topics
 from zbroker.errors import InvalidRequest, TopicChanged, TopicExists, UnknownTopic
-from zbroker.kafka_configs import parse_config
+from zbroker.kafka_shared.configs import parse_config
 from zbroker.metadata.controller.placement import place_replicas
 from zbroker.metadata.controller.placement_candidates import first_leaders, placement_candidates
 from zbroker.metadata.records import (

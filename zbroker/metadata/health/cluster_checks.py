@@ -9,7 +9,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from zbroker._util.text import command_line
-from zbroker.kafka_configs import differences
+from zbroker.kafka_shared.configs import differences
 from zbroker.machines import better_voters, count_machines
 from zbroker.metadata import cluster_settings
 from zbroker.metadata.controller.log_comparison import waiting_for
