@@ -41,7 +41,7 @@ ONE_DAY = "select avg(celsius) from {} where _key = 'oven-3' and _timestamp::dat
 MEASURED = """
 import json, sys, time
 import duckdb, pyarrow.parquet
-import zbroker, zbroker.bridge.parquet_sink, zbroker.history.query, zbroker.history.session
+import zbroker, zbroker.bridge.parquet.sink, zbroker.history.query, zbroker.history.session
 from zbroker.cli.root import cli
 
 def bridge(*arguments):

@@ -13,9 +13,9 @@ from support.bridges import PATIENCE, count, fill, numbers, stored, tcp, values
 from support.sql import write_all
 
 from zbroker import Admin, Producer, TopicPartition
+from zbroker.bridge.copy.sink import TopicSink
 from zbroker.bridge.endpoint import BridgeRun, PositionsMoved
 from zbroker.bridge.settings import BridgeSettings, End
-from zbroker.bridge.topic_sink import TopicSink
 from zbroker.cli.root import cli
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.security.keys import cluster_key

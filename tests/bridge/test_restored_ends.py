@@ -16,8 +16,8 @@ from zbroker.backup import backup, restore
 from zbroker.testing.nodes import free_ports, wait_for
 
 NO_DISCONNECTS = """
-from zbroker.bridge import topic_sink
-topic_sink.disconnects = lambda client: 0
+from zbroker.bridge.copy import sink
+sink.disconnects = lambda client: 0
 """
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from zbroker import Record
-from zbroker.bridge.rows import Column, Columns, Misfit, Rules
+from zbroker.bridge.sql.rows import Column, Columns, Misfit, Rules
 
 POSTGRES = Rules(name_max=63, width_max=10, ignores_case=False, system_columns=frozenset(["xmin"]))
 SQLITE = replace(POSTGRES, ignores_case=True, system_columns=frozenset(), has_nan=False)

@@ -10,8 +10,8 @@ from support.bridges import PATIENCE, Mosquitto, count, fill, numbers, tcp, valu
 from support.slow_link import SlowLink
 
 from zbroker import Admin
-from zbroker.bridge import mqtt_connection
 from zbroker.bridge.endpoint import Away, BridgeRun
+from zbroker.bridge.mqtt import connection as mqtt_connection
 from zbroker.bridge.settings import BridgeSettings, End
 from zbroker.testing.nodes import free_ports, running_node, wait_for
 

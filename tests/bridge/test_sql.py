@@ -13,7 +13,7 @@ from support.sql import as_json
 from zbroker import TopicPartition
 from zbroker.bridge.endpoint import Away, BridgeRun, PositionsMoved
 from zbroker.bridge.settings import BridgeSettings, End
-from zbroker.bridge.sql import SqlSink
+from zbroker.bridge.sql.sink import SqlSink
 from zbroker.testing.nodes import wait_for
 
 

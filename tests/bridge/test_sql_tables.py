@@ -12,8 +12,8 @@ import sqlalchemy as sa
 from support.bridges import PATIENCE, fill, query, row_count, stored
 from support.sql import as_json, columns_of, connect, open_sink, rows_of, write_all
 
-from zbroker.bridge import sql
 from zbroker.bridge.endpoint import BridgeError
+from zbroker.bridge.sql import sink as sql
 from zbroker.testing.nodes import wait_for
 
 

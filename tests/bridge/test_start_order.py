@@ -8,8 +8,9 @@ import pytest
 import zmq
 from support.bridges import PATIENCE, Mosquitto, fill, numbers, stored, tcp, values
 
-from zbroker.bridge import early_buffer, mqtt_source
+from zbroker.bridge import early_buffer
 from zbroker.bridge.endpoint import BridgeRun
+from zbroker.bridge.mqtt import source as mqtt_source
 from zbroker.bridge.settings import BridgeSettings, End
 from zbroker.testing.nodes import running_node, wait_for
 

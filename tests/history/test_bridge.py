@@ -16,8 +16,8 @@ from support.bridges import PATIENCE, stored, wait_for_position
 from support.sites import running_site
 
 from zbroker import Admin, Producer
-from zbroker.bridge import parquet_schedule
 from zbroker.bridge.endpoint import BridgeRun
+from zbroker.bridge.parquet import schedule as parquet_schedule
 from zbroker.bridge.settings import BridgeSettings, parse_sink, parse_source
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic

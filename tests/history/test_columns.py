@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from zbroker import Record
-from zbroker.bridge.parquet_schedule import Limits
+from zbroker.bridge.parquet.schedule import Limits
 from zbroker.bridge.settings import BridgeSettings, parse_sink, parse_source
 from zbroker.history import columns, conversion
 from zbroker.history.columns import Layout, choose_type

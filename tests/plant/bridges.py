@@ -14,7 +14,7 @@ from support.archives import archived
 from support.bridges import PATIENCE, query, row_count, stored, tcp
 
 from zbroker import Admin
-from zbroker.bridge.mqtt_connection import SESSION_EXPIRY_S
+from zbroker.bridge.mqtt.connection import SESSION_EXPIRY_S
 
 BRIDGE = (*ZBROKER, "bridge")
 

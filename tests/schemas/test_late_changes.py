@@ -15,10 +15,10 @@ from support.rawclient import RawClient
 from support.sql import write_all
 
 from zbroker import TopicPartition
+from zbroker.bridge.copy.sink import TopicSink
 from zbroker.bridge.endpoint import BridgeRun, PositionsMoved
 from zbroker.bridge.refused_messages import RefusedMessages
 from zbroker.bridge.settings import BridgeSettings, End
-from zbroker.bridge.topic_sink import TopicSink
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.producer.sender import Sender
 from zbroker.errors import RequestTimedOut

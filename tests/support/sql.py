@@ -18,7 +18,7 @@ from support.tools import missing
 from zbroker import TopicPartition
 from zbroker.bridge.endpoint import BridgeRun
 from zbroker.bridge.settings import BridgeSettings, End
-from zbroker.bridge.sql import SqlSink
+from zbroker.bridge.sql.sink import SqlSink
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.testing.nodes import free_ports, wait_for
 

@@ -2,5 +2,5 @@
 
 A bridge is a client. A `Source` brings messages in, and a `TopicWriter` stores them. A `TopicReader` takes records out,
 and a `Sink` delivers them. `source` and `endpoint` have the interfaces, and `run` puts a bridge together.
-Sinks that keep their own positions (`sql_positions`, `copy_positions`) verify them through `resuming`.
+Sinks that keep their own positions (`sql.positions`, `copy.positions`) verify them through `resuming`.
 """

@@ -11,15 +11,15 @@ from typing import Any
 
 from zbroker import TopicDescription
 from zbroker._util.extras import missing_extra
+from zbroker.bridge.copy.sink import TopicSink
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, Sink, Stopped
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.shared_group import watching_group
-from zbroker.bridge.socket_sinks import PubSink, PushSink, ReqSink
-from zbroker.bridge.socket_sources import PullSource, RepSource, SubSource
 from zbroker.bridge.source import Source
 from zbroker.bridge.topic_reader import TopicReader, read_to_end, wait_for_sink
-from zbroker.bridge.topic_sink import TopicSink
 from zbroker.bridge.topic_writer import TopicWriter, describe_for_writing
+from zbroker.bridge.zeromq.sinks import PubSink, PushSink, ReqSink
+from zbroker.bridge.zeromq.sources import PullSource, RepSource, SubSource
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.topic_patterns import is_pattern, matches
 from zbroker.errors import ClientClosed, UnknownGroup, UnknownTopic, ZBrokerError
@@ -116,11 +116,11 @@ def _store_until_stopped(job: BridgeRun, source: Source, writer: TopicWriter) ->
 def _new_source(job: BridgeRun) -> Source:
     kind = job.settings.source.kind
     if kind == "mqtt":
-        from zbroker.bridge.mqtt_source import MqttSource
+        from zbroker.bridge.mqtt.source import MqttSource
 
         return MqttSource(job)
     if kind == "parquet":
-        from zbroker.bridge.parquet_source import ParquetSource
+        from zbroker.bridge.parquet.source import ParquetSource
 
         return ParquetSource(job)
     return {"sub": SubSource, "pull": PullSource, "rep": RepSource}[kind](job)
@@ -130,7 +130,7 @@ def _run_out_of_topics(job: BridgeRun, admin: BatchClient) -> None:
     settings = job.settings
     topics = job.persist(lambda: _check_source(settings, admin), "cluster")
     if settings.sink.kind == "parquet":
-        from zbroker.bridge.parquet_sink import ParquetSink
+        from zbroker.bridge.parquet.sink import ParquetSink
 
         if not topics:
             _warn_of_no_topic(job)
@@ -184,11 +184,11 @@ def _new_sink(job: BridgeRun, admin: BatchClient) -> Sink:
     if kind == "topic":
         return TopicSink(job, admin)
     if kind == "mqtt":
-        from zbroker.bridge.mqtt_sink import MqttSink
+        from zbroker.bridge.mqtt.sink import MqttSink
 
         return MqttSink(job)
     if kind == "sql":
-        from zbroker.bridge.sql import SqlSink
+        from zbroker.bridge.sql.sink import SqlSink
 
         return SqlSink(job, admin)
     return {"push": PushSink, "pub": PubSink, "req": ReqSink}[kind](job)

@@ -11,5 +11,5 @@
 | `checked_files`, `periods` | how DuckDB reads a folder, and which files it needs |
 | `query`, `session`, `statement` | DuckDB over such tables |
 
-The bridges to and from an archive are `zbroker.bridge.parquet_sink` and `zbroker.bridge.parquet_source`.
+The bridges to and from an archive are `zbroker.bridge.parquet.sink` and `zbroker.bridge.parquet.source`.
 """

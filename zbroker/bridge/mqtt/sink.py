@@ -13,8 +13,8 @@ from paho.mqtt.reasoncodes import ReasonCode
 
 from zbroker import Record
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, Sink
-from zbroker.bridge.mqtt_circles import Marker, size_of
-from zbroker.bridge.mqtt_connection import WINDOW, Connection
+from zbroker.bridge.mqtt.circles import Marker, size_of
+from zbroker.bridge.mqtt.connection import WINDOW, Connection
 from zbroker.bridge.settings import parse_mqtt
 
 CIRCLE_WARNING_S = 3600.0

@@ -11,7 +11,7 @@ import sqlalchemy as sa
 from sqlalchemy import exc
 from sqlalchemy.engine.interfaces import ReflectedColumn
 
-from zbroker.bridge.rows import OFFSET, Column, Kind, Rules
+from zbroker.bridge.sql.rows import OFFSET, Column, Kind, Rules
 
 _SYSTEM_COLUMNS = frozenset(("tableoid", "xmin", "cmin", "xmax", "cmax", "ctid"))
 _KINDS: dict[type, Kind] = {

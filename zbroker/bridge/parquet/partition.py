@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from zbroker import PartitionDescription, TopicPartition
 from zbroker.bridge.endpoint import Away, BridgeRun, Stopped
-from zbroker.bridge.parquet_schedule import Limits, bytes_behind
+from zbroker.bridge.parquet.schedule import Limits, bytes_behind
 from zbroker.bridge.resuming import find_open_topic, resume
 from zbroker.bridge.topic_reader import report_deleted
 from zbroker.client.admin.batch_client import BatchClient

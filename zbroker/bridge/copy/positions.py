@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from zbroker.bridge.copy_labels import source_label
+from zbroker.bridge.copy.labels import source_label
 from zbroker.bridge.endpoint import BridgeRun, Stopped
 from zbroker.bridge.resuming import resume
 from zbroker.client.admin.partition_history import PartitionHistory

@@ -11,7 +11,7 @@ import zmq
 from zbroker import Record
 from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll, send
 from zbroker.bridge.endpoint import TICK_S, BridgeRun, Sink
-from zbroker.bridge.sockets import BridgeSocket, frames_of
+from zbroker.bridge.zeromq.sockets import BridgeSocket, frames_of
 
 TICK_MS = int(TICK_S * 1000)
 SNDMORE = int(zmq.SNDMORE)

@@ -12,9 +12,9 @@ import sqlalchemy as sa
 from sqlalchemy import exc
 
 from zbroker.bridge.endpoint import BridgeRun
-from zbroker.bridge.rows import OWN_COLUMNS, TOPIC, Row, fold
-from zbroker.bridge.sql_database import lacks_right
-from zbroker.bridge.sql_table import FILLED_NAME, Table
+from zbroker.bridge.sql.database import lacks_right
+from zbroker.bridge.sql.rows import OWN_COLUMNS, TOPIC, Row, fold
+from zbroker.bridge.sql.table import FILLED_NAME, Table
 
 # It has no primary key, so that two bridges can add the same name without a conflict.
 FILLED = sa.Table(FILLED_NAME, sa.MetaData(), sa.Column("table_name", sa.Text), sa.Column("column_name", sa.Text))

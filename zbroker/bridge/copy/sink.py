@@ -22,10 +22,10 @@ from typing import NamedTuple, NoReturn
 from zbroker import Delivery, Record, TopicPartition
 from zbroker._util.text import command_line
 from zbroker.bridge.client_links import Upload, disconnects
-from zbroker.bridge.copy_circles import CircleGuard, check_name_circle
-from zbroker.bridge.copy_labels import SOURCE_HEADER, inherited_headers, label_prefix
-from zbroker.bridge.copy_misfits import CopyMisfits
-from zbroker.bridge.copy_positions import CopyPosition
+from zbroker.bridge.copy.circles import CircleGuard, check_name_circle
+from zbroker.bridge.copy.labels import SOURCE_HEADER, inherited_headers, label_prefix
+from zbroker.bridge.copy.misfits import CopyMisfits
+from zbroker.bridge.copy.positions import CopyPosition
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink
 from zbroker.bridge.resuming import find_open_topic
 from zbroker.bridge.topic_writer import describe_for_writing, open_producer, open_refused_messages

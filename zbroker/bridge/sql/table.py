@@ -14,10 +14,10 @@ from typing import Any
 import sqlalchemy as sa
 
 from zbroker.bridge.endpoint import BridgeError
-from zbroker.bridge.rows import OFFSET, Column, Kind, Row, fold
-from zbroker.bridge.sql_database import Refused
-from zbroker.bridge.sql_layout import Layout, read_layout
-from zbroker.bridge.sql_positions import POSITIONS
+from zbroker.bridge.sql.database import Refused
+from zbroker.bridge.sql.layout import Layout, read_layout
+from zbroker.bridge.sql.positions import POSITIONS
+from zbroker.bridge.sql.rows import OFFSET, Column, Kind, Row, fold
 
 TYPES: dict[Kind, sa.types.TypeEngine[Any]] = {
     "boolean": sa.Boolean(),

@@ -14,8 +14,8 @@ from time import monotonic
 
 from zbroker import Consumer, TopicPartition
 from zbroker.bridge.endpoint import Away, BridgeError, BridgeRun, Stopped
-from zbroker.bridge.parquet_partition import PartitionArchiver
-from zbroker.bridge.parquet_schedule import LOOK_S, Limits, watching_retention
+from zbroker.bridge.parquet.partition import PartitionArchiver
+from zbroker.bridge.parquet.schedule import LOOK_S, Limits, watching_retention
 from zbroker.bridge.shared_group import client_id_of, watching_group
 from zbroker.bridge.topic_reader import COMMIT_INTERVAL_S, membership, wait_for_sink
 from zbroker.client.admin.batch_client import BatchClient

@@ -22,13 +22,13 @@ from sqlalchemy import exc
 
 from zbroker import Record, TopicPartition
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink
-from zbroker.bridge.rows import KEY, PARTITION, TIMESTAMP, TOPIC, Column, Columns, Misfit, Row
-from zbroker.bridge.sql_database import Database, Locked, Refused, Unsuitable, may_pass, reason_of
-from zbroker.bridge.sql_errors import ErrorTopic, Place, describe, place_of
-from zbroker.bridge.sql_filled import FilledColumns
-from zbroker.bridge.sql_layout import rules_of
-from zbroker.bridge.sql_positions import POSITIONS, Positions
-from zbroker.bridge.sql_table import Table
+from zbroker.bridge.sql.database import Database, Locked, Refused, Unsuitable, may_pass, reason_of
+from zbroker.bridge.sql.errors import ErrorTopic, Place, describe, place_of
+from zbroker.bridge.sql.filled import FilledColumns
+from zbroker.bridge.sql.layout import rules_of
+from zbroker.bridge.sql.positions import POSITIONS, Positions
+from zbroker.bridge.sql.rows import KEY, PARTITION, TIMESTAMP, TOPIC, Column, Columns, Misfit, Row
+from zbroker.bridge.sql.table import Table
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.topic_patterns import is_pattern

@@ -20,9 +20,9 @@ from zbroker import Admin, Delivery
 from zbroker._util.text import format_count
 from zbroker.bridge.early_buffer import EarlyBuffer, Origin
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun
-from zbroker.bridge.mqtt_circles import marks_as_headers
-from zbroker.bridge.mqtt_connection import Connection
-from zbroker.bridge.mqtt_spares import Spares
+from zbroker.bridge.mqtt.circles import marks_as_headers
+from zbroker.bridge.mqtt.connection import Connection
+from zbroker.bridge.mqtt.spares import Spares
 from zbroker.bridge.settings import parse_mqtt
 from zbroker.bridge.source import Source
 from zbroker.bridge.topic_writer import TopicWriter, is_refusal

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from zbroker.bridge.copy_labels import labels
+from zbroker.bridge.copy.labels import labels
 from zbroker.bridge.endpoint import BridgeError, BridgeRun
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.client.admin.batch_client import BatchClient

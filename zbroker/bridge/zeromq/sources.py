@@ -15,9 +15,9 @@ from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll
 from zbroker.bridge.early_buffer import EarlyBuffer
 from zbroker.bridge.endpoint import TICK_S, BridgeRun
 from zbroker.bridge.settings import HWM
-from zbroker.bridge.sockets import BridgeSocket, split_frames
 from zbroker.bridge.source import Source
 from zbroker.bridge.topic_writer import TopicWriter
+from zbroker.bridge.zeromq.sockets import BridgeSocket, split_frames
 from zbroker.errors import BufferFull, ZBrokerError
 
 TICK_MS = int(TICK_S * 1000)

@@ -1,0 +1,1 @@
+"""The sources and sinks on plain ZeroMQ sockets."""
