@@ -17,7 +17,7 @@ SOCKET = "tcp://127.0.0.1:5556"
 @pytest.fixture
 def refusal(capsys, monkeypatch):
     """The status and the one line with which the command ends before it runs a bridge."""
-    monkeypatch.setattr("zbroker.cli.bridge.run_all", lambda bridges: pytest.fail(f"it runs {bridges}"))
+    monkeypatch.setattr("zbroker.cli.commands.bridge.run_all", lambda bridges: pytest.fail(f"it runs {bridges}"))
 
     def refusal(*arguments):
         with pytest.raises(SystemExit) as end:

@@ -19,9 +19,9 @@ from click.testing import CliRunner, Result
 from support.scripted import ScriptedCluster, partition
 from support.shell_completion import complete
 
-from zbroker.cli.cluster import status_lines
+from zbroker.cli.commands.cluster import status_lines
+from zbroker.cli.commands.topic import pending_partitions
 from zbroker.cli.root import cli
-from zbroker.cli.topic import pending_partitions
 from zbroker.client.admin.operations import describe
 from zbroker.client.records import ClusterDescription, NodeDescription
 from zbroker.protocol import messages

@@ -13,8 +13,8 @@ from click.testing import CliRunner
 from support.tools import need
 
 from zbroker import config
-from zbroker.cli.cluster import cluster
-from zbroker.cli.config import config as config_command
+from zbroker.cli.commands.cluster import cluster
+from zbroker.cli.commands.config import config as config_command
 from zbroker.security.keys import read_cluster_key
 from zbroker.topics import new_settings
 

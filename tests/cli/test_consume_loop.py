@@ -10,8 +10,8 @@ import pytest
 from click.testing import CliRunner
 
 from zbroker import Record
-from zbroker.cli import consume
-from zbroker.cli.consume import ConsumeLoop, merge_last
+from zbroker.cli.commands import consume
+from zbroker.cli.commands.consume import ConsumeLoop, merge_last
 from zbroker.errors import DataDamaged, InvalidRecord, MemberFenced, ServersUnreachable, TopicChanged, ZBrokerError
 
 

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from zbroker import Consumer, GroupDescription, GroupOffset, Producer
-from zbroker.cli.group import describe_lag
+from zbroker.cli.commands.group import describe_lag
 from zbroker.client.catch_up import CatchUpEstimate, estimate_catch_up
 from zbroker.testing.nodes import NodeProcess, running_node, wait_for
 

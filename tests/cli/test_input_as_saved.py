@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from zbroker.cli import produce
+from zbroker.cli.commands import produce
 from zbroker.cli.record_format import RecordSplitter
 from zbroker.cli.text_input import SurpriseFinder, TextDecoder
 

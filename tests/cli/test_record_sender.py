@@ -11,7 +11,15 @@ import pytest
 
 from zbroker import Producer
 from zbroker.cli import terminal
-from zbroker.cli.produce import REPORTED_MAX, RecordFailed, RecordSender, _choose_format, _run, _send_all, _send_json
+from zbroker.cli.commands.produce import (
+    REPORTED_MAX,
+    RecordFailed,
+    RecordSender,
+    _choose_format,
+    _run,
+    _send_all,
+    _send_json,
+)
 from zbroker.cli.record_format import InputRecord, RecordSplitter
 from zbroker.client.logger import log
 from zbroker.client.producer.delivery import DeliveryGroup

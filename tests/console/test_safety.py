@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from security.lab import Lab
 
 from zbroker import Admin
-from zbroker.cli.console import console as command
+from zbroker.cli.commands.console import console as command
 from zbroker.console.actions import ACTIONS
 from zbroker.console.app import ConsoleSettings
 from zbroker.console.server import serve

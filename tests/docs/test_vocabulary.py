@@ -173,7 +173,7 @@ def for_users() -> frozenset[str]:
     names |= {f"zbroker_{name}" for name in literals("zbroker/node/monitoring/metrics.py")}
     names |= {f"zbroker_kafka_{name}" for name in kafka_metrics.METRICS}
     names |= set(tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["optional-dependencies"])
-    names |= {f"ZBROKER_JOB_{name.upper()}" for name in literals("zbroker/cli/work.py")}
+    names |= {f"ZBROKER_JOB_{name.upper()}" for name in literals("zbroker/cli/commands/work.py")}
     names |= set(Code.__members__)
     for module, offered in public_names().items():
         names |= {*module.split("."), *offered}

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from metadata.states import apply, register
 
 from zbroker import config
-from zbroker.cli.cluster import status_lines
+from zbroker.cli.commands.cluster import status_lines
 from zbroker.client.records import ClusterDescription, NodeDescription
 from zbroker.machines import better_voters, group_by_host
 from zbroker.metadata.controller import internal_topics, partition_leaders, reassignment, topic_lifecycle

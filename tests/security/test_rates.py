@@ -168,7 +168,7 @@ def test_a_rate_that_could_be_misread_is_refused(lab, rate):
 def test_the_commands_set_and_show_a_rate(lab, tmp_path, monkeypatch):
     from click.testing import CliRunner
 
-    from zbroker.cli.user import user
+    from zbroker.cli.commands.user import user
 
     def run(*words):
         done = CliRunner().invoke(user, [*words, "--servers", lab.servers, "--key", str(lab.key)])

@@ -10,7 +10,7 @@ from zbroker import Admin
 from zbroker._util.service_reports import REPORTS_VARIABLE, Wait, encode_report
 from zbroker.bridge import endpoint
 from zbroker.bridge.waits import Waits
-from zbroker.cli import bridge
+from zbroker.cli.commands import bridge
 from zbroker.cli.root import cli
 from zbroker.metadata.health.service_checks import ServiceFacts, service_waiting
 from zbroker.node.services.output import Output

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from security.lab import Lab
 
 from zbroker import Producer
-from zbroker.cli.app import list_apps
+from zbroker.cli.commands.app import list_apps
 from zbroker.errors import AppFailed, Forbidden, InvalidApp
 from zbroker.streams import AppAdmin
 from zbroker.streams.task import partition

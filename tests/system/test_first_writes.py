@@ -13,7 +13,7 @@ from system.test_lying_disks import LossIsExpected, lose_power
 from zbroker import Consumer, Producer
 from zbroker.broker.health import health_monitor
 from zbroker.broker.partitions.partition import TOPICS_FOLDER, partition_folder
-from zbroker.cli.log import show, verify
+from zbroker.cli.commands.log import show, verify
 from zbroker.errors import DataDamaged
 from zbroker.log import inventory
 from zbroker.protocol.features import FEATURE_LEVEL, LAZY_FILES_LEVEL

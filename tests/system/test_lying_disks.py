@@ -16,7 +16,7 @@ from support.segments import fill_up, used_bytes, used_size, used_size_of_file
 
 from zbroker import Consumer, Producer
 from zbroker.broker.partitions.partition import partition_folder
-from zbroker.cli.log import show
+from zbroker.cli.commands.log import show
 from zbroker.errors import UnsupportedVersion
 from zbroker.log import file_names, set_aside
 from zbroker.metadata.controller import log_comparison

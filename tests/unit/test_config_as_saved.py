@@ -8,8 +8,8 @@ import pytest
 from click.testing import CliRunner
 
 from zbroker import ConfigError, config
+from zbroker.cli.commands.user import _read_users
 from zbroker.cli.root import cli
-from zbroker.cli.user import _read_users
 from zbroker.config import yaml
 from zbroker.security.keys import cluster_key, read_key
 

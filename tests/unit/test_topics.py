@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zbroker import topics
-from zbroker.cli.topic import find_ineffective_settings
+from zbroker.cli.commands.topic import find_ineffective_settings
 from zbroker.errors import InvalidSetting, InvalidTopic
 from zbroker.topics import DAY, KIB, MIB, TopicSettings
 

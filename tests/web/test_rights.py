@@ -9,10 +9,10 @@ from click.testing import CliRunner
 from web.callers import Caller, basic
 
 from zbroker import Admin
+from zbroker.cli.commands.web import web as command
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import wait_for
 from zbroker.testing.web import WebProcess
-from zbroker.web.command import web as command
 
 pytestmark = pytest.mark.keyless("it has keys of its own")
 

@@ -112,7 +112,7 @@ def _parse(service: ServiceConfig, config: Config) -> None:
 
 
 def _check_bridges(service: ServiceConfig, ctx: click.Context) -> None:
-    from zbroker.cli.bridge import read_settings
+    from zbroker.cli.commands.bridge import read_settings
 
     options = dict(ctx.params)
     bridges = read_settings(ctx, options.pop("config"), options)
@@ -122,7 +122,7 @@ def _check_bridges(service: ServiceConfig, ctx: click.Context) -> None:
 
 def _check_notify(options: Mapping[str, Any]) -> None:
     """Tries the URLs too, since nobody would hear that this service fails."""
-    from zbroker.cli.notify import check_options
+    from zbroker.cli.commands.notify import check_options
 
     check_options(
         options["urls"],

@@ -5,7 +5,6 @@ It is built on the console's server, fetches and filters, and reads and writes t
 ================= ====================================================================
 module            owns
 ================= ====================================================================
-`command`         the options, and which of them an address needs
 `server`          the process's start and end
 `connection`      the time limits of a connection, and the habits of small devices
 `app`             the routes

@@ -19,6 +19,7 @@ import click
 
 from zbroker._util.lease_limit import LEASES_MAX
 from zbroker._util.signals import STOP_SIGNALS, handling_signals, not_ignored
+from zbroker.cli.commands.queue import set_option
 from zbroker.cli.errors import advising_to_wait
 from zbroker.cli.parsing import (
     SECONDS,
@@ -30,7 +31,6 @@ from zbroker.cli.parsing import (
     wait_for_cluster_option,
 )
 from zbroker.cli.programs import cannot_start, check_program
-from zbroker.cli.queue import set_option
 from zbroker.cli.terminal import ReaderGone, is_reader_gone, log_to_stderr, print_error, print_info
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from zbroker._util.text import command_line
-from zbroker.cli.cluster import awaited_replicas
+from zbroker.cli.commands.cluster import awaited_replicas
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import align_facts, format_count, format_known, format_record_rate, format_size
 from zbroker.cli.parsing import (

@@ -9,8 +9,8 @@ from typing import Any
 
 import click
 
+from zbroker.cli.commands.node import LogFormat, log_options
 from zbroker.cli.errors import check_system
-from zbroker.cli.node import LogFormat, log_options
 from zbroker.cli.parsing import ParsedText, WholeNumber, client_options, epilog
 from zbroker.errors import ConfigError
 from zbroker.units import Address, parse_address, parse_servers

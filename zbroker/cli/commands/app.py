@@ -145,7 +145,7 @@ def load_app(target: str) -> App:
 
 def _print_traceback(error: BaseException | None) -> None:
     """Shows the lines of the application's own code through which an exception came."""
-    ours = (str(Path(__file__).parents[1]) + os.sep, str(Path(importlib.__file__).parent), "<frozen")
+    ours = (str(Path(__file__).parents[2]) + os.sep, str(Path(importlib.__file__).parent), "<frozen")
     frames = traceback.extract_tb(None if error is None else error.__traceback__)
     if lines := traceback.format_list([frame for frame in frames if not frame.filename.startswith(ours)]):
         print_stderr("Traceback (most recent call last):\n" + "".join(lines).rstrip())

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from zbroker.cli.cluster_init import init
+from zbroker.cli.commands.cluster_init import init
 from zbroker.cli.errors import CommandGroup, error_sentence
 from zbroker.cli.formatting import (
     align_facts,
