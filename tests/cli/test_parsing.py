@@ -7,7 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zbroker.cli.formatting import format_count, format_record_rate, format_seconds, format_size, format_timestamp
-from zbroker.cli.parsing import Start, parse_seconds, parse_start, unescape
+from zbroker.cli.parsing import parse_seconds
+from zbroker.formats.escapes import unescape
+from zbroker.formats.times import Start, parse_start
 
 HOUR = 3_600_000
 NOW = 1_700_000_000_000

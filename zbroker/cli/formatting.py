@@ -1,4 +1,4 @@
-"""Numbers, times and tables as text, and escapes for what a terminal must not get. Pure."""
+"""Numbers, times and tables as text. Pure."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
-from zbroker._util.text import CONTROL
 from zbroker._util.text import escape_text as escape_text
 from zbroker._util.text import format_count as format_count
 
@@ -82,27 +81,6 @@ def format_known(value: T | None, write: Callable[[T], str] = str, unknown: str 
     ('1.50 KiB', '?')
     """
     return unknown if value is None else write(value)
-
-
-# Control characters -------------------------------------------------------------------------------
-
-
-def escape_bytes(data: bytes) -> bytes:
-    r"""Replaces control characters, and bytes that are not UTF-8, by escapes.
-
-    >>> escape_bytes(b"a\x1b[2J\xff\t\xc3\xa9").decode()
-    'a\\x1b[2J\\xff\\té'
-    """
-    return escape_text(data.decode("utf-8", "backslashreplace")).encode()
-
-
-def escape_json(line: bytes) -> bytes:
-    r"""Replaces control characters in JSON by JSON's own escapes.
-
-    >>> escape_json(b'"\x7f"')
-    b'"\\u007f"'
-    """
-    return CONTROL.sub(lambda match: f"\\u{ord(match[0]):04x}", line.decode()).encode()
 
 
 # Tables -------------------------------------------------------------------------------------------

@@ -1,25 +1,21 @@
-r"""What commands share to read a command line: options, kinds of arguments, and the texts that people write in them.
-
-Functions that parse a text are pure: the current time is an argument. For a wrong text they raise `ValueError`, whose
-sentence says what was found and what was expected.
-"""
+"""What commands share to read a command line: options, kinds of arguments, and checks of them."""
 
 from __future__ import annotations
 
 import functools
 import os
 import re
-import time
 from collections.abc import Callable, Iterable, Sequence
-from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from zbroker._util.local_paths import remote_path_problem
 from zbroker._util.text import CONTROL
 from zbroker.errors import InvalidTopic, OffsetOutOfRange, UnknownPartition
+from zbroker.formats.escapes import unescape
+from zbroker.formats.times import now_ms, parse_start
 from zbroker.units import UnitError, parse_duration, parse_servers
 
 if TYPE_CHECKING:
@@ -35,125 +31,15 @@ else:
 F = TypeVar("F", bound=Callable[..., Any])
 R = TypeVar("R")
 
-Start = Literal["earliest", "latest"] | int | tuple[Literal["time"], int]
-"""Where to start in a partition, as the client takes it: an offset, or a time in ms since the epoch, or an end."""
-
 DEFAULT_SERVERS = "localhost:5550"
 
 COMPLETION_TIMEOUT = 0.7
 """Seconds that completing a name may take, since the shell waits for it."""
 
-_TIME_EXPECTED = "expected a time such as 2024-05-31T12:00:00Z, or how long ago, such as -1h"
-START_EXPECTED = (
-    "expected earliest, latest, an offset, a time such as 2024-05-31T12:00:00Z, or how long ago, such as -1h"
-)
-
-_ESCAPES = {"t": b"\t", "n": b"\n", "r": b"\r", "0": b"\0", "\\": b"\\"}
-_ESCAPE = re.compile(r"\\(x[0-9A-Fa-f]{2}|.|$)", re.DOTALL)
-_WHOLE = re.compile(r"[0-9]{1,18}", re.ASCII)
 _SECONDS = re.compile(r"[0-9]+(?:\.[0-9]+)?", re.ASCII)
 
 
 # Texts --------------------------------------------------------------------------------------------
-
-
-def unescape(text: str) -> bytes:
-    r"""The bytes that a text with escapes stands for. All other characters stand for their UTF-8.
-
-    >>> unescape(r"\t"), unescape(r"a\x00\n"), unescape("; ")
-    (b'\t', b'a\x00\n', b'; ')
-
-    Raises:
-        ValueError: a backslash does not begin an escape.
-    """
-    parts: list[bytes] = []
-    end = 0
-    for match in _ESCAPE.finditer(text):
-        parts.append(_encode_argument(text[end : match.start()]))
-        parts.append(_escape_byte(match[1]))
-        end = match.end()
-    parts.append(_encode_argument(text[end:]))
-    return b"".join(parts)
-
-
-def _encode_argument(text: str) -> bytes:
-    """The bytes that an argument had on the command line, even if they were not UTF-8."""
-    return text.encode("utf-8", "surrogateescape")
-
-
-def _escape_byte(name: str) -> bytes:
-    if len(name) == 3:
-        return bytes([int(name[1:], 16)])
-    found = _ESCAPES.get(name)
-    if found is None:
-        raise ValueError(rf"found '\{name}', expected \t, \n, \r, \0, \xNN or \\")
-    return found
-
-
-def parse_start(text: str, now_ms: int) -> Start:
-    """Where to start, as written after `--from`.
-
-    A time without a zone is in this machine's zone. A time before 1970 becomes 1970.
-
-    >>> parse_start("latest", 0), parse_start("17", 0), parse_start("-1h", 3_600_500)
-    ('latest', 17, ('time', 500))
-    >>> parse_start("1970-01-01T00:00:01Z", 0)
-    ('time', 1000)
-
-    Raises:
-        ValueError: the text is none of these.
-    """
-    if text == "earliest":
-        return "earliest"
-    if text == "latest":
-        return "latest"
-    if _WHOLE.fullmatch(text):
-        return int(text)
-    if text.startswith("-") and text[1:2].isdigit():
-        try:
-            return ("time", max(0, now_ms - parse_duration(text[1:])))
-        except UnitError as problem:
-            raise ValueError(f"{problem}; to start that long ago, write -1h") from None
-    try:
-        moment = datetime.fromisoformat(text)
-        return ("time", max(0, int(moment.astimezone().timestamp() * 1000)))
-    except (ValueError, OverflowError, OSError):
-        raise ValueError(f"found {text!r}, {_expected_start(text)}") from None
-
-
-def _expected_start(text: str) -> str:
-    """What to write instead of a text that is no start. For `1h` that is `-1h`."""
-    try:
-        parse_duration(text)
-    except UnitError:
-        return START_EXPECTED
-    return f"expected -{text} to start that long ago"
-
-
-def parse_time(text: str, now_ms: int) -> int:
-    """Returns a time in ms since the epoch: a time or a duration, as `parse_start` takes them.
-
-    >>> parse_time("-1h", 3_600_500), parse_time("1970-01-01T00:00:01Z", 5000)
-    (500, 1000)
-
-    Raises:
-        ValueError: the text is no time.
-    """
-    try:
-        found = parse_start(text, now_ms)
-    except ValueError:
-        found = "latest"
-    if not isinstance(found, tuple):
-        raise ValueError(f"found {text!r}, {_TIME_EXPECTED}")
-    return found[1]
-
-
-def parse_past_time(text: str, now_ms: int) -> int:
-    """Returns what `parse_time` does, and also raises `ValueError` if the time is in the future."""
-    found = parse_time(text, now_ms)
-    if found > now_ms:
-        raise ValueError(f"found {text!r}, which is in the future, {_TIME_EXPECTED}")
-    return found
 
 
 def parse_seconds(text: str) -> float:
@@ -172,11 +58,6 @@ def parse_seconds(text: str) -> float:
     if not 0 < seconds <= 1e9:
         raise ValueError(f"found {text!r}, expected more than 0, such as 10 or 500ms")
     return seconds
-
-
-def now_ms() -> int:
-    """The current time, in ms since the epoch."""
-    return int(time.time() * 1000)
 
 
 # Kinds of arguments -------------------------------------------------------------------------------

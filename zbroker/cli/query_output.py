@@ -16,7 +16,7 @@ import duckdb
 from zbroker._util.text import escape_text
 from zbroker.cli import terminal
 from zbroker.cli.files.csv_output import text_cell
-from zbroker.cli.formatting import escape_json
+from zbroker.formats.escapes import escape_json
 from zbroker.history.statement import identifier, literal
 
 ROWS_AT_ONCE = 2048

@@ -30,8 +30,9 @@ from zbroker._util.readiness import wait_until_ready
 from zbroker._util.signals import STOP_SIGNALS, handling_signals, not_handled
 from zbroker._util.text import escape_text
 from zbroker.cli.errors import error_sentence
-from zbroker.cli.formatting import Row, align_table, escape_json, rich_table
+from zbroker.cli.formatting import Row, align_table, rich_table
 from zbroker.errors import ZBrokerError
+from zbroker.formats.escapes import escape_json
 
 if TYPE_CHECKING:
     from zbroker.client.records import GroupSummary, QueueDescription, TopicDescription, TransactionDescription

@@ -11,9 +11,9 @@ from datetime import datetime, timedelta, tzinfo
 from typing import TYPE_CHECKING, Any
 
 from zbroker._util.extras import missing_extra
-from zbroker._util.times import parse_zone
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import InvalidRequest
+from zbroker.formats.times import parse_zone
 from zbroker.history.locations import check_location
 from zbroker.security.keys import KeyOption
 from zbroker.units import parse_duration, parse_size

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from zbroker.cli.parsing import Start
 from zbroker.client.admin.operations import Operation, Result
 from zbroker.console.client import ConsoleClient, Fetched
 from zbroker.console.reading import aside, fetch_next
 from zbroker.errors import InvalidRequest, NotReady, OffsetOutOfRange, ZBrokerError
+from zbroker.formats.times import Start
 from zbroker.protocol.messages import ListOffsetsReply, Topic
 from zbroker.web.bookmarks import NONE, Gap, GapReason, Position
 from zbroker.web.spans import Entry, Span

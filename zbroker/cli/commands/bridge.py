@@ -18,20 +18,10 @@ import click
 
 from zbroker._util.service_reports import NAME_VARIABLE, REPORTS_VARIABLE, Wait, encode_report
 from zbroker.cli.errors import error_sentence
-from zbroker.cli.parsing import (
-    SECONDS,
-    START,
-    GroupName,
-    ParsedText,
-    TopicName,
-    WholeNumber,
-    client_options,
-    epilog,
-    now_ms,
-    parse_time,
-    unescape,
-)
+from zbroker.cli.parsing import SECONDS, START, GroupName, ParsedText, TopicName, WholeNumber, client_options, epilog
 from zbroker.cli.terminal import log_to_stderr, print_error, print_info
+from zbroker.formats.escapes import unescape
+from zbroker.formats.times import now_ms, parse_time
 from zbroker.units import parse_servers
 
 if TYPE_CHECKING:

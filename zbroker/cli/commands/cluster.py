@@ -25,18 +25,10 @@ from zbroker.cli.formatting import (
     format_timestamp,
     rich_table,
 )
-from zbroker.cli.parsing import (
-    SECONDS,
-    NodeName,
-    check_exclusive,
-    epilog,
-    json_option,
-    now_ms,
-    watch_option,
-    with_admin,
-)
+from zbroker.cli.parsing import SECONDS, NodeName, check_exclusive, epilog, json_option, watch_option, with_admin
 from zbroker.cli.terminal import on_terminal, print_info, print_json, print_json_line, print_table, watch
 from zbroker.errors import InvalidRequest, ZBrokerError
+from zbroker.formats.times import now_ms
 from zbroker.machines import count_machines, group_by_host
 
 if TYPE_CHECKING:

@@ -25,7 +25,6 @@ from zbroker.cli.parsing import (
     GroupName,
     LocalPath,
     ParsedText,
-    Start,
     TopicName,
     WholeNumber,
     check_exclusive,
@@ -34,15 +33,13 @@ from zbroker.cli.parsing import (
     choose_partitions,
     client_options,
     epilog,
-    now_ms,
     open_admin,
-    parse_past_time,
-    parse_start,
     partition_option,
     separator_option,
 )
 from zbroker.cli.terminal import log_to_stderr, on_terminal, print_error, print_info
 from zbroker.errors import DataDamaged, InvalidRecord, MemberFenced, RequestTimedOut, TopicChanged, ZBrokerError
+from zbroker.formats.times import Start, now_ms, parse_past_time, parse_start
 
 if TYPE_CHECKING:
     from zbroker import Admin, Consumer, Record

@@ -16,7 +16,6 @@ from zbroker.cli.formatting import align_facts, format_count, format_known, form
 from zbroker.cli.parsing import (
     START,
     GroupName,
-    Start,
     TopicName,
     WholeNumber,
     check_exclusive,
@@ -39,6 +38,7 @@ from zbroker.cli.terminal import (
 )
 from zbroker.client.catch_up import CatchUpEstimate, estimate_catch_up
 from zbroker.client.held_back import open_transaction
+from zbroker.formats.times import Start
 
 if TYPE_CHECKING:
     from zbroker import Admin

@@ -16,10 +16,11 @@ import click
 
 from zbroker._util.text import escape_text
 from zbroker.cli.errors import CommandGroup, check_system
-from zbroker.cli.formatting import escape_json, format_count, format_seconds, format_size, format_timestamp
+from zbroker.cli.formatting import format_count, format_seconds, format_size, format_timestamp
 from zbroker.cli.parsing import epilog, json_option
 from zbroker.cli.terminal import on_terminal, print_json, print_line
 from zbroker.errors import DataDamaged, DataFolderError, ZBrokerError
+from zbroker.formats.escapes import escape_json
 
 if TYPE_CHECKING:
     from zbroker.client.record_json import OutputRecord

@@ -23,7 +23,7 @@ import click
 from zbroker import units
 from zbroker.cli.errors import error_sentence, with_advice
 from zbroker.cli.files.options import check_file_options, file_options
-from zbroker.cli.formatting import escape_bytes, format_count, format_size
+from zbroker.cli.formatting import format_count, format_size
 from zbroker.cli.parsing import (
     SECONDS,
     ParsedText,
@@ -55,6 +55,7 @@ from zbroker.errors import (
     UnknownPartition,
     ZBrokerError,
 )
+from zbroker.formats.escapes import escape_bytes
 
 if TYPE_CHECKING:
     from zbroker import Producer

@@ -13,14 +13,8 @@ from pathlib import Path
 import click
 
 from zbroker.cli import terminal
-from zbroker.cli.parsing import (
-    LocalPath,
-    ParsedText,
-    check_exclusive,
-    client_options,
-    epilog,
-    now_ms,
-)
+from zbroker.cli.parsing import LocalPath, ParsedText, check_exclusive, client_options, epilog
+from zbroker.formats.times import now_ms
 from zbroker.history.locations import check_location
 from zbroker.units import parse_size
 
@@ -160,7 +154,7 @@ def _run_interruptibly(work: Callable[[], None], interrupt: Callable[[], None]) 
 
 def _read_time(option: str, text: str | None, time_zone: str | None) -> int | None:
     """Returns a time in ms. A time without a zone is in `--time-zone`."""
-    from zbroker._util.times import parse_zone
+    from zbroker.formats.times import parse_zone
     from zbroker.history.query import parse_time
 
     try:

@@ -22,7 +22,6 @@ from zbroker.cli.parsing import (
     START,
     NodeName,
     ParsedText,
-    Start,
     TopicName,
     WholeNumber,
     check_offset,
@@ -46,6 +45,7 @@ from zbroker.cli.terminal import (
     progress_bar,
 )
 from zbroker.errors import InvalidRequest, InvalidSetting, UnknownTopic
+from zbroker.formats.times import Start
 
 if TYPE_CHECKING:
     from zbroker import Admin

@@ -7,7 +7,8 @@ from typing import Any, TypeVar
 
 import click
 
-from zbroker.cli.parsing import ParsedText, WholeNumber, unescape
+from zbroker.cli.parsing import ParsedText, WholeNumber
+from zbroker.formats.escapes import unescape
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
@@ -24,7 +25,7 @@ def _time_format(text: str) -> str:
 
 
 def _time_zone(text: str) -> str:
-    from zbroker._util.times import parse_zone
+    from zbroker.formats.times import parse_zone
 
     parse_zone(text)
     return text

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 
-from zbroker._util.times import parse_zone
 from zbroker.cli.files.rows import DIGITS_AS_ZEROS, ReadOptions, shown
+from zbroker.formats.times import parse_zone
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
 
 UNITS = {"s": Decimal(1000), "ms": Decimal(1), "us": Decimal("0.001"), "ns": Decimal("0.000001")}

@@ -1,0 +1,1 @@
+"""How values, times and files are read and written."""
