@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from zbroker.cli.commands import produce
-from zbroker.cli.record_format import RecordSplitter
-from zbroker.cli.text_input import SurpriseFinder, TextDecoder
+from zbroker.formats.record_format import RecordSplitter
+from zbroker.formats.text_input import SurpriseFinder, TextDecoder
 
 LIMIT = 2000
 

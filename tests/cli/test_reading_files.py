@@ -11,10 +11,12 @@ from datetime import datetime
 
 import pytest
 
-from zbroker.cli.files import cells, columns, load, times
-from zbroker.cli.files.csv_input import CsvReader
-from zbroker.cli.files.rows import BadInput, ReadOptions
-from zbroker.cli.files.times import TimeReader
+from zbroker.cli import file_loading as load
+from zbroker.formats import cells, columns
+from zbroker.formats import row_times as times
+from zbroker.formats.csv_input import CsvReader
+from zbroker.formats.row_times import TimeReader
+from zbroker.formats.rows import BadInput, ReadOptions
 
 LIMIT = 4000
 NAMED = {"key_field": "sensor", "time_fields": ("time",)}

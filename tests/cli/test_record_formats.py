@@ -8,11 +8,11 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from zbroker.cli import record_format
 from zbroker.cli.formatting import escape_text
-from zbroker.cli.record_format import InputRecord, RecordSplitter, parse_json, split_keys
 from zbroker.client.records import Record
+from zbroker.formats import record_format
 from zbroker.formats.escapes import escape_bytes, escape_json
+from zbroker.formats.record_format import InputRecord, RecordSplitter, parse_json, split_keys
 
 HUGE = 1 << 30
 NAMES = st.text(st.characters(codec="utf-8"), max_size=10)

@@ -20,10 +20,10 @@ from zbroker.cli.commands.produce import (
     _send_all,
     _send_json,
 )
-from zbroker.cli.record_format import InputRecord, RecordSplitter
 from zbroker.client.logger import log
 from zbroker.client.producer.delivery import DeliveryGroup
 from zbroker.errors import DeliveryTimeout, MessageTooLarge, ZBrokerError
+from zbroker.formats.record_format import InputRecord, RecordSplitter
 
 LIMIT = 10_000
 LATE = DeliveryTimeout("too late", outcome_unknown=True)

@@ -8,9 +8,9 @@ import pytest
 from click.testing import CliRunner
 
 from zbroker.cli.errors import with_advice
-from zbroker.cli.record_format import find_surprise
 from zbroker.cli.root import cli
 from zbroker.errors import ServersUnreachable, UnknownTopic
+from zbroker.formats.record_format import find_surprise
 
 
 def said(line: str) -> str:

@@ -13,7 +13,7 @@ import pytest
 from support.tools import missing
 
 from zbroker import Admin, Consumer, InvalidRequest, InvalidTimestamp, Producer
-from zbroker.cli.files.csv_output import CsvWriter
+from zbroker.formats.csv_output import CsvWriter
 from zbroker.testing.nodes import running_node
 
 
@@ -84,7 +84,7 @@ def test_a_map_in_messagepack_has_its_fields_and_its_bytes():
 @pytest.mark.parametrize("texts", [PLAIN_VALUES, ["1.10", "-3"], ["true"]])
 def test_the_type_of_plain_values_in_parquet_is_always_text(texts, tmp_path):
     parquet = parquet_module()
-    from zbroker.cli.files.parquet_output import ParquetWriter
+    from zbroker.formats.parquet_output import ParquetWriter
 
     writer = ParquetWriter(tmp_path / "out.parquet", (), with_topic=False)
     writer(records(*map(str.encode, texts), None))
@@ -103,7 +103,7 @@ def test_flatten_gives_nested_fields_columns_and_loses_nothing():
 
 def test_parquet_has_doubles_for_failed_readings_and_nested_fields(tmp_path):
     parquet = parquet_module()
-    from zbroker.cli.files.parquet_output import ParquetWriter
+    from zbroker.formats.parquet_output import ParquetWriter
 
     writer = ParquetWriter(tmp_path / "out.parquet", (), with_topic=False, flatten=True)
     writer(records(b'{"a": {"c": 1.5}, "n": 1}', b'{"a": {"c": NaN}, "n": 2}', b'{"a": {"c": -Infinity}}', b"-3.5"))
@@ -127,7 +127,7 @@ def test_a_field_that_comes_too_late_is_named_once():
 
 def test_parquet_has_the_types_of_all_records_in_row_groups(tmp_path, monkeypatch):
     parquet = parquet_module()
-    from zbroker.cli.files import parquet_output
+    from zbroker.formats import parquet_output
 
     monkeypatch.setattr(parquet_output, "GROUP_CELLS", 20)
     writer = parquet_output.ParquetWriter(tmp_path / "out.parquet", (), with_topic=True)

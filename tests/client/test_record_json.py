@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 import msgspec
 import pytest
 
-from zbroker.client.record_json import fields_of, flatten, raw_object_in, raw_object_of
-from zbroker.console.fields import FieldReader
+from zbroker.formats.fields import FieldReader
+from zbroker.formats.record_json import fields_of, flatten, raw_object_in, raw_object_of
 
 OBJECTS = [
     (b'{"a": 1, "b": NaN}', {"a": 1, "b": math.nan}),

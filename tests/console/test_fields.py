@@ -9,10 +9,11 @@ import msgpack
 import pytest
 
 from zbroker.client.records import Record
-from zbroker.console import filters, forms
+from zbroker.console import forms
 from zbroker.console.query import Query
 from zbroker.console.views import to_json
 from zbroker.errors import InvalidRequest
+from zbroker.formats import filters
 
 OVEN = {
     "celsius": 90.5, "sensor": "oven-1", "id": 2**53 + 1, "on": True, "fault": None, "volts": "229.5",

@@ -15,7 +15,7 @@ import duckdb
 
 from zbroker._util.text import escape_text
 from zbroker.cli import terminal
-from zbroker.cli.files.csv_output import text_cell
+from zbroker.formats.csv_output import text_cell
 from zbroker.formats.escapes import escape_json
 from zbroker.history.statement import identifier, literal
 

@@ -15,10 +15,10 @@ from typing import Any, Literal, TypeVar
 import msgpack
 import msgspec
 
-from zbroker.client.record_json import decode_leniently
 from zbroker.client.records import Record
-from zbroker.console import fields
 from zbroker.errors import InvalidRequest
+from zbroker.formats import fields
+from zbroker.formats.record_json import decode_leniently
 
 PREVIEW_BYTES = 4 << 10
 KEY_PREVIEW_BYTES = 256

@@ -15,10 +15,10 @@ from typing import Annotated, Any
 import msgspec
 
 from zbroker.client.records import Record
-from zbroker.console import fields
 from zbroker.console.forms import preview, visible
 from zbroker.console.query import parse_number
 from zbroker.errors import InvalidRequest
+from zbroker.formats import fields
 
 BUCKETS = 800
 LINES_MAX = 50

@@ -10,10 +10,10 @@ import msgspec
 
 from zbroker.client.producer.partitioner import partition_of
 from zbroker.client.records import Record
-from zbroker.console.fields import MISSING, FieldReader, flatten, look_up
-from zbroker.console.filters import parse_filter
 from zbroker.console.forms import to_bytes, visible
 from zbroker.errors import InvalidRequest, UnknownPartition
+from zbroker.formats.fields import MISSING, FieldReader, flatten, look_up
+from zbroker.formats.filters import parse_filter
 
 POSITIONS_MAX = 4096
 

@@ -13,13 +13,13 @@ from typing import Any, TypeVar
 import msgspec
 
 from zbroker.client.held_back import open_transaction
-from zbroker.client.record_json import record_to_json
 from zbroker.client.records import Record
 from zbroker.console.client import ConsoleClient, Fetched
 from zbroker.console.query import Positions, Query, format_positions, parse_number, parse_positions
 from zbroker.console.search import FETCH_BYTES_MAX, FETCH_BYTES_MIN, Scan, Search
 from zbroker.console.tail import Tail
 from zbroker.errors import DataDamaged, NotReady, OffsetOutOfRange
+from zbroker.formats.record_json import record_to_json
 from zbroker.protocol.messages import Topic
 
 T = TypeVar("T")

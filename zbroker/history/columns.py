@@ -13,8 +13,8 @@ import msgspec
 import pyarrow as pa
 
 from zbroker._util.text import escape_text
-from zbroker.client.record_json import VALUE
-from zbroker.client.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, kind_of, schema_types, text_of
+from zbroker.formats.record_json import VALUE
+from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, kind_of, schema_types, text_of
 from zbroker.protocol.messages import TopicSchema
 
 ColumnType = Literal["double", "integer", "boolean", "text", "json"]

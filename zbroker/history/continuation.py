@@ -10,8 +10,8 @@ import pyarrow as pa
 
 from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.positions import Position, digest_of, find_resumption, furthest, position_after
-from zbroker.client.record_table import as_text
 from zbroker.client.records import Record
+from zbroker.formats.record_table import as_text
 from zbroker.history.archive import TopicFiles
 from zbroker.history.files import DataFile
 

@@ -17,9 +17,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from zbroker._util.text import format_count
-from zbroker.client.record_json import UNREADABLE, VALUE, escaped_text
-from zbroker.client.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, as_text, fields_of
 from zbroker.client.records import Record
+from zbroker.formats.record_json import UNREADABLE, VALUE, escaped_text
+from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, as_text, fields_of
 from zbroker.history.columns import (
     ARROW_TYPES,
     COLUMNS_MAX,

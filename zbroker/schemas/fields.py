@@ -12,7 +12,7 @@ ColumnType = Literal["boolean", "integer", "float", "text", "time", "date", "jso
 """`time` and `date` are text in the format of RFC 3339. `json` is an array, an object, or one of several types."""
 
 WHOLE_VALUE = "_value"
-"""The field of a value that is no object, as in `zbroker.client.record_json`."""
+"""The field of a value that is no object, as in `zbroker.formats.record_json`."""
 
 _ALL_TYPES = frozenset(("null", "boolean", "integer", "float", "text", "time", "date", "array", "object"))
 _BY_NAME = {"number": {"integer", "float"}, "string": {"text", "time", "date"}}

@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from zbroker.cli.files.csv_output import CsvWriter
-from zbroker.client.record_table import fields_of
 from zbroker.errors import InvalidRequest
+from zbroker.formats.csv_output import CsvWriter
+from zbroker.formats.record_table import fields_of
 from zbroker.web.bookmarks import Gap, Position
 from zbroker.web.cursors import Cursor, for_each, locate, partitions_of
 from zbroker.web.login import Login

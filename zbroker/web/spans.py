@@ -9,11 +9,11 @@ from typing import Any
 
 import msgspec
 
-from zbroker.cli.record_format import DEPTH_MAX, is_deeper
-from zbroker.client.record_json import UNREADABLE, VALUE, fields_of, to_text
 from zbroker.client.records import Record
-from zbroker.console.fields import FieldReader
-from zbroker.console.filters import parse_filter
+from zbroker.formats.fields import FieldReader
+from zbroker.formats.filters import parse_filter
+from zbroker.formats.record_format import DEPTH_MAX, is_deeper
+from zbroker.formats.record_json import UNREADABLE, VALUE, fields_of, to_text
 from zbroker.web.bookmarks import Gap, Position
 
 CONVERTED_BYTES_MAX = 1 << 20

@@ -5,8 +5,6 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from zbroker.cli.record_format import InputRecord
-from zbroker.cli.text_input import JsonReader
 from zbroker.client.aio.producer import AsyncDelivery
 from zbroker.client.records import RecordMetadata
 from zbroker.console.reading import aside
@@ -20,6 +18,8 @@ from zbroker.errors import (
     Overloaded,
     ZBrokerError,
 )
+from zbroker.formats.record_format import InputRecord
+from zbroker.formats.text_input import JsonReader
 from zbroker.web import misfits
 from zbroker.web.bodies import BODY_BYTES_MAX
 from zbroker.web.login import Login

@@ -16,7 +16,7 @@ from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-from zbroker.client.record_json import NAME_MAX, VALUE, fields_of, flatten, rename_reserved
+from zbroker.formats.record_json import NAME_MAX, VALUE, fields_of, flatten, rename_reserved
 
 if TYPE_CHECKING:
     from zbroker import Record

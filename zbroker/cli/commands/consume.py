@@ -43,8 +43,8 @@ from zbroker.formats.times import Start, now_ms, parse_past_time, parse_start
 
 if TYPE_CHECKING:
     from zbroker import Admin, Consumer, Record
-    from zbroker.cli.record_format import FormatRecords
     from zbroker.client.records import PartitionDescription
+    from zbroker.formats.record_format import FormatRecords
     from zbroker.protocol.messages import Isolation, TopicSchema
 
 POLL_TIMEOUT_S = 1.0
@@ -256,7 +256,7 @@ def _naming_unreadable_records(group: str | None) -> Iterator[None]:
 
 
 def _choose_format(separator: bytes | None, null: bool, as_json: bool, form: str | None) -> FormatRecords:
-    from zbroker.cli import record_format
+    from zbroker.formats import record_format
 
     if as_json:
         return record_format.as_json_lines(terminal=on_terminal())
@@ -276,7 +276,7 @@ def _may_be_several(topics: Sequence[str]) -> bool:
 
 @contextmanager
 def _to_csv(fields: Sequence[str], with_topic: bool, flatten: bool) -> Iterator[FormatRecords]:
-    from zbroker.cli.files.csv_output import CsvWriter
+    from zbroker.formats.csv_output import CsvWriter
 
     warn = partial(print_error, kind="warning")
     writer = CsvWriter(
@@ -296,7 +296,7 @@ def _to_parquet(
     path: Path, fields: Sequence[str], with_topic: bool, flatten: bool, schemas: Iterable[TopicSchema | None]
 ) -> Iterator[FormatRecords]:
     try:
-        from zbroker.cli.files.parquet_output import ParquetWriter, TooManyColumns
+        from zbroker.formats.parquet_output import ParquetWriter, TooManyColumns
     except ImportError:
         raise click.ClickException(missing_extra("--parquet", "arrow")) from None
     if str(path) == "-" or not path.parent.is_dir() or (path.exists() and not path.is_file()):

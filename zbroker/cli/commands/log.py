@@ -23,7 +23,7 @@ from zbroker.errors import DataDamaged, DataFolderError, ZBrokerError
 from zbroker.formats.escapes import escape_json
 
 if TYPE_CHECKING:
-    from zbroker.client.record_json import OutputRecord
+    from zbroker.formats.record_json import OutputRecord
     from zbroker.log.comparison import Comparison
     from zbroker.log.segment import DamagedRange
     from zbroker.log.storage import Files
@@ -164,8 +164,8 @@ def _read_records(
     folder: LogFolder, files: Files, segment: str, found: ScannedBatch | DamagedRange, outcome: str
 ) -> list[OutputRecord] | str:
     """A batch's records as `consume --json` writes them, or a sentence that says why they cannot be read."""
-    from zbroker.client.record_json import record_to_json
     from zbroker.client.records import Record
+    from zbroker.formats.record_json import record_to_json
     from zbroker.log.segment import DamagedRange
     from zbroker.protocol.batch import decode_records
     from zbroker.protocol.markers import plain_header

@@ -22,7 +22,7 @@ import click
 
 from zbroker import units
 from zbroker.cli.errors import error_sentence, with_advice
-from zbroker.cli.files.options import check_file_options, file_options
+from zbroker.cli.file_options import check_file_options, file_options
 from zbroker.cli.formatting import format_count, format_size
 from zbroker.cli.parsing import (
     SECONDS,
@@ -59,8 +59,8 @@ from zbroker.formats.escapes import escape_bytes
 
 if TYPE_CHECKING:
     from zbroker import Producer
-    from zbroker.cli.record_format import InputRecord, RecordSplitter
     from zbroker.client.producer.delivery import Delivery, DeliveryGroup
+    from zbroker.formats.record_format import InputRecord, RecordSplitter
 
 READ_SIZE = 1 << 20
 
@@ -220,8 +220,8 @@ def produce(
     check_file_options(how, is_csv=as_csv, is_jsonl=jsonl)
     check_separator(separator, null)
     from zbroker import Producer, job_headers
-    from zbroker.cli.record_format import RecordSplitter
-    from zbroker.cli.text_input import TextDecoder
+    from zbroker.formats.record_format import RecordSplitter
+    from zbroker.formats.text_input import TextDecoder
 
     headers = job_headers(**(delay or not_before or {}))
     log_to_stderr()
@@ -334,8 +334,8 @@ def _send_all(
 
 
 def _send_file(sender: RecordSender, how: dict[str, Any], is_csv: bool, show: ShowProgress) -> None:
-    from zbroker.cli.files.load import load
-    from zbroker.cli.files.rows import BadInput, ReadOptions
+    from zbroker.cli.file_loading import load
+    from zbroker.formats.rows import BadInput, ReadOptions
 
     total = _stdin_size()
 
@@ -349,7 +349,7 @@ def _send_file(sender: RecordSender, how: dict[str, Any], is_csv: bool, show: Sh
 
 
 def _warn_of_surprises() -> Callable[[bytes], bytes]:
-    from zbroker.cli.text_input import SurpriseFinder
+    from zbroker.formats.text_input import SurpriseFinder
 
     finder = SurpriseFinder()
 
@@ -368,7 +368,7 @@ def _choose_format(separator: bytes | None, *, text: bool = False) -> SendRecord
 
 def _send_text(send: SendRecords, separator: bytes, sender: RecordSender, number: int, lines: list[bytes]) -> None:
     """Sends the lines that are not blank. Each of several joined files may begin with a byte order mark."""
-    from zbroker.cli.record_format import BOM, find_non_utf8
+    from zbroker.formats.record_format import BOM, find_non_utf8
 
     lines = [line.removeprefix(BOM) for line in lines]
     start = 0
@@ -388,7 +388,7 @@ def _send_values(sender: RecordSender, number: int, records: list[bytes]) -> Non
 
 
 def _send_keyed(separator: bytes, sender: RecordSender, number: int, records: list[bytes]) -> None:
-    from zbroker.cli.record_format import split_keys
+    from zbroker.formats.record_format import split_keys
 
     keys, values, bad = split_keys(records, separator)
     if b'\n"' in b"\n".join([b"", *keys]) or keys[:1] == [b"sep="]:
@@ -411,7 +411,7 @@ def _send_keyed(separator: bytes, sender: RecordSender, number: int, records: li
 
 def _send_json(source: BinaryIO, sender: RecordSender, longest: int, advance: Advance) -> None:
     """Sends the whole input of `--json`. `longest` is the most bytes of a record's JSON."""
-    from zbroker.cli.text_input import JsonReader
+    from zbroker.formats.text_input import JsonReader
 
     reader = JsonReader(longest)
     read: Callable[[int], bytes] = getattr(source, "read1", source.read)
@@ -500,7 +500,7 @@ class RecordSender:
                 raise
             self._in_flight.append((numbers, delivery))
             return
-        from zbroker.cli.record_format import InputRecord
+        from zbroker.formats.record_format import InputRecord
 
         # One by one: if a record is refused, `send_many` does not say which.
         for at, number in enumerate(numbers):

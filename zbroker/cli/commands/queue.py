@@ -263,7 +263,7 @@ def _as_json(job: JobDescription, record: PayloadRecord | None) -> dict[str, Any
     """A record that cannot be read has no fields, since a null would be a tombstone."""
     from msgspec.structs import asdict
 
-    from zbroker.client.record_json import to_text
+    from zbroker.formats.record_json import to_text
 
     if record is None:
         return asdict(job)

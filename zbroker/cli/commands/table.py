@@ -57,7 +57,7 @@ def _get(opened: KeyValueTable, name: str) -> Record:
 
 def _print(records: Iterable[Record], as_json: bool, separator: bytes | None) -> None:
     """Writes a line for each record. A deleted key stands alone, since `KEY=` is an empty value."""
-    from zbroker.cli.record_format import as_json_lines, as_lines, with_format
+    from zbroker.formats.record_format import as_json_lines, as_lines, with_format
 
     escaped = terminal.on_terminal()
     line = as_json_lines(terminal=escaped) if as_json else as_lines(separator, b"\n", terminal=escaped)

@@ -9,10 +9,10 @@ from itertools import chain
 from typing import BinaryIO, Protocol
 
 from zbroker._util.readiness import wait_until_ready
-from zbroker.cli.files.csv_input import CsvReader
-from zbroker.cli.files.json_input import JsonLinesReader
-from zbroker.cli.files.rows import BadInput, ReadOptions, Rows
-from zbroker.cli.files.text import read_text
+from zbroker.formats.csv_input import CsvReader
+from zbroker.formats.file_text import read_text
+from zbroker.formats.json_input import JsonLinesReader
+from zbroker.formats.rows import BadInput, ReadOptions, Rows
 
 READ_SIZE = 1 << 18
 PIPE_CHECKED = 4 << 20

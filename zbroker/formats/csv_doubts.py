@@ -10,9 +10,9 @@ import re
 from collections.abc import Sequence
 from itertools import takewhile
 
-from zbroker.cli.files.cells import MISSING, NUMBERS, Kind, kind_of
-from zbroker.cli.files.csv_sample import Row, filled, is_data, is_time, is_value, recurs
-from zbroker.cli.files.rows import BadInput, ReadOptions, folded, shown
+from zbroker.formats.cells import MISSING, NUMBERS, Kind, kind_of
+from zbroker.formats.csv_sample import Row, filled, is_data, is_time, is_value, recurs
+from zbroker.formats.rows import BadInput, ReadOptions, folded, shown
 
 _WORD = re.compile(r'"[^"]*"|[^ \n]+')
 _TIME_NAME = re.compile("(?<![a-z])(time|date|zeit|uhrzeit|datum|hh|yy)", re.IGNORECASE)

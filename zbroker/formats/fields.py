@@ -14,8 +14,8 @@ from typing import Any
 
 import msgspec
 
-from zbroker.client import record_json
-from zbroker.client.record_json import MESSAGEPACK_MAPS, UNREADABLE, VALUE, decode_leniently, escaped_text
+from zbroker.formats import record_json
+from zbroker.formats.record_json import MESSAGEPACK_MAPS, UNREADABLE, VALUE, decode_leniently, escaped_text
 
 DECODED_BYTES_MAX = 256 << 10
 """Of a larger value only the wanted fields are decoded, up to this size each: every few bytes can become an object."""

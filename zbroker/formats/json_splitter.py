@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from zbroker._util.encodings import ODD_SPACES
-from zbroker.cli.files.rows import shown
+from zbroker.formats.rows import shown
 
 _BETWEEN = re.compile(rf"(?:[\s,\x1e\ufeff]|{ODD_SPACES.pattern})*+")
 _ODD_INDENT = re.compile(rf"(?<=\n)(?:[ \t\ufeff]|{ODD_SPACES.pattern})++")

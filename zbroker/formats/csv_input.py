@@ -8,11 +8,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
-from zbroker.cli.files import columns
-from zbroker.cli.files.columns import Column, unprotected
-from zbroker.cli.files.csv_layout import INDEX, SAMPLE_LINES, Layout, find_layout, skip
-from zbroker.cli.files.rows import BadInput, Note, ReadOptions, Rows, find_field, folded, shown
-from zbroker.cli.files.times import TimeReader
+from zbroker.formats import columns
+from zbroker.formats.columns import Column, unprotected
+from zbroker.formats.csv_layout import INDEX, SAMPLE_LINES, Layout, find_layout, skip
+from zbroker.formats.row_times import TimeReader
+from zbroker.formats.rows import BadInput, Note, ReadOptions, Rows, find_field, folded, shown
 from zbroker.schemas.fields import ColumnType, schema_fields
 
 if TYPE_CHECKING:

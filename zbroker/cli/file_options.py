@@ -19,7 +19,7 @@ _DELIMITER_NAMES = {"tab": "\t", "space": " "}
 
 
 def _time_format(text: str) -> str:
-    from zbroker.cli.files.times import check_format
+    from zbroker.formats.row_times import check_format
 
     return check_format(text)
 

@@ -9,11 +9,11 @@ from datetime import datetime, timedelta
 import msgspec
 
 from zbroker._util.text import escape_text
-from zbroker.cli.files.cells import FORMULA
-from zbroker.cli.files.rows import Note, shown
-from zbroker.client.record_json import VALUE, RawFields
-from zbroker.client.record_table import OWN_COLUMNS, as_text, fields_of, text_of
 from zbroker.client.records import Record
+from zbroker.formats.cells import FORMULA
+from zbroker.formats.record_json import VALUE, RawFields
+from zbroker.formats.record_table import OWN_COLUMNS, as_text, fields_of, text_of
+from zbroker.formats.rows import Note, shown
 
 WARNINGS_MAX = 20
 

@@ -10,10 +10,10 @@ from dataclasses import replace
 from itertools import pairwise, takewhile
 from typing import NamedTuple
 
-from zbroker.cli.files.cells import Kind, kind_of
-from zbroker.cli.files.csv_doubts import is_above_values, refuse_spaces, rows_in_doubt
-from zbroker.cli.files.csv_sample import Row, filled, is_data, is_value, read_rows, recurs
-from zbroker.cli.files.rows import BadInput, ReadOptions, folded, shown
+from zbroker.formats.cells import Kind, kind_of
+from zbroker.formats.csv_doubts import is_above_values, refuse_spaces, rows_in_doubt
+from zbroker.formats.csv_sample import Row, filled, is_data, is_value, read_rows, recurs
+from zbroker.formats.rows import BadInput, ReadOptions, folded, shown
 
 DELIMITERS = "\t;|,"
 """Where two fit equally well, the earlier wins: a comma is the likeliest to be part of a cell."""

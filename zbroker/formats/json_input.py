@@ -9,9 +9,9 @@ from operator import attrgetter
 
 import msgspec
 
-from zbroker.cli.files.json_splitter import Pieces, Splitter
-from zbroker.cli.files.rows import ReadOptions, Rows, find_field, shown
-from zbroker.cli.files.times import TimeReader
+from zbroker.formats.json_splitter import Pieces, Splitter
+from zbroker.formats.row_times import TimeReader
+from zbroker.formats.rows import ReadOptions, Rows, find_field, shown
 
 _fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _text_of = msgspec.json.Decoder(str).decode

@@ -17,8 +17,8 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from zbroker.client.record_table import OWN_COLUMNS, as_text, fields_of, kind_of, schema_types, text_of
 from zbroker.client.records import Record
+from zbroker.formats.record_table import OWN_COLUMNS, as_text, fields_of, kind_of, schema_types, text_of
 from zbroker.protocol.messages import TopicSchema
 
 GROUP_CELLS, GROUP_BYTES = 250_000, 16 << 20

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 
-from zbroker.cli.files.rows import DIGITS_AS_ZEROS, ReadOptions, shown
+from zbroker.formats.rows import DIGITS_AS_ZEROS, ReadOptions, shown
 from zbroker.formats.times import parse_zone
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
 

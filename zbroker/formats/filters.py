@@ -18,8 +18,8 @@ from datetime import UTC
 from functools import lru_cache
 from typing import Any, NamedTuple, NoReturn
 
-from zbroker.console.fields import MISSING, NAME_MAX, as_number, as_time, look_up, parse_time
 from zbroker.errors import InvalidRequest
+from zbroker.formats.fields import MISSING, NAME_MAX, as_number, as_time, look_up, parse_time
 
 LENGTH_MAX, LITERALS_MAX, DEPTH_MAX = 2000, 50, 16
 KEY = "@key"

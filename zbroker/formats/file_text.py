@@ -7,8 +7,8 @@ import re
 from collections.abc import Iterable, Iterator
 from itertools import chain
 
-from zbroker.cli.files.rows import BadInput, Note
-from zbroker.cli.text_input import TextDecoder
+from zbroker.formats.rows import BadInput, Note
+from zbroker.formats.text_input import TextDecoder
 
 _OTHER_FILES = {
     b"PK\x03\x04": "a workbook or a ZIP archive; save the sheet as CSV, or unpack it",

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
-from zbroker.client import record_json
-from zbroker.client.record_json import MESSAGEPACK_MAPS, UNREADABLE, VALUE, RawFields, escaped_text
 from zbroker.client.records import Record
+from zbroker.formats import record_json
+from zbroker.formats.record_json import MESSAGEPACK_MAPS, UNREADABLE, VALUE, RawFields, escaped_text
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.fields import ColumnType, column_types, schema_fields
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from zbroker.cli.files.cells import (
+from zbroker.formats.cells import (
     FORMULA,
     INFINITE,
     MARKS,
@@ -25,7 +25,7 @@ from zbroker.cli.files.cells import (
     kind_of,
     number_kind_of,
 )
-from zbroker.cli.files.rows import DIGITS_AS_ZEROS, Note, shown
+from zbroker.formats.rows import DIGITS_AS_ZEROS, Note, shown
 
 _MEASURED = re.compile(r"^[-+]|[.,]|[eE][-+]")
 """In a number: what no serial number has."""

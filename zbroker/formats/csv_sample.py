@@ -7,7 +7,7 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from zbroker.cli.files.cells import NUMBERS, Kind, kind_of
+from zbroker.formats.cells import NUMBERS, Kind, kind_of
 
 _DATE = re.compile(r"\d{1,4}[-/.]\d\d?[-/.]\d{1,4}\b|\d\d?:\d\d")
 _LABEL = re.compile(r"[1-9][0-9]*[-.]")

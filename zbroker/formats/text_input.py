@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from itertools import chain
 
 from zbroker._util.encodings import detect_encoding
-from zbroker.cli.files.json_splitter import Pieces, Splitter
-from zbroker.cli.record_format import InputRecord, find_surprise, parse_json
+from zbroker.formats.json_splitter import Pieces, Splitter
+from zbroker.formats.record_format import InputRecord, find_surprise, parse_json
 
 FIRST_LINE_MAX = 4096
 """Bytes of the first line that are looked at for surprises."""

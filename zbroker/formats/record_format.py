@@ -14,9 +14,9 @@ from typing import Any
 import msgspec
 
 from zbroker._util.encodings import detect_encoding
-from zbroker.client.record_json import Text, record_to_json
 from zbroker.client.records import Headers, Record
 from zbroker.formats.escapes import escape_bytes, escape_json, unescape
+from zbroker.formats.record_json import Text, record_to_json
 
 BOM = b"\xef\xbb\xbf"
 """UTF-8's byte order mark, with which some programs begin a file."""
