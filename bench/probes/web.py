@@ -46,7 +46,7 @@ def serve_empty_route(port: int, *, with_c_extensions: bool) -> None:
     from starlette.responses import Response
     from starlette.routing import Route
 
-    from zbroker.console.http_server import HttpServer, open_listener
+    from zbroker.serving.http_server import HttpServer, open_listener
     from zbroker.web.connection import WebConnection
 
     async def empty(request: Request) -> Response:

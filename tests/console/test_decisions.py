@@ -20,9 +20,10 @@ from zbroker.client.records import (
 )
 from zbroker.console.access import IDLE_S, VISITS_MAX, Visits
 from zbroker.console.forms import PREVIEW_BYTES, detail_of
-from zbroker.console.search import ROWS_MAX, Chunk, Scan, Search
+from zbroker.console.search import ROWS_MAX, Scan, Search
 from zbroker.console.tail import Tail
 from zbroker.console.views import ClusterView, GroupsView, RateMeter, to_json
+from zbroker.serving.chunk import Chunk
 
 
 def record(partition: int, offset: int, timestamp: int = 0, value: bytes | None = b"") -> Record:

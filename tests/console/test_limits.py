@@ -11,10 +11,11 @@ from console.visitors import PATIENCE, Visitor
 
 from zbroker import Producer
 from zbroker.client.records import TopicPartition
-from zbroker.console import client, connection, forms
+from zbroker.console import forms
 from zbroker.protocol import messages
 from zbroker.protocol.batch import encode_batch, read_header, stamp
 from zbroker.protocol.chunks import HEADERS_MAX, Batch
+from zbroker.serving import client, connection
 
 COSTLY = {
     "deep MessagePack": b"\x91" * 400 + b"\xdc" + (31_000).to_bytes(2) + bytes(31_000),

@@ -11,8 +11,8 @@ from zbroker.client.admin.operations import VoterAction
 from zbroker.client.aio.producer import AsyncProducer
 from zbroker.console.client import CLIENT_ID, ConsoleClient
 from zbroker.console.forms import STRUCTURE_BYTES_MAX, Encoding, to_bytes
-from zbroker.console.query import parse_number
 from zbroker.errors import InvalidRequest
+from zbroker.serving.parameters import parse_number
 from zbroker.topics import check_name, parse_settings
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]

@@ -35,9 +35,8 @@ from zbroker.console.access import Visit, Visits
 from zbroker.console.actions import ACTIONS, Name
 from zbroker.console.client import Clients
 from zbroker.console.feed import Feed, Subscription, problem_of
-from zbroker.console.http_server import client_gone
 from zbroker.console.plot import PlotQuery
-from zbroker.console.query import Query, parse_number
+from zbroker.console.query import Query
 from zbroker.console.views import to_json
 from zbroker.errors import (
     ClusterMismatch,
@@ -49,6 +48,8 @@ from zbroker.errors import (
     ZBrokerError,
 )
 from zbroker.security.keys import KeyFile, parse_key
+from zbroker.serving.http_server import client_gone
+from zbroker.serving.parameters import parse_number
 from zbroker.topics import SETTINGS
 
 T = TypeVar("T")

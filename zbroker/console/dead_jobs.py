@@ -8,8 +8,9 @@ from typing import Any
 
 from zbroker.console.client import ConsoleClient
 from zbroker.console.forms import KEY_PREVIEW_BYTES, Row, preview, visible
-from zbroker.console.reading import Emit, aside, read_one
+from zbroker.console.reading import Emit, read_one
 from zbroker.errors import ZBrokerError
+from zbroker.serving.reading import aside
 
 JOBS_MAX = 100
 READING_S = 1.0

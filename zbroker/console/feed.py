@@ -38,7 +38,7 @@ from zbroker.console.dead_jobs import DeadJobs
 from zbroker.console.plot import PlotQuery
 from zbroker.console.plot_reader import PlotReader
 from zbroker.console.query import Query, parse_positions
-from zbroker.console.reading import TAIL_PARTITIONS_MAX, TailReader, event_id, open_scans, read_page, together
+from zbroker.console.reading import TailReader, event_id, open_scans, read_page
 from zbroker.console.users import describe_clients
 from zbroker.console.views import ClusterView, GroupsView, RateMeter, to_json
 from zbroker.errors import (
@@ -51,6 +51,7 @@ from zbroker.errors import (
     ZBrokerError,
 )
 from zbroker.protocol.messages import Topic, User
+from zbroker.serving.reading import TAIL_PARTITIONS_MAX, together
 from zbroker.streams.admin import AppAdmin
 from zbroker.streams.topology import internal_topic, is_app_topic
 from zbroker.streams.worker.registry import REGISTRY

@@ -16,9 +16,9 @@ import msgspec
 
 from zbroker.client.records import Record
 from zbroker.console.forms import preview, visible
-from zbroker.console.query import parse_number
 from zbroker.errors import InvalidRequest
 from zbroker.formats import fields
+from zbroker.serving.parameters import parse_number
 
 BUCKETS = 800
 LINES_MAX = 50

@@ -9,12 +9,14 @@ from functools import partial
 import msgspec
 
 from zbroker.client.records import Record
-from zbroker.console.client import ConsoleClient, Fetched
+from zbroker.console.client import ConsoleClient
 from zbroker.console.plot import Plot, PlotQuery, choices_in, with_defaults
 from zbroker.console.query import Query
-from zbroker.console.reading import FETCHES_MAX, TAIL_PARTITIONS_MAX, Emit, aside, fetch_next, together
+from zbroker.console.reading import FETCHES_MAX, Emit
 from zbroker.console.search import FETCH_BYTES_MAX, FETCH_BYTES_MIN
 from zbroker.protocol.messages import Topic
+from zbroker.serving.client import Fetched
+from zbroker.serving.reading import TAIL_PARTITIONS_MAX, aside, fetch_next, together
 
 UPDATE_S = 0.5
 SAMPLE_RECORDS = 50

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from itertools import islice
 from typing import Annotated, Literal
 
@@ -14,6 +13,7 @@ from zbroker.console.forms import to_bytes, visible
 from zbroker.errors import InvalidRequest, UnknownPartition
 from zbroker.formats.fields import MISSING, FieldReader, flatten, look_up
 from zbroker.formats.filters import parse_filter
+from zbroker.serving.parameters import parse_number
 
 POSITIONS_MAX = 4096
 
@@ -102,13 +102,6 @@ def _contains(record: Record, part: bytes) -> bool:
     return bool(record.headers) and any(
         part in b"%b=%b" % (name.encode(), value or b"") for name, value in record.headers
     )
-
-
-def parse_number(text: str, what: str) -> int:
-    """An offset, a time or a partition's number. Raises `InvalidRequest`."""
-    if not re.fullmatch(r"[0-9]{1,19}", text) or int(text) >= 2**63:
-        raise InvalidRequest(f"{what}: found {text[:40]!r}, expected a whole number from 0 on")
-    return int(text)
 
 
 def parse_positions(text: str) -> Positions:

@@ -4,55 +4,35 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from time import monotonic
-from typing import Any, TypeVar
 
 import msgspec
 
 from zbroker.client.held_back import open_transaction
 from zbroker.client.records import Record
-from zbroker.console.client import ConsoleClient, Fetched
-from zbroker.console.query import Positions, Query, format_positions, parse_number, parse_positions
+from zbroker.console.client import ConsoleClient
+from zbroker.console.query import Positions, Query, format_positions, parse_positions
 from zbroker.console.search import FETCH_BYTES_MAX, FETCH_BYTES_MIN, Scan, Search
 from zbroker.console.tail import Tail
-from zbroker.errors import DataDamaged, NotReady, OffsetOutOfRange
+from zbroker.errors import DataDamaged, OffsetOutOfRange
 from zbroker.formats.record_json import record_to_json
 from zbroker.protocol.messages import Topic
+from zbroker.serving.client import Fetched
+from zbroker.serving.parameters import parse_number
+from zbroker.serving.reading import aside, fetch_next, together
 
-T = TypeVar("T")
 Emit = Callable[..., Awaitable[None]]
 """Sends a page an event: its name, its data, and optionally its id."""
 
 FETCHES_MAX = 8
 """Partitions that a search reads at a time."""
-TAIL_PARTITIONS_MAX = 512
-"""Each has a fetch that waits, and a node takes 1000 requests of a client at a time."""
 SAMPLE_RECORDS, SAMPLE_BYTES = 20, 32 << 10
 """Of the records in which a misspelt field is looked for."""
 PROGRESS_S = 0.25
 GATHER_S = 0.1
 """How long before a tail's next update its partitions are fetched again."""
-
-
-_decoder = ThreadPoolExecutor(1, "zbroker-console-records")
-
-
-async def aside(work: Callable[[], T]) -> T:
-    """Does work on records beside the event loop. One piece at a time, so that only one is decoded in memory."""
-    return await asyncio.get_running_loop().run_in_executor(_decoder, work)
-
-
-async def together(coroutines: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-    """The results of coroutines that run side by side. The first error cancels the others, and is raised."""
-    try:
-        async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(coroutine) for coroutine in coroutines]
-    except ExceptionGroup as errors:
-        raise errors.exceptions[0] from None
-    return [task.result() for task in tasks]
 
 
 async def open_scans(client: ConsoleClient, topic: Topic, query: Query, partitions: list[int]) -> list[Scan]:
@@ -68,16 +48,6 @@ async def open_scans(client: ConsoleClient, topic: Topic, query: Query, partitio
         return scan
 
     return await together(map(open_scan, partitions))
-
-
-async def fetch_next(client: ConsoleClient, topic: Topic, partition: int, offset: int, size: int) -> Fetched:
-    """Fetches at an offset that is known to be committed. A new leader may not know that yet."""
-    deadline = monotonic() + client.timeout
-    while monotonic() < deadline:
-        fetched = await client.fetch(topic, partition, offset, size, wait=True)
-        if fetched.has_offsets:
-            return fetched
-    raise NotReady(f"the leader of partition {partition} does not serve offset {offset} yet")
 
 
 async def read_page(client: ConsoleClient, topic: Topic, query: Query, scans: list[Scan], emit: Emit) -> None:

@@ -12,23 +12,14 @@ from __future__ import annotations
 import heapq
 from collections import Counter
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any
 
 from zbroker.client.records import Record
 from zbroker.console.forms import Row, row_of
+from zbroker.serving.chunk import Chunk
 
 ROWS_MAX = 200
 FETCH_BYTES_MIN, FETCH_BYTES_MAX = 32 << 10, 1 << 20
-
-
-class Chunk(NamedTuple):
-    """The result of one fetch. `size` is in bytes, and `problem` says why the offsets could not be read."""
-
-    records: list[Record]
-    next_offset: int
-    high_watermark: int
-    size: int = 0
-    problem: str = ""
 
 
 class Scan:

@@ -11,8 +11,8 @@ from zbroker.client.admin.admin import Admin
 from zbroker.console.access import Visits
 from zbroker.console.app import Console, ConsoleSettings
 from zbroker.console.client import CLIENT_ID, Clients
-from zbroker.console.http_server import HttpServer, TlsFiles, open_listener
 from zbroker.errors import ConfigError, KeyRefused
+from zbroker.serving.http_server import HttpServer, TlsFiles, open_listener
 from zbroker.units import Address
 
 

@@ -11,7 +11,8 @@ from typing import NamedTuple
 from zbroker.client.records import Record
 from zbroker.console.forms import Row, row_of
 from zbroker.console.query import Positions
-from zbroker.console.search import ROWS_MAX, Chunk
+from zbroker.console.search import ROWS_MAX
+from zbroker.serving.chunk import Chunk
 
 
 class Update(NamedTuple):

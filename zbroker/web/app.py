@@ -19,11 +19,11 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from zbroker._util.http_hosts import is_known_host
 from zbroker.client.topic_patterns import is_pattern
-from zbroker.console.reading import aside
 from zbroker.errors import Forbidden, InvalidRequest, ServersUnreachable, ShuttingDown, ZBrokerError
 from zbroker.formats.record_format import InputRecord
 from zbroker.formats.times import now_ms
 from zbroker.security.keys import KeyFile
+from zbroker.serving.reading import aside
 from zbroker.topics import check_name
 from zbroker.units import Address
 from zbroker.version import __version__

@@ -7,8 +7,8 @@ from typing import Any
 import h11
 import msgspec
 
-from zbroker.console.connection import HEAD_LINES_MAX, Connection
-from zbroker.console.http_server import REQUEST_HEAD_BYTES_MAX
+from zbroker.serving.connection import HEAD_LINES_MAX, Connection
+from zbroker.serving.http_server import REQUEST_HEAD_BYTES_MAX
 from zbroker.web.problems import MEDIA_TYPE, HttpError, problem_of
 
 REQUEST_S = 30

@@ -9,9 +9,9 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
-from zbroker.console.reading import aside, together
 from zbroker.errors import InvalidRequest, OffsetOutOfRange, UnknownPartition
 from zbroker.protocol.messages import Topic
+from zbroker.serving.reading import aside, together
 from zbroker.web.bookmarks import NONE, Position, Progress
 from zbroker.web.login import Login
 from zbroker.web.parameters import Choices

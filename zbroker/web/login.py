@@ -10,10 +10,10 @@ from typing import Any
 
 from zbroker.client.admin import operations
 from zbroker.client.aio.producer import AsyncProducer
-from zbroker.console.reading import TAIL_PARTITIONS_MAX
 from zbroker.errors import Forbidden, UnknownTopic, ZBrokerError, clone_error
 from zbroker.protocol.messages import MetadataReply, Topic
 from zbroker.security.keys import KeyFile
+from zbroker.serving.reading import TAIL_PARTITIONS_MAX
 from zbroker.web.partitions import LastValues, PartitionReader, WebClient
 from zbroker.web.problems import HttpError
 from zbroker.web.tables import Table

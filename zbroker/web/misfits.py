@@ -9,11 +9,11 @@ from __future__ import annotations
 import contextlib
 from time import monotonic
 
-from zbroker.console.reading import aside
 from zbroker.errors import InvalidRecord, InvalidSchema, ZBrokerError
 from zbroker.protocol.messages import Topic
 from zbroker.protocol.violation import Violation
 from zbroker.schemas.checker import checker_of
+from zbroker.serving.reading import aside
 from zbroker.web.login import Login
 
 TURN_S = 0.02

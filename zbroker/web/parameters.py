@@ -8,9 +8,9 @@ from urllib.parse import unquote_to_bytes
 
 import msgspec
 
-from zbroker.console.query import parse_number
 from zbroker.errors import InvalidRequest
 from zbroker.formats.times import Start, parse_start
+from zbroker.serving.parameters import parse_number
 from zbroker.topics import PARTITIONS_MAX
 from zbroker.web.bookmarks import Bookmark, is_bookmark
 from zbroker.web.spans import Selection

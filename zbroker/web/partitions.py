@@ -6,11 +6,11 @@ import asyncio
 from functools import partial
 
 from zbroker.client.admin.operations import Operation, Result
-from zbroker.console.client import ConsoleClient, Fetched
-from zbroker.console.reading import aside, fetch_next
 from zbroker.errors import InvalidRequest, NotReady, OffsetOutOfRange, ZBrokerError
 from zbroker.formats.times import Start
 from zbroker.protocol.messages import ListOffsetsReply, Topic
+from zbroker.serving.client import Fetched, FetchingClient
+from zbroker.serving.reading import aside, fetch_next
 from zbroker.web.bookmarks import NONE, Gap, GapReason, Position
 from zbroker.web.spans import Entry, Span
 
@@ -19,7 +19,7 @@ LAST_VALUES_BYTES_MAX = 32 << 20
 """Of the newest records of all keys in one partition."""
 
 
-class WebClient(ConsoleClient):
+class WebClient(FetchingClient):
     """A client that lives for long, and so learns of new leaders as consumers do."""
 
     _follows_changes = True

@@ -9,8 +9,8 @@ from time import monotonic
 
 from zbroker._util.descriptor_limit import raise_descriptor_limit
 from zbroker.client.cluster_wait import ClusterWait, is_cluster_away
-from zbroker.console.http_server import HttpServer, TlsFiles, open_listener
 from zbroker.errors import ZBrokerError
+from zbroker.serving.http_server import HttpServer, TlsFiles, open_listener
 from zbroker.web.app import WebApp, WebSettings
 from zbroker.web.connection import WebConnection
 

@@ -10,8 +10,8 @@ from typing import TypeVar
 from starlette.types import Receive, Scope, Send
 
 from zbroker.client.cluster_wait import is_cluster_away
-from zbroker.console.http_server import client_gone
 from zbroker.errors import Overloaded, ZBrokerError
+from zbroker.serving.http_server import client_gone
 from zbroker.web.login import Login
 from zbroker.web.parameters import Choices
 from zbroker.web.problems import problem_of, status_of

@@ -14,9 +14,9 @@ from functools import partial
 import msgspec
 
 from zbroker.client.topic_patterns import is_pattern, matches
-from zbroker.console.reading import aside
 from zbroker.errors import InvalidRequest, TopicRestoring, UnknownTopic, ZBrokerError, clone_error
 from zbroker.protocol.messages import MetadataReply, Topic
+from zbroker.serving.reading import aside
 from zbroker.web.bookmarks import NONE, Gap, Position
 from zbroker.web.cursors import Cursor, for_each, locate, partitions_of
 from zbroker.web.login import Login

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from time import monotonic
 from typing import NamedTuple
 
-from zbroker.console.reading import aside
 from zbroker.errors import InternalError, ZBrokerError
+from zbroker.serving.reading import aside
 from zbroker.web.bookmarks import Position
 from zbroker.web.partitions import PartitionReader
 from zbroker.web.spans import Selection, Span

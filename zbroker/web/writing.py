@@ -7,7 +7,6 @@ from typing import Any
 
 from zbroker.client.aio.producer import AsyncDelivery
 from zbroker.client.records import RecordMetadata
-from zbroker.console.reading import aside
 from zbroker.errors import (
     ClientClosed,
     ClusterMismatch,
@@ -20,6 +19,7 @@ from zbroker.errors import (
 )
 from zbroker.formats.record_format import InputRecord
 from zbroker.formats.text_input import JsonReader
+from zbroker.serving.reading import aside
 from zbroker.web import misfits
 from zbroker.web.bodies import BODY_BYTES_MAX
 from zbroker.web.login import Login

@@ -13,8 +13,8 @@ from starlette.types import ASGIApp, Receive
 
 from zbroker._util import listening
 from zbroker._util.heap import HeapKeeper
-from zbroker.console.connection import Connection
 from zbroker.errors import ConfigError
+from zbroker.serving.connection import Connection
 from zbroker.units import Address
 
 REQUEST_HEAD_BYTES_MAX = 256 << 10

@@ -1,0 +1,1 @@
+"""What the console and `zbroker web` share."""
