@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from zbroker.cli.root import COMMANDS
+
 ROOT = Path(__file__).parents[2]
 PURE = ("broker", "groups", "log", "metadata", "protocol", "replication")
 
@@ -49,7 +51,8 @@ def skeleton(tmp_path: Path) -> Path:
         for name in row.replace(":", "|").split("|")
         if name.strip("() ")
     ]
-    names += [name for contract in contracts().values() for name in contract.get("source_modules", "").split()]
+    for key in ("source_modules", "modules"):
+        names += [name for contract in contracts().values() for name in contract.get(key, "").split()]
     for name in names:
         tmp_path.joinpath(*name.split(".")).mkdir(parents=True, exist_ok=True)
     for package in list(tmp_path.rglob("*")):
@@ -70,6 +73,11 @@ def test_every_module_has_its_layer() -> None:
         path.stem for path in (ROOT / "zbroker").iterdir() if path.suffix == ".py" or (path / "__init__.py").exists()
     }
     assert parts - {"__init__", "__main__"} <= {name.removeprefix("zbroker.") for name in layered}
+
+
+def test_the_root_command_loads_only_its_own_package_by_name() -> None:
+    """import-linter does not see these imports, so one of another package could get around a layer."""
+    assert [target for target in COMMANDS.values() if not target.startswith("zbroker.cli.")] == []
 
 
 def test_every_pure_package_is_kept_pure() -> None:
@@ -97,6 +105,11 @@ FORBIDDEN = [
     ("cli", "zbroker.testing", "The broker's side is layered"),
     ("client", "zbroker.streams", "The client's side is layered"),
     ("client", "zbroker.cli", "The client's side is layered"),
+    ("web", "zbroker.cli", "The client's side is layered"),
+    ("web", "zbroker.console", "The client's side is layered"),
+    ("formats", "zbroker.serving", "The client's side is layered"),
+    ("formats", "click", "Formats know nothing"),
+    ("bridge/sql", "zbroker.bridge.mqtt", "The kinds of bridges"),
     ("node", "zbroker.client", "The broker never imports the client"),
     ("log", "zbroker.client", "The broker never imports the client"),
     ("client", "zbroker.log", "The client never imports the broker"),

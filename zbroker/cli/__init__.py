@@ -1,4 +1,4 @@
-"""The command line: one module for each group of commands, which is imported when one of them is called.
+"""The command line. `commands` has one module for each group of commands.
 
 `root` finds the command and ends the process. Commands share four modules: `parsing` reads what was typed, `formatting`
 makes texts of numbers and tables, `terminal` writes them and handles signals, and `errors` says what to do.

@@ -4,8 +4,6 @@
 module        owns
 ============= ====================================================================
 `server`      the process's start and end
-`http_server` the listening socket and TLS
-`connection`  the limits of one connection
 `app`         the addresses, and the checks that every request passes
 `access`      who is signed in, and with which key
 `feed`        the one stream of server-sent events that an open page has
@@ -16,8 +14,6 @@ module        owns
 `search`      which offsets a page of records needs; pure
 `tail`        which new records a page gets, and how often; pure
 `query`       the filter and the position in a page's address; pure
-`filters`     the filter language; pure
-`fields`      the fields of a value, and the numbers and times in them; pure
 `plot`        a field over time, with its peaks, in bounded memory; pure
 `dead_jobs`   a queue's dead jobs with their records
 `users`       users and their clients, from what each node remembers; pure
@@ -25,6 +21,6 @@ module        owns
 `forms`       a record as text, JSON, MessagePack and hex; pure
 ============= ====================================================================
 
-`zbroker web` uses the server, the connection, the fetches and the filters too. The pages themselves are in `static/`,
-as ES modules without a build step.
+The HTTP server and the fetches are in `zbroker.serving`, and the filter language is in `zbroker.formats`. The pages
+themselves are in `static/`, as ES modules without a build step.
 """

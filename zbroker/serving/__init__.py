@@ -1,1 +1,13 @@
-"""What the console and `zbroker web` share."""
+"""What the console and `zbroker web` share: the HTTP server, and the fetches behind a page.
+
+============= ====================================================================
+module        owns
+============= ====================================================================
+`http_server` the listening socket and TLS
+`connection`  the limits of one connection
+`parameters`  the numbers in a request's query; pure
+`client`      fetches at any offset, and the decoding of their batches
+`chunk`       the decoded result of a fetch; pure
+`reading`     fetches side by side, and the thread that decodes records
+============= ====================================================================
+"""

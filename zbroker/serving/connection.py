@@ -1,4 +1,4 @@
-"""One browser's connection: uvicorn's, with limits on what anybody can make the console parse and keep."""
+"""One HTTP connection: uvicorn's, with limits on what anybody can make the server parse and keep."""
 
 from __future__ import annotations
 

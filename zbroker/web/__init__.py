@@ -1,6 +1,6 @@
 """HTTP for pages, scripts and small devices, served by `zbroker web`. It is a client like any other.
 
-It is built on the console's server, fetches and filters, and reads and writes the formats of the command line.
+It is built on the server and the fetches of `zbroker.serving`, and on `zbroker.formats`.
 
 ================= ====================================================================
 module            owns

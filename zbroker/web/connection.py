@@ -1,4 +1,4 @@
-"""One client's connection: the console's, with time limits, and with the habits of small devices and shell scripts."""
+"""One client's connection: `serving.connection` with time limits, and with the habits of devices and scripts."""
 
 from __future__ import annotations
 
