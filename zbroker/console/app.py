@@ -50,6 +50,7 @@ from zbroker.errors import (
 from zbroker.security.keys import KeyFile, parse_key
 from zbroker.serving.http_server import client_gone
 from zbroker.serving.parameters import parse_number
+from zbroker.serving.reading import aside
 from zbroker.topics import SETTINGS
 
 T = TypeVar("T")
@@ -252,7 +253,7 @@ class Console:
         if at.download:
             name = f"{record.topic}-{record.partition}-{record.offset}-{at.download}.bin"
             return Response(record.key if at.download == "key" else record.value, headers=_attachment(name))
-        return _json(await reading.aside(partial(forms.detail_of, record, whole=at.whole)))
+        return _json(await aside(partial(forms.detail_of, record, whole=at.whole)))
 
     async def _export(self, request: Request) -> Response:
         visit, query = self._visit(request), _parameters(request, Query)

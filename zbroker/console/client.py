@@ -20,15 +20,11 @@ CLIENTS_MAX = 16
 
 
 class ConsoleClient(FetchingClient):
-    """A client that also lists users and their connections."""
+    """A client that also lists the connections of each node."""
 
     async def client_lists(self) -> tuple[bool, dict[str, messages.StatusReply | None]]:
         """Whether the cluster has keys, and each node's clients; None of a node that does not answer."""
         return await self._call(_client_lists())
-
-    async def user_list(self) -> list[messages.User]:
-        """All users. It asks once, and does not wait long for a controller."""
-        return (await self._call(ask(messages.DescribeUsers(), messages.DescribeUsersReply, attempts=1))).users
 
 
 def _client_lists() -> Operation[tuple[bool, dict[str, messages.StatusReply | None]]]:

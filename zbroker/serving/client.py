@@ -49,6 +49,10 @@ class FetchingClient(AsyncAdmin):
         """A topic's id and leaders."""
         return (await self._call(find_topic(name)))[1]
 
+    async def user_list(self) -> list[messages.User]:
+        """Returns all users. It asks once, and does not wait long for a controller."""
+        return (await self._call(ask(messages.DescribeUsers(), messages.DescribeUsersReply, attempts=1))).users
+
     async def ends(self, topic: messages.Topic, partition: int, time: int | None = None) -> messages.ListOffsetsReply:
         """A partition's readable ends, and the offset of the first record not before a time (ms since the epoch)."""
         message = messages.ListOffsets(
