@@ -7,7 +7,8 @@ import json
 import pytest
 from msgspec.structs import replace
 from security.lab import Lab
-from support.bare_worker import PATIENCE, BareWorker, send
+from support.bare_worker import BareWorker, send
+from support.patience import PATIENCE
 
 from zbroker import Admin
 from zbroker.backup import backup, restore

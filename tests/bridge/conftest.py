@@ -6,7 +6,8 @@ import itertools
 
 import pytest
 import zmq
-from support.bridges import PATIENCE, BridgeProcess, Postgres
+from support.bridges import BridgeProcess, Postgres
+from support.patience import PATIENCE
 
 from zbroker import Admin
 from zbroker.cli.root import cli
@@ -79,7 +80,7 @@ def program():
     def open_socket(kind, *, bind=None, connect=None, **options):
         socket = context.socket(kind)
         opened.append(socket)
-        socket.rcvtimeo = socket.sndtimeo = int(PATIENCE * 1000)
+        socket.rcvtimeo = socket.sndtimeo = PATIENCE * 1000
         for option, value in options.items():
             setattr(socket, option, value)
         socket.bind(bind) if bind else socket.connect(connect)

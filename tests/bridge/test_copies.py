@@ -9,7 +9,8 @@ import pytest
 import zmq
 from click.testing import CliRunner
 from msgspec.structs import replace
-from support.bridges import PATIENCE, count, fill, numbers, stored, tcp, values
+from support.bridges import count, fill, numbers, stored, tcp, values
+from support.patience import PATIENCE
 from support.sql import write_all
 
 from zbroker import Admin, Producer, TopicPartition

@@ -11,7 +11,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.bridges import PATIENCE, Mosquitto, query, row_count, stored
+from support.bridges import Mosquitto, query, row_count, stored
+from support.patience import PATIENCE
 from support.tools import need
 
 from zbroker.testing.nodes import free_ports, wait_for
@@ -101,7 +102,7 @@ def test_a_sensors_messages_become_averages_in_postgresql(window, node, postgres
             *setup, reading = session("docs/sql.md", "mosquitto_pub")[0]
             for command in (*setup, re.sub("-m .*", "-m online", reading), reading):
                 reader.type(command)
-            wait_for(lambda: row_count(postgres.url, "averages"), 2 * PATIENCE)
+            wait_for(lambda: row_count(postgres.url, "averages"), PATIENCE)
             (command,), expected = session("docs/sql.md", "psql")
             assert reader.type(command).read_text() == expected
     ((end,),) = query(postgres.url, 'select "end" from averages')

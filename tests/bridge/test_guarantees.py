@@ -11,19 +11,8 @@ import time
 
 import pytest
 import zmq
-from support.bridges import (
-    PATIENCE,
-    Mosquitto,
-    count,
-    fill,
-    numbers,
-    query,
-    row_count,
-    stored,
-    tcp,
-    values,
-    wait_for_position,
-)
+from support.bridges import Mosquitto, count, fill, numbers, query, row_count, stored, tcp, values, wait_for_position
+from support.patience import PATIENCE
 
 from zbroker import Admin, Producer
 from zbroker.testing.lan import Lan, LanCluster, why_not
@@ -318,7 +307,7 @@ def test_each_record_is_one_row_whatever_is_killed_or_frozen(total, seconds, clu
     command = (f"topic:{name}", f"sql:{postgres.url}", "--table", name, "--group", name)
 
     def wait_for_rows(share):
-        wait_for(lambda: row_count(postgres.url, name) >= total * share, 2 * PATIENCE, f"{share:.0%} of the rows")
+        wait_for(lambda: row_count(postgres.url, name) >= total * share, PATIENCE, f"{share:.0%} of the rows")
 
     first = bridge(*command, *SHORT).ready()
     with steady_flow(cluster.servers, name, total, seconds):
@@ -376,7 +365,7 @@ def test_an_edge_node_that_was_cut_off_delivers_every_record_once(outage, name, 
                 lan.mend()
             assert len(waiting.members) == 1
             assert waiting.lag > total / 4
-            wait_for(lambda: edge_admin.describe_group("uplink").lag == 0, 2 * PATIENCE)
+            wait_for(lambda: edge_admin.describe_group("uplink").lag == 0, PATIENCE)
             assert uplink.stop() == 0
             assert copies(stored(central.servers, f"hall1.{name}")) == copies(stored(edge.servers, name))
             assert count(edge_admin, name) == total

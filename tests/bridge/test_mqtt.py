@@ -9,7 +9,8 @@ import subprocess
 
 import pytest
 import trustme
-from support.bridges import PATIENCE, Mosquitto, count, fill, numbers, stored, values
+from support.bridges import Mosquitto, count, fill, numbers, stored, values
+from support.patience import PATIENCE
 from support.tools import need
 
 from zbroker.testing.nodes import free_ports, wait_for

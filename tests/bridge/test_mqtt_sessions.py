@@ -13,7 +13,8 @@ from pathlib import Path
 import paho.mqtt.client as paho
 import pytest
 import trustme
-from support.bridges import PATIENCE, Mosquitto, count, numbers, values
+from support.bridges import Mosquitto, count, numbers, values
+from support.patience import PATIENCE
 
 from zbroker import Admin
 from zbroker.security.keys import cluster_key

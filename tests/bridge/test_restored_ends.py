@@ -8,7 +8,8 @@ import sys
 
 import pytest
 import zmq
-from support.bridges import PATIENCE, fill, numbers, query, tcp, values, wait_for_position
+from support.bridges import fill, numbers, query, tcp, values, wait_for_position
+from support.patience import PATIENCE
 from support.sites import running_site, without_clock
 
 from zbroker import Admin

@@ -6,7 +6,8 @@ import sys
 
 import pytest
 import zmq
-from support.bridges import PATIENCE, Mosquitto, count, fill, numbers, tcp, values, wait_for_position
+from support.bridges import Mosquitto, count, fill, numbers, tcp, values, wait_for_position
+from support.patience import PATIENCE
 from support.slow_link import SlowLink
 
 from zbroker import Admin

@@ -9,8 +9,9 @@ import time
 import pytest
 import zmq
 from support import zmtp
-from support.bridges import PATIENCE, count, fill, numbers, stored, tcp, values, wait_for_position
+from support.bridges import count, fill, numbers, stored, tcp, values, wait_for_position
 from support.history import AFTER, OPEN_AT, History
+from support.patience import PATIENCE
 from support.tools import skip_without_ipv6
 
 from zbroker import Admin, Producer

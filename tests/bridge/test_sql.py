@@ -7,7 +7,8 @@ from datetime import UTC, datetime
 
 import pytest
 import sqlalchemy as sa
-from support.bridges import PATIENCE, fill, query, row_count, stored
+from support.bridges import fill, query, row_count, stored
+from support.patience import PATIENCE
 from support.sql import as_json
 
 from zbroker import TopicPartition

@@ -5,7 +5,8 @@ from __future__ import annotations
 import itertools
 
 import pytest
-from support.bridges import PATIENCE, fill, query, row_count, stored
+from support.bridges import fill, query, row_count, stored
+from support.patience import PATIENCE
 from support.slow_link import SlowLink
 from support.sql import PgBouncer, as_json, open_sink, write_all
 

@@ -8,7 +8,8 @@ import random
 
 import pytest
 import sqlalchemy as sa
-from support.bridges import PATIENCE, fill, query, row_count, stored
+from support.bridges import fill, query, row_count, stored
+from support.patience import PATIENCE
 from support.seeds import seeds
 from support.sql import as_json, columns_of, open_sink, rows_of, write_all
 

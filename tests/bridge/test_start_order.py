@@ -6,7 +6,8 @@ import time
 
 import pytest
 import zmq
-from support.bridges import PATIENCE, Mosquitto, fill, numbers, stored, tcp, values
+from support.bridges import Mosquitto, fill, numbers, stored, tcp, values
+from support.patience import PATIENCE
 
 from zbroker.bridge import early_buffer
 from zbroker.bridge.endpoint import BridgeRun

@@ -10,7 +10,8 @@ import secrets
 import msgspec
 import pytest
 from click.testing import CliRunner
-from support.bare_worker import PATIENCE, BareWorker, send
+from support.bare_worker import BareWorker, send
+from support.patience import PATIENCE
 
 from zbroker import Admin, AsyncAdmin, InvalidRequest, InvalidSetting, UnknownPartition, UnknownQueue
 from zbroker.cli.root import cli

@@ -12,12 +12,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from click.testing import CliRunner
+from support.patience import PATIENCE
 
 from zbroker import Admin, Consumer, Producer, QueueWorker
 from zbroker.cli.root import cli
 from zbroker.testing.nodes import running_node, wait_for
-
-WAIT = 30
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +34,7 @@ class Queue:
 
     def send(self, *values, keys=None):
         with Producer(self.servers) as producer:
-            producer.send_many(self.name, values, keys).result(WAIT)
+            producer.send_many(self.name, values, keys).result(PATIENCE)
 
     def arguments(self, options, command):
         common = [self.name, "--queue", self.name, "--servers", self.servers, "--set", "backoff=0s"]
@@ -67,7 +66,7 @@ class Queue:
 
 @pytest.fixture
 def queue(server):
-    with Admin(server, timeout=WAIT) as admin:
+    with Admin(server, timeout=PATIENCE) as admin:
         yield Queue(server, admin, f"q{len(admin.topics())}")
 
 
@@ -128,7 +127,7 @@ def test_job_timeout_kills_a_hung_command_with_its_children(queue, capfd):
     assert (result.exit_code, "acknowledged" in result.stderr) == (0, False)
     assert queue.dead() == {0: (1, "it took longer than job_timeout (2 s)")}
     child = int(capfd.readouterr().out)
-    wait_for(lambda: is_gone(child), WAIT, "the child's end")
+    wait_for(lambda: is_gone(child), PATIENCE, "the child's end")
 
 
 def test_a_command_that_cannot_start_costs_no_attempt(queue, tmp_path):
@@ -173,7 +172,7 @@ def test_a_signal_waits_for_the_commands_and_releases_the_job_of_one_that_it_kil
         assert b"a second signal" in worker.stderr.readline()
         os.killpg(pids[1], signal.SIGTERM)
         (tmp_path / "go").touch()
-        assert (worker.communicate(timeout=WAIT), worker.returncode) == ((b"", b""), 143)
+        assert (worker.communicate(timeout=PATIENCE), worker.returncode) == ((b"", b""), 143)
     assert queue.rest() == [(1, 1), (2, 1)]
 
 
@@ -185,8 +184,8 @@ def test_a_second_signal_kills_the_commands_and_releases_their_jobs(queue):
         while b"a second signal" not in next(worker.stderr):
             pass
         worker.send_signal(signal.SIGINT)
-        assert (worker.communicate(timeout=WAIT), worker.returncode) == ((b"", b""), 130)
-    wait_for(lambda: is_gone(child), WAIT, "the child's end")
+        assert (worker.communicate(timeout=PATIENCE), worker.returncode) == ((b"", b""), 130)
+    wait_for(lambda: is_gone(child), PATIENCE, "the child's end")
     assert queue.rest() == [(0, 1)]
 
 
@@ -195,7 +194,7 @@ def test_a_frozen_worker_leaves_no_command_running_beyond_its_timeout(queue):
     with queue.start("--job-timeout 2s", "echo $$; exec sleep 600") as worker:
         pid = int(worker.stdout.readline())
         worker.send_signal(signal.SIGSTOP)
-        wait_for(lambda: is_gone(pid), WAIT, "the command's end")
+        wait_for(lambda: is_gone(pid), PATIENCE, "the command's end")
 
 
 def test_a_killed_worker_takes_its_command_along(queue):
@@ -203,7 +202,7 @@ def test_a_killed_worker_takes_its_command_along(queue):
     with queue.start("", "(setsid sleep 600 & echo $!); echo $$; sleep 600") as worker:
         pids = [int(worker.stdout.readline()) for _ in range(2)]
         worker.kill()
-    wait_for(lambda: all(map(is_gone, pids)), WAIT, "the command's end")
+    wait_for(lambda: all(map(is_gone, pids)), PATIENCE, "the command's end")
 
 
 def test_a_signal_that_interrupts_no_wait_is_handled_while_the_command_runs(queue, tmp_path):
@@ -212,10 +211,10 @@ def test_a_signal_that_interrupts_no_wait_is_handled_while_the_command_runs(queu
     before = signal.getsignal(signal.SIGINT)
 
     def signal_this_thread():
-        wait_for(begun.exists, WAIT, "the command")
+        wait_for(begun.exists, PATIENCE, "the command")
         try:
             signal.pthread_kill(threading.get_ident(), signal.SIGINT)
-            wait_for(lambda: handled, WAIT, "the signal's handler")
+            wait_for(lambda: handled, PATIENCE, "the signal's handler")
         finally:
             go.touch()
 
@@ -232,7 +231,7 @@ def test_a_closed_pipe_ends_the_worker_and_fails_no_job(queue):
     with queue.start("", "echo done") as worker:
         worker.stdout.close()
         queue.send(b"", b"")
-        assert worker.wait(WAIT) == 0
+        assert worker.wait(PATIENCE) == 0
     assert queue.rest() == [(0, 1), (1, 1)]
 
 
@@ -263,9 +262,9 @@ def test_a_signal_gives_prefetched_jobs_back_while_the_command_goes_on(queue, tm
         assert process.stdout.readline() == b"begun\n"
         assert queue.admin.describe_queue(queue.name).leased == 4
         process.terminate()
-        wait_for(lambda: queue.admin.describe_queue(queue.name).leased == 1, WAIT, "the release")
+        wait_for(lambda: queue.admin.describe_queue(queue.name).leased == 1, PATIENCE, "the release")
         done.touch()
-        assert process.wait(WAIT) == 128 + signal.SIGTERM
+        assert process.wait(PATIENCE) == 128 + signal.SIGTERM
     assert queue.rest() == [(offset, 1) for offset in range(1, 5)]
 
 

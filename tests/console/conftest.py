@@ -9,8 +9,9 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from console.visitors import PATIENCE, Person, Visitor
+from console.visitors import Person, Visitor
 from security.lab import Lab
+from support.patience import PATIENCE
 from support.tools import missing, need
 
 from zbroker import Admin, Producer

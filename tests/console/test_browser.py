@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 
 import pytest
-from console.visitors import HOSTILE, PATIENCE, Person
+from console.visitors import HOSTILE, Person
+from support.patience import PATIENCE
 
 from zbroker import Admin, Consumer, Producer
 from zbroker.testing.console import ConsoleProcess

@@ -5,7 +5,8 @@ import time
 from pathlib import Path
 
 import pytest
-from console.visitors import PATIENCE, Visitor
+from console.visitors import Visitor
+from support.patience import PATIENCE
 
 from zbroker import Producer
 from zbroker.testing.console import ConsoleProcess

@@ -7,7 +7,8 @@ import tracemalloc
 
 import msgpack
 import pytest
-from console.visitors import PATIENCE, Visitor
+from console.visitors import Visitor
+from support.patience import PATIENCE
 
 from zbroker import Producer
 from zbroker.client.records import TopicPartition
@@ -115,6 +116,7 @@ def test_unfinished_tls_handshakes_count_as_connections(lab, shared):
             for _ in range(connection.CONNECTIONS_MAX)
         ]
         assert visitor.get("session").json["signed_in"]
-        assert idle[0].recv(1) == b""  # asyncio alone would wait for 60 s
+        idle[0].settimeout(40)  # asyncio alone would wait for 60 s
+        assert idle[0].recv(1) == b""
         topic = lab.topic()
         assert events.next("cluster", lambda cluster: topic in [one["name"] for one in cluster["topics"]])

@@ -9,7 +9,8 @@ import time
 from datetime import datetime
 
 import pytest
-from console.visitors import CUT_OFF, HOSTILE, PATIENCE, SCREENSHOTS
+from console.visitors import CUT_OFF, HOSTILE, SCREENSHOTS
+from support.patience import PATIENCE
 
 from zbroker import Producer
 from zbroker.streams import App, count, tumbling

@@ -10,7 +10,8 @@ from typing import Any
 
 import msgpack
 import pytest
-from console.visitors import PATIENCE, Visitor
+from console.visitors import Visitor
+from support.patience import PATIENCE
 from support.rawclient import RawClient
 
 from zbroker import Admin, Consumer, Producer

@@ -13,9 +13,10 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from console.visitors import PATIENCE, Visitor
+from console.visitors import Visitor
 from msgspec.structs import replace
 from security.lab import Lab
+from support.patience import PATIENCE
 
 from zbroker import Admin
 from zbroker.cli.commands.console import console as command

@@ -11,8 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from console.visitors import CUT_OFF, PATIENCE, SCREENSHOTS, Person
+from console.visitors import CUT_OFF, SCREENSHOTS, Person
 from security.lab import Lab
+from support.patience import PATIENCE
 
 from zbroker import Admin, Consumer, Producer
 from zbroker.client.producer.partitioner import partition_of

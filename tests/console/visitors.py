@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
+from support.patience import PATIENCE
+
 from zbroker.testing.console import ConsoleProcess
 
-PATIENCE = 40.0
 HOSTILE = ("<img src=x onerror=alert(1)>", "</script><script>alert(1)</script>")
 SCREENSHOTS = Path(__file__).parents[2] / "screenshots"
 CUT_OFF = """() => [...document.querySelectorAll("html, .card, dialog")]

@@ -25,6 +25,7 @@ from typing import NamedTuple
 
 import pytest
 from support import tree
+from support.patience import PATIENCE
 
 from zbroker.testing.nodes import free_ports, wait_for
 
@@ -34,8 +35,6 @@ PAGES.remove(ROOT / "docs/tutorial.md")  # it starts its own nodes, and test_tut
 BLOCK = re.compile(r"(<!--[^>]*-->\n+)?```(console|python)\n(.*?)```", re.DOTALL)
 DOCUMENTED = "5550"
 """The port that the pages name."""
-INSTALL_PATIENCE_S = 600.0
-COMMAND_PATIENCE_S = 300.0
 MEMORY = Path("/dev/shm")
 MEMORY_MIN = 32 << 20
 PRINTED_MAX = 250
@@ -152,7 +151,7 @@ def serving_node(clone: Clone, command: str, log: Path) -> Iterator[None]:
         return "stopped: everything is on disk" in log.read_text(errors="replace")
 
     try:
-        wait_for(lambda: logged("is serving"), INSTALL_PATIENCE_S, "the first command to serve")
+        wait_for(lambda: logged("is serving"), 5 * PATIENCE, "the first command to serve")
         yield
         os.killpg(process.pid, signal.SIGTERM)
         # The shell may go before its node has: what counts is what the node says.
@@ -181,7 +180,7 @@ def run(place: str, command: str, clone: Clone) -> str:
         done = subprocess.run(
             ["bash", "-o", "pipefail", "-c", command],
             cwd=clone.folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False,
-            stdin=subprocess.DEVNULL, timeout=COMMAND_PATIENCE_S, env=reader_environment(clone),
+            stdin=subprocess.DEVNULL, timeout=3 * PATIENCE, env=reader_environment(clone),
         )  # fmt: skip
     except subprocess.TimeoutExpired as late:
         printed = (late.stdout or b"").decode(errors="replace")

@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 import pytest
 import yaml
+from support.patience import PATIENCE
 from support.tools import need
 
 from zbroker.testing.nodes import free_ports, wait_for
@@ -27,7 +28,6 @@ from zbroker.testing.nodes import free_ports, wait_for
 ROOT = Path(__file__).parents[2]
 TUTORIAL = (ROOT / "docs/tutorial.md").read_text(encoding="utf-8")
 PLANT = (ROOT / "docs/plant.md").read_text(encoding="utf-8")
-PATIENCE_S = 120
 READY = {
     "zbroker dev --data data/tutorial --nodes": "all 3 nodes serve",
     "zbroker dev": "is serving",
@@ -108,7 +108,7 @@ class Reader:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            timeout=PATIENCE_S,
+            timeout=PATIENCE,
             check=False,
         )
         assert done.returncode == status, f"$ {script}\n{done.stdout}"
@@ -117,7 +117,7 @@ class Reader:
     def _restart_dev(self, command: str) -> str:
         if self._dev is not None:
             self._dev.send_signal(signal.SIGINT)
-            assert self._dev.wait(PATIENCE_S) == 0
+            assert self._dev.wait(PATIENCE) == 0
         self._dev_output = self._start(command)
         self._dev = self._running[-1]
         return self._dev_output
@@ -136,7 +136,7 @@ class Reader:
             )
         self._running.append(process)
         ready = next(text for words, text in READY.items() if command.startswith(words))
-        wait_for(lambda: ready in log.read_text() or process.poll() is not None, PATIENCE_S, command)
+        wait_for(lambda: ready in log.read_text() or process.poll() is not None, PATIENCE, command)
         assert process.poll() is None, log.read_text()
         return log.read_text()
 
@@ -160,9 +160,9 @@ def test_the_tutorial_runs_to_its_end(tmp_path: Path) -> None:
             shown = reader.with_ports(step.output)
             assert matches(shown, printed, numbers_vary="numbers vary" in step.comment), f"$ {step.command}\n{printed}"
         browser = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with browser.open(reader.with_ports("http://localhost:5580"), timeout=PATIENCE_S) as page:
+        with browser.open(reader.with_ports("http://localhost:5580"), timeout=PATIENCE) as page:
             assert b"<title>Ovens</title>" in page.read()
-        with browser.open(reader.with_ports("http://localhost:5580/events?topic=ovens"), timeout=PATIENCE_S) as events:
+        with browser.open(reader.with_ports("http://localhost:5580/events?topic=ovens"), timeout=PATIENCE) as events:
             assert any(b'"oven-1"' in line for line in events)
 
 

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 import yaml
+from support.patience import PATIENCE
 from support.tools import need
 
 from zbroker import Consumer, Producer
@@ -22,7 +23,6 @@ from zbroker.testing.nodes import ClusterProcesses, free_ports, wait_for
 FOLDER = Path(__file__).parents[2] / "examples" / "monitoring"
 RULES = [rule for group in yaml.safe_load((FOLDER / "alerts.yml").read_text())["groups"] for rule in group["rules"]]
 DASHBOARD = json.loads((FOLDER / "dashboard.json").read_text())
-PATIENCE_S = 90
 
 
 class Prometheus:
@@ -42,7 +42,7 @@ class Prometheus:
             return self.query("up")
 
     def wait(self, expression):
-        return wait_for(lambda: self.query(expression), PATIENCE_S, expression)
+        return wait_for(lambda: self.query(expression), PATIENCE, expression)
 
     def snapshot(self):
         """Every scraped series with its value. How full this machine's disk is must not matter."""
@@ -80,7 +80,7 @@ def start_prometheus(stack, folder, cluster):
     ]
     stack.callback(stack.enter_context(subprocess.Popen(command)).kill)
     prometheus = Prometheus(port)
-    wait_for(prometheus.is_ready, PATIENCE_S)
+    wait_for(prometheus.is_ready, PATIENCE)
     return prometheus
 
 
@@ -96,11 +96,11 @@ def seen(tmp_path_factory):
         cluster.admin.add_user("camera", folder / "camera.key", write="*", rate="1MiB/s")
         prometheus = start_prometheus(stack, folder, cluster)
         with Producer(cluster.servers, key=folder / "camera.key") as producer:
-            producer.send_many("ovens", [b"81.5"] * 10).result(PATIENCE_S)
+            producer.send_many("ovens", [b"81.5"] * 10).result(PATIENCE)
         with Consumer(cluster.servers, "ovens", group="alarms", start="earliest", key=key) as consumer:
-            wait_for(lambda: consumer.poll(1, 3), PATIENCE_S)
+            wait_for(lambda: consumer.poll(1, 3), PATIENCE)
             consumer.commit({("ovens", 0): 3})
-        cluster.wait_until_healed(PATIENCE_S)
+        cluster.wait_until_healed(PATIENCE)
         prometheus.wait("zbroker:group_lag:records == 7 and on () rate(zbroker_user_slowed_seconds_total[1h]) >= 0")
         prometheus.wait(
             'sum(up) == 3 and min(zbroker_can_lose) == 1 unless on () zbroker_finding{code!="disk_filling"}'

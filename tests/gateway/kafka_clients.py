@@ -16,6 +16,7 @@ import yaml
 from crc32c import crc32c
 from kafka.record.default_records import DefaultRecordBatchBuilder
 from kafka.record.memory_records import MemoryRecords
+from support.patience import PATIENCE
 
 from zbroker import Consumer
 from zbroker.kafka import records, wire
@@ -28,7 +29,6 @@ from zbroker.units import parse_address
 
 KEYS = {api.name: key for key, api in APIS.items()}
 NOW = 1_700_000_000_000
-WAIT = 60
 
 
 def credentials(key: str | Path) -> tuple[str, str]:
@@ -80,7 +80,7 @@ def take(consumer: Any, count: int) -> list[Any]:
         found.extend(each for each in consumer.consume(count - len(found), 0.05) if not each.error())
         return len(found) == count
 
-    wait_for(has_all, WAIT, f"{count} records")
+    wait_for(has_all, PATIENCE, f"{count} records")
     return found
 
 
@@ -88,13 +88,13 @@ def stored(servers: str, topic: str, count: int, **options: Any) -> list[Any]:
     """At least so many records from a topic's start, by zbroker's own consumer."""
     found: list[Any] = []
     with Consumer(servers, topic, start="earliest", **options) as consumer:
-        wait_for(lambda: found.extend(consumer.poll(0.1, 100_000)) or len(found) >= count, WAIT, f"{count} records")
+        wait_for(lambda: found.extend(consumer.poll(0.1, 100_000)) or len(found) >= count, PATIENCE, f"{count} records")
     return found
 
 
 def gateway_pid(node: NodeProcess) -> int:
     """The process of the gateway that was last ready."""
-    return int(wait_for(lambda: re.findall(r"\(process (\d+)\) is ready", node.said()), WAIT)[-1])
+    return int(wait_for(lambda: re.findall(r"\(process (\d+)\) is ready", node.said()), PATIENCE)[-1])
 
 
 def batch(*values: bytes, key: bytes | None = None, times: Sequence[int] = (), **header: int) -> bytes:
@@ -150,7 +150,7 @@ class RawClient:
     """One connection. With a key file, it logs in."""
 
     def __init__(self, address: str, key: str | Path = "") -> None:
-        self.socket = socket.create_connection(tuple(parse_address(address)), WAIT)
+        self.socket = socket.create_connection(tuple(parse_address(address)), PATIENCE)
         self._stream = self.socket.makefile("rb")
         self._expected: deque[tuple[str, int, int]] = deque()
         self._sent = 0
@@ -359,5 +359,5 @@ class RawShare:
                     found.update(dict.fromkeys(range(run.first_offset, run.last_offset + 1), run.delivery_count))
             return len(found) == count
 
-        wait_for(has_all, WAIT, f"{count} records")
+        wait_for(has_all, PATIENCE, f"{count} records")
         return found

@@ -10,7 +10,8 @@ import confluent_kafka
 import kafka
 import pytest
 from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
-from gateway.kafka_clients import NOW, WAIT, batch, batches_in, member, pythonic, rdkafka, stored, take, values_in
+from gateway.kafka_clients import NOW, batch, batches_in, member, pythonic, rdkafka, stored, take, values_in
+from support.patience import PATIENCE
 
 from zbroker import Consumer, Producer
 from zbroker.errors import GroupNotEmpty
@@ -30,7 +31,7 @@ def test_what_librdkafka_writes_is_read_natively(node, topic, codec):
     producer = confluent_kafka.Producer(rdkafka(node.kafka, node.key, compression_type=codec, enable_idempotence=True))
     for key, value, headers, time in RECORDS:
         producer.produce(topic, value, key, partition=0, headers=headers, timestamp=time)
-    assert producer.flush(WAIT) == 0
+    assert producer.flush(PATIENCE) == 0
     assert [(r.key, r.value, list(r.headers), r.timestamp) for r in stored(node.servers, topic, 3)] == RECORDS
 
 
@@ -50,7 +51,7 @@ def test_librdkafka_reads_native_records_and_a_native_member_goes_on_behind_it(n
 def test_kafka_python(node, raw, topic):
     settings = pythonic(node.kafka, node.key)
     with contextlib.closing(kafka.KafkaProducer(compression_type="gzip", **settings)) as producer:
-        assert producer.send(topic, b"a" * 100, partition=0).get(WAIT).offset == 0
+        assert producer.send(topic, b"a" * 100, partition=0).get(PATIENCE).offset == 0
     consumer = kafka.KafkaConsumer(topic, group_id=topic, auto_offset_reset="earliest", **settings)
     with contextlib.closing(consumer):
         assert next(consumer).value == b"a" * 100
@@ -80,7 +81,7 @@ def test_librdkafka_and_zbroker_put_a_key_into_the_same_partition(node, admin, n
         for number in range(50):
             theirs.produce(name, b"", b"%d" % number)
             ours.send(name, b"", b"%d" % number)
-    theirs.flush(WAIT)
+    theirs.flush(PATIENCE)
     assert len({(each.key, each.partition) for each in stored(node.servers, name, 100)}) == 50
 
 
@@ -88,7 +89,7 @@ def both_views(node, admin, group):
     """Each member's partitions, as zbroker's admin client and Kafka's see them."""
     ours = {each.id: [one.partition for one in each.assignment] for each in admin.describe_group(group).members}
     client = AdminClient(rdkafka(node.kafka, node.key))
-    members = client.describe_consumer_groups([group])[group].result(WAIT).members
+    members = client.describe_consumer_groups([group])[group].result(PATIENCE).members
     return ours, {each.member_id: [one.partition for one in each.assignment.topic_partitions] for each in members}
 
 
@@ -98,11 +99,11 @@ def test_a_native_consumer_and_one_of_librdkafka_share_a_group(node, admin, raw,
         member(node.kafka, node.key, topic, topic, group_protocol="consumer") as theirs,
         Consumer(node.servers, topic, group=topic, start="earliest") as ours,
     ):
-        wait_for(lambda: theirs.poll(0.05) or len(theirs.assignment()) == 2, WAIT)
-        wait_for(lambda: theirs.poll(0.05) or ours.poll(0.05) or ours.assignment(), WAIT)
+        wait_for(lambda: theirs.poll(0.05) or len(theirs.assignment()) == 2, PATIENCE)
+        wait_for(lambda: theirs.poll(0.05) or ours.poll(0.05) or ours.assignment(), PATIENCE)
         raw.send_produce(topic, batch(b"a"), batch(b"b"))
         raw.receive()
-        assert {take(theirs, 1)[0].value(), wait_for(lambda: ours.poll(0.1), WAIT)[0].value} == {b"a", b"b"}
+        assert {take(theirs, 1)[0].value(), wait_for(lambda: ours.poll(0.1), PATIENCE)[0].value} == {b"a", b"b"}
         theirs.commit(asynchronous=False)
         ours.commit()
         native, foreign = both_views(node, admin, topic)
@@ -117,7 +118,7 @@ def test_classic_members_are_shown_natively_and_keep_native_members_out(node, ad
         member(node.kafka, node.key, topic, topic, heartbeat_interval_ms=100) as one,
         member(node.kafka, node.key, topic, topic, heartbeat_interval_ms=100) as other,
     ):
-        wait_for(lambda: one.poll(0.05) or other.poll(0.05) or (one.assignment() and other.assignment()), WAIT)
+        wait_for(lambda: one.poll(0.05) or other.poll(0.05) or (one.assignment() and other.assignment()), PATIENCE)
         wait_for(lambda: (topic, "stable", 2) in [(each.name, each.state, each.members) for each in admin.groups()])
         native, foreign = both_views(node, admin, topic)
         assert (native, sorted(native.values())) == (foreign, [[0], [1]])
@@ -125,12 +126,12 @@ def test_classic_members_are_shown_natively_and_keep_native_members_out(node, ad
             Consumer(node.servers, topic, group=topic) as ours,
             pytest.raises(GroupNotEmpty, match="protocol=consumer"),
         ):
-            ours.poll(WAIT)
+            ours.poll(PATIENCE)
 
 
 def test_a_regular_expression_finds_a_topic_that_is_created_later(node, admin, raw, name):
     with member(node.kafka, node.key, name, f"^{name}-[0-9]+", group_protocol="consumer") as consumer:
-        wait_for(lambda: consumer.poll(0.05) or raw.group(name).members, WAIT)
+        wait_for(lambda: consumer.poll(0.05) or raw.group(name).members, PATIENCE)
         for topic in (f"{name}-x", f"{name}-1"):
             raw.produce(admin.create_topic(topic).name, batch(b"a"))
         assert take(consumer, 1)[0].topic() == f"{name}-1"
@@ -157,21 +158,21 @@ def test_an_admin_client_manages_a_topic(node, admin, raw, name):
         (NewTopic("__mine", 1), "the system's own"),
     ):
         with pytest.raises(confluent_kafka.KafkaException, match=said):
-            client.create_topics([topic])[topic.topic].result(WAIT)
+            client.create_topics([topic])[topic.topic].result(PATIENCE)
     for dry in (True, False):
         topic = NewTopic(name, 1, config={"message.timestamp.type": "LogAppendTime"})
-        client.create_topics([topic], validate_only=dry)[name].result(WAIT)
-    client.create_partitions([NewPartitions(name, 3)])[name].result(WAIT)
+        client.create_topics([topic], validate_only=dry)[name].result(PATIENCE)
+    client.create_partitions([NewPartitions(name, 3)])[name].result(PATIENCE)
     assert len(admin.describe_topic(name).partitions) == 3
     appended = raw.produce(name, batch(b"a", b"b")).log_append_time_ms
     assert [each.timestamp for each in batches_in(raw.fetch(name).records)[0]] == [appended] * 2
     (deleted,) = client.delete_records([confluent_kafka.TopicPartition(name, 0, 1)]).values()
-    assert (deleted.result(WAIT).low_watermark, raw.fetch(name).error_code) == (1, Code.OFFSET_OUT_OF_RANGE)
+    assert (deleted.result(PATIENCE).low_watermark, raw.fetch(name).error_code) == (1, Code.OFFSET_OUT_OF_RANGE)
     raw.commit(name, 1, group_id=name)
     raw.ask("OffsetDelete", group_id=name, topics=[{"name": name, "partitions": [{}]}])
     assert raw.committed(name) == []
-    client.delete_consumer_groups([name])[name].result(WAIT)
-    client.delete_topics([name])[name].result(WAIT)
+    client.delete_consumer_groups([name])[name].result(PATIENCE)
+    client.delete_topics([name])[name].result(PATIENCE)
     assert name not in [each.name for each in (*admin.topics(), *admin.groups())]
 
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import subprocess
 
 import pytest
-from gateway.kafka_clients import WAIT, stored
+from gateway.kafka_clients import stored
 from gateway.programs import EXAMPLES, FOREIGN, output
+from support.patience import PATIENCE
 from support.tools import missing, need
 
 pytestmark = FOREIGN
@@ -26,7 +27,7 @@ def readings(tmp_path_factory):
 
 
 def run(*command, lines):
-    return subprocess.run(command, input=lines, capture_output=True, text=True, timeout=3 * WAIT)
+    return subprocess.run(command, input=lines, capture_output=True, text=True, timeout=3 * PATIENCE)
 
 
 def test_each_line_is_stored_and_acknowledged(readings, node, admin, name):

@@ -9,8 +9,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from gateway.kafka_clients import WAIT, gateway_pid, member
+from gateway.kafka_clients import gateway_pid, member
 from gateway.programs import FOREIGN, java, output, running
+from support.patience import PATIENCE
 from support.tools import need
 
 from zbroker import Consumer, Producer
@@ -72,10 +73,10 @@ class Counting(contextlib.ExitStack):
     def wait_for_progress(self):
         """Until numbers that are not sent yet have their results."""
         goal = self.sent + 100
-        wait_for(lambda: self._count(feed=6) >= goal, 4 * WAIT, f"{goal} results")
+        wait_for(lambda: self._count(feed=6) >= goal, 4 * PATIENCE, f"{goal} results")
 
     def wait_for_the_rest(self):
-        wait_for(lambda: self._count(feed=0) >= self.sent, 4 * WAIT, f"all {self.sent} results")
+        wait_for(lambda: self._count(feed=0) >= self.sent, 4 * PATIENCE, f"all {self.sent} results")
 
 
 def read_with_librdkafka(bootstrap, isolation):
@@ -87,7 +88,7 @@ def read_with_librdkafka(bootstrap, isolation):
                 ended.add(message.partition()) if message.error() else values.append(message.value())
             return len(ended) == 3
 
-        wait_for(has_ended, WAIT)
+        wait_for(has_ended, PATIENCE)
     return values
 
 

@@ -12,9 +12,10 @@ from pathlib import Path
 
 import confluent_kafka
 import pytest
-from gateway.kafka_clients import WAIT, RawClient, gateway_pid, member, pythonic, rdkafka, stored
+from gateway.kafka_clients import RawClient, gateway_pid, member, pythonic, rdkafka, stored
 from gateway.programs import java, output, running
 from gateway.suites.run import FRANZ_GO
+from support.patience import PATIENCE
 from support.tools import need
 
 from zbroker import ZBrokerError
@@ -75,9 +76,9 @@ class Workload(contextlib.ExitStack):
         """Every producer is acknowledged, and both groups read and commit records that did not exist before."""
         before = self._counts()
         for client in self._producers:
-            wait_for(lambda client=client: self._counts()[client] > before[client] + 100, 2 * WAIT, client)
+            wait_for(lambda client=client: self._counts()[client] > before[client] + 100, PATIENCE, client)
         for group in self._groups:
-            wait_for(lambda group=group: self._committed(group) > before["librdkafka"] + 100, 2 * WAIT, group)
+            wait_for(lambda group=group: self._committed(group) > before["librdkafka"] + 100, PATIENCE, group)
 
     def _committed(self, group):
         self._counts()
@@ -88,14 +89,14 @@ class Workload(contextlib.ExitStack):
     def check(self):
         for client, process in self._producers.items():
             process.stdin.close()
-            assert process.wait(2 * WAIT) == 0
+            assert process.wait(PATIENCE) == 0
             count = len(lines := self._acknowledged(client))
             assert set(lines) == {f"{number} {number}" for number in range(count)}, client
             found = [(each.offset, int(each.value)) for each in stored(self._cluster.servers, client, count)]
             assert found == [(number, number) for number in range(count)], client
             assert self._cluster.admin.offsets(client) == {0: count}
         for name, (_, seen) in self._groups.items():
-            wait_for(lambda name=name: (counts := self._counts())[name] == counts["librdkafka"], WAIT, name)
+            wait_for(lambda name=name: (counts := self._counts())[name] == counts["librdkafka"], PATIENCE, name)
             assert list(seen.items()) == [(number, number) for number in range(len(seen))]
         assert not [node.name for node in self._cluster.nodes.values() if "Traceback" in node.log.read_text()]
 
@@ -106,7 +107,7 @@ def test_a_leader_is_killed_under_librdkafka(tmp_path):
         listed = []
         for node in cluster.nodes.values():
             with RawClient(node.kafka, node.key) as raw:
-                wait_for(lambda raw=raw: len(raw.ask("DescribeCluster").brokers) == 3, WAIT)
+                wait_for(lambda raw=raw: len(raw.ask("DescribeCluster").brokers) == 3, PATIENCE)
                 leader = raw.ask("Metadata", topics=None).topics[0].partitions[0].leader_id
                 listed += [each.group_id for each in raw.ask("ListGroups").groups]
         assert sorted(listed) == ["classic", "consumer"]
@@ -125,21 +126,21 @@ def test_librdkafka_commits_offsets_after_its_groups_coordinator_has_left_the_me
 
         def commit(offset):
             producer.begin_transaction()
-            producer.send_offsets_to_transaction([confluent_kafka.TopicPartition("t", 0, offset)], group, WAIT)
-            producer.commit_transaction(WAIT)
+            producer.send_offsets_to_transaction([confluent_kafka.TopicPartition("t", 0, offset)], group, PATIENCE)
+            producer.commit_transaction(PATIENCE)
 
         def brokers():
             with contextlib.suppress(confluent_kafka.KafkaException):
                 return len(producer.list_topics(timeout=1).brokers)
 
-        wait_for(lambda: brokers() == 3, WAIT)
-        producer.init_transactions(WAIT)
+        wait_for(lambda: brokers() == 3, PATIENCE)
+        producer.init_transactions(PATIENCE)
         commit(1)
         with RawClient(cluster.nodes["node1"].kafka, key) as raw:
             cluster.kill(f"node{raw.ask('FindCoordinator', 3, key='g').node_id}")
-        wait_for(lambda: brokers() == 2, WAIT)
+        wait_for(lambda: brokers() == 2, PATIENCE)
         commit(2)
-        wait_for(lambda: [each.offset for each in cluster.admin.describe_group("g").offsets] == [2], WAIT)
+        wait_for(lambda: [each.offset for each in cluster.admin.describe_group("g").offsets] == [2], PATIENCE)
         producer.close()
 
 
@@ -155,7 +156,7 @@ def test_every_node_fails_in_turn_under_every_client(tmp_path, fault):
             workload.wait_for_progress()
             if "node" in fault:
                 cluster.restart(node.name)
-            wait_for(lambda node=node, former=former: gateway_pid(node) != former, WAIT)
+            wait_for(lambda node=node, former=former: gateway_pid(node) != former, PATIENCE)
             cluster.wait_until_healed()
         workload.wait_for_progress()
         workload.check()

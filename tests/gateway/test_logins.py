@@ -8,7 +8,8 @@ import contextlib
 import confluent_kafka
 import pytest
 import trustme
-from gateway.kafka_clients import KEYS, WAIT, RawClient, batch, credentials, frame, member, rdkafka, take, values_in
+from gateway.kafka_clients import KEYS, RawClient, batch, credentials, frame, member, rdkafka, take, values_in
+from support.patience import PATIENCE
 
 from zbroker import Admin
 from zbroker.kafka.client.cluster_client import ClusterClient
@@ -48,7 +49,7 @@ def test_librdkafka_logs_in_over_tls_and_needs_only_the_usual_rights(tmp_path):
         admin.add_user("robot", key, read="sensors", write="sensors", group="c*")
         producer = confluent_kafka.Producer(rdkafka(node.kafka, key, **tls))
         producer.produce("sensors", bytes(900_000))
-        assert producer.flush(WAIT) == 0
+        assert producer.flush(PATIENCE) == 0
         for protocol in ("classic", "consumer"):
             with member(node.kafka, key, protocol, "sensors", group_protocol=protocol, **tls) as consumer:
                 assert take(consumer, 1)[0].value() == bytes(900_000)
@@ -135,7 +136,7 @@ def test_hosts_that_log_in_at_once_with_one_key_share_a_client(node):
     async def log_in_twice():
         servers, token = (parse_address(node.servers),), "\0".join(["", *credentials(node.key)]).encode()
         with contextlib.closing(ClusterClient(servers, find_key(node.key))) as own:
-            await own.refresh(WAIT)
+            await own.refresh(PATIENCE)
             logins = Logins(servers, own)
             clients = await asyncio.gather(logins.log_in(token, "one"), logins.log_in(token, "two"))
             for client in clients:

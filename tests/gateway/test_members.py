@@ -1,7 +1,7 @@
 """Static members, members that an administrator removes, and those with many topics."""
 
 import pytest
-from gateway.kafka_clients import WAIT
+from support.patience import PATIENCE
 
 from zbroker.kafka.classic_group import ClassicGroup, Join
 from zbroker.kafka.errors import Code
@@ -91,5 +91,5 @@ def test_a_regular_expression_fits_the_tables_of_a_database(raw, name):
     reply = beat(raw, name, "m", subscribed_topic_regex=f"{name}.*")
     owned = [vars(each) for each in reply.assignment.topic_partitions]
     assert (len(owned), beat(raw, name, "m", reply.member_epoch, topic_partitions=owned).error_code) == (1300, 0)
-    wait_for(lambda: raw.group(name).group_state == "Stable", WAIT)
+    wait_for(lambda: raw.group(name).group_state == "Stable", PATIENCE)
     assert {each.error_code for each in raw.ask("DeleteTopics", 5, topic_names=names).responses} == {0}

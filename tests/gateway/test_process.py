@@ -11,8 +11,9 @@ import sys
 import urllib.request
 
 import pytest
-from gateway.kafka_clients import WAIT, RawClient, RawTransaction, batch, batches_in, create, gateway_pid
+from gateway.kafka_clients import RawClient, RawTransaction, batch, batches_in, create, gateway_pid
 from prometheus_client.parser import text_string_to_metric_families
+from support.patience import PATIENCE
 
 from zbroker import config
 from zbroker.errors import AddressInUse, ConfigError
@@ -93,7 +94,7 @@ def test_a_gateway_by_itself_that_was_frozen_commits_nothing_for_its_former_memb
         contextlib.ExitStack() as stack,
     ):
         stack.callback(process.kill)
-        wait_for(lambda: listens(address), WAIT)
+        wait_for(lambda: listens(address), PATIENCE)
         other = stack.enter_context(RawClient(address, node.key))
         other.produce(topic, batch(b"a"))
         assert batches_in(other.fetch(topic).records)[0].compression_type == 4
@@ -101,7 +102,7 @@ def test_a_gateway_by_itself_that_was_frozen_commits_nothing_for_its_former_memb
         raw.send_join(topic)
         assert raw.receive().error_code == Code.NOT_COORDINATOR
         process.send_signal(signal.SIGSTOP)
-        wait_for(lambda: not admin.describe_group(topic).members, WAIT)
+        wait_for(lambda: not admin.describe_group(topic).members, PATIENCE)
         assert raw.commit(topic, 5, **raw.join_alone(topic)) == 0
         process.send_signal(signal.SIGCONT)
         assert other.commit(topic, 1, **zombie) != 0
@@ -109,7 +110,7 @@ def test_a_gateway_by_itself_that_was_frozen_commits_nothing_for_its_former_memb
         assert raw.committed(topic) == [5]
         other.join_alone(f"{topic}2")
         process.send_signal(signal.SIGINT)
-        assert process.wait(WAIT) == 0
+        assert process.wait(PATIENCE) == 0
 
 
 @pytest.mark.slow
@@ -119,11 +120,11 @@ def test_a_classic_member_outlasts_its_gateway(node, raw, topic):
     command = [sys.executable, "-m", "zbroker", "kafka", "--listen", address, "--servers", node.servers]
     with subprocess.Popen(command) as process, contextlib.ExitStack() as stack:
         stack.callback(process.kill)
-        wait_for(lambda: listens(address), WAIT)
+        wait_for(lambda: listens(address), PATIENCE)
         with RawClient(address, node.key) as other:
             me = other.join_alone(topic)
         process.send_signal(signal.SIGINT)
-        assert process.wait(WAIT) == 0
+        assert process.wait(PATIENCE) == 0
     member = {"member_id": me["member_id"], "generation_id": me["generation_id"]}
     assert transaction.commit_offset(topic, 3, **member) == transaction.end(commit=True) == 0
     assert transaction.commit_offset(topic, 4, **member | {"member_id": "stranger"}) == Code.UNKNOWN_MEMBER_ID
@@ -144,7 +145,7 @@ def test_a_host_with_too_many_connections_loses_its_idlest(node):
         contextlib.ExitStack() as stack,
     ):
         stack.callback(process.kill)
-        wait_for(lambda: listens(address), WAIT)
+        wait_for(lambda: listens(address), PATIENCE)
         busy, idle = stack.enter_context(RawClient(address, node.key)), []
         for _ in range(150):
             idle.append(stack.enter_context(RawClient(address)))
@@ -169,7 +170,7 @@ def test_a_gateway_has_metrics_at_its_node_and_by_itself(tmp_path):
         contextlib.ExitStack() as stack,
     ):
         stack.callback(process.kill)
-        wait_for(lambda: listens(f"127.0.0.1:{port + 1}"), WAIT)
+        wait_for(lambda: listens(f"127.0.0.1:{port + 1}"), PATIENCE)
         for address, http in ((node.kafka, node.http_port), (f"127.0.0.1:{port}", port + 1)):
             raw, topic = stack.enter_context(RawClient(address, node.key)), f"t{http}"
             create(raw, topic, {})
@@ -184,4 +185,4 @@ def test_a_gateway_has_metrics_at_its_node_and_by_itself(tmp_path):
                 ("zbroker_kafka_refused_batches_total", "INVALID_RECORD"): 1,
                 ("zbroker_kafka_fetched_bytes_total",): len(data),
             }
-            wait_for(lambda http=http, expected=expected: metrics(http).items() >= expected.items(), WAIT)
+            wait_for(lambda http=http, expected=expected: metrics(http).items() >= expected.items(), PATIENCE)

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 import trustme
 from console.visitors import Visitor
-from gateway.kafka_clients import WAIT, RawShare, batch, credentials, member, set_configs, stored, take
+from gateway.kafka_clients import RawShare, batch, credentials, member, set_configs, stored, take
 from gateway.programs import EXAMPLES, FOREIGN, java, output, running
+from support.patience import PATIENCE
 from support.tools import need
 
 from zbroker import Consumer, Producer
@@ -69,7 +70,7 @@ def test_kafka_streams_is_killed_and_counts_on_from_its_changelog(node, admin, r
         with running(
             state / "out", *java(), f"-Djava.io.tmpdir={state}", EXAMPLES / "java" / "WordCount.java", node.kafka
         ):
-            wait_for(lambda run=run: sorted(raw.committed("word-count")) == [run, 6 * run], 3 * WAIT)
+            wait_for(lambda run=run: sorted(raw.committed("word-count")) == [run, 6 * run], 3 * PATIENCE)
     counts = {each.key: int(each.value) for each in stored(node.servers, "counts", admin.offsets("counts")[0])}
     assert counts == {b"to": 4, b"be": 4, b"or": 2, b"not": 2}
 
@@ -104,7 +105,7 @@ def test_kafka_consumer_groups_the_console_and_zbroker_show_the_same(node, admin
         take(theirs, 6)
         theirs.commit(asynchronous=False)
         if protocol == "consumer":
-            wait_for(lambda: theirs.poll(0.05) or ours.poll(0.05) or ours.assignment(), WAIT)
+            wait_for(lambda: theirs.poll(0.05) or ours.poll(0.05) or ours.assignment(), PATIENCE)
         rows = [line.split()[2:7] for line in tool(node, command, "--describe --group g").splitlines() if topic in line]
         shown = json.loads(
             output(sys.executable, "-m", "zbroker", "group", "describe", "g", "--json", "--servers", node.servers)
@@ -159,8 +160,8 @@ def test_distributed_connect_copies_a_file_through_a_topic(node, topic, tmp_path
         "org.apache.kafka.connect.cli.ConnectDistributed",
         "worker.properties",
     ):
-        wait_for(lambda: add("Source") and add("Sink"), 3 * WAIT)
-        wait_for(lambda: sorted((tmp_path / "Sink").read_text().split()) == ["one", "two"], 3 * WAIT)
+        wait_for(lambda: add("Source") and add("Sink"), 3 * PATIENCE)
+        wait_for(lambda: sorted((tmp_path / "Sink").read_text().split()) == ["one", "two"], 3 * PATIENCE)
 
 
 def test_javas_share_consumer(node, admin, raw, topic, tmp_path):
@@ -175,11 +176,11 @@ def test_javas_share_consumer(node, admin, raw, topic, tmp_path):
     assert set_configs(raw, topic, configs | {"share.record.lock.duration.ms": "5000"}, GROUP) == 0
     raw.produce(topic, batch(b"accept", b"reject", b"release"))
     with start(out := tmp_path / "first") as process:
-        wait_for(lambda: "release 2" in out.read_text() and counts() == (0, 0, 2), 3 * WAIT)
+        wait_for(lambda: "release 2" in out.read_text() and counts() == (0, 0, 2), 3 * PATIENCE)
         raw.produce(topic, batch(b"renew"))
-        wait_for(lambda: counts() == (0, 0, 2), WAIT)
+        wait_for(lambda: counts() == (0, 0, 2), PATIENCE)
         raw.produce(topic, batch(b"close"))
-        assert process.wait(WAIT) == 0
+        assert process.wait(PATIENCE) == 0
     assert out.read_text().splitlines() == ["accept 1", "reject 1", "release 1", "release 2", "renew 1", "close 1"]
     share = RawShare(raw, topic, topic)
     assert share.take(1) == {4: 1}
@@ -189,12 +190,12 @@ def test_javas_share_consumer(node, admin, raw, topic, tmp_path):
     raw.produce(topic, batch(b"die"))
     for attempt in (1, 2):
         with start(out) as process:
-            assert (process.wait(3 * WAIT), out.read_text()) == (1, f"die {attempt}\n")
-    wait_for(lambda: counts() == (0, 0, 3), WAIT)
+            assert (process.wait(3 * PATIENCE), out.read_text()) == (1, f"die {attempt}\n")
+    wait_for(lambda: counts() == (0, 0, 3), PATIENCE)
 
     raw.produce(topic, batch(b"accept"))
     with start(out) as process:
-        wait_for(lambda: counts() == (0, 0, 3), 3 * WAIT)
+        wait_for(lambda: counts() == (0, 0, 3), 3 * PATIENCE)
         admin.delete_queue(topic)
-        assert process.wait(WAIT) == 0
+        assert process.wait(PATIENCE) == 0
     assert "GroupIdNotFoundException" in out.read_text()

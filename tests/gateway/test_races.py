@@ -8,7 +8,8 @@ from collections import deque
 from contextlib import ExitStack, closing
 from time import monotonic
 
-from gateway.kafka_clients import WAIT, RawTransaction, batch, frame
+from gateway.kafka_clients import RawTransaction, batch, frame
+from support.patience import PATIENCE
 
 from zbroker.client.network.network_client import Transmit
 from zbroker.kafka import gateway, wire
@@ -51,11 +52,11 @@ def test_a_partition_that_came_and_went_between_two_heartbeats_is_released(raw, 
         return [len(each.partitions) for member in group.members for each in member.assignment.topic_partitions]
 
     leaves, stays = Member(raw, topic, "a"), Member(raw, topic, "b")
-    wait_for(lambda: (leaves.beat(), stays.beat()) == (1, 1), WAIT)
+    wait_for(lambda: (leaves.beat(), stays.beat()) == (1, 1), PATIENCE)
     leaves.beat(member_epoch=-1)
-    wait_for(lambda: shares() == [2], WAIT)
+    wait_for(lambda: shares() == [2], PATIENCE)
     restarted = Member(raw, topic, "c")
-    wait_for(lambda: (restarted.beat(), stays.beat()) == (1, 1), WAIT)
+    wait_for(lambda: (restarted.beat(), stays.beat()) == (1, 1), PATIENCE)
 
 
 def test_a_partition_that_a_member_has_heard_of_waits_for_its_release(raw, topic):
@@ -148,7 +149,7 @@ def test_offsets_are_refused_if_a_rebalance_ends_before_they_are_pending(node, r
                 replies.append(
                     await send_offsets(session, writer, topic, group_id=topic, member_id="m", generation_id=1)
                 )
-            await session.gateway.classic.close(WAIT)
+            await session.gateway.classic.close(PATIENCE)
             return [reply["topics"][0]["partitions"][0]["error_code"] for reply in replies]
 
     assert asyncio.run(codes()) == [0, Code.ILLEGAL_GENERATION]

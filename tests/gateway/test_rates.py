@@ -6,7 +6,8 @@ from types import SimpleNamespace
 
 import confluent_kafka
 import pytest
-from gateway.kafka_clients import WAIT, RawClient, batch, member, rdkafka, stored, take
+from gateway.kafka_clients import RawClient, batch, member, rdkafka, stored, take
+from support.patience import PATIENCE
 
 from zbroker import Producer
 from zbroker.errors import Overloaded
@@ -56,7 +57,7 @@ def test_a_producer_is_slowed_for_longer_than_the_node_holds_a_write(node, name,
     for number, value in enumerate(values(35)):
         producer.produce(name, value, on_delivery=lambda error, _: errors.append(error))
         producer.poll(0.04 * (number > 20))  # later ones arrive while earlier ones are refused
-    assert (producer.flush(WAIT), errors) == (0, [None] * 35)
+    assert (producer.flush(PATIENCE), errors) == (0, [None] * 35)
     assert numbers_in(node, name, 35) == list(range(35))
     assert time.monotonic() - began > seconds_for(35)
 
@@ -95,11 +96,11 @@ def test_a_write_without_acks_is_repeated_for_as_long_as_a_rate_refuses_it(monke
 
 def test_a_consumer_is_slowed_and_gets_every_record(node, name, key):
     with Producer(node.servers, key=node.key) as producer, member(node.kafka, key, name, name) as consumer:
-        producer.send(name, b"-1").result(WAIT)
+        producer.send(name, b"-1").result(PATIENCE)
         take(consumer, 1)
         began = time.monotonic()
         for value in values(30):
-            producer.send(name, value).result(WAIT)
+            producer.send(name, value).result(PATIENCE)
         assert [int(record.value()) for record in take(consumer, 30)] == list(range(30))
         assert time.monotonic() - began > seconds_for(30) - 0.5  # a fetch brings a quarter of a second's worth
 
@@ -112,5 +113,5 @@ def test_another_user_is_served_while_writes_wait_and_a_lifted_rate_frees_them(n
         assert raw.produce(name, batch(b"1")).base_offset == 1
         admin.allow(name, rate="unlimited")
         if slow.produced().error_code:
-            wait_for(lambda: slow.produce(name, batch(b"2")).error_code == 0, WAIT)
+            wait_for(lambda: slow.produce(name, batch(b"2")).error_code == 0, PATIENCE)
     assert numbers_in(node, name, 3) == [0, 1, 2]

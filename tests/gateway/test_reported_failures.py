@@ -6,7 +6,8 @@ from time import monotonic
 
 import pytest
 import zmq
-from gateway.kafka_clients import NOW, WAIT, batch, batches_in, stored, values_in
+from gateway.kafka_clients import NOW, batch, batches_in, stored, values_in
+from support.patience import PATIENCE
 
 from zbroker import Producer
 from zbroker.kafka.errors import Code
@@ -68,7 +69,9 @@ def test_a_thousand_partitions_in_one_request(raw, admin, name):
     """kop#354, kop#654, kop#1645"""
     admin.create_topic(name, partitions=1000)
     wanted = [{"name": name, "partitions": [{"partition_index": at, "timestamp": -1} for at in range(1000)]}]
-    wait_for(lambda: all(each.offset == 0 for each in raw.ask("ListOffsets", topics=wanted).topics[0].partitions), WAIT)
+    wait_for(
+        lambda: all(each.offset == 0 for each in raw.ask("ListOffsets", topics=wanted).topics[0].partitions), PATIENCE
+    )
     raw.send_produce(name, *(batch(b"%d" % at) for at in range(1000)))
     assert [each.base_offset for each in raw.receive().responses[0].partition_responses] == [0] * 1000
     raw.send_fetch(name, *[0] * 1000, max_wait_ms=100)
@@ -168,10 +171,10 @@ def test_a_consumer_reaches_the_end_of_a_compacted_topic(node, raw, admin, name)
     """redpanda#8698, kafkajs#562"""
     admin.create_topic(name, cleanup="compact", segment_age="50ms", tombstone_grace="0ms", min_dirty=1)
     with Producer(node.servers) as producer:
-        producer.send_many(name, [b"kept", b"old"], keys=[b"a", b"b"]).result(WAIT)
+        producer.send_many(name, [b"kept", b"old"], keys=[b"a", b"b"]).result(PATIENCE)
     for value in (b"newer", None):
         raw.produce(name, batch(value, key=b"b"))
-    wait_for(lambda: values_in(raw.fetch(name)) == [b"kept"], WAIT, "compaction")
+    wait_for(lambda: values_in(raw.fetch(name)) == [b"kept"], PATIENCE, "compaction")
     for offset in range(4):
         last = batches_in(raw.fetch(name, offset).records)[-1]
         assert last.base_offset + last.last_offset_delta + 1 == raw.offset_at(name, -1).offset == 4
@@ -187,7 +190,7 @@ def test_only_the_last_batch_of_a_response_is_empty(raw, admin, name):
     admin.create_topic(name, cleanup="compact", segment_age="50ms", tombstone_grace="0ms", min_dirty=1)
     for value in (b"a", b"b", None):  # each producer's last batch stays, even without records
         raw.produce(name, batch(value, key=b"gone", base_sequence=0, **raw.new_producer()))
-    wait_for(lambda: not any(values_in(raw.fetch(name, offset)) for offset in range(3)), WAIT, "compaction")
+    wait_for(lambda: not any(values_in(raw.fetch(name, offset)) for offset in range(3)), PATIENCE, "compaction")
     asked_at = monotonic()
     assert counts(max_wait_ms=100) == [0]
     assert monotonic() - asked_at > 0.1
@@ -223,7 +226,7 @@ def use_up_sequences(node, topic, producer_id):
     span = 2**21 - 1
     data = encode_batch([None] * span, base_timestamp=NOW, max_timestamp=NOW, codec=2)
     with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
-        dealer.linger, dealer.rcvtimeo = 0, WAIT * 1000
+        dealer.linger, dealer.rcvtimeo = 0, PATIENCE * 1000
         if key := find_key(node.key):
             key.connect(dealer, key.cluster[0])
         dealer.connect(f"tcp://{node.servers}")

@@ -7,10 +7,11 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from gateway.kafka_clients import WAIT, RawClient, RawShare, batch, gateway_pid, share_consumer
+from gateway.kafka_clients import RawClient, RawShare, batch, gateway_pid, share_consumer
 from gateway.programs import java, running
 from released.releases import SECOND, Release
 from released.test_rolling_upgrade import TODAY, MixedCluster
+from support.patience import PATIENCE
 
 from zbroker import Producer
 from zbroker.kafka.errors import Code
@@ -29,11 +30,13 @@ def test_records_stay_with_their_consumer_when_the_coordinator_is_killed(tmp_pat
         node = next(node for node in cluster.nodes.values() if node.name != coordinator)
         gateway_pid(node)
         with RawClient(node.kafka, node.key) as raw:
-            wait_for(lambda: raw.produce("jobs", batch(b"a", b"b", b"c")).error_code == 0, WAIT)
+            wait_for(lambda: raw.produce("jobs", batch(b"a", b"b", b"c")).error_code == 0, PATIENCE)
             share = RawShare(raw, "jobs", "jobs")
             assert share.take(2) == {0: 1, 1: 1}
             cluster.kill(coordinator)
-            code = wait_for(lambda: (code := share.acknowledge({0: ACCEPT})) != Code.REQUEST_TIMED_OUT and [code], WAIT)
+            code = wait_for(
+                lambda: (code := share.acknowledge({0: ACCEPT})) != Code.REQUEST_TIMED_OUT and [code], PATIENCE
+            )
             assert code == [0]
             assert share.take(1) == {2: 1}
             assert share.acknowledge({1: ACCEPT, 2: ACCEPT}) == 0
@@ -64,7 +67,7 @@ def test_no_job_is_lost_while_every_node_fails_in_turn(tmp_path, fault):
 
         def wait_for_progress():
             before = work(0)
-            wait_for(lambda: all(len(new) > len(old) + 50 for new, old in zip(work(20), before, strict=True)), 2 * WAIT)
+            wait_for(lambda: all(len(new) > len(old) + 50 for new, old in zip(work(20), before, strict=True)), PATIENCE)
 
         def is_empty():
             work(0)
@@ -78,10 +81,10 @@ def test_no_job_is_lost_while_every_node_fails_in_turn(tmp_path, fault):
             wait_for_progress()
             if "node" in fault:
                 cluster.restart(node.name)
-            wait_for(lambda node=node, former=former: gateway_pid(node) != former, WAIT)
+            wait_for(lambda node=node, former=former: gateway_pid(node) != former, PATIENCE)
             cluster.wait_until_healed()
         producer.flush()
-        wait_for(is_empty, 2 * WAIT)
+        wait_for(is_empty, PATIENCE)
         deliveries = [line for lines in work(0) for line in lines]
         assert {int(line.split()[0]) for line in deliveries} == set(sent)
         assert Counter(deliveries).most_common(1)[0][1] == 1, "a job is repeated only as another attempt"
@@ -100,10 +103,10 @@ def test_a_member_is_refused_beside_an_old_node_and_joins_once_it_is_upgraded(tm
     with contextlib.closing(MixedCluster(tmp_path, 2, session_timeout="5s", kafka={})) as cluster:
         cluster.spawn("node1", TODAY)
         cluster.spawn("node2", Release(SECOND, tmp_path / "old").folder)
-        wait_for(cluster._all_serve, WAIT)
-        refusal = wait_for(lambda: (reply := join()).error_code != Code.COORDINATOR_NOT_AVAILABLE and reply, WAIT)
+        wait_for(cluster._all_serve, PATIENCE)
+        refusal = wait_for(lambda: (reply := join()).error_code != Code.COORDINATOR_NOT_AVAILABLE and reply, PATIENCE)
         assert (refusal.error_code, "node2" in refusal.error_message) == (Code.UNSUPPORTED_VERSION, True)
-        wait_for(lambda: refusal.error_message in cluster.nodes["node1"].said(), WAIT)
+        wait_for(lambda: refusal.error_message in cluster.nodes["node1"].said(), PATIENCE)
         cluster.stop("node2")
         cluster.bring_back("node2", TODAY)
-        wait_for(lambda: join().error_code == 0, WAIT)
+        wait_for(lambda: join().error_code == 0, PATIENCE)

@@ -2,7 +2,8 @@
 
 import pytest
 from confluent_kafka import AcknowledgeType
-from gateway.kafka_clients import NOW, WAIT, RawShare, batch, own_configs, set_configs, share_consumer
+from gateway.kafka_clients import NOW, RawShare, batch, own_configs, set_configs, share_consumer
+from support.patience import PATIENCE
 
 from zbroker import Producer, QueueWorker
 from zbroker.kafka.apis.configs import GROUP
@@ -50,7 +51,7 @@ def test_librdkafka_accepts_releases_and_rejects(node, admin, raw, topic):
         return len(seen) >= 4
 
     with share_consumer(node.kafka, node.key, topic, topic) as consumer:
-        wait_for(works, WAIT)
+        wait_for(works, PATIENCE)
     assert sorted(seen) == [("ACCEPT", 1), ("REJECT", 1), ("RELEASE", 1), ("RELEASE", 2)]
     assert counts(admin, topic) == (0, 0, 2)
     assert sorted((job.partition, job.offset, job.error) for job in admin.jobs(topic)) == [
@@ -63,13 +64,13 @@ def test_a_worker_and_a_share_consumer_have_one_queue(node, admin, raw, queue):
     share = RawShare(raw, queue, queue)
     assert share.take(2) == {0: 1, 1: 1}
     with QueueWorker(node.servers, queue=queue) as worker:
-        (job,) = worker.take(WAIT, 10)
+        (job,) = worker.take(PATIENCE, 10)
         assert job.value == b"c"
         job.retry()
         worker.flush()
         assert share.take(1) == {2: 2}
         assert share.acknowledge({0: ACCEPT, 1: RELEASE, 2: ACCEPT}) == 0
-        (job,) = worker.take(WAIT, 10)
+        (job,) = worker.take(PATIENCE, 10)
         assert (job.value, job.attempt) == (b"b", 2)
         job.ack()
         worker.flush()
@@ -102,7 +103,7 @@ def test_a_record_that_kills_its_consumers_dies_alone(admin, connect, raw, topic
                 assert share.acknowledge(dict.fromkeys(offsets, ACCEPT), share_session_epoch=CLOSE) == 0
         return counts(admin, topic)[:2] == (0, 0)
 
-    wait_for(consumes, WAIT)
+    wait_for(consumes, PATIENCE)
     assert [job.offset for job in admin.jobs(topic)] == [2]
 
 
@@ -110,7 +111,7 @@ def test_a_silent_consumer_loses_its_records(admin, connect, queue):
     admin.declare_queue(queue, lease="1s")
     silent, other = RawShare(connect(), queue, queue), RawShare(connect(), queue, queue)
     assert silent.take(1) == {0: 1}
-    wait_for(lambda: counts(admin, queue) == (3, 0, 0), WAIT)
+    wait_for(lambda: counts(admin, queue) == (3, 0, 0), PATIENCE)
     assert other.take(1) == {0: 2}
     assert silent.acknowledge({0: RENEW}, is_renew_ack=True) == Code.INVALID_RECORD_STATE
 
@@ -150,7 +151,7 @@ def test_an_assignment_follows_the_topics_and_leaves_the_settings(admin, connect
     beat(raw, queue, 0, queue, f"{queue}-later")
     assert beat(raw, queue).assignment is None
     later = admin.create_topic(f"{queue}-later", partitions=1)
-    assert assigned(wait_for(lambda: (reply := beat(raw, queue)).assignment and reply, WAIT))[later.id] == [0]
+    assert assigned(wait_for(lambda: (reply := beat(raw, queue)).assignment and reply, PATIENCE))[later.id] == [0]
     found = admin.describe_queue(queue)
     assert (list(found.topics), found.settings) == ([queue, later.name], before)
     assert beat(connect(), queue).error_code == Code.UNKNOWN_MEMBER_ID

@@ -10,18 +10,8 @@ import aiokafka
 import confluent_kafka
 import kafka
 import pytest
-from gateway.kafka_clients import (
-    NOW,
-    WAIT,
-    RawTransaction,
-    batch,
-    member,
-    pythonic,
-    rdkafka,
-    stored,
-    take,
-    values_in,
-)
+from gateway.kafka_clients import NOW, RawTransaction, batch, member, pythonic, rdkafka, stored, take, values_in
+from support.patience import PATIENCE
 
 from zbroker import errors
 from zbroker.client.network.node_features import too_old
@@ -36,7 +26,7 @@ COMMITTED = {"isolation_level": 1}
 
 def wait_for_stable(raw, topic, offset):
     """A commit is answered before its markers are written."""
-    wait_for(lambda: raw.offset_at(topic, -1, **COMMITTED).offset == offset, WAIT, f"the stable offset {offset}")
+    wait_for(lambda: raw.offset_at(topic, -1, **COMMITTED).offset == offset, PATIENCE, f"the stable offset {offset}")
 
 
 def stable_offsets(raw, group):
@@ -148,11 +138,11 @@ def test_offsets_are_unstable_until_their_transaction_ends(raw, topic, protocol)
     assert writer.commit_offset(offset=5, **me) == 0
     assert (stable_offsets(raw, topic), raw.committed(topic)) == ([(Code.UNSTABLE_OFFSET_COMMIT, -1)], [])
     writer.end(commit=True)
-    wait_for(lambda: stable_offsets(raw, topic) == [(0, 5)], WAIT)
+    wait_for(lambda: stable_offsets(raw, topic) == [(0, 5)], PATIENCE)
     assert writer.commit_offset(topic, 9) == 0  # which names no member
     assert (stable_offsets(raw, topic), raw.committed(topic)) == ([(Code.UNSTABLE_OFFSET_COMMIT, -1)], [5])
     writer.end(commit=False)
-    wait_for(lambda: stable_offsets(raw, topic) == [(0, 5)], WAIT)
+    wait_for(lambda: stable_offsets(raw, topic) == [(0, 5)], PATIENCE)
 
 
 def test_only_a_present_member_sends_offsets(raw, topic):
@@ -199,7 +189,7 @@ def test_a_tool_finds_what_holds_readers_back_and_aborts_it(raw, topic):
     assert unknown.error_code == Code.TRANSACTIONAL_ID_NOT_FOUND
     assert write_marker(transaction_result=True) == Code.CLUSTER_AUTHORIZATION_FAILED
     assert [write_marker(producer_epoch=7), write_marker()] == [Code.INVALID_PRODUCER_EPOCH, 0]
-    wait_for(lambda: listed() == [(topic, "CompleteAbort")], WAIT)
+    wait_for(lambda: listed() == [(topic, "CompleteAbort")], PATIENCE)
     assert values_in(raw.fetch(topic, **COMMITTED)) == [b"a"]
 
 
@@ -209,19 +199,21 @@ def test_librdkafka_copies_once_and_its_position_passes_the_markers(node, admin,
     for value, commit in ((b"a", True), (b"b", True), (b"aborted", False)):
         assert [source.produce(value), source.end(commit=commit)] == [0, 0]
     producer = confluent_kafka.Producer(rdkafka(node.kafka, node.key, transactional_id=topic))
-    producer.list_topics(copy, WAIT)  # before it has a connection, it looks for its coordinator only twice a second
-    producer.init_transactions(WAIT)
+    producer.list_topics(copy, PATIENCE)  # before it has a connection, it looks for its coordinator only twice a second
+    producer.init_transactions(PATIENCE)
     with member(node.kafka, node.key, topic, topic, group_protocol=group_protocol) as consumer:
         found, partition = take(consumer, 2), [confluent_kafka.TopicPartition(topic, 0)]
-        wait_for(lambda: consumer.poll(0.01) is None and consumer.position(partition)[0].offset == 6, WAIT)
+        wait_for(lambda: consumer.poll(0.01) is None and consumer.position(partition)[0].offset == 6, PATIENCE)
         for end in (producer.abort_transaction, producer.commit_transaction):
             producer.begin_transaction()
             for each in found:
                 producer.produce(copy, each.value())
-            producer.flush(WAIT)
-            producer.send_offsets_to_transaction(consumer.position(partition), consumer.consumer_group_metadata(), WAIT)
-            end(WAIT)
-        assert consumer.committed(partition, WAIT)[0].offset == 6
+            producer.flush(PATIENCE)
+            producer.send_offsets_to_transaction(
+                consumer.position(partition), consumer.consumer_group_metadata(), PATIENCE
+            )
+            end(PATIENCE)
+        assert consumer.committed(partition, PATIENCE)[0].offset == 6
     assert [(each.offset, each.value) for each in stored(node.servers, copy, 2, key=node.key)] == [(3, b"a"), (4, b"b")]
 
 
@@ -232,7 +224,7 @@ def test_kafka_python_and_aiokafka_write_and_read_transactions(node, topic):
         producer.init_transactions()
         for value, end in ((b"aborted", producer.abort_transaction), (b"a", producer.commit_transaction)):
             producer.begin_transaction()
-            producer.send(topic, value, partition=0).get(WAIT)
+            producer.send(topic, value, partition=0).get(PATIENCE)
             end()
 
     async def write_and_read():
@@ -240,7 +232,7 @@ def test_kafka_python_and_aiokafka_write_and_read_transactions(node, topic):
             await producer.send(topic, b"b", partition=0)
         options = {"isolation_level": "read_committed", "auto_offset_reset": "earliest", **settings}
         async with aiokafka.AIOKafkaConsumer(topic, **options) as consumer:
-            return [(await asyncio.wait_for(consumer.getone(), WAIT)).value for _ in range(2)]
+            return [(await asyncio.wait_for(consumer.getone(), PATIENCE)).value for _ in range(2)]
 
     assert asyncio.run(write_and_read()) == [b"a", b"b"]
     with contextlib.closing(
@@ -248,7 +240,9 @@ def test_kafka_python_and_aiokafka_write_and_read_transactions(node, topic):
     ) as consumer:
         consumer.assign([partition])
         found = []
-        wait_for(lambda: found.extend(consumer.poll(50).get(partition, ())) or consumer.position(partition) == 6, WAIT)
+        wait_for(
+            lambda: found.extend(consumer.poll(50).get(partition, ())) or consumer.position(partition) == 6, PATIENCE
+        )
     assert [each.value for each in found] == [b"a", b"b"]
 
 

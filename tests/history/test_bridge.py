@@ -12,7 +12,8 @@ from types import SimpleNamespace
 import pyarrow.parquet as pq
 import pytest
 from support.archives import Archive, archived, data_files
-from support.bridges import PATIENCE, stored, wait_for_position
+from support.bridges import stored, wait_for_position
+from support.patience import PATIENCE
 from support.sites import running_site
 
 from zbroker import Admin, Producer

@@ -8,7 +8,7 @@ import sys
 from importlib.util import find_spec
 from pathlib import Path
 
-from support.bridges import PATIENCE
+from support.patience import PATIENCE
 from support.tools import missing
 
 PAGE = Path(__file__).parents[2] / "docs/history.md"

@@ -13,6 +13,7 @@ import pyarrow.dataset
 import pytest
 from support.archives import Seaweed
 from support.bridges import BridgeProcess, stored
+from support.patience import PATIENCE
 
 import zbroker
 from zbroker import Producer
@@ -21,7 +22,6 @@ from zbroker.testing.nodes import ClusterProcesses, wait_for
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(3600)]
 
-PATIENCE = 600
 PARTITIONS = 2
 SEND_AT_ONCE = 25_000
 SUMMARY = "select _partition, count(*), count(distinct n), max(n), sum(n - _offset) from {} group by 1 order by 1"
@@ -69,8 +69,8 @@ class Trial:
         self._folder = folder
         self._stack = stack
         self._logs = itertools.count()
-        self.admin = stack.enter_context(zbroker.Admin(cluster.servers, PATIENCE))
-        self._producer = stack.enter_context(Producer(cluster.servers, delivery_timeout=PATIENCE))
+        self.admin = stack.enter_context(zbroker.Admin(cluster.servers, 5 * PATIENCE))
+        self._producer = stack.enter_context(Producer(cluster.servers, delivery_timeout=5 * PATIENCE))
         self.admin.create_topic("readings", PARTITIONS, fsync="never")
 
     def start_bridge(self):
@@ -85,21 +85,21 @@ class Trial:
         for _ in range(count // PARTITIONS // SEND_AT_ONCE):
             values = [b'{"n":%d}' % number for number in range(self.sent, self.sent + SEND_AT_ONCE)]
             for group in [self._producer.send_many("readings", values, partition=one) for one in range(PARTITIONS)]:
-                group.result(PATIENCE)
+                group.result(5 * PATIENCE)
             self.sent += SEND_AT_ONCE
 
     def expected(self):
         return [(partition, self.sent, self.sent, self.sent - 1, 0) for partition in range(PARTITIONS)]
 
     def check_query(self):
-        options = {"servers": self.cluster.servers, "archive": self.store.location, "timeout": PATIENCE}
+        options = {"servers": self.cluster.servers, "archive": self.store.location, "timeout": 5 * PATIENCE}
         assert zbroker.query(SUMMARY.format("readings"), **options).fetchall() == self.expected()
 
     def wait_until_archived(self):
         def is_archived():
             return [one.offset for one in self.admin.describe_group("history").offsets] == [self.sent] * PARTITIONS
 
-        wait_for(is_archived, PATIENCE, f"the bridges of {self._folder} to catch up")
+        wait_for(is_archived, 5 * PATIENCE, f"the bridges of {self._folder} to catch up")
 
     def check_files(self):
         store = open_store(self.store.location)
@@ -116,7 +116,7 @@ class Trial:
         process = psutil.Process(bridge.process.pid)
         before = process.cpu_times().user
         bridge.thaw()
-        wait_for(lambda: process.cpu_times().user >= before + count / 4_000_000, PATIENCE, "the bridge to work")
+        wait_for(lambda: process.cpu_times().user >= before + count / 4_000_000, 5 * PATIENCE, "the bridge to work")
         bridge.freeze()
 
 
@@ -140,14 +140,14 @@ def run_faults(store, folder, records):
         cluster.kill(leader)
         bridge.thaw()
         trial.check_query()
-        cluster.restart(leader, PATIENCE)
+        cluster.restart(leader, 5 * PATIENCE)
         trial.wait_until_archived()
 
         trial.freeze_at_work(bridge, step)
         store.kill()
         bridge.thaw()
         wait_for(
-            lambda: re.search("warning: .*(mount the share|cannot be written)", bridge.said), PATIENCE, "a warning"
+            lambda: re.search("warning: .*(mount the share|cannot be written)", bridge.said), 5 * PATIENCE, "a warning"
         )
         store.start()
         trial.check_query()

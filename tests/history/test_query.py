@@ -15,7 +15,7 @@ import psutil
 import pyarrow.parquet as pq
 import pytest
 from support.archives import Archive, data_files
-from support.bridges import PATIENCE
+from support.patience import PATIENCE
 
 import zbroker
 from zbroker import InvalidRequest, UnknownTopic, ZBrokerError

@@ -11,6 +11,7 @@ import zlib
 
 import pytest
 from support.inboxes import SECRET, MailServer, Webhook
+from support.patience import PATIENCE
 
 from zbroker import Admin, KeyValueTable, Producer
 from zbroker.notify.shared_ledger import ledger_topic
@@ -18,8 +19,6 @@ from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import ClusterProcesses, running_node, wait_for
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
-
-PATIENCE = 120
 
 
 class Copy:

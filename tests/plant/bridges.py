@@ -11,7 +11,8 @@ import zmq
 from plant.outcomes import Event, Outcome, Promise, Round
 from plant.part import PROGRAMS, ZBROKER, Reader, Writer, number_in
 from support.archives import archived
-from support.bridges import PATIENCE, query, row_count, stored, tcp
+from support.bridges import query, row_count, stored, tcp
+from support.patience import PATIENCE
 
 from zbroker import Admin
 from zbroker.bridge.mqtt.connection import SESSION_EXPIRY_S
@@ -22,7 +23,7 @@ BRIDGE = (*ZBROKER, "bridge")
 def open_socket(part, kind):
     socket = part.plant.enter_context(part.plant.context.socket(kind))
     socket.linger = 0
-    socket.rcvtimeo = int(PATIENCE * 1000)
+    socket.rcvtimeo = PATIENCE * 1000
     return socket
 
 

@@ -18,7 +18,8 @@ from pathlib import Path
 from typing import ClassVar, NamedTuple
 
 from plant.outcomes import GOES_ON, Event, Outcome, Promise, Round
-from support.bridges import PATIENCE, stored
+from support.bridges import stored
+from support.patience import PATIENCE
 
 from zbroker.testing.nodes import wait_for
 

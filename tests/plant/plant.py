@@ -19,13 +19,13 @@ from plant import bridges, clients, notify, web  # noqa: F401  (they define the 
 from plant.outcomes import GOES_ON, Event, Round
 from plant.part import KEYS, PARTS, PROGRAMS, ZBROKER, Message, Reader, Writer
 from support.bridges import Mosquitto
+from support.patience import PATIENCE
 from support.slow_link import SlowLink
 
 from zbroker import Admin, Producer
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import ClusterProcesses, NodeProcess
 
-PATIENCE = 150
 PACE_S = 0.1
 PROBE_INTERVAL_S = 0.5
 CHOSEN = os.environ.get("PLANT_PARTS", "").split()

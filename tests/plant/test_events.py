@@ -11,9 +11,10 @@ import time
 import pytest
 import sqlalchemy as sa
 from plant.outcomes import Event, Round
-from plant.plant import PATIENCE, Plant
+from plant.plant import Plant
 from released.releases import THIRD, Release
 from support.bridges import Postgres
+from support.patience import PATIENCE
 from support.segments import used_size_of_file
 
 from zbroker import Producer, __version__

@@ -12,7 +12,8 @@ import paho.mqtt.client as paho
 import pytest
 from released.programs import depot
 from released.releases import HERE, THIRD
-from support.bridges import PATIENCE, BridgeProcess, Mosquitto, numbers, query, stored, values
+from support.bridges import BridgeProcess, Mosquitto, numbers, query, stored, values
+from support.patience import PATIENCE
 
 from zbroker import Admin, Conflict, Consumer, KeyValueTable, Producer, QueueWorker
 from zbroker.backup import restore

@@ -6,7 +6,8 @@ import pytest
 from released.releases import THIRD
 from released.test_rolling_upgrade import TODAY, MixedCluster
 from schemas.readings import SCHEMA, bad, readings
-from support.bridges import PATIENCE, count, fill, values
+from support.bridges import count, fill, values
+from support.patience import PATIENCE
 
 from zbroker import Admin
 from zbroker.backup import backup, restore

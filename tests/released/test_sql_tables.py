@@ -7,7 +7,8 @@ import sys
 
 import pytest
 from released.releases import THIRD
-from support.bridges import PATIENCE, Postgres, fill, query
+from support.bridges import Postgres, fill, query
+from support.patience import PATIENCE
 from support.sql import as_json
 
 from zbroker import Admin

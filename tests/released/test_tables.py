@@ -5,13 +5,12 @@ from __future__ import annotations
 import pytest
 from released.releases import THIRD
 from released.test_rolling_upgrade import MixedCluster
+from support.patience import PATIENCE
 
 from zbroker import Conflict, KeyValueTable, WaitTimedOut
 from zbroker.testing.nodes import wait_for
 
 pytestmark = [pytest.mark.tools, pytest.mark.processes]
-
-PATIENCE = 60.0
 
 
 def test_conditional_writes_and_locks_work_with_an_old_leader(install, tmp_path):

@@ -10,7 +10,8 @@ import sys
 import pytest
 from released.releases import FIRST, HERE, SECOND, THIRD
 from released.test_rolling_upgrade import TODAY, MixedCluster
-from support.history import AFTER, BEFORE, PATIENCE, History
+from support.history import AFTER, BEFORE, History
+from support.patience import PATIENCE
 
 from zbroker import Admin, Consumer, Producer, UnsupportedVersion
 from zbroker.testing.nodes import running_node, wait_for

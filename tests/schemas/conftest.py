@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 from schemas.readings import SCHEMA
-from support.bridges import PATIENCE
+from support.patience import PATIENCE
 
 from zbroker import Admin
 from zbroker.testing.nodes import running_node

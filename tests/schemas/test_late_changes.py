@@ -10,7 +10,8 @@ from schemas.readings import SCHEMA, bad, good, reading, readings
 from simulation.scenario import Scenario
 from simulation.schema_workload import MISFIT, Thermometer
 from simulation.schema_workload import SCHEMA as CELSIUS
-from support.bridges import PATIENCE, fill, stored, values
+from support.bridges import fill, stored, values
+from support.patience import PATIENCE
 from support.rawclient import RawClient
 from support.sql import write_all
 

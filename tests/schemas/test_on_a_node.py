@@ -10,7 +10,8 @@ import sys
 import msgspec
 import pytest
 from schemas.readings import SCHEMA, bad, good, reading, readings
-from support.bridges import PATIENCE, fill, query, stored, values
+from support.bridges import fill, query, stored, values
+from support.patience import PATIENCE
 from support.sql import open_sink, write_all
 
 from zbroker import Admin, AsyncAdmin, InvalidSchema, Producer, TopicSchema, ZBrokerError

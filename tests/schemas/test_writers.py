@@ -11,7 +11,8 @@ import zmq
 from gateway.kafka_clients import RawClient, batch, rdkafka
 from gateway.programs import java, running
 from schemas.readings import SCHEMA, bad, good, readings
-from support.bridges import PATIENCE, BridgeProcess, Mosquitto, count, fill, stored, tcp, values
+from support.bridges import BridgeProcess, Mosquitto, count, fill, stored, tcp, values
+from support.patience import PATIENCE
 
 from zbroker import Producer
 from zbroker.kafka.errors import Code
@@ -34,7 +35,7 @@ def bridge(servers, log, *arguments):
 def connected(kind, address):
     with zmq.Context() as context, context.socket(kind) as socket:
         socket.linger = 0
-        socket.rcvtimeo = int(PATIENCE * 1000)
+        socket.rcvtimeo = PATIENCE * 1000
         socket.connect(address)
         yield socket
 

@@ -8,14 +8,13 @@ from pathlib import Path
 from typing import Any
 
 import zmq
+from support.patience import PATIENCE
 from support.rawclient import RawClient, use_key
 
 from zbroker import Admin
 from zbroker.protocol.frames import decode_cluster_change
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import ClusterProcesses
-
-PATIENCE = 30.0
 
 
 class Lab(contextlib.ExitStack):
@@ -45,7 +44,7 @@ class Lab(contextlib.ExitStack):
 
     def socket(self, kind: int, key: Path | str, **options: Any) -> zmq.Socket[bytes]:
         socket = self.enter_context(self.context.socket(kind))
-        for name, value in {"linger": 0, "rcvtimeo": int(PATIENCE * 1000), **options}.items():
+        for name, value in {"linger": 0, "rcvtimeo": PATIENCE * 1000, **options}.items():
             setattr(socket, name, value)
         use_key(socket, key)
         return socket

@@ -17,8 +17,9 @@ import pytest
 import zmq
 from msgspec.structs import replace
 from nacl.public import Box, PrivateKey, PublicKey
-from security.lab import PATIENCE, Lab
+from security.lab import Lab
 from support import zmtp
+from support.patience import PATIENCE
 from support.rawclient import RawClient, batch
 from zmq.utils import z85
 from zmq.utils.monitor import recv_monitor_message
@@ -247,10 +248,10 @@ def test_nothing_is_pushed_after_a_grant_to_a_connection_that_has_ended(lab: Lab
     listener.bind("inproc://leaving")
     leaving.connect("inproc://leaving")
     leaving.send(b"\x01secret/")
-    assert listener.poll(int(PATIENCE * 1000))
+    assert listener.poll(PATIENCE * 1000)
     leaving.close()
     assert (list(subscriptions.read(1, lambda *_: True)), subscriptions.is_safe) == ([], False)
-    assert listener.poll(int(PATIENCE * 1000))
+    assert listener.poll(PATIENCE * 1000)
     assert (list(subscriptions.read(10, lambda *_: True)), subscriptions.must_end) == ([], True)
 
 
@@ -258,7 +259,7 @@ def test_a_huge_subscription_ends_its_connection(lab: Lab) -> None:
     rogue = lab.subscriber(lab.user())
     with rogue, rogue.get_monitor_socket(zmq.EVENT_DISCONNECTED) as monitor:
         rogue.send(b"\x01" + b"a" * 2000)
-        assert monitor.poll(int(PATIENCE * 1000))
+        assert monitor.poll(PATIENCE * 1000)
         rogue.disable_monitor()
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from support.patience import PATIENCE
+
 from zbroker import Admin, Producer
 from zbroker.security.keys import cluster_key
 from zbroker.streams import App
 from zbroker.testing.nodes import running_node, wait_for
-
-PATIENCE = 60
 
 
 def test_an_apps_report_of_its_lag_is_no_change_but_a_reset_of_a_group_is(tmp_path):

@@ -12,7 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from security.lab import PATIENCE, Lab
+from security.lab import Lab
+from support.patience import PATIENCE
 from support.rawclient import RawClient
 
 from zbroker import Admin, ConfigError, Consumer, InvalidRequest, KeyRefused, Producer, User, config

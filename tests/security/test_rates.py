@@ -10,7 +10,8 @@ import confluent_kafka
 import pytest
 import zmq
 from gateway.kafka_clients import member, rdkafka, take
-from security.lab import PATIENCE, Lab
+from security.lab import Lab
+from support.patience import PATIENCE
 from support.rawclient import batch
 
 from zbroker import Consumer, Producer, User

@@ -7,7 +7,8 @@ from fnmatch import fnmatchcase
 from typing import Any, get_args
 
 import pytest
-from security.lab import PATIENCE, Lab
+from security.lab import Lab
+from support.patience import PATIENCE
 from support.rawclient import batch
 
 from zbroker import Admin, Consumer, Forbidden, InvalidRequest, KeyRefused, Producer, User

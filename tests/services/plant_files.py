@@ -8,9 +8,10 @@ import signal
 import sys
 from pathlib import Path
 
+from support.patience import PATIENCE
+
 from zbroker.testing.nodes import free_ports, wait_for
 
-PATIENCE = 90
 EXAMPLE = Path(__file__).parents[2] / "examples" / "plant"
 
 

@@ -7,9 +7,10 @@ import sys
 import urllib.request
 
 import pytest
-from services.plant_files import PATIENCE, copy_example
+from services.plant_files import copy_example
 from support.bridges import Mosquitto, row_count
 from support.inboxes import Webhook
+from support.patience import PATIENCE
 
 from zbroker import Admin
 from zbroker.testing.nodes import free_ports, wait_for

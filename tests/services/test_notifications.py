@@ -1,8 +1,9 @@
 """`zbroker notify` as a service, beside a service that fails. The SMTP server and the webhook are real."""
 
 import pytest
-from services.plant_files import PATIENCE, reload, set_services
+from services.plant_files import reload, set_services
 from support.inboxes import SECRET, MailServer, Webhook
+from support.patience import PATIENCE
 
 from zbroker.node.services.history import FAILING_WINDOW_S
 from zbroker.security.keys import cluster_key

@@ -15,8 +15,9 @@ import time
 
 import psutil
 import pytest
-from services.plant_files import PATIENCE, copy_example
+from services.plant_files import copy_example
 from support.bridges import Mosquitto, Postgres, query, row_count
+from support.patience import PATIENCE
 from support.processes import gone
 from support.tools import missing
 

@@ -11,7 +11,8 @@ import urllib.request
 
 import psutil
 import pytest
-from services.plant_files import PATIENCE, python, reload, set_services
+from services.plant_files import python, reload, set_services
+from support.patience import PATIENCE
 from support.processes import gone
 
 from zbroker import Admin, Forbidden, InvalidRequest, Producer

@@ -11,9 +11,10 @@ import psutil
 import pytest
 from plant import bridges, clients, test_events
 from plant.outcomes import Event
-from plant.plant import PATIENCE, Plant
+from plant.plant import Plant
 from plant.test_events import *  # noqa: F403  (the tests and their fixtures)
 from services.plant_files import reload
+from support.patience import PATIENCE
 
 from zbroker.testing.nodes import wait_for
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from services.plant_files import PATIENCE
+from support.patience import PATIENCE
 from support.processes import gone
 
 from zbroker import config

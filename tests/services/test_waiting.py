@@ -4,7 +4,8 @@ import contextlib
 from types import SimpleNamespace
 
 from click.testing import CliRunner
-from services.plant_files import PATIENCE, python, set_services
+from services.plant_files import python, set_services
+from support.patience import PATIENCE
 
 from zbroker import Admin
 from zbroker._util.service_reports import REPORTS_VARIABLE, Wait, encode_report

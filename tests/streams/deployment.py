@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from support.patience import PATIENCE
+
 from zbroker import Consumer, InvalidApp, Producer, Record
 from zbroker.streams import AppAdmin
 from zbroker.testing.nodes import wait_for
 
-PATIENCE = 60.0
 COUNTER = 'from streams.apps import counter\napp = counter(session_timeout="2s")'
 
 

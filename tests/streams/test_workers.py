@@ -20,7 +20,8 @@ from typing import Any
 import pytest
 from streams import nexmark_model
 from streams.apps import EXAMPLES, counter, window_counter
-from streams.deployment import COUNTER, PATIENCE, Deployment, numbered
+from streams.deployment import COUNTER, Deployment, numbered
+from support.patience import PATIENCE
 from support.processes import gone
 
 from zbroker import Consumer, InvalidApp, UnknownTopic

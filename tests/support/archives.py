@@ -11,7 +11,8 @@ import subprocess
 import pyarrow.parquet as pq
 
 import zbroker
-from support.bridges import PATIENCE, fill
+from support.bridges import fill
+from support.patience import PATIENCE
 from support.tools import need
 from zbroker.testing.nodes import free_ports, wait_for
 
@@ -102,7 +103,7 @@ class Seaweed:
             self._process = subprocess.Popen(
                 [self._program, "server", *options], cwd=self._folder, stdout=log, stderr=log
             )
-        wait_for(self._takes_objects, 2 * PATIENCE, f"SeaweedFS to answer; see {self._folder}/log")
+        wait_for(self._takes_objects, PATIENCE, f"SeaweedFS to answer; see {self._folder}/log")
         return self
 
     def _takes_objects(self):

@@ -6,12 +6,11 @@ import itertools
 import secrets
 from typing import Any
 
+from support.patience import PATIENCE
 from support.rawclient import RawClient
 from zbroker import Admin, Producer
 from zbroker.protocol.messages import Failure, LeasedJob, Work, WorkReply
 from zbroker.testing.nodes import wait_for
-
-PATIENCE = 40.0
 
 
 class BareWorker(RawClient):

@@ -16,11 +16,10 @@ from pathlib import Path
 import paho.mqtt.client as paho
 import sqlalchemy as sa
 
+from support.patience import PATIENCE
 from support.tools import missing
 from zbroker import Consumer, Producer
 from zbroker.testing.nodes import free_ports, wait_for
-
-PATIENCE = 60.0
 
 
 class BridgeProcess:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import time
 
+from support.patience import PATIENCE
 from zbroker import Admin, Producer
 from zbroker.testing.nodes import wait_for
 
-PATIENCE = 60.0
 BEFORE = [(0, b"1"), (1, b"2")]
 """Offsets and values that can be read while the last transaction is open. Offset 3 is aborted; 2 and 4 are markers."""
 AFTER = [*BEFORE, (5, b"3"), (6, b"4")]

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import sqlalchemy as sa
 
-from support.bridges import PATIENCE, query
+from support.bridges import query
+from support.patience import PATIENCE
 from support.tools import missing
 from zbroker import TopicPartition
 from zbroker.bridge.endpoint import BridgeRun

@@ -14,12 +14,13 @@ from itertools import pairwise
 from time import monotonic
 from typing import Any, NamedTuple
 
+from support.patience import PATIENCE
+
 from zbroker import Admin, Consumer, Producer, ZBrokerError
 from zbroker.testing.nodes import wait_for
 from zbroker.testing.simulator.history import History, Poll, Send, check
 
 DELIVERY_TIMEOUT = 60.0
-DRAIN_TIMEOUT = 60.0
 
 
 class Gap(NamedTuple):
@@ -188,7 +189,7 @@ class Workload:
             assert not thread.is_alive(), f"{thread.name} does not end"
         ends = self._ends()
         try:
-            wait_for(lambda: self._all_read(ends), DRAIN_TIMEOUT, "every consumer to read all")
+            wait_for(lambda: self._all_read(ends), PATIENCE, "every consumer to read all")
         except TimeoutError as error:
             raise TimeoutError(f"{error}: {ends}, and {self._read()}") from None
         self._consuming.clear()
@@ -198,7 +199,7 @@ class Workload:
         return self.history
 
     def _ends(self) -> dict[str, int]:
-        with Admin(self.servers, DRAIN_TIMEOUT) as admin:
+        with Admin(self.servers, PATIENCE) as admin:
             return {str(partition): end for partition, end in admin.offsets(self.topic).items()}
 
     def _read(self) -> dict[tuple[str, str], int]:

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from support.patience import PATIENCE
 from system import journaling_worker
 from system.journaling_worker import ATTEMPTS, HAND, LEASE, outcome_of
 
@@ -28,7 +29,6 @@ from zbroker.testing.nodes import ClusterProcesses, wait_for
 QUEUE = TOPIC = "jobs"
 PARTITIONS = 3
 WORKERS = 8
-PATIENCE = 120.0
 
 
 class Worker:

@@ -13,6 +13,7 @@ from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from support.patience import PATIENCE
 from support.tools import missing
 
 from zbroker import Admin, Consumer, MemberFenced, Producer
@@ -23,7 +24,6 @@ pytestmark = [pytest.mark.processes, pytest.mark.tools, pytest.mark.slow, pytest
 
 MACHINES = ("hall", "store", "office")
 DEVICES = 2
-PATIENCE = 90
 BEGIN = 1_700_000_000_000
 APP = """
 from zbroker.streams import App, count, total, tumbling
@@ -60,7 +60,7 @@ class Plant(contextlib.ExitStack):
     def zbroker(self, line):
         key = self.key if self.key.exists() else ""
         process = self.start("-m", "zbroker", *line.split(), key=key, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
-        said = process.communicate(timeout=2 * PATIENCE)[0]
+        said = process.communicate(timeout=PATIENCE)[0]
         assert process.returncode == 0, said
         return said
 

@@ -18,6 +18,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
+from support.patience import PATIENCE
 from support.real_data import as_input, packages
 
 from zbroker.testing.nodes import ClusterProcesses, wait_for
@@ -25,7 +26,6 @@ from zbroker.testing.nodes import ClusterProcesses, wait_for
 TOPIC = "packages"
 PARTITIONS = 4
 FORMAT = r"%p\t%o\t%k\t%v\0"
-PATIENCE = 120.0
 
 Records = list[tuple[bytes, bytes]]
 

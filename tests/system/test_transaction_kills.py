@@ -14,6 +14,7 @@ import time
 from collections import Counter
 
 import pytest
+from support.patience import PATIENCE
 from system import copying_worker
 
 from zbroker import Consumer, Producer, ZBrokerError
@@ -21,7 +22,6 @@ from zbroker.testing.nodes import ClusterProcesses, wait_for
 
 PARTITIONS = 6
 WORKERS = 3
-PATIENCE = 120.0
 
 
 class Plant:

@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from console.visitors import Visitor
-from support.history import AFTER, BEFORE, END, OPEN_AT, PATIENCE, History, take
+from support.history import AFTER, BEFORE, END, OPEN_AT, History, take
+from support.patience import PATIENCE
 
 from zbroker import (
     Admin,

@@ -9,6 +9,7 @@ import threading
 
 import pytest
 from click.testing import CliRunner
+from support.patience import PATIENCE
 
 from zbroker import Admin, AsyncQueueWorker, Producer, QueueWorker, ServersUnreachable, UnknownTopic
 from zbroker.cli.root import cli
@@ -18,7 +19,6 @@ from zbroker.testing.nodes import free_ports, running_node, wait_for
 
 pytestmark = pytest.mark.processes
 
-WAIT = 60
 PROGRAM = 'from zbroker.streams import App\napp = App("copy")\napp.stream("jobs").to("out")\n'
 WORK = ("work", "jobs", "--queue", "q", "--timeout", "1", "--until-empty")
 APP = ("app", "run", "program.py", "--until-end")
@@ -34,7 +34,7 @@ def waiting(folder, servers, words):
         command += ["--", "touch", "done"]
     with log.open("w") as errors, subprocess.Popen(command, cwd=folder, stderr=errors) as process:
         try:
-            wait_for(lambda: "is waiting for the cluster" in log.read_text(), WAIT)
+            wait_for(lambda: "is waiting for the cluster" in log.read_text(), PATIENCE)
             yield process
         finally:
             process.kill()
@@ -43,9 +43,9 @@ def waiting(folder, servers, words):
 def test_all_kinds_of_workers_start_once_the_cluster_is_there(tmp_path, monkeypatch):
     monkeypatch.setenv("ZBROKER_STATE_DIR", str(tmp_path / "state"))
     with running_node(tmp_path / "node") as node, contextlib.ExitStack() as stack:
-        with Admin(node.servers, WAIT) as admin, Producer(node.servers) as producer:
+        with Admin(node.servers, PATIENCE) as admin, Producer(node.servers) as producer:
             admin.create_topics(["jobs", "out"])
-            producer.send("jobs", b"1").result(WAIT)
+            producer.send("jobs", b"1").result(PATIENCE)
         node.stop()
         processes = [stack.enter_context(waiting(tmp_path, node.servers, words)) for words in (WORK, APP)]
         options = {"queue": "other", "request_timeout": 0.5, "wait_for_cluster": True}
@@ -55,23 +55,23 @@ def test_all_kinds_of_workers_start_once_the_cluster_is_there(tmp_path, monkeypa
         consumer = stack.enter_context(contextlib.closing(broker.consume("default", timeout=10)))
         assert worker.take(0.1) == []
         assert next(consumer) is None
-        node.start(WAIT)
-        assert [process.wait(WAIT) for process in processes] == [0, 0]
+        node.start(PATIENCE)
+        assert [process.wait(PATIENCE) for process in processes] == [0, 0]
         assert (tmp_path / "done").exists()
         assert "the cluster answers" in (tmp_path / "app.log").read_text()
-        assert [job.value for job in worker.take(WAIT)] == [b"1"]
+        assert [job.value for job in worker.take(PATIENCE)] == [b"1"]
         with pytest.raises(UnknownTopic):
-            mistyped.take(WAIT)
-        with Admin(node.servers, WAIT) as admin:
+            mistyped.take(PATIENCE)
+        with Admin(node.servers, PATIENCE) as admin:
             assert admin.offsets("out") == {0: 1}
-            wait_for(lambda: next(consumer) or "dramatiq.default" in [topic.name for topic in admin.topics()], WAIT)
+            wait_for(lambda: next(consumer) or "dramatiq.default" in [topic.name for topic in admin.topics()], PATIENCE)
 
 
 @pytest.mark.parametrize(("words", "status"), [(WORK, 130), (APP, 0), ((*APP, "--workers", "2"), 0)])
 def test_ctrl_c_ends_the_wait(tmp_path, words, status):
     with waiting(tmp_path, f"127.0.0.1:{free_ports(1)}", words) as process:
         process.send_signal(signal.SIGINT)
-        assert process.wait(WAIT) == status
+        assert process.wait(PATIENCE) == status
     assert "Traceback" not in (tmp_path / f"{words[0]}.log").read_text()
 
 
@@ -80,9 +80,9 @@ def test_stop_ends_the_wait_of_an_app(caplog):
     app.stream("jobs").to("out")
     thread = threading.Thread(target=app.run, kwargs={"wait_for_cluster": True}, daemon=True)
     thread.start()
-    wait_for(lambda: "app copy is waiting" in caplog.text, WAIT)
+    wait_for(lambda: "app copy is waiting" in caplog.text, PATIENCE)
     app.stop()
-    thread.join(WAIT)
+    thread.join(PATIENCE)
     assert not thread.is_alive()
 
 

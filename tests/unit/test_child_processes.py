@@ -8,6 +8,7 @@ from contextlib import closing
 
 import psutil
 import pytest
+from support.patience import PATIENCE
 
 from zbroker._util.child_processes import Keeper
 from zbroker._util.signals import handling_signals, not_handled, not_ignored
@@ -15,7 +16,6 @@ from zbroker.testing.nodes import wait_for
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="descendants are followed only on Linux")
 
-WAIT = 30
 ESCAPE = "(setsid sh -c 'echo $$; exec sleep 600' &)"
 """Starts a process in another session whose parent is gone, and prints its id."""
 
@@ -41,7 +41,7 @@ def test_a_command_gets_its_input_variables_and_folder(keeper, tmp_path):
         keeper, "echo $(wc -c) $WORD $PWD; exit 3", value=bytes(1 << 20), env=env, folder=str(tmp_path)
     )
     with started as child:
-        assert (child.wait(WAIT), line) == (3, b"1048576 \xff\xc3\x84 " + bytes(tmp_path.resolve()))
+        assert (child.wait(PATIENCE), line) == (3, b"1048576 \xff\xc3\x84 " + bytes(tmp_path.resolve()))
 
 
 def test_a_command_that_cannot_start_raises(keeper):
@@ -57,7 +57,7 @@ def test_a_kill_ends_the_descendants_of_that_command_only(keeper):
     with first as child, second:
         assert child.wait(0) is None
         child.kill()
-        assert child.wait(WAIT) == -signal.SIGKILL
+        assert child.wait(PATIENCE) == -signal.SIGKILL
         assert (psutil.pid_exists(int(escaped)), psutil.pid_exists(int(other))) == (False, True)
         keeper.close()
         assert not psutil.pid_exists(int(other))
@@ -69,7 +69,7 @@ def test_only_a_command_that_succeeds_may_leave_children(keeper, status, may_lea
     started, escaped = start(keeper, script, may_leave_children=may_leave)
     with started as child:
         child.send_signal(signal.SIGTERM)
-        assert (child.wait(WAIT), psutil.pid_exists(int(escaped))) == (status, runs_on)
+        assert (child.wait(PATIENCE), psutil.pid_exists(int(escaped))) == (status, runs_on)
     keeper.close()
     assert not psutil.pid_exists(int(escaped))
 
@@ -79,12 +79,12 @@ def test_a_command_ends_if_its_guard_is_killed_and_a_killed_keeper_is_replaced(k
     helper = psutil.Process(int(guard)).parent()
     with started as child:
         os.kill(int(guard), signal.SIGKILL)
-        assert child.wait(WAIT) == -signal.SIGKILL
-        wait_for(lambda: not psutil.pid_exists(child.pid), WAIT)
+        assert child.wait(PATIENCE) == -signal.SIGKILL
+        wait_for(lambda: not psutil.pid_exists(child.pid), PATIENCE)
     helper.kill()
-    wait_for(lambda: helper.status() == psutil.STATUS_ZOMBIE, WAIT)
+    wait_for(lambda: helper.status() == psutil.STATUS_ZOMBIE, PATIENCE)
     with closing(keeper.start(["true"])) as child:
-        assert child.wait(WAIT) == 0
+        assert child.wait(PATIENCE) == 0
 
 
 def test_a_command_ends_with_its_group_if_keeper_and_guard_are_killed_at_once(keeper):
@@ -100,10 +100,10 @@ def test_a_command_ends_with_its_group_if_keeper_and_guard_are_killed_at_once(ke
     with started:
         helper = guard.parent()
         helper.suspend()  # so that neither notices the other's end
-        wait_for(lambda: helper.status() == psutil.STATUS_STOPPED, WAIT)
+        wait_for(lambda: helper.status() == psutil.STATUS_STOPPED, PATIENCE)
         guard.kill()
         helper.kill()
-        wait_for(lambda: all(map(has_ended, group)), WAIT)
+        wait_for(lambda: all(map(has_ended, group)), PATIENCE)
 
 
 def test_a_command_is_killed_at_its_last_deadline(keeper):
@@ -111,12 +111,12 @@ def test_a_command_is_killed_at_its_last_deadline(keeper):
     with started as child:
         child.kill_after(1e30)
         child.send_signal(signal.SIGTERM)
-        assert child.wait(WAIT) == 3
+        assert child.wait(PATIENCE) == 3
     started, escaped = start(keeper, f"{ESCAPE}; sleep 600")
     with started as child:
         child.kill_after(600)
         child.kill_after(0.01)
-        assert child.wait(WAIT) == -signal.SIGKILL
+        assert child.wait(PATIENCE) == -signal.SIGKILL
         assert not psutil.pid_exists(int(escaped))
 
 
@@ -154,6 +154,6 @@ print(statuses)
 
 
 def test_a_forked_child_ends_as_it_would_outside_a_worker():
-    done = subprocess.run([sys.executable, "-c", FORKS], capture_output=True, text=True, timeout=WAIT, check=True)
+    done = subprocess.run([sys.executable, "-c", FORKS], capture_output=True, text=True, timeout=PATIENCE, check=True)
     assert done.stdout == "[-15, 0, 0, 3, 1, 1]\n"
     assert done.stderr.startswith("why\nTraceback")

@@ -11,10 +11,9 @@ from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
 from console.visitors import Answer
+from support.patience import PATIENCE
 
 from zbroker.security.keys import read_key
-
-PATIENCE = 60.0
 
 
 def basic(key_file, user=None):

@@ -1,7 +1,8 @@
 """What writers are told when the node hangs or is gone, and the end of the process."""
 
 import pytest
-from web.callers import PATIENCE, Caller
+from support.patience import PATIENCE
+from web.callers import Caller
 
 from zbroker import Admin
 from zbroker.testing.nodes import running_node, wait_for

@@ -17,8 +17,9 @@ import msgpack
 import msgspec
 import pytest
 import requests
+from support.patience import PATIENCE
 from support.tools import need
-from web.callers import PATIENCE, parse_events
+from web.callers import parse_events
 
 from zbroker import Producer
 from zbroker.client.cluster_wait import is_cluster_away

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 from console.visitors import HOSTILE, SCREENSHOTS
-from web.callers import PATIENCE, Caller
+from support.patience import PATIENCE
+from web.callers import Caller
 
 from zbroker import Producer
 from zbroker.testing.nodes import ClusterProcesses

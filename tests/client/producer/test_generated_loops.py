@@ -13,7 +13,8 @@ from collections import Counter
 from unittest.mock import patch
 
 import pytest
-from client.producer.test_transactions_on_a_node import NAMES, WAIT, expel
+from client.producer.test_transactions_on_a_node import NAMES, expel
+from support.patience import PATIENCE
 from support.seeds import seeds
 
 from zbroker import Admin, Consumer, InvalidRequest, MemberFenced, NotOwned, Producer, TransactionAborted, WaitTimedOut
@@ -31,7 +32,7 @@ class Crash(Exception):
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    with running_node(tmp_path_factory.mktemp("node")) as node, Admin(node.servers, WAIT) as admin:
+    with running_node(tmp_path_factory.mktemp("node")) as node, Admin(node.servers, PATIENCE) as admin:
         yield node.servers, admin
 
 
@@ -147,7 +148,7 @@ class Group:
                     for value in VALUES[first : first + 15]:
                         tx.send(self.input, value, partition=int(value) % PARTITIONS)
                 with contextlib.suppress(ValueError), producer.transaction() as tx:
-                    tx.send(self.input, b"aborted", partition=self.rng.randrange(PARTITIONS)).result(WAIT)
+                    tx.send(self.input, b"aborted", partition=self.rng.randrange(PARTITIONS)).result(PATIENCE)
                     raise ValueError
 
     def step(self):
@@ -188,7 +189,7 @@ def test_a_generated_loop_has_each_result_once(node, seed):
         group.is_faulty = False
         for name in [name for name, loop in group.loops.items() if loop.has_dropped_records]:
             group.loops.pop(name).close()  # if they were a partition's last records, no block follows to say so
-        deadline = time.monotonic() + WAIT
+        deadline = time.monotonic() + PATIENCE
         while not group.is_done():
             assert time.monotonic() < deadline, f"it does not finish, after {group.seen}"
             group.step()

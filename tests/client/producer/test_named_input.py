@@ -10,7 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import patch
 
 import pytest
-from client.producer.test_transactions_on_a_node import WAIT, Place, expel
+from client.producer.test_transactions_on_a_node import Place, expel
+from support.patience import PATIENCE
 
 from zbroker import (
     Admin,
@@ -32,7 +33,7 @@ VALUES = [b"0", b"1", b"2", b"3"]
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    with running_node(tmp_path_factory.mktemp("node")) as node, Admin(node.servers, WAIT) as admin:
+    with running_node(tmp_path_factory.mktemp("node")) as node, Admin(node.servers, PATIENCE) as admin:
         yield node, admin
 
 
@@ -49,14 +50,14 @@ def producer(place):
 
 @pytest.fixture
 def consumer(place):
-    with place.consumer(*VALUES, until_end=True, request_timeout=WAIT) as consumer:
+    with place.consumer(*VALUES, until_end=True, request_timeout=PATIENCE) as consumer:
         yield consumer
 
 
 def take(consumer, count=4):
     records = []
     while len(records) < count:
-        more = consumer.poll(WAIT, count - len(records))
+        more = consumer.poll(PATIENCE, count - len(records))
         assert more, f"only {records} have come"
         records += more
     return records
@@ -70,7 +71,7 @@ def copy(place, producer, consumer, records, *, fails=False):
 
 
 def logged(caplog):
-    assert log.flush(WAIT)
+    assert log.flush(PATIENCE)
     return caplog.text
 
 
@@ -80,7 +81,7 @@ def abort_upstream(place, count):
         contextlib.suppress(ValueError),
         upstream.transaction() as tx,
     ):
-        tx.send_many(place.input, [b"aborted"] * count).result(WAIT)
+        tx.send_many(place.input, [b"aborted"] * count).result(PATIENCE)
         raise ValueError
 
 
@@ -230,7 +231,7 @@ def test_wrong_arguments_are_refused_at_once(place, producer, consumer):
 
 
 def test_an_unknown_outcome_is_awaited_through_an_outage(place, producer):
-    with place.consumer(*VALUES, request_timeout=1, session_timeout=WAIT) as consumer:
+    with place.consumer(*VALUES, request_timeout=1, session_timeout=PATIENCE) as consumer:
         records = take(consumer)
         with contextlib.ExitStack() as stack:
             stack.enter_context(patch.object(producer._transactions, "settle", side_effect=WaitTimedOut("too slow")))
@@ -254,7 +255,7 @@ def test_tasks_with_a_block_each_do_not_commit_past_a_failure(place):
         consumer = place.consumer(*VALUES, kind=AsyncConsumer, until_end=True)
         async with place.producer(AsyncProducer) as producer, consumer:
             while not consumer.ended:
-                blocks = [copy_one(producer, consumer, record, failures) for record in await consumer.poll(WAIT)]
+                blocks = [copy_one(producer, consumer, record, failures) for record in await consumer.poll(PATIENCE)]
                 errors = await asyncio.gather(*blocks, return_exceptions=True)
                 assert InvalidRequest not in map(type, errors)
 
@@ -278,7 +279,7 @@ def test_records_of_a_deleted_topic_do_not_commit_those_of_its_successor(place, 
 def test_a_block_in_another_thread_leaves_the_buffer_to_the_polling_thread(place, producer, consumer):
     records = take(consumer)
     with ThreadPoolExecutor(1) as thread, patch.object(consumer._collector, "take_positions") as take_positions:
-        thread.submit(copy, place, producer, consumer, records).result(WAIT)
+        thread.submit(copy, place, producer, consumer, records).result(PATIENCE)
     take_positions.assert_not_called()
     assert consumer.committed() == {(place.input, 0): 4}
 
@@ -290,7 +291,7 @@ def test_a_block_in_another_thread_leaves_the_buffer_to_the_polling_thread(place
 def test_a_job_that_has_dropped_its_last_records_fails(place, producer, consumer, done):
     copy(place, producer, consumer, take(consumer, done))
     while not consumer.ended:
-        consumer.poll(WAIT)
+        consumer.poll(PATIENCE)
     with pytest.raises(InvalidRequest, match=f"no transaction has committed {4 - done} records"):
         consumer.close()
     with place.consumer(until_end=True) as successor:
@@ -396,7 +397,7 @@ def test_a_program_whose_blocks_never_name_its_consumer_commits_as_it_says(place
             if record.value == b"0":
                 raise ValueError
     consumer.commit()
-    assert (consumer.poll(WAIT), consumer.ended) == ([], True)
+    assert (consumer.poll(PATIENCE), consumer.ended) == ([], True)
     assert consumer.committed() == {(place.input, 0): 4}
 
 
@@ -419,7 +420,7 @@ def test_committing_a_whole_poll_in_the_block_of_one_record_warns(place, produce
 def test_a_job_whose_first_blocks_fail_does_them_again_or_says_so(place, producer, consumer, caplog, failures):
     blocks = 0
     while not consumer.ended:
-        if records := consumer.poll(WAIT):
+        if records := consumer.poll(PATIENCE):
             blocks += 1
             copy_by_offsets(place, producer, consumer, records, fails=blocks <= failures)
     consumer.close()
@@ -441,15 +442,15 @@ def test_aborted_input_leaves_no_lag_and_uncommitted_input_does(place, producer,
         records = take(consumer, 2)
         copy(place, producer, consumer, records[:1])
         abort_upstream(place, 20)
-        wait_for(lambda: not consumer.poll(0.02) and consumer.position(place.input) == 23, WAIT)
+        wait_for(lambda: not consumer.poll(0.02) and consumer.position(place.input) == 23, PATIENCE)
         assert [lag_after_a_poll() for _ in range(5)][-1] >= 22
         if plainly:
             consumer.commit(records[1])
         else:
             copy(place, producer, consumer, records[1:])
         abort_upstream(place, 20)
-        wait_for(lambda: lag_after_a_poll() == 0 and consumer.position(place.input) == 44, WAIT)
-        wait_for(lambda: consumer.committed() == {(place.input, 0): 44}, WAIT)
+        wait_for(lambda: lag_after_a_poll() == 0 and consumer.position(place.input) == 44, PATIENCE)
+        wait_for(lambda: consumer.committed() == {(place.input, 0): 44}, PATIENCE)
 
 
 def test_a_consumer_without_an_end_says_that_a_transaction_holds_it_back(place, producer, caplog, monkeypatch):
@@ -458,8 +459,8 @@ def test_a_consumer_without_an_end_says_that_a_transaction_holds_it_back(place, 
     with place.consumer(b"before") as consumer:
         take(consumer, 1)
         with producer.transaction() as tx:
-            tx.send(place.input, b"open").result(WAIT)
-            wait_for(lambda: words in logged(caplog), WAIT)
+            tx.send(place.input, b"open").result(PATIENCE)
+            wait_for(lambda: words in logged(caplog), PATIENCE)
         assert take(consumer, 1)[0].value == b"open"
     assert logged(caplog).count(words) == 1
 
@@ -471,5 +472,5 @@ def test_a_member_says_that_it_waits_for_offsets_in_a_transaction(place, produce
         with producer.transaction() as tx:
             tx.commit_offsets(consumer)
             consumer.close()
-            wait_for(lambda: successor.poll(0.02) or "waiting for the offsets of group" in logged(caplog), WAIT)
+            wait_for(lambda: successor.poll(0.02) or "waiting for the offsets of group" in logged(caplog), PATIENCE)
         assert take(successor, 1)[0].value == b"1"

@@ -8,7 +8,8 @@ import random
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from client.producer.test_transactions_on_a_node import WAIT, Place, expel
+from client.producer.test_transactions_on_a_node import Place, expel
+from support.patience import PATIENCE
 
 from zbroker import (
     Admin,
@@ -25,7 +26,7 @@ from zbroker.testing.nodes import running_node, wait_for
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    with running_node(tmp_path_factory.mktemp("node")) as node, Admin(node.servers, WAIT) as admin:
+    with running_node(tmp_path_factory.mktemp("node")) as node, Admin(node.servers, PATIENCE) as admin:
         yield node, admin
 
 
@@ -45,7 +46,7 @@ class Program:
         with place.producer() as producer:
             for part in (values[:2], [b"aborted"], values[2:]):
                 with contextlib.suppress(ValueError), producer.transaction() as tx:
-                    tx.send_many(place.input, part).result(WAIT)
+                    tx.send_many(place.input, part).result(PATIENCE)
                     if part == [b"aborted"]:
                         raise ValueError
         return self.stack.enter_context(place.consumer(**options))
@@ -54,7 +55,7 @@ class Program:
         """That many records, or with `until_end` all that are left, however the fetches arrive."""
         records = []
         with contextlib.suppress(MemberFenced):
-            while len(records) < count and (more := consumer.poll(WAIT, count - len(records))):
+            while len(records) < count and (more := consumer.poll(PATIENCE, count - len(records))):
                 records += more
         return records
 
@@ -197,7 +198,7 @@ def test_a_block_that_fails_in_a_callback_is_done_again(program, fault):
     held += program.poll(consumer, 2)
     program.faults = [fault]
     program.place.admin.alter_topic(held[0].topic, partitions=2)
-    wait_for(lambda: len(consumer.assignment()) == 2, WAIT)
+    wait_for(lambda: len(consumer.assignment()) == 2, PATIENCE)
     program.finish(lambda: program.block(program.poll(consumer), consumer))
 
 
@@ -237,10 +238,10 @@ def test_a_task_that_waits_for_its_turn_does_not_commit_past_a_failed_block(prog
 
     async def main():
         async with place.producer(AsyncProducer) as producer, place.consumer(b"0", b"1", kind=AsyncConsumer) as one:
-            records = [(await one.poll(WAIT, 1))[0] for _ in range(2)]
+            records = [(await one.poll(PATIENCE, 1))[0] for _ in range(2)]
             errors = await asyncio.gather(*(copy(producer, one, record) for record in records), return_exceptions=True)
             assert [type(error) for error in errors] == [TransactionAborted] * 2
-            assert (await one.poll(WAIT))[0].value == b"0"
+            assert (await one.poll(PATIENCE))[0].value == b"0"
 
     place = Place(*program.node)
     asyncio.run(main())

@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from click.testing import CliRunner
 from client.tracing import interrupted
+from support.patience import PATIENCE
 
 from zbroker import (
     Admin,
@@ -34,13 +35,12 @@ from zbroker import (
 from zbroker.cli.root import cli
 from zbroker.testing.nodes import free_ports, running_node, wait_for
 
-WAIT = 60
 NAMES = (f"t{number}" for number in itertools.count())
 
 
 @pytest.fixture(scope="module")
 def shared_node(tmp_path_factory):
-    with running_node(tmp_path_factory.mktemp("node")) as node, Admin(node.servers, WAIT) as admin:
+    with running_node(tmp_path_factory.mktemp("node")) as node, Admin(node.servers, PATIENCE) as admin:
         with pytest.raises(UnknownTransaction):
             admin.describe_transaction("nobody")
         assert admin.transactions() == []
@@ -119,7 +119,7 @@ def test_without_a_node_a_block_does_not_begin_and_says_why():
             assert not raised.value.outcome_unknown
             return str(port) in str(raised.value)
 
-        wait_for(names_the_node, WAIT)
+        wait_for(names_the_node, PATIENCE)
 
 
 @pytest.mark.parametrize("error", [ValueError, KeyboardInterrupt])
@@ -127,7 +127,7 @@ def test_a_block_commits_and_an_exception_aborts(place, error):
     with place.producer(linger_ms=100_000) as producer:
         assert place.write(producer, b"1").outcome == "committed"
         with pytest.raises(error), producer.transaction() as tx:
-            tx.send_many(place.name, [b"2", b"3"]).result(WAIT)
+            tx.send_many(place.name, [b"2", b"3"]).result(PATIENCE)
             tx.send(place.name, b"4")
             raise error
         assert tx.outcome == "aborted"
@@ -138,7 +138,7 @@ def test_a_block_commits_and_an_exception_aborts(place, error):
 def test_a_failed_send_aborts_though_nobody_looks(place):
     with place.producer() as producer:
         with pytest.raises(TransactionAborted, match="nowhere") as raised, producer.transaction() as tx:
-            tx.send(place.name, b"1").result(WAIT)
+            tx.send(place.name, b"1").result(PATIENCE)
             tx.send("nowhere", b"2")
         assert (raised.value.details["reason"], raised.value.outcome_unknown) == ("unknown_topic", False)
     assert place.read() == []
@@ -147,7 +147,7 @@ def test_a_failed_send_aborts_though_nobody_looks(place):
 def test_a_record_that_send_refuses_leaves_the_block_open(place):
     with place.producer() as producer:
         with producer.transaction() as tx:
-            tx.send(place.name, b"1").result(WAIT)
+            tx.send(place.name, b"1").result(PATIENCE)
             with pytest.raises(SerializationError):
                 tx.send(place.name, object())
             with pytest.raises(SerializationError):
@@ -201,7 +201,7 @@ def test_misuse_is_refused_and_harms_nothing(place):
 def test_threads_take_turns(place):
     def write(number):
         with contextlib.suppress(ValueError), producer.transaction() as tx:
-            tx.send(place.name, b"%d" % number).result(WAIT)
+            tx.send(place.name, b"%d" % number).result(PATIENCE)
             if number % 3 == 0:
                 raise ValueError
             tx.send(place.name, b"%d" % number)
@@ -230,9 +230,9 @@ def test_ctrl_c_anywhere_in_a_block_leaves_a_true_outcome_and_a_usable_producer(
         committed = [b"first"]
         place.write(producer, b"first")
         for at in itertools.count(2):
-            tx = producer.transaction(WAIT)
+            tx = producer.transaction(PATIENCE)
             was_interrupted = interrupted(write, at)
-            with producer.transaction(WAIT):
+            with producer.transaction(PATIENCE):
                 assert tx.outcome in ("committed", "aborted")
             committed += [b"%d" % at] * (tx.outcome == "committed")
             if not was_interrupted:
@@ -244,7 +244,7 @@ def test_ctrl_c_anywhere_in_a_block_leaves_a_true_outcome_and_a_usable_producer(
 def test_a_successor_fences(place):
     with place.producer() as old, contextlib.ExitStack() as stack:
         with pytest.raises(ProducerFenced, match="need different ids") as raised, old.transaction() as tx:
-            tx.send(place.name, b"1").result(WAIT)
+            tx.send(place.name, b"1").result(PATIENCE)
             new = stack.enter_context(place.producer())
             place.write(new, b"2")
         assert (tx.outcome, raised.value.outcome_unknown) == ("aborted", False)
@@ -257,15 +257,15 @@ def test_a_successor_fences(place):
 def test_an_expired_transaction_names_the_option(place):
     with place.producer(transaction_timeout=0.05) as producer:
         with pytest.raises(TransactionAborted, match="raise transaction_timeout"), producer.transaction() as tx:
-            tx.send(place.name, b"1").exception(WAIT)
-            wait_for(lambda: place.admin.describe_transaction(place.name).last_outcome == "aborted", WAIT)
+            tx.send(place.name, b"1").exception(PATIENCE)
+            wait_for(lambda: place.admin.describe_transaction(place.name).last_outcome == "aborted", PATIENCE)
     assert place.read() == []
 
 
 def test_closing_aborts_an_open_block(place):
     producer = place.producer(transaction_timeout=3600)
     with pytest.raises(TransactionAborted, match="closed"), producer.transaction() as tx:
-        tx.send(place.name, b"1").result(WAIT)
+        tx.send(place.name, b"1").result(PATIENCE)
         producer.close()
     assert place.read() == []
 
@@ -276,14 +276,14 @@ def test_a_commit_that_takes_too_long_is_not_an_abort(place, closes):
         place.write(producer, b"1")
         with contextlib.ExitStack() as stack:
             with pytest.raises(WaitTimedOut) as raised, producer.transaction(timeout=0.2) as tx:
-                tx.send(place.name, b"2").result(WAIT)
+                tx.send(place.name, b"2").result(PATIENCE)
                 stack.enter_context(place.frozen())
             if closes:
-                wait_for(lambda: tx._state.is_sent, WAIT)
+                wait_for(lambda: tx._state.is_sent, PATIENCE)
                 producer.close(0.1)
             assert (tx.outcome, raised.value.outcome_unknown) == ("unknown", True)
         if not closes:
-            producer.flush(WAIT)
+            producer.flush(PATIENCE)
             assert (tx.outcome, place.read()) == ("committed", [b"1", b"2"])
 
 
@@ -317,7 +317,7 @@ def test_a_loop_neither_skips_nor_repeats_the_input_of_an_abort(place, bad, fail
 @pytest.mark.parametrize("iterates", [False, True])
 def test_repeating_a_later_block_does_not_skip_the_input_of_one_that_never_named_its_consumer(place, iterates):
     with place.producer() as producer, place.consumer(b"1", b"2") as consumer:
-        records = iter(consumer) if iterates else iter(lambda: consumer.poll(WAIT, 1)[0], None)
+        records = iter(consumer) if iterates else iter(lambda: consumer.poll(PATIENCE, 1)[0], None)
         next(records)
         with contextlib.suppress(ValueError), producer.transaction():
             raise ValueError
@@ -331,36 +331,36 @@ def expel(consumer):
     """As if the application had made no call for longer than `max_poll_interval`."""
     consumer._subscription.idle_since -= 10**6
     consumer._connection.wake()
-    wait_for(lambda: not consumer.assignment(), WAIT)
+    wait_for(lambda: not consumer.assignment(), PATIENCE)
 
 
 @pytest.mark.parametrize("polls_again", [False, True])
 def test_records_of_a_lost_partition_never_commit_without_their_offsets(place, polls_again):
     with place.producer() as producer, place.consumer(b"1") as consumer:
-        records = consumer.poll(WAIT)
+        records = consumer.poll(PATIENCE)
         assert place.copy(producer, consumer, records, ValueError) == "aborted"
         if polls_again:
-            records = consumer.poll(WAIT)
+            records = consumer.poll(PATIENCE)
         expel(consumer)
         assert [place.copy(producer, consumer, records) for _ in range(3)] == ["aborted"] * 3
-        assert place.copy(producer, consumer, consumer.poll(WAIT)) == "committed"
+        assert place.copy(producer, consumer, consumer.poll(PATIENCE)) == "committed"
     assert place.read() == [b"1"]
 
 
 def test_a_block_that_outlives_its_membership_is_aborted(place):
     with place.producer() as producer, place.consumer(b"1") as consumer:
-        records = consumer.poll(WAIT)
+        records = consumer.poll(PATIENCE)
         expel(consumer)
         with pytest.raises(MemberFenced):
             consumer.poll(0)
-        assert place.copy(producer, consumer, records + consumer.poll(WAIT)) == "aborted"
-        assert place.copy(producer, consumer, consumer.poll(WAIT)) == "committed"
+        assert place.copy(producer, consumer, records + consumer.poll(PATIENCE)) == "aborted"
+        assert place.copy(producer, consumer, consumer.poll(PATIENCE)) == "committed"
     assert place.read() == [b"1"]
 
 
 def test_a_partition_that_goes_after_its_commit_aborts_nothing(place):
     with place.producer() as producer, place.consumer(b"1") as consumer:
-        assert place.copy(producer, consumer, consumer.poll(WAIT)) == "committed"
+        assert place.copy(producer, consumer, consumer.poll(PATIENCE)) == "committed"
         expel(consumer)
         with pytest.raises(MemberFenced):
             consumer.commit()
@@ -370,11 +370,11 @@ def test_a_partition_that_goes_after_its_commit_aborts_nothing(place):
 def test_going_back_to_an_offset_that_has_expired_goes_on_at_the_earliest_record(place):
     with place.producer() as producer:
         with place.consumer(b"1", b"2", b"3") as consumer:
-            assert place.copy(producer, consumer, consumer.poll(WAIT, 1)) == "committed"
+            assert place.copy(producer, consumer, consumer.poll(PATIENCE, 1)) == "committed"
         place.admin.delete_records(place.input, 0, 2)
         with place.consumer() as consumer:
-            assert place.copy(producer, consumer, consumer.poll(WAIT), ValueError) == "aborted"
-            assert place.copy(producer, consumer, consumer.poll(WAIT)) == "committed"
+            assert place.copy(producer, consumer, consumer.poll(PATIENCE), ValueError) == "aborted"
+            assert place.copy(producer, consumer, consumer.poll(PATIENCE)) == "committed"
     assert place.read() == [b"1", b"3"]
 
 
@@ -385,7 +385,7 @@ def test_a_topic_that_is_created_anew_takes_whole_transactions(place):
 
     with place.producer() as producer:
         with contextlib.suppress(TransactionAborted), producer.transaction() as tx:
-            tx.send(place.name, b"1").result(WAIT)
+            tx.send(place.name, b"1").result(PATIENCE)
             recreate()
             tx.send(place.name, b"2")
         assert place.read() == {"committed": [b"2"], "aborted": []}[tx.outcome]
@@ -396,7 +396,7 @@ def test_a_topic_that_is_created_anew_takes_whole_transactions(place):
 
 def test_asyncio_and_cancellation(place):
     async def copy(producer, consumer, ready, stack):
-        records = await consumer.poll(WAIT, 1)
+        records = await consumer.poll(PATIENCE, 1)
         async with producer.transaction() as tx:
             await (await tx.send(place.name, records[0].value))
             await tx.commit_offsets(consumer)
@@ -408,7 +408,7 @@ def test_asyncio_and_cancellation(place):
     async def cancelled(producer, consumer, stack=None):
         ready = asyncio.get_running_loop().create_future()
         task = asyncio.create_task(copy(producer, consumer, ready, stack))
-        tx = await asyncio.wait_for(ready, WAIT)
+        tx = await asyncio.wait_for(ready, PATIENCE)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
@@ -425,7 +425,7 @@ def test_asyncio_and_cancellation(place):
             with contextlib.ExitStack() as stack:
                 tx = await cancelled(producer, consumer, stack)
                 assert tx.outcome == "unknown"
-            assert [record.value for record in await consumer.poll(WAIT)] == [b"2"]
+            assert [record.value for record in await consumer.poll(PATIENCE)] == [b"2"]
             async with producer.transaction() as following:
                 assert tx.outcome == "committed"
                 await following.send_many(place.name, [b"3"])
@@ -438,13 +438,13 @@ def test_an_operator_finds_and_aborts_a_transaction(place, monkeypatch):
     monkeypatch.setattr(logging.getLogger("zbroker"), "handlers", [])  # a command puts its own there
 
     def run(*arguments, status=0, of="transaction"):
-        done = CliRunner().invoke(cli, [of, *arguments, "--servers", place.servers, "--timeout", str(WAIT)])
+        done = CliRunner().invoke(cli, [of, *arguments, "--servers", place.servers, "--timeout", str(PATIENCE)])
         assert done.exit_code == status, done.output
         return done
 
     with place.producer() as producer:
         with pytest.raises(TransactionAborted, match=r"^[^:]* by an operator$"), producer.transaction() as tx:
-            tx.send(place.name, b"1").result(WAIT)
+            tx.send(place.name, b"1").result(PATIENCE)
             assert place.name in run("list").stdout.split()
             assert [[place.name, 0]] in [one["partitions"] for one in json.loads(run("list", "--json").stdout)]
             assert "from 0" in run("describe", place.name, of="topic").stdout

@@ -14,13 +14,12 @@ from concurrent.futures import ThreadPoolExecutor
 import psutil
 import pytest
 from click.testing import CliRunner
+from support.patience import PATIENCE
 from support.sites import running_site
 
 from zbroker import Admin, InvalidRequest, KeyValueTable, LeaseLost, WaitTimedOut
 from zbroker.cli.root import cli
 from zbroker.testing.nodes import running_node, wait_for
-
-PATIENCE = 60.0
 
 HOLDER = """
 import os, sqlite3, sys

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from click.testing import CliRunner
+from support.patience import PATIENCE
 
 from zbroker import (
     Admin,
@@ -24,8 +25,6 @@ from zbroker import (
 )
 from zbroker.cli.root import cli
 from zbroker.testing.nodes import ClusterProcesses, running_node, wait_for
-
-PATIENCE = 60.0
 
 
 @pytest.fixture(scope="module")
@@ -191,6 +190,6 @@ def test_a_counter_of_several_threads_and_clients_is_exact_though_the_leader_is_
             wait_for(lambda: len(done) >= 10, PATIENCE)
             cluster.kill(leader)
             for thread in threads:
-                thread.result(2 * PATIENCE)
+                thread.result(PATIENCE)
             assert one.items() == {b"n": b"100"}
             assert [int(next(changes).value) for _ in range(101)] == list(range(101))

@@ -5,12 +5,11 @@ from __future__ import annotations
 import threading
 
 import pytest
+from support.patience import PATIENCE
 from support.sites import running_site, without_clock
 
 from zbroker import Admin, KeyValueTable
 from zbroker.testing.nodes import wait_for
-
-PATIENCE = 60.0
 
 
 @pytest.fixture

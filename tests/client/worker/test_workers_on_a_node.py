@@ -18,6 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from client.tracing import interrupted
 from security.lab import Lab
+from support.patience import PATIENCE
 
 from zbroker import (
     Admin,
@@ -39,7 +40,6 @@ from zbroker import (
 from zbroker.client.logger import log
 from zbroker.testing.nodes import free_ports, running_node, wait_for
 
-WAIT = 30
 NAMES = (f"q{number}" for number in itertools.count())
 
 
@@ -52,7 +52,7 @@ class Queue:
 
     def fill(self, *values, **settings):
         self.admin.declare_queue(self.name, self.name, **{"backoff": "0s", **settings})
-        self.producer.send_many(self.name, values).result(WAIT)
+        self.producer.send_many(self.name, values).result(PATIENCE)
 
     def worker(self, kind=QueueWorker, **options):
         return kind(self.servers, self.name, queue=self.name, **options)
@@ -85,7 +85,7 @@ class Queue:
 def clients(tmp_path_factory):
     with (
         running_node(tmp_path_factory.mktemp("node")) as node,
-        Admin(node.servers, timeout=WAIT) as admin,
+        Admin(node.servers, timeout=PATIENCE) as admin,
         Producer(node.servers) as producer,
     ):
         yield node.servers, admin, producer
@@ -134,7 +134,7 @@ def test_how_a_handler_ends_is_its_jobs_outcome(queue, is_async, concurrency):
 def test_handlers_run_side_by_side_and_no_job_waits_in_the_worker(queue):
     queue.fill(*[b""] * 8)
     leased = []
-    together = threading.Barrier(4, lambda: leased.append(queue.admin.describe_queue(queue.name).leased), WAIT)
+    together = threading.Barrier(4, lambda: leased.append(queue.admin.describe_queue(queue.name).leased), PATIENCE)
     queue.run(lambda _job: together.wait(), False, 4)
     assert leased == [4, 4]
 
@@ -225,7 +225,7 @@ def test_a_job_of_ten_leases_runs_once_even_if_it_blocks_the_event_loop(queue):
 
     with ThreadPoolExecutor() as pool:
         runs = [pool.submit(queue.run, block, False), pool.submit(queue.run, block_the_loop, True)]
-        wait_for(lambda: len(calls) == 2, WAIT, "both jobs to begin")
+        wait_for(lambda: len(calls) == 2, PATIENCE, "both jobs to begin")
         assert queue.rest() == []
         for run in runs:
             run.result()
@@ -262,7 +262,7 @@ def test_a_job_that_ends_its_workers_does_not_take_its_neighbours_with_it(queue)
 def test_jobs_are_free_at_once_after_an_orderly_stop(queue):
     queue.fill(b"done", b"released", b"in hand", lease="1h")
     with queue.worker() as worker:
-        done, released, in_hand = [worker.take(WAIT)[0] for _ in range(3)]
+        done, released, in_hand = [worker.take(PATIENCE)[0] for _ in range(3)]
         done.ack()
         released.release()
     found = queue.admin.describe_queue(queue.name)
@@ -291,7 +291,7 @@ def test_job_timeout_ends_the_job_of_a_hung_thread_which_keeps_its_slot(queue):
         assert queue.dead()[0][0] == 2
         let_go.set()
         for thread in threads:
-            thread.join(WAIT)
+            thread.join(PATIENCE)
         assert len(set(threads)) == len(threads) > 0
         with pytest.raises(LeaseLost):
             worker.flush()
@@ -305,7 +305,7 @@ def test_job_timeout_ends_the_job_of_a_hung_thread_which_keeps_its_slot(queue):
 def test_prefetching_runs_each_job_once_and_keeps_the_order_of_keys(queue, is_async, concurrency):
     queue.admin.declare_queue(queue.name, queue.name, order="key")
     keys = [b"%d" % (number % 7) for number in range(70)]
-    queue.producer.send_many(queue.name, [b""] * 70, keys).result(WAIT)
+    queue.producer.send_many(queue.name, [b""] * 70, keys).result(PATIENCE)
     calls = []
     queue.run(calls.append, is_async, concurrency, prefetch=8)
     assert any(job._is_prefetched for job in calls)
@@ -330,7 +330,7 @@ def test_prefetched_jobs_get_no_task_beyond_the_concurrency(queue):
 def test_prefetched_jobs_start_in_the_order_of_their_priority(queue):
     urgent = queue.admin.create_topic(f"{queue.name}.urgent").name
     queue.fill(*[b"normal"] * 3)
-    queue.producer.send_many(urgent, [b"urgent"] * 3).result(WAIT)
+    queue.producer.send_many(urgent, [b"urgent"] * 3).result(PATIENCE)
     calls = []
     with QueueWorker(queue.servers, urgent, queue.name, queue=queue.name) as worker:
         worker.run(lambda job: calls.append(job.value), prefetch=8, until_empty=True)
@@ -343,7 +343,7 @@ def test_a_slow_job_holds_back_no_ack_and_its_exit_costs_prefetched_jobs_nothing
 
     def handler(job):
         if job.value == b"exits":
-            wait_for(lambda: queue.leased() == 3, WAIT, "the first ack")
+            wait_for(lambda: queue.leased() == 3, PATIENCE, "the first ack")
             sys.exit(3)
 
     with pytest.raises(SystemExit):
@@ -359,7 +359,7 @@ def test_ctrl_c_releases_prefetched_jobs_while_the_handler_goes_on(queue):
         seen.append(queue.leased())
         seen.append(queue.admin.discard(queue.name, [(queue.name, 0, 2)]))
         os.kill(os.getpid(), signal.SIGINT)
-        wait_for(lambda: queue.leased() == 1, WAIT, "the release")
+        wait_for(lambda: queue.leased() == 1, PATIENCE, "the release")
 
     with queue.worker() as worker:
         worker.run(handler, prefetch=8)
@@ -419,7 +419,7 @@ def test_a_worker_says_once_that_it_cannot_prefetch_with_one_attempt(queue, capl
     leased = []
     queue.run(lambda _job: leased.append(queue.leased()), False, prefetch=8)
     assert leased == [1, 1, 1]
-    assert log.flush(WAIT)
+    assert log.flush(PATIENCE)
     assert caplog.text.count("prefetch has no effect") == 1
 
 
@@ -436,12 +436,12 @@ def test_a_wrong_prefetch_is_refused(queue, is_async, prefetch):
 @pytest.mark.parametrize(("number", "concurrency"), [(signal.SIGINT, 1), (signal.SIGTERM, 2)])
 def test_a_signal_lets_the_jobs_in_hand_finish(queue, number, concurrency):
     queue.fill(*[b""] * 4)
-    together = threading.Barrier(concurrency, lambda: os.kill(os.getpid(), number), WAIT)
+    together = threading.Barrier(concurrency, lambda: os.kill(os.getpid(), number), PATIENCE)
     before = signal.getsignal(number)
 
     def handler(_job):
         together.wait()
-        wait_for(lambda: worker._is_stopping, WAIT, "the signal")
+        wait_for(lambda: worker._is_stopping, PATIENCE, "the signal")
 
     with queue.worker() as worker:
         worker.run(handler, concurrency=concurrency)
@@ -459,9 +459,9 @@ def test_a_second_signal_releases_them(queue, number, concurrency, error):
 
     def handler(_job):
         os.kill(os.getpid(), number)
-        wait_for(lambda: worker._is_stopping, WAIT, "the signal")
+        wait_for(lambda: worker._is_stopping, PATIENCE, "the signal")
         os.kill(os.getpid(), number)
-        let_go.wait(WAIT)
+        let_go.wait(PATIENCE)
 
     with pytest.raises(error), queue.worker() as worker:
         worker.run(handler, concurrency=concurrency)
@@ -476,9 +476,9 @@ def test_a_process_that_a_handler_has_forked_can_be_terminated(queue):
 
     def handler(_job):
         begun = context.Event()
-        child = context.Process(target=lambda: (begun.set(), [time.sleep(0.05) for _ in range(20 * WAIT)]))
+        child = context.Process(target=lambda: (begun.set(), [time.sleep(0.05) for _ in range(20 * PATIENCE)]))
         child.start()
-        begun.wait(WAIT)
+        begun.wait(PATIENCE)
         child.terminate()
         child.join()
         ends.append(child.exitcode)
@@ -536,9 +536,9 @@ def test_cancelling_a_run_or_a_take_releases_the_jobs(queue):
             running.cancel()
             await asyncio.wait([running])
             assert sorted(cleaned) == [b"1", b"2"]
-            taking = asyncio.create_task(worker.take(WAIT, 2))
+            taking = asyncio.create_task(worker.take(PATIENCE, 2))
             await asyncio.sleep(0)
-            wait_for(lambda: worker._loop._held and worker._loop._committed == 2, WAIT, "the jobs to arrive")
+            wait_for(lambda: worker._loop._held and worker._loop._committed == 2, PATIENCE, "the jobs to arrive")
             taking.cancel()
             await asyncio.wait([taking])
 
@@ -551,7 +551,7 @@ def test_ctrl_c_anywhere_in_a_take_or_an_ack_strands_no_job(queue):
     with queue.worker(deserializer="json") as worker:
         for at in itertools.count(1):
             jobs = []
-            was_interrupted = interrupted(lambda jobs=jobs: (jobs.extend(worker.take(WAIT)), jobs[0].ack()), at)
+            was_interrupted = interrupted(lambda jobs=jobs: (jobs.extend(worker.take(PATIENCE)), jobs[0].ack()), at)
             for job in jobs:
                 job.ack()
             if not was_interrupted:
@@ -564,7 +564,7 @@ def test_threads_share_a_worker_and_its_close_ends_their_waits(queue):
     queue.fill(b"1", b"2", b"3")
     with ThreadPoolExecutor(4) as pool, queue.worker() as worker:
         takes = [pool.submit(worker.take, None) for _ in range(4)]
-        wait_for(lambda: sum(take.done() for take in takes) == 3 and worker._loop._demands, WAIT, "three jobs")
+        wait_for(lambda: sum(take.done() for take in takes) == 3 and worker._loop._demands, PATIENCE, "three jobs")
     assert sorted(job.value for take in takes for job in take.result()) == [b"1", b"2", b"3"]
 
 
@@ -576,7 +576,7 @@ def test_a_worker_declares_its_queue_and_says_so_once(queue, caplog):
     for _ in range(2):
         queue.run(print, False, settings={"lease": "60s", "hold_retention": False})
     assert queue.admin.describe_queue(queue.name).settings["lease"] == "1m"
-    assert log.flush(WAIT)
+    assert log.flush(PATIENCE)
     assert caplog.text.count(f"declared queue {queue.name!r}") == 1
 
 
@@ -591,7 +591,7 @@ def test_a_worker_of_a_deleted_queue_raises(queue):
 
 def test_a_wrong_name_is_an_error_and_declares_nothing(queue):
     with QueueWorker(queue.servers, queue="typo") as worker, pytest.raises(UnknownQueue):
-        worker.take(WAIT)
+        worker.take(PATIENCE)
     with QueueWorker(queue.servers, "typo", queue="typo") as worker, pytest.raises(UnknownTopic):
         worker.take()
     assert "typo" not in [found.name for found in queue.admin.queues()]
@@ -605,15 +605,15 @@ def test_a_worker_outlives_a_restart_of_its_node_and_needs_only_the_rights_to_wo
                 worker.take()
             lab.admin.declare_queue("q", topic)
             with Producer(lab.servers, key=lab.key) as producer:
-                producer.send_many(topic, [b"1", b"2", b"3"]).result(WAIT)
-            (first,) = worker.take(WAIT)
+                producer.send_many(topic, [b"1", b"2", b"3"]).result(PATIENCE)
+            (first,) = worker.take(PATIENCE)
             lab.node.kill()
             first.ack()
             with pytest.raises(WaitTimedOut):
                 worker.flush(0.1)
             lab.node.start()
-            worker.flush(WAIT)
-            assert [job.value for job in worker.take(WAIT)] == [b"2"]
+            worker.flush(PATIENCE)
+            assert [job.value for job in worker.take(PATIENCE)] == [b"2"]
             lab.admin.deny(key.stem, group=["q"])
             with pytest.raises(Forbidden):
                 worker.run(lambda _job: None)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import random
 from types import SimpleNamespace
 
-from gateway.kafka_clients import KEYS, WAIT, RawClient, batches_in, create
+from gateway.kafka_clients import KEYS, RawClient, batches_in, create
+from support.patience import PATIENCE
 
 from zbroker.kafka.apis.table import APIS
 from zbroker.testing.nodes import wait_for
@@ -81,7 +82,7 @@ class Recorder:
         def is_led():
             return not any(each.error_code for each in client.ask("ListOffsets", topics=asked).topics[0].partitions)
 
-        wait_for(is_led, WAIT)
+        wait_for(is_led, PATIENCE)
         return name
 
     def settle(self):

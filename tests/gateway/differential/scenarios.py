@@ -5,8 +5,9 @@ from __future__ import annotations
 import time
 from types import SimpleNamespace
 
-from gateway.kafka_clients import NOW, WAIT, altered, batch, values_in
+from gateway.kafka_clients import NOW, altered, batch, values_in
 from kafka.record.default_records import DefaultRecordBatchBuilder
+from support.patience import PATIENCE
 
 from zbroker.kafka import codecs
 from zbroker.kafka.apis.configs import GROUP
@@ -426,7 +427,7 @@ class Transaction:
             reply = self.side.client().ask("DescribeTransactions", transactional_ids=[self.side.name])
             return reply.transaction_states[0].transaction_state
 
-        wait_for(lambda: not state().startswith("Prepare"), WAIT)
+        wait_for(lambda: not state().startswith("Prepare"), PATIENCE)
 
     def look(self, step):
         side, name = self.side, self.side.name
@@ -566,7 +567,7 @@ def classic_group(side):
     delete_offset(side, "subscribed")
     side.ask("DeleteGroups", "in use", groups_names=[side.name])
     send_first_join(side, "second", "b")
-    wait_for(lambda: len(side.client().group(side.name).members) == 2, WAIT)
+    wait_for(lambda: len(side.client().group(side.name).members) == 2, PATIENCE)
     side.ask("Heartbeat", "preparing", **first)
     sync(side, "preparing", first)
     commit(side, "preparing", {0: 4}, **as_committer(first))
@@ -691,7 +692,7 @@ def share_group(side):
         beats.append(side.client().ask("ShareGroupHeartbeat", member_epoch=beats[-1].member_epoch, **fields))
         return beats[-1].assignment and beats[-1].assignment.topic_partitions
 
-    (assignment,) = wait_for(assigned, WAIT)
+    (assignment,) = wait_for(assigned, PATIENCE)
     assert assignment.partitions == [0]
     beat("goes on", beats[-1].member_epoch)
     beat("stranger", 1, member_id="nobody")
@@ -747,5 +748,5 @@ def share_sessions(side, me, topic_id):
         side.answers.pop(("ShareFetch", "after a close", side.version("ShareFetch")), None)
         return ask("ShareFetch", "after a close", 0).responses[0].partitions[0].acquired_records
 
-    wait_for(is_given_back, WAIT)
+    wait_for(is_given_back, PATIENCE)
     ask("ShareFetch", "closes", -1, (1, 1, [ACCEPT]))

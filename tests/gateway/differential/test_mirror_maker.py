@@ -3,8 +3,9 @@
 import re
 from pathlib import Path
 
-from gateway.kafka_clients import WAIT, RawClient, batch, create, own_configs, set_configs, stored
+from gateway.kafka_clients import RawClient, batch, create, own_configs, set_configs, stored
 from gateway.programs import FOREIGN, java, running
+from support.patience import PATIENCE
 
 from zbroker.testing.nodes import wait_for
 
@@ -24,16 +25,16 @@ def test_mirror_maker_copies_records_configs_and_offsets(real_kafka, node, admin
     mirror = (*java(Path(__file__).parents[1] / "connect"), "org.apache.kafka.connect.mirror.MirrorMaker")
     with RawClient(real_kafka) as kafka:
         create(kafka, name, CONFIGS | {"retention.ms": "3600000", "message.timestamp.type": "LogAppendTime"})
-        wait_for(lambda: kafka.produce(name, batch(*values)).error_code == 0, WAIT)
+        wait_for(lambda: kafka.produce(name, batch(*values)).error_code == 0, PATIENCE)
         assert kafka.commit(name, len(values), group_id=name) == 0
         with running(tmp_path / "out", *mirror, "mm2.properties", "--clusters", "zbroker"):
-            wait_for(lambda: name in [topic.name for topic in admin.topics()], 5 * WAIT, "the topic")
+            wait_for(lambda: name in [topic.name for topic in admin.topics()], 5 * PATIENCE, "the topic")
             assert [record.value for record in stored(node.servers, name, len(values))] == values
             assert own_configs(raw, name) == CONFIGS | {"retention.ms": "3600000"}
             assert set_configs(kafka, name, {"retention.ms": "-1", "compression.type": None}) == 0
             changed = {"max.message.bytes": "10485760", "retention.bytes": "1048576", "retention.ms": "-1"}
-            wait_for(lambda: own_configs(raw, name) == changed, 2 * WAIT, "the changed configs")
-            wait_for(lambda: raw.committed(name) == [len(values)], 3 * WAIT, "the group's offset")
+            wait_for(lambda: own_configs(raw, name) == changed, PATIENCE, "the changed configs")
+            wait_for(lambda: raw.committed(name) == [len(values)], 3 * PATIENCE, "the group's offset")
     settings = admin.describe_topic(name).settings
     assert (settings["retention"], settings["retention_size"], settings["max_batch"]) == ("forever", "1MiB", "8128KiB")
     assert "max.message.bytes=10485760 holds as 8323072" in " ".join(each.sentence for each in admin.cluster().findings)
