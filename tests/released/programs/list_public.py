@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import get_type_hints
 
 import click
+import yaml
 from samples import sample
 
 import zbroker
@@ -23,6 +24,7 @@ MODULES = {
     "zbroker": None,
     "zbroker.streams": None,
     "zbroker.backup": None,
+    "zbroker.dramatiq": "ZBroker",
     "zbroker.errors": "from_wire error_from_code",
     "zbroker.testing.nodes": "running_node NodeProcess ClusterProcesses free_ports wait_for",
     "zbroker.testing.lan": "LanCluster",
@@ -31,6 +33,9 @@ MODULES = {
     "zbroker.testing.simulator.cluster": "SimulatedCluster",
     "zbroker.testing.simulator.clients": "SimulatedAdmin SimulatedConsumer SimulatedProducer",
     "zbroker.testing.simulator.history": "History check",
+    "zbroker.testing.clients": "SimulatedAdmin SimulatedConsumer SimulatedProducer",
+    "zbroker.testing.history": "History check",
+    "zbroker.cli": "main",
 }
 """The public names of each module; None: its `__all__`."""
 
@@ -132,6 +137,8 @@ def list_yaml():
         except zbroker.ZBrokerError:
             assert known, place
             say(f"YAML {place}".strip(), known)
+    if services := find("zbroker.config.services"):
+        say("YAML services.a", services.KEYS)
 
 
 def list_http():
@@ -146,6 +153,49 @@ def list_http():
         say(f"metric {family.samples[0].name}", [family.type, *family.samples[0].labels])
     if worker := find("zbroker.streams.worker.metrics"):
         say("metrics of a worker", worker.METRICS)
+    if gateway := find("zbroker.kafka_shared.metrics", "zbroker.kafka_metrics"):
+        for name, (_, label) in gateway.METRICS.items():
+            say(f"metric zbroker_kafka_{name}", label.split())
+
+
+def openapi_words(part, description, followed=()):
+    """Yields the parameters, fields, headers, content types and choices in a part of an OpenAPI description."""
+    if isinstance(part, list):
+        for item in part:
+            yield from openapi_words(item, description, followed)
+    if not isinstance(part, dict):
+        return
+    for key, value in part.items():
+        if key == "$ref" and value not in followed:
+            *_, section, name = value.split("/")
+            yield from openapi_words(description["components"][section][name], description, (*followed, value))
+        elif key == "in":
+            yield f"{value}:{part['name']}"
+        elif key == "enum":
+            yield from map(str, value)
+        elif key == "content":
+            yield from value
+            yield from openapi_words(value, description, followed)
+        elif key in ("properties", "headers"):
+            for name, field in value.items():
+                yield name
+                yield from (f"{name}.{word}" for word in openapi_words(field, description, followed))
+        else:
+            yield from openapi_words(value, description, followed)
+
+
+def list_web():
+    """Prints the request and each response of every route of `zbroker web`."""
+    if not find("zbroker.web"):
+        return
+    description = yaml.safe_load((PACKAGE / "web/openapi.yaml").read_bytes())
+    for path, methods in description["paths"].items():
+        shared = methods.pop("parameters", [])
+        for method, operation in methods.items():
+            request = [shared, operation.get("parameters"), operation.get("requestBody")]
+            for name, part in {"request": request, **operation["responses"]}.items():
+                words = set(openapi_words(part, description))
+                say(f"web {method.upper()} {path} {name}", sorted(words))
 
 
 def list_codes():
@@ -159,6 +209,7 @@ list_python()
 list_command("zbroker", cli)
 list_yaml()
 list_http()
+list_web()
 list_codes()
 sources = "".join(path.read_text() for path in PACKAGE.rglob("*.py"))
 say("variables", sorted(set(re.findall(r'"(ZBROKER_[A-Z_]+)"', sources))))
