@@ -12,7 +12,8 @@ from support.tools import missing, need
 FIRST = "8316e9e"
 SECOND = "450fbdc"
 THIRD = "f7217dc"
-COMMITS = (FIRST, SECOND, THIRD)
+FOURTH = "183117b"
+COMMITS = (FIRST, SECOND, THIRD, FOURTH)
 HERE = Path(__file__).parent
 
 

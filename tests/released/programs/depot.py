@@ -22,7 +22,8 @@ from zbroker.testing.nodes import running_node
 BRIDGE = [sys.executable, "-m", "zbroker", "bridge"]
 COPY = ["topic:readings", "topic:central", "--group", "uplink", "--until-end"]
 BILLING = {"group": "billing", "instance": "desk", "start": "earliest", "auto_commit": False}
-YEAR_S = 365 * 86_400
+CENTURY_S = 36_500 * 86_400
+"""A job with this delay is still delayed whenever the test runs."""
 
 
 def sql_sink(folder):
@@ -70,7 +71,7 @@ def fill_table(servers):
 def work(servers):
     """Returns a worker that holds the job `leased`."""
     with Producer(servers) as producer:
-        producer.send("photos", "delayed", headers=job_headers(delay=YEAR_S))
+        producer.send("photos", "delayed", headers=job_headers(delay=CENTURY_S))
         producer.send_many("photos", ["done", "dead", "retried", "leased"])
     worker = QueueWorker(servers, "photos", queue="resize", settings={"attempts": 7, "lease": "5s"})
     jobs = {}
@@ -78,7 +79,7 @@ def work(servers):
         jobs |= {job.value: job for job in worker.take(timeout=30, max_jobs=4 - len(jobs))}
     jobs[b"done"].ack()
     jobs[b"dead"].reject("not a photo")
-    jobs[b"retried"].retry(delay=YEAR_S, error="try next year")
+    jobs[b"retried"].retry(delay=CENTURY_S, error="try much later")
     worker.flush()
     with Producer(servers) as producer:
         producer.send("photos", "waiting")
