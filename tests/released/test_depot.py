@@ -1,4 +1,4 @@
-"""The queue, table, transactions and bridge positions that the third release stored go on where they were.
+"""The queue, table, transactions and bridge positions that the releases stored go on where they were.
 
 Each test runs on the release's data folder, and on a cluster that is restored from its backup.
 """
@@ -11,7 +11,7 @@ import subprocess
 import paho.mqtt.client as paho
 import pytest
 from released.programs import depot
-from released.releases import HERE, THIRD
+from released.releases import FOURTH, HERE, THIRD
 from support.bridges import BridgeProcess, Mosquitto, numbers, query, stored, values
 from support.patience import PATIENCE
 
@@ -27,14 +27,19 @@ pytestmark = [
 only_the_folder = pytest.mark.parametrize("origin", ["data"])
 
 
+@pytest.fixture(params=[THIRD, FOURTH])
+def commit(request):
+    return request.param
+
+
 @pytest.fixture(params=["data", "backup"])
 def origin(request):
     return request.param
 
 
 @pytest.fixture
-def servers(origin, tmp_path):
-    shutil.unpack_archive(HERE / f"data/depot-{THIRD}.tar.gz", tmp_path)
+def servers(commit, origin, tmp_path):
+    shutil.unpack_archive(HERE / f"data/depot-{commit}.tar.gz", tmp_path)
     if origin == "backup":
         shutil.rmtree(tmp_path / "data")
     with running_node(tmp_path) as node:
@@ -116,7 +121,8 @@ def test_a_sql_sink_goes_on_at_its_stored_position(servers, admin, tmp_path):
     assert query(f"sqlite:///{tmp_path}/depot.db", "select n from readings order by n") == [(n,) for n in range(8)]
 
 
-def test_the_release_and_this_version_take_turns_at_the_same_sinks(servers, install, tmp_path):
+@pytest.mark.parametrize("commit", [THIRD, pytest.param(FOURTH, marks=pytest.mark.soak)])
+def test_the_release_and_this_version_take_turns_at_the_same_sinks(commit, servers, install, tmp_path):
     for ends in (depot.sql_sink(tmp_path), depot.COPY):
         run_bridge(servers, ends)
     depot.send_readings(servers, range(8, 10))
@@ -124,7 +130,7 @@ def test_the_release_and_this_version_take_turns_at_the_same_sinks(servers, inst
         run_bridge(servers, ends)
     depot.send_readings(servers, range(10, 12))
     for ends in (depot.sql_sink(tmp_path), depot.COPY):
-        assert "warning" not in install(THIRD).python("-m", "zbroker", "bridge", *ends, "--servers", servers).stderr
+        assert "warning" not in install(commit).python("-m", "zbroker", "bridge", *ends, "--servers", servers).stderr
     depot.send_readings(servers, range(12, 14))
     for ends in (depot.sql_sink(tmp_path), depot.COPY):
         assert "warning" not in run_bridge(servers, ends)

@@ -6,7 +6,7 @@ import random
 import pytest
 from released.programs import open_windows
 from released.programs.shop import records
-from released.releases import SECOND, THIRD
+from released.releases import FOURTH, SECOND, THIRD
 
 from zbroker import Admin, Producer
 
@@ -14,7 +14,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.keyless(reason="about stored state")
 BEGIN = 1_767_225_600_000
 
 
-@pytest.mark.parametrize(("commit", "version"), [(SECOND, "0_1"), (THIRD, "0_4")])
+@pytest.mark.parametrize(
+    ("commit", "version"),
+    [(SECOND, "0_1"), (THIRD, "0_4"), pytest.param(FOURTH, "0_4_and_later", marks=pytest.mark.soak)],
+)
 def test_an_app_goes_on_with_the_same_results(install, commit, version, node, tmp_path):
     old, rng = install(commit), random.Random(0)
     same, raised, whole = (f"{version}-{name}" for name in ("same", "raised", "whole"))
@@ -23,7 +26,7 @@ def test_an_app_goes_on_with_the_same_results(install, commit, version, node, tm
     if commit == SECOND:
         grace[raised] = "3s"
         continued[raised] = "no-local-copy"
-    outputs = open_windows.OUTPUTS + (open_windows.OUTPUTS_OF_0_4 if commit == THIRD else ())
+    outputs = open_windows.OUTPUTS + (open_windows.OUTPUTS_OF_0_4 if commit != SECOND else ())
     with Admin(node.servers) as admin:
         admin.create_topic("readings", retention="forever")
         for name in grace:

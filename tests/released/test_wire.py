@@ -9,7 +9,7 @@ import msgpack
 import msgspec
 import pytest
 from released.programs.samples import with_defaults
-from released.releases import FIRST, HERE, SECOND, THIRD
+from released.releases import FIRST, FOURTH, HERE, SECOND, THIRD
 
 from zbroker.broker.first_release import FIELDS, FirstReleaseClients
 from zbroker.broker.interfaces import RequestContext
@@ -91,6 +91,11 @@ def test_a_message_of_the_third_release_is_read_and_written_alike(one):
     assert_read_and_written_alike(one)
 
 
+@each(FOURTH, *DECODERS, "part")
+def test_a_message_of_the_fourth_release_is_read_and_written_alike(one):
+    assert_read_and_written_alike(one)
+
+
 def first_client():
     clients = FirstReleaseClients()
     clients.translate_request(b"c", msgpack.packb({"op": "hello", "client": "mine"}), [])
@@ -152,6 +157,7 @@ def test_a_node_of_the_first_release_is_not_taken_for_a_peer(one):
 def test_batches(codec):
     first, second = (frozen(commit, "batch")[codec].data for commit in (FIRST, SECOND))
     assert frozen(THIRD, "batch")[codec].data == second
+    assert frozen(FOURTH, "batch")[codec].data == second
     assert (first_batch.to_current(first), first_batch.to_first(second)) == (second, first)
     ((_, header),) = iter_batches(second)
     assert (header.compression, header.base_timestamp, header.max_timestamp, header.append_time) == (codec, 10, 15, 20)

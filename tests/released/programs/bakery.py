@@ -27,7 +27,7 @@ from zbroker.testing.nodes import running_node, wait_for
 from zbroker.testing.web import WebProcess
 
 sys.path.append(str(Path(__file__).parents[2]))  # a release runs this program without `tests` on its path
-from support.bridges import PATIENCE
+from support.patience import PATIENCE
 
 ZBROKER = [sys.executable, "-m", "zbroker"]
 BEGIN = 1_767_225_600_000
