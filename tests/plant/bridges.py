@@ -9,7 +9,7 @@ from typing import ClassVar
 import paho.mqtt.publish
 import zmq
 from plant.outcomes import Event, Outcome, Promise, Round
-from plant.part import PROGRAMS, ZBROKER, Reader, Writer, number_in
+from plant.part import ZBROKER, Reader, Writer, number_in
 from support.archives import archived
 from support.bridges import query, row_count, stored, tcp
 from support.patience import PATIENCE
@@ -287,11 +287,6 @@ class ParquetSink(Sink):
     title = "bridge to Parquet"
     promise = Promise.EXACTLY_ONCE
     outcomes: ClassVar = {Event.AWAY_60_DAYS: COUNTS_DELETED, Event.RESTORE: IS_AHEAD, Event.SITE_IMAGE: IS_AHEAD}
-
-    def start(self):
-        # The last release has no such sink. So today's bridge runs beside its nodes.
-        self.variables["PYTHONPATH"] = str(PROGRAMS / "machine")
-        super().start()
 
     def sink(self):
         return [f"parquet:{self.folder / 'archive'}", "--every", "1s"]

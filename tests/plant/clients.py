@@ -24,11 +24,6 @@ FINDS_NO_NODE = Outcome(
 )
 
 
-def waiting(plant):
-    """Returns the option that has a command wait for the nodes, which the last release lacks."""
-    return ["--wait-for-cluster"] if plant.release is None else []
-
-
 class Producer(Writer):
     """After a restart it is given again what was not acknowledged."""
 
@@ -133,7 +128,7 @@ class Worker(Reader):
             self.name,
             "--queue",
             self.name,
-            *waiting(self.plant),
+            "--wait-for-cluster",
             "--",
             "sh",
             "-c",
@@ -242,7 +237,7 @@ class StreamApp(Relay):
         self.variables["ZBROKER_STATE_DIR"] = str(self.folder / "state")
 
     def command(self):
-        return [*ZBROKER, "app", "run", PROGRAMS / "counter.py", *waiting(self.plant)]
+        return [*ZBROKER, "app", "run", PROGRAMS / "counter.py", "--wait-for-cluster"]
 
     def results(self):
         """Also checks that the state has counted each result once."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from plant.outcomes import Promise
-from plant.part import PROGRAMS, ZBROKER, Reader
+from plant.part import ZBROKER, Reader
 from support.inboxes import Webhook
 
 
@@ -22,7 +22,6 @@ class Notify(Reader):
     def set_up(self):
         self._webhook = self.plant.enter_context(Webhook())
         self.variables["ZBROKER_NOTIFY"] = self._webhook.url
-        self.variables["PYTHONPATH"] = str(PROGRAMS / "machine")  # the last release lacks the command
 
     def command(self):
         return [*ZBROKER, "notify", "--topic", self.name, "--group", self.name, "--after", "2s"]

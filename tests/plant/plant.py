@@ -90,7 +90,6 @@ class Plant(contextlib.ExitStack):
 
     def run_code_in(self, folder):
         """Has processes that start from now on use the zbroker in a folder. None is today's."""
-        self.release = folder
         paths = [PROGRAMS / "machine"] if folder is None else [PROGRAMS / "machine", folder]
         self.variables |= {"PYTHONPATH": os.pathsep.join(map(str, paths)), "PYTHONSAFEPATH": "1"}
 

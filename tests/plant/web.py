@@ -9,7 +9,7 @@ import threading
 from typing import ClassVar
 
 from plant.outcomes import Event, Outcome, Promise, Round
-from plant.part import PROGRAMS, ZBROKER, Part, Reader, Writer
+from plant.part import ZBROKER, Part, Reader, Writer
 from web.callers import Caller, basic
 
 from zbroker.testing.nodes import free_ports
@@ -25,7 +25,6 @@ class Web(Part):
         self._port = free_ports(1)
         self._ended = threading.Event()
         self._thread = None
-        self.variables["PYTHONPATH"] = str(PROGRAMS / "machine")  # the last release has no `zbroker web`
         self.plant.callback(self._end_thread)
 
     def command(self):

@@ -27,7 +27,7 @@ MAY_REPORT_ERRORS = "^"
 
 
 class AsService:
-    """Starts and stops a part by editing the cluster's file. Under a release without services it is a process."""
+    """Starts and stops a part by editing the cluster's file."""
 
     is_listed = False
 
@@ -40,10 +40,6 @@ class AsService:
         return outcome
 
     def start(self):
-        if self.plant.release is not None:
-            super().start()
-            return
-        self.process = None
         self.log.touch()
         self.is_listed = True
 
@@ -66,12 +62,10 @@ class AsService:
 
     @property
     def is_running(self):
-        return self.is_listed or super().is_running
+        return self.is_listed
 
     def send_signal(self, number):
-        if not self.is_listed:
-            super().send_signal(number)
-        elif number == signal.SIGTERM:
+        if number == signal.SIGTERM:
             self.is_listed = False
         else:
             for process in self.copies():
@@ -79,8 +73,6 @@ class AsService:
                     process.send_signal(number)
 
     def wait(self):
-        if self.process is not None:
-            return super().wait()
         self.plant.update_files()
         wait_for(lambda: not self.copies(), PATIENCE, f"{self.name} to end")
         return 0
