@@ -253,7 +253,7 @@ BAD = [
     ("unknown_partition", ["0 to 0", "7"], ListOffsets(topic="t", partition=7), None),
     ("offset_out_of_range", ["offset 5"], Fetch(topic="t", offset=5), None),
     ("offset_out_of_range", ["before 9"], DeleteRecords(topic="t", before_offset=9), None),
-    ("stale_epoch", ["epoch"], Fetch(topic="t", offset=1, last_fetched_epoch=99), None),
+    ("diverged", ["has seen 99", "forgotten"], Fetch(topic="t", offset=1, last_fetched_epoch=99), None),
     ("too_large", ["max_batch"], Produce(topic="t"), batch([bytes(5 << 20)])),
     ("corrupt_batch", ["CRC"], Produce(topic="t"), batch([b"a"])[:-1] + b"\xff"),
     ("invalid_batch", ["header"], Produce(topic="t"), bytearray(MAGIC)),

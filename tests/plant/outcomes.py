@@ -15,6 +15,7 @@ class Event(Enum):
     RESTORE = "restore"
     NODE_IMAGE = "node image"
     SITE_IMAGE = "site image"
+    ALL_IMAGES = "all images"
     NEW_TOPIC = "new topic"
     MORE_PARTITIONS = "more partitions"
     AWAY_10_DAYS = "10 days"

@@ -186,6 +186,23 @@ def test_a_whole_site_of_one_node_comes_back_from_an_image(plant):
     plant.check(Event.SITE_IMAGE)
 
 
+def test_all_nodes_come_back_from_images_under_running_parts(plant):
+    plant.open()
+    plant.kill_nodes()
+    images = [shutil.copytree(node.data, plant.folder / f"image-{node.name}") for node in plant.nodes]
+    plant.start_nodes()
+    plant.run(Round.UNSAVED)
+    plant.signal_parts(signal.SIGSTOP)  # so that none of them sees the logs while they are short
+    plant.kill_nodes()
+    for image, node in zip(images, plant.nodes, strict=True):
+        put_back(image, node)
+    plant.start_nodes()
+    plant.feed(Round.MEANWHILE, plant.readers, count=40)
+    plant.signal_parts(signal.SIGCONT)
+    plant.recover(Event.ALL_IMAGES)
+    plant.check(Event.ALL_IMAGES)
+
+
 def test_each_topic_is_deleted_and_created_again(plant):
     plant.open()
     for part in plant.parts:

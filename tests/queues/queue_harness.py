@@ -138,6 +138,7 @@ class World:
         del self.written[len(self.written) - without_last :]
         self.reads = []
         stored = self.stored().get("id of q", records.StoredQueue())
+        self.first_serial = self.random.getrandbits(62)
         self.queue = QueueCoordinator("id of q", self.view(), stored, self.random.random)
         self.decide()
         if run:
@@ -146,7 +147,9 @@ class World:
     def decide(self, action=lambda: None):
         """One decision. Returns how many records it wrote."""
         queue = self.queue
-        moment = Moment(self.now, self.wall, self.run_time, self.run_time, len(self.written), self.refusal)
+        serial = self.first_serial + len(self.written)
+        moment = Moment(self.now, self.wall, self.run_time, self.run_time, serial, self.refusal)
+        moment.first_serial = self.first_serial
         moment.feature_level = self.feature_level
         queue.ledger.begin(moment)
         action()

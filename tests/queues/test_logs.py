@@ -3,6 +3,8 @@
 import pytest
 from queues.queue_harness import Log, World, delay
 
+from zbroker.protocol.messages import Work
+
 
 def test_latest_begins_at_the_end_and_an_added_partition_at_its_first_record():
     world = World({}, start="latest")
@@ -109,7 +111,20 @@ def test_jobs_that_compaction_removes_free_their_key_and_the_floor_before_they_a
     assert world.queue.ledger.outcomes["compacted"] == 2
 
 
-def test_a_cursor_goes_back_with_its_log_and_a_late_ack_finishes_no_other_record():
+def test_a_receipt_from_before_a_disk_image_was_put_back_finishes_no_other_record():
+    lost = World()
+    lost.restart()
+    lost.produce(b"lost with the disk")
+    (old,) = lost["a"].take()
+    world = World()
+    world.produce(b"new")
+    world["b"].work(release=world["b"].take())
+    assert world.ask(lambda to: world.queue.work(to, Work(worker_id="a", ack=[old.receipt]))).lost == [old.receipt]
+    assert world.counts() == {"waiting": 1}
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_cursor_goes_back_with_its_log_and_a_late_ack_finishes_no_other_record(restarts):
     world = World(backoff="0s")
     world.produce(b"kept")
     world.produce(b"leased", b"dead", b"read ahead")
@@ -122,7 +137,8 @@ def test_a_cursor_goes_back_with_its_log_and_a_late_ack_finishes_no_other_record
     jobs = world["b"].take(9)
     assert [job.value for job in jobs] == [b"1", b"2", b"3"]
     world["b"].work(release=jobs)
-    world.restart()
+    if restarts:
+        world.restart()
     assert world["a"].work(ack=[kept, leased]).lost == [leased.receipt]
     assert world.counts() == {"waiting": 3}
 

@@ -78,7 +78,7 @@ def test_requests_of_a_connection_of_today_are_not_looked_at_twice(node, monkeyp
 def test_after_a_reconnection_without_hello_no_renamed_field_takes_its_default(node):
     assert ask(node, "delete_records", connection=b"1", topic="t", before=2)[0]["log_start"] == 2
     assert ask(node, "offsets", connection=b"2", topic="t", at="time", time=2000)[0]["offset"] == 3
-    assert ask(node, "fetch", connection=b"3", topic="t", offset=3, epoch=7)[0]["code"] == "stale_epoch"
+    assert ask(node, "fetch", connection=b"3", topic="t", offset=3, epoch=7)[0]["code"] == "diverged"
     ask(node, "find_coordinator", connection=b"4", group="g")
     position = {"topic_id": node.topic_id, "offset": 3, "epoch": 0, "note": "mine"}
     assert "refused" not in ask(node, "commit_offsets", connection=b"5", group="g", offsets=[position])[0]

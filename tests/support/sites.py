@@ -5,21 +5,18 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-import time
 
-from zbroker import Admin
 from zbroker.backup import backup, restore
-from zbroker.metadata.controller.partition_leaders import EPOCH_CLOCK_START
-from zbroker.testing.nodes import running_node, wait_for
+from zbroker.testing.nodes import running_node
 
 NO_CLOCK = """
-from zbroker.metadata.controller import partition_leaders
-partition_leaders.EPOCH_CLOCK_END = 0
+from zbroker.metadata.controller import unused_epochs
+unused_epochs.SKIPPING_END = 0
 """
 
 
 def without_clock(folder, monkeypatch):
-    """Keeps the leader epochs of new nodes from following the clock, so that they repeat after an image's start."""
+    """Keeps the leader epochs of new nodes from jumping, so that they repeat after an image's start."""
     (folder / "sitecustomize.py").write_text(NO_CLOCK)
     monkeypatch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
 
@@ -47,15 +44,7 @@ class Site:
         shutil.copytree(self.node.data, self._folder / "image")
         self.node.start()
 
-    def wait_for_later_epochs(self):
-        """Waits until the next start gets higher leader epochs than the present ones. They count whole seconds."""
-        with Admin(self.servers) as admin:
-            topics = [admin.describe_topic(topic.name) for topic in admin.topics()]
-        newest = max((partition.epoch for topic in topics for partition in topic.partitions), default=0)
-        wait_for(lambda: time.time() >= EPOCH_CLOCK_START + newest + 1, 60, "the clock to pass the leader epochs")
-
     def boot_image(self):
-        self.wait_for_later_epochs()
         self.node.kill()
         shutil.rmtree(self.node.data)
         shutil.copytree(self._folder / "image", self.node.data)

@@ -220,6 +220,27 @@ def test_after_a_loss_the_next_instance_gets_a_producer_id_that_no_partition_fen
     assert [bench.init(), bench.init()] == [(8, 1), (8, 2)]
 
 
+def test_after_a_disk_image_no_new_instance_reaches_the_epoch_of_a_running_instance(bench):
+    bench.append()
+    image = list(bench.log)
+    running = bench.init()
+    bench.append()
+    bench.log = image
+    bench.fail_over()
+    assert bench.init() == (8, 1)
+    with pytest.raises(ProducerFenced):
+        bench.c.add("x", running, [A])
+
+
+def test_a_transaction_whose_first_part_the_coordinator_has_lost_is_not_committed(bench):
+    bench.c.add("x", bench.first, [B])
+    with pytest.raises(TransactionAborted, match="has lost a part"):
+        bench.end(bench.first, True, min_targets=2)
+    with pytest.raises(TransactionBusy):
+        bench.init(bench.first)
+    assert not bench.confirm().commit
+
+
 def test_what_cannot_be_written_changes_nothing(bench):
     bench.c.add("x", (7, 0), [A])
     before, bench.c.refusal = dict(bench.c.transactions), DiskFull()

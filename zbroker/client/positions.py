@@ -13,8 +13,8 @@ from __future__ import annotations
 import enum
 import hashlib
 import itertools
-from collections.abc import Iterable, Sequence
-from typing import Literal, NamedTuple, Protocol
+from collections.abc import Callable, Iterable, Sequence
+from typing import Literal, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
@@ -27,6 +27,8 @@ MATCHES_WITHOUT_TIME = 16
 
 Absence = Literal["deleted", "unreadable", "empty", "unwritten"]
 """Why an offset has no record: it is before the log's start, damaged, inside the log, or not before its end."""
+
+_Found = TypeVar("_Found")
 
 
 class Position(msgspec.Struct, frozen=True):
@@ -121,15 +123,26 @@ def verify(position: Position, history: History) -> Verdict:
     if position.offset > history.lineage.shared_ends[position.topic_id]:
         return Verdict.NOT_RESTORED
     found = history.record_at(position.offset - 1)
+    return judge(found, position.follows if position.digest else None, compacts=history.compacts)
+
+
+def judge(found: _Found | Absence, matches: Callable[[_Found], bool] | None, *, compacts: bool) -> Verdict:
+    """Returns what has become of the last record that a reader has read. All readers decide this here.
+
+    Args:
+        found: what the partition has at that record's offset now.
+        matches: compares it with the reader's fingerprint; None if the reader has no fingerprint.
+        compacts: whether compaction may have removed the record.
+    """
     if found == "unwritten":
         return Verdict.DIFFERENT
     if found == "deleted":
         return Verdict.DELETED
-    if found == "unreadable" or not position.digest:
+    if found == "unreadable" or matches is None:
         return Verdict.UNCHECKED
     if found == "empty":  # in a topic that is not compacted, a committed record never leaves a gap
-        return Verdict.COMPACTED if history.compacts else Verdict.DIFFERENT
-    return Verdict.SAME if position.follows(found) else Verdict.DIFFERENT
+        return Verdict.COMPACTED if compacts else Verdict.DIFFERENT
+    return Verdict.SAME if matches(found) else Verdict.DIFFERENT
 
 
 def find_resumption(positions: Iterable[Position], history: History) -> Resumption | None:

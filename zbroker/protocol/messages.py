@@ -777,6 +777,9 @@ class EndTransaction(Message, tag_field="op", tag="end_transaction"):
     keep_epoch: Annotated[
         bool, Meta(description="as in Kafka's older protocol; a late request may then fall into the next transaction")
     ] = False
+    min_targets: Annotated[
+        Uint, Meta(description="a commit is refused if the transaction has fewer partitions and groups")
+    ] = 0
 
 
 class EndTransactionReply(Message, tag_field="op", tag="end_transaction"):

@@ -35,9 +35,10 @@ class Moment(msgspec.Struct, gc=False):
         wall: the time since the epoch.
         run_time: a lower bound of how long the cluster has been running.
         stamp: an upper bound of the same.
-        serial: the end offset of the log of `__queues`.
+        serial: the end offset of the log of `__queues`, plus `first_serial`.
         refusal: the reason why nothing can be appended at present, or None.
         feature_level: the cluster's feature level, which determines the kinds of record that all nodes can read.
+        first_serial: drawn at random by each new coordinator. Offsets alone would repeat after a disk image.
     """
 
     now: int = 0
@@ -47,6 +48,7 @@ class Moment(msgspec.Struct, gc=False):
     serial: int = 0
     refusal: ZBrokerError | None = None
     feature_level: int = FEATURE_LEVEL
+    first_serial: int = 0
 
 
 class Ledger:

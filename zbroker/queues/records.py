@@ -114,7 +114,7 @@ class Lease(msgspec.Struct, array_like=True, gc=False):
 
     Attributes:
         tag: identifies the partition; see `partition_tag`.
-        serial: the end offset of `__queues` when the lease was granted. It differs for each lease of a job.
+        serial: `Moment.serial` when the lease was granted. It differs for each lease of a job.
         flags: as in an `Entry`.
         key: as in an `Entry`.
         since: the run time when the lease was granted.

@@ -183,7 +183,10 @@ class Workers:
         if offset >= source.cursor.offset:
             return False
         if source.entry(offset) is not None:
-            if serial < source.cursor.valid_from:
+            moment = self._ledger.moment
+            is_granted_here = moment.first_serial <= serial <= moment.serial
+            is_rewound = serial < source.cursor.valid_from <= moment.serial
+            if is_rewound or not is_granted_here:
                 return False  # another record may have this offset
             source.finish(offset)
             self._ledger.outcomes["ack"] += 1

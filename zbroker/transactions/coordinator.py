@@ -98,6 +98,8 @@ class TransactionCoordinator:
         """Ids that are idle without a record of that, each with the run time since when."""
         self._doubted = {each.producer[0] for each in transactions.values()} if may_lack_records else set()
         """Producer ids of which partitions may know a higher epoch, and would fence the next."""
+        self._inherited = {each.producer[0] for each in transactions.values()}
+        """Producer ids that no new instance gets. After a disk image, a running instance may have any later epoch."""
         for name in self.unfinished:  # a restart of the cluster loses some run time, which must not delay a timeout
             transactions[name] = replace(transactions[name], started=min(transactions[name].started, run_time))
 
@@ -192,6 +194,11 @@ class TransactionCoordinator:
         self._find_own(name, producer)
         if old.is_ending:
             raise _busy(name)
+        if request.commit and len(old.targets()) < request.min_targets:
+            raise TransactionAborted(
+                f"the cluster has lost a part of the transaction of {name!r}, as after a start from an old disk image",
+                reason="records_lost",
+            )
         if old.state == "idle":
             if request.commit or request.keep_epoch:
                 raise InvalidTransactionState(f"{name!r} has no open transaction: nothing was added to one")
@@ -308,7 +315,8 @@ class TransactionCoordinator:
 
     def _next_epoch(self, old: Transaction, cause: Cause) -> Transaction:
         producer_id, epoch = old.producer
-        if epoch >= EPOCH_MAX or producer_id in self._doubted:
+        may_be_in_use = cause == "init" and producer_id in self._inherited
+        if epoch >= EPOCH_MAX or may_be_in_use or producer_id in self._doubted:
             producer_id = self._new_producer_id()
         # Flink takes epoch 0 for an id that was never used, so a new producer id alone does not begin there.
         next_epoch = 0 if epoch >= EPOCH_MAX else epoch + 1

@@ -72,6 +72,10 @@ class Position(msgspec.Struct, frozen=True, gc=False):
         """The timestamp of the fingerprint's record."""
         return self.fingerprint >> CHECKSUM_BITS
 
+    def follows(self, record: Record) -> bool:
+        """Returns whether a record has this position's fingerprint."""
+        return Position.behind(record).fingerprint == self.fingerprint
+
     def moved_to(self, offset: int) -> Position:
         """Returns the position behind further offsets that have no records."""
         if self.fingerprint == NONE:

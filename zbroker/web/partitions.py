@@ -6,6 +6,8 @@ import asyncio
 from functools import partial
 
 from zbroker.client.admin.operations import Operation, Result
+from zbroker.client.positions import Absence, Verdict, judge
+from zbroker.client.records import Record
 from zbroker.errors import InvalidRequest, NotReady, OffsetOutOfRange, ZBrokerError
 from zbroker.formats.times import Start
 from zbroker.protocol.messages import ListOffsetsReply, Topic
@@ -106,9 +108,11 @@ class PartitionReader:
             return True
         fetched = await fetch_next(self._client, self.topic, self.partition, position.record_offset, 1)
         chunk = await aside(fetched.decode)
+        found: Record | Absence = "unreadable" if chunk.problem else "empty"
         if chunk.records and chunk.records[0].offset == position.record_offset:
-            return Position.behind(chunk.records[0]).fingerprint == position.fingerprint
-        return bool(chunk.problem) or "compact" in str(self.topic.settings.get("cleanup"))
+            found = chunk.records[0]
+        compacts = "compact" in str(self.topic.settings.get("cleanup"))
+        return judge(found, position.follows, compacts=compacts) is not Verdict.DIFFERENT
 
     async def _after_divergence(self, position: Position) -> Span:
         """Goes on at the first record that is newer than the last one read. Where the histories part is not known."""

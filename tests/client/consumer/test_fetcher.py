@@ -353,7 +353,7 @@ def test_an_error_of_the_brokers_reaches_the_application() -> None:
     assert not isinstance(client.errors[0], ErrorReply)
 
 
-def test_an_old_image_is_reported_though_only_records_have_shown_the_later_epoch() -> None:
+def test_a_consumer_that_has_only_heard_of_a_forgotten_epoch_reads_on() -> None:
     client = FetcherHarness(5)
     client.live(30, faults=False)
     client.settle()
@@ -364,7 +364,7 @@ def test_an_old_image_is_reported_though_only_records_have_shown_the_later_epoch
         client.turn()
         client.take()
         client.world.tick(50)
-    assert [error.code for error in client.errors] == ["diverged"]
-    assert "old disk image" in str(client.errors[0])
+    assert client.core.context.metadata.rollbacks == 1
+    assert client.errors == []  # the log has all that was read
     client.live(30, faults=False)
     client.settle()

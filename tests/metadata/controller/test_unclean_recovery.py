@@ -16,6 +16,7 @@ from zbroker.metadata.controller import (
     unclean_recovery,
 )
 from zbroker.metadata.controller.quorum_loss import EPOCHS_SKIPPED
+from zbroker.metadata.controller.unused_epochs import EPOCH_CLOCK_START
 from zbroker.metadata.raft import snapshot_file
 from zbroker.metadata.records import FeatureLevelRaised, IsrConfirmed, MetadataRecord
 from zbroker.metadata.state import ClusterState, PartitionState
@@ -87,7 +88,7 @@ def test_two_starts_from_one_image_of_an_only_voter_lead_in_different_epochs(fsy
         state = nodes("a")
         state.voters = {"a": "disk-a"}
         (partition,) = topic(state, "a", fsync=fsync)
-        clock = partition_leaders.EPOCH_CLOCK_START + seconds
+        clock = EPOCH_CLOCK_START + seconds
         apply(state, partition_leaders.register_node(state, "a", registration("disk-a", 2), seconds=clock))
         report(state, "a", 5, 0)
         finish(state)

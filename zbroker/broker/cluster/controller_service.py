@@ -335,7 +335,8 @@ class ControllerService:
         self._up_since = {start: self._up_since.get(start, now) for start in starts}
         up_for = {name: now - since for (name, _), since in self._up_since.items()}
         lacks_voter = not draft.voters.keys() <= {self._settings.node, *self._peers.alive()}
-        self._propose(draft, log_comparison.elect_leaders(draft, up_for, lacks_voter=lacks_voter))
+        elections = log_comparison.elect_leaders(draft, up_for, lacks_voter=lacks_voter, seconds=self._wall // 1000)
+        self._propose(draft, elections)
 
     def _elect_preferred_leaders(self, draft: ClusterState, now: int) -> None:
         """One step of leaderships back to the preferred replicas."""

@@ -1,4 +1,8 @@
-"""This node's block of producer ids, which the controller grants."""
+"""Hands out producer ids. If two producers had the same id, records of one could pass for duplicates of the other's.
+
+An id has a serial number from a block that the controller has granted, so a running cluster repeats no id. It also has
+random bits, because a cluster that is put back to disk images, or is rebuilt, grants the same numbers again.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +13,14 @@ import msgspec
 
 from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.cluster.controller_service import ControllerResult
+from zbroker.broker.interfaces import NewId
 from zbroker.errors import InternalError, NotReady, ZBrokerError
 from zbroker.protocol.peer_messages import AllocateProducerIds
 
 GRANT_TIMEOUT_MS = 10_000
+FIRST_ID = 2**52
+"""Versions up to 0.6.1 hand out lower ids. All ids are below 2^53, so that they are exact in JavaScript."""
+SERIALS = 2**26
 
 
 class _Block(msgspec.Struct):
@@ -23,7 +31,8 @@ class _Block(msgspec.Struct):
 class ProducerIds:
     """See the module."""
 
-    def __init__(self, controller_channel: ControllerChannel) -> None:
+    def __init__(self, controller_channel: ControllerChannel, new_id: NewId) -> None:
+        self._new_id = new_id
         self._controller_channel = controller_channel
         self._free = range(0)
 
@@ -46,7 +55,7 @@ class ProducerIds:
             self._controller_channel.ask(AllocateProducerIds(), granted, now, timeout=GRANT_TIMEOUT_MS)
 
     def take(self, now: int) -> int:
-        """An id that nobody has had.
+        """Returns an id that nobody has had.
 
         Raises:
             NotReady: the block is used up; the next one is asked for.
@@ -55,4 +64,10 @@ class ProducerIds:
             self.when_available(lambda _: None, now)
             raise NotReady("this node waits for the controller to grant producer ids; try again in a moment")
         number, self._free = self._free[0], self._free[1:]
-        return number
+        return producer_id(number, int(self._new_id(), 16))
+
+
+def producer_id(number: int, random: int) -> int:
+    """Returns the id for a granted number and random bits."""
+    random_part = random % (FIRST_ID // SERIALS)
+    return FIRST_ID + random_part * SERIALS + number % SERIALS

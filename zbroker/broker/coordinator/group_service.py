@@ -12,6 +12,7 @@ from typing import NamedTuple
 from zbroker.broker.backlog import ITEM_US
 from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.coordinator.group_shard import GroupShard
+from zbroker.broker.coordinator.offset_audit import OffsetAudit
 from zbroker.broker.coordinator.service import CoordinatorService, Requester
 from zbroker.broker.interfaces import BrokerSettings, Check, OnMarked, ReportEvent, RequestContext
 from zbroker.broker.partitions.partition import Partition
@@ -66,6 +67,7 @@ class GroupService(CoordinatorService[GroupShard]):
         replica_manager: ReplicaManager,
         *,
         request_channel: RequestChannel,
+        audit: OffsetAudit,
         report: ReportEvent,
     ) -> None:
         super().__init__(
@@ -74,6 +76,7 @@ class GroupService(CoordinatorService[GroupShard]):
         )  # fmt: skip
         self.commits = 0
         self._controller_channel = controller_channel
+        self._audit = audit
         self._report = report
         self._views: dict[str, CatalogTopic] = {}
         self._catalog = TopicCatalog()
@@ -95,12 +98,23 @@ class GroupService(CoordinatorService[GroupShard]):
         requester = Requester(to)
         if isinstance(request, GroupHeartbeat):
             request.max_wait = min(request.max_wait, self._settings.wait_max)
+        if isinstance(request, CommitOffsets):
+            self._add_known_epochs(request)
         if isinstance(request, CommitOffsets | FetchOffsets) and not offsets.are_topics_known(request, self._catalog):
             self._handle_when_caught_up(to, request, now, wall)
         else:
             self._find_shard(request.group, now).handle(requester, request, now, wall)
         if isinstance(request, CommitOffsets):
             self.commits += len(request.offsets)
+
+    def _add_known_epochs(self, request: CommitOffsets) -> None:
+        """Fills in the missing leader epochs that this node's replicas know. That spares `OffsetAudit` a write."""
+        topic_ids = self._quorum.cluster_state.topic_ids
+        for each in request.offsets:
+            if each.leader_epoch < 0:
+                partition = self._replica_manager.find(each.topic_id or topic_ids.get(each.topic, ""), each.partition)
+                if partition is not None and partition.log.start_offset < each.offset <= partition.high_watermark:
+                    each.leader_epoch = partition.log.epoch_at(each.offset - 1)
 
     def apply_marker(self, group: str, marker: Marker, done: OnMarked, now: int, wall: int) -> None:
         """Ends the offsets that a transaction has pending in a group. `done` is told once that is on disk."""
@@ -164,11 +178,15 @@ class GroupService(CoordinatorService[GroupShard]):
         """A partition of `__groups` is opened here."""
         GroupShard(
             partition, catalog=lambda: self._catalog, respond=self._respond, park=self._park,
-            on_loaded=self.complete_lookups, report=self._report,
+            on_loaded=self._on_shard_loaded, on_missing_epoch=self._audit.add, report=self._report,
             check_transaction=lambda *question: self.check_transaction(*question),
             offsets_retention=OffsetsRetention(self._settings.offsets_retention, self._settings.max_offsets_retention),
             feature_level=lambda: self._quorum.cluster_state.feature_level,
         )  # fmt: skip
+
+    def _on_shard_loaded(self, shard: GroupShard, now: int) -> None:
+        self._audit.add_topics(shard, self._quorum.cluster_state.topics)
+        self.complete_lookups(now)
 
     # Topics and time ---
 
@@ -200,6 +218,9 @@ class GroupService(CoordinatorService[GroupShard]):
                     or len(before.leaders) != len(leaders)
                     or before.restoring != view.restoring
                 )
+        for shard in self.shards():
+            if shard.coordinator is not None:
+                self._audit.add_topics(shard, self._stale)
         self._stale, self._nodes_stale = {}, False
         changed = changed or deleted
         if not (renewed or changed):
@@ -208,10 +229,11 @@ class GroupService(CoordinatorService[GroupShard]):
         for shard in self.shards():
             shard.on_topics_changed(self._catalog, changed=changed, deleted=deleted)
 
-    def on_tick(self, now: int) -> None:
+    def on_tick(self, now: int, wall: int) -> None:
         """About every 100 ms, before the partitions'."""
         self._refresh_catalog()
         self.complete_lookups(now)
+        self._audit.on_tick(now, wall)
 
     # What others may know ---
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from msgspec.structs import replace
+
 from zbroker.broker.coordinator.replicated_state import Decisions, ReplicatedState
 from zbroker.broker.coordinator.service import Requester
 from zbroker.broker.interfaces import Check, OnMarked, ReportEvent, Response
@@ -15,7 +17,7 @@ from zbroker.broker.partitions.partition import Partition
 from zbroker.errors import NotReady, ZBrokerError
 from zbroker.groups.coordinator import GroupCoordinator, GroupRequest
 from zbroker.groups.expiry import OffsetsRetention
-from zbroker.groups.records import decode, encode
+from zbroker.groups.records import OffsetKey, OffsetRecord, OffsetValue, decode, encode
 from zbroker.groups.state import GroupsState
 from zbroker.groups.topic_catalog import TopicCatalog
 from zbroker.protocol.batch import EncodedRecord
@@ -43,7 +45,8 @@ class GroupShard:
         check_transaction: Check,
         respond: Callable[[Requester, Response], None],
         park: Callable[[Requester], None],
-        on_loaded: Callable[[int], None],
+        on_loaded: Callable[[GroupShard, int], None],
+        on_missing_epoch: Callable[[GroupShard, OffsetKey, OffsetValue], None],
         report: ReportEvent,
         offsets_retention: OffsetsRetention,
     ) -> None:
@@ -52,6 +55,7 @@ class GroupShard:
             respond: sends an answer.
             park: a request is held: it does not count as in flight any more.
             on_loaded: this node coordinates from now on.
+            on_missing_epoch: an offset is committed without a leader epoch.
             offsets_retention: how long the offsets of an unused group are kept.
         """
         self.partition = partition
@@ -67,6 +71,7 @@ class GroupShard:
         self._respond = respond
         self._park = park
         self._on_loaded = on_loaded
+        self._on_missing_epoch = on_missing_epoch
         self._report = report
         self._offsets_retention = offsets_retention
         self._next_expiration = 0
@@ -122,6 +127,20 @@ class GroupShard:
         coordinator.result.answer(done, CommitOffsetsReply())
         self._replicated.propose(self._take_decisions(coordinator), wall)
 
+    def add_epoch(self, key: OffsetKey, value: OffsetValue, epoch: int, now: int, wall: int) -> None:
+        """Stores the leader epoch of an offset that was committed without it, unless the offset has changed."""
+        group = self.state.groups.get(key.group)
+        if epoch < 0 or group is None or group.offsets.get(key.topic_id, {}).get(key.partition) != value:
+            return
+        try:
+            coordinator = self._begin_decision(now)
+            coordinator.result.check_writable()
+        except ZBrokerError:
+            self._on_missing_epoch(self, key, value)
+            return
+        coordinator.result.write(OffsetRecord(key, replace(value, leader_epoch=epoch)))
+        self._replicated.propose(self._take_decisions(coordinator), wall)
+
     def _answer(self, requester: Requester | OnMarked, response: Response) -> None:
         if isinstance(requester, Requester):
             self._respond(requester, response)
@@ -170,6 +189,9 @@ class GroupShard:
     def _take_decisions(self, coordinator: GroupCoordinator) -> Decisions:
         records, answers = coordinator.result.take()
         assert level_of(records) <= self._feature_level(), "an older node could not read this"
+        for record in records:
+            if isinstance(record, OffsetRecord) and record.value is not None and record.value.leader_epoch < 0:
+                self._on_missing_epoch(self, record.key, record.value)
         for event, facts in coordinator.result.events:
             self._report(event, **facts)
         coordinator.result.events.clear()
@@ -197,7 +219,7 @@ class GroupShard:
         self._next_expiration = now
         if self.state.groups:
             self._report("coordinating", partition=self.partition.name, groups=len(self.state.groups))
-        self._on_loaded(now)
+        self._on_loaded(self, now)
 
     def on_unloaded(self) -> Iterable[Requester]:
         """This node coordinates no more. Returns the requests that wait."""

@@ -12,9 +12,10 @@ from typing import Any
 
 from zbroker.broker.coordinator.replicated_state import Decisions, ReplicatedState
 from zbroker.broker.coordinator.service import Requester
+from zbroker.broker.health.proven_losses import ProvenLosses
 from zbroker.broker.interfaces import ReportEvent, Response
 from zbroker.broker.partitions.partition import Partition
-from zbroker.errors import ZBrokerError
+from zbroker.errors import Diverged, ZBrokerError
 from zbroker.groups.records import partition_of
 from zbroker.metadata.health.queue_report import QueueReport
 from zbroker.metadata.records import QueueState
@@ -30,6 +31,7 @@ from zbroker.queues.workers import STALL_MS
 
 AskLeader = Callable[[str, Fetch | ListOffsets, bool, Callable[[Response, Buffer, int], None], int], None]
 Floors = dict[tuple[str, int], tuple[int, int]]
+FIRST_SERIALS = 2**62
 
 
 class QueueShard:
@@ -52,6 +54,7 @@ class QueueShard:
         park: Callable[[Requester], None],
         on_loaded: Callable[[int], None],
         ask_leader: AskLeader,
+        losses: ProvenLosses,
         random: Callable[[], float],
         report: ReportEvent,
     ) -> None:
@@ -70,6 +73,8 @@ class QueueShard:
         self._park, self._on_loaded, self._ask_leader = park, on_loaded, ask_leader
         self._random, self._report = random, report
         self._declared: dict[str, QueueState] = {}
+        self._losses = losses
+        self._first_serial = 0
         self._is_asking = False
         self._committed = self._committed_at = 0
         self._floors: dict[str, Floors] = {}
@@ -115,6 +120,8 @@ class QueueShard:
         if self.coordinators.get(queue.ledger.queue_id) is not queue:
             return
         self._begin(queue, now)
+        if isinstance(answer, Diverged) and isinstance(fetch := read.request, Fetch):
+            self._losses.add(fetch.topic_id or "", fetch.partition, answer.details["end"], fetch.offset, now)
         queue.reader.on_answer(read, answer, data)
         if self._is_asking or queue in self._busy:  # many answers in a row are followed by one slice
             self._busy[queue] = self
@@ -127,7 +134,9 @@ class QueueShard:
         now = max(now, partition.now)
         partition.wake(now)
         refusal: ZBrokerError | None = self._replicated.append_error()
-        moment = Moment(now, self._wall(now), clock.run_time, clock.stamp_at(now), partition.log.end_offset, refusal)
+        serial = self._first_serial + partition.log.end_offset
+        moment = Moment(now, self._wall(now), clock.run_time, clock.stamp_at(now), serial, refusal)
+        moment.first_serial = self._first_serial
         moment.feature_level = self._metadata().feature_level
         queue.ledger.begin(moment)
 
@@ -217,6 +226,7 @@ class QueueShard:
     def on_loaded(self) -> None:
         """This node coordinates the queues from now on; their leases begin anew."""
         now = self.partition.now
+        self._first_serial = int(self._random() * FIRST_SERIALS)
         self.on_metadata(set(), now)
         if self._declared:
             self._report("coordinating_queues", partition=self.partition.name, queues=len(self._declared))

@@ -15,6 +15,7 @@ from zbroker.broker.cluster.peer_connections import PeerConnections
 from zbroker.broker.health.disk_space import DiskSpace
 from zbroker.broker.health.disk_stalls import DiskStallDetector
 from zbroker.broker.health.limit_usage import LimitUsage
+from zbroker.broker.health.proven_losses import LOSS_SHOWN_MS, ProvenLosses
 from zbroker.broker.health.readiness import Readiness
 from zbroker.broker.health.schema_violations import SchemaViolations
 from zbroker.broker.interfaces import BrokerSettings, PeerTransport, ReportEvent
@@ -42,8 +43,6 @@ if TYPE_CHECKING:
 REPORT_AFTER_MS = 5000
 """How long a finding lasts before the log tells of it: a node that is started again is none."""
 REPORT_AGAIN_MS = 600_000
-LOSS_SHOWN_MS = 24 * 3_600_000
-"""How long `records_lost` lasts, in the cluster's run time. Nothing is left to repair, so only time can end it."""
 ENOUGH_FREE = 32 << 20
 """Bytes with which no write fails for want of room."""
 
@@ -83,6 +82,7 @@ class HealthMonitor:
         self.transaction_shards: Callable[[], Iterable[TransactionShard]] = tuple
         self.limit_usage = LimitUsage(settings.session_timeout)
         self.schema_violations = SchemaViolations()
+        self.losses = ProvenLosses()
         self._settings = settings
         self._quorum = quorum
         self._peers = peers
@@ -234,6 +234,7 @@ class HealthMonitor:
         self.facts.queues, self.facts.held_partitions = list(floors.reports()), floors.held_partitions()
         self.facts.damaged = sorted(self._damaged_partitions())
         self.facts.lost = sorted(self._lost_partitions())
+        self.facts.lost_ends = self.losses.reports(self._quorum.cluster_state, now)
         self.facts.transactions = list(self._unfinished_transactions(now))
         self.facts.used_limits = self.limit_usage.nearly_used_up(self._quorum.cluster_state, now)
         self.facts.schema_violations = self.schema_violations.reports(self._quorum.cluster_state, now)

@@ -454,6 +454,15 @@ class Partition:
 
         self.when_leadership_confirmed(on_confirmed)
 
+    def when_epoch_confirmed(self, on_confirmed: OnConfirmed) -> None:
+        """Calls `on_confirmed` once the controller has confirmed that there is no later leader epoch, or has not."""
+        leader = self.leader
+
+        def on_caught_up(error: ZBrokerError | None) -> None:
+            on_confirmed(error if self.leader is leader else self.not_leader_error())
+
+        self._when_caught_up(on_caught_up, self.now)
+
     def refuse_as_leader(self, respond: Respond, error: ZBrokerError) -> None:
         """Refuses a request for good, because of what the log has not got."""
         self.respond_as_leader(respond, lambda: respond(error))

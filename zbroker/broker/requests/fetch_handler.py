@@ -76,6 +76,9 @@ class PendingFetch:
         partition, offset = self._partition, self._request.offset
         try:
             _check_position(partition, offset, self._request.last_fetched_epoch)
+        except StaleEpoch as error:
+            partition.when_epoch_confirmed(partial(self._refuse_later_epoch, error))
+            return False
         except (OffsetOutOfRange, Diverged) as error:
             log = partition.log
             may_be_lost = offset > log.end_offset or 0 <= partition.lost_from < offset
@@ -85,6 +88,18 @@ class PendingFetch:
                 partition.refuse_as_leader(self._respond, error)
             return False
         return True
+
+    def _refuse_later_epoch(self, stale: StaleEpoch, doubt: ZBrokerError | None) -> None:
+        """Answers a reader who has seen a later leader epoch: this leader is deposed, or the cluster has gone back."""
+        if doubt is not None:
+            self._respond(stale)
+            return
+        partition = self._partition
+        # The reader has none of the records that were written since this node's start.
+        end = min(self._request.offset - 1, partition.watermarks.opened_end)
+        end = max(end, partition.log.start_offset)
+        sentence = f"{stale}: the cluster has forgotten that epoch, as after a start from old disk images"
+        self._respond(Diverged(sentence, epoch=partition.log.epoch_at(end - 1), end=end))
 
     def _pass_blanks(self, offset: int, diverged: Diverged) -> None:
         """Serves the fetch if there are only blanks from an offset up to its own, and otherwise refuses it.

@@ -21,7 +21,9 @@ from zbroker.errors import (
     MessageTooLarge,
     NotReady,
     OffsetOutOfRange,
+    OutOfOrderSequence,
     Overloaded,
+    UnknownProducer,
     ZBrokerError,
 )
 from zbroker.log.events import LogStartMoved
@@ -40,6 +42,9 @@ from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import Acks, DeleteRecordsReply, ProduceReply, RestoreRecordsReply
 from zbroker.protocol.timestamps import check_timestamp_max
 from zbroker.replication.leader import Leader
+
+EPOCHS_TOLD = 16
+"""How many leader epochs a refused producer gets, with their first offsets. They show whether its records were lost."""
 
 
 def produce(
@@ -97,6 +102,8 @@ def _is_next_in_sequence(
         if duplicate is None and partition.log.producers.transactions and not header.is_transactional:
             _check_not_open(partition, header.producer_id)
     except ZBrokerError as error:
+        if isinstance(error, OutOfOrderSequence | UnknownProducer):
+            error.details["epochs"] = partition.log.epochs.entries[-EPOCHS_TOLD:]
         # To a producer it means that an earlier batch is not there, and it may send that once more.
         partition.refuse_as_leader(partial(intake.request_channel.reply, to), error)
         return False

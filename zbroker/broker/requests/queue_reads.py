@@ -1,6 +1,6 @@
-"""Both ends of the reads that a queue's coordinator makes at a partition's leader, on another node or on its own.
+"""Both ends of the reads that the coordinator of a queue or a group makes at a partition's leader, on any node.
 
-A read may stay unanswered; the coordinator repeats it then. Only queues' own code makes them, so they need no right.
+A read may stay unanswered; the coordinator repeats it then. Only the nodes make them, so they need no right.
 """
 
 from __future__ import annotations

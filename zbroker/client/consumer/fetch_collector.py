@@ -155,7 +155,10 @@ class FetchCollector:
         return None
 
     def _raise_error(self, fetch: CompletedFetch, error: ZBrokerError) -> NoReturn:
-        self._subscription.set_position(fetch.tp, fetch.position, exists=not isinstance(error, OffsetOutOfRange))
+        if isinstance(error, Diverged):
+            self._subscription.go_back(fetch.tp, OffsetAndEpoch(fetch.position, fetch.epoch))
+        else:
+            self._subscription.set_position(fetch.tp, fetch.position, exists=not isinstance(error, OffsetOutOfRange))
         self.skippable = None if isinstance(error, Diverged) else error  # its offsets can be read
         self.raised.add(fetch.tp)
         self.last_error = fetch

@@ -177,6 +177,13 @@ class FetchMerger:
         self.validated_epoch = -1
         self.drop_buffered()
 
+    def forget_leader(self) -> None:
+        """Takes the next leader for the newest, whatever its epoch, because the cluster's epochs have gone back."""
+        self.leader_epoch = -1
+        self.validated_epoch = -1
+        self.high_watermark = 0
+        self.drop_buffered()
+
     def drop_buffered(self) -> None:
         """Forgets the batches that wait behind a gap."""
         self._buffered.clear()

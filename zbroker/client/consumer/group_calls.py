@@ -14,7 +14,7 @@ from typing import Any
 
 from zbroker.client.base_client import require
 from zbroker.client.consumer.consumer_coordinator import ConsumerCoordinator
-from zbroker.client.consumer.offset_committer import OffsetAndEpoch, OffsetCommit, Transaction
+from zbroker.client.consumer.offset_committer import OffsetCommit, Transaction
 from zbroker.client.consumer.subscription import RebalanceEvent
 from zbroker.client.consumer.transaction_input import Claim, Positions, TransactionInput
 from zbroker.client.network.connection import Connection
@@ -179,7 +179,7 @@ class GroupCalls:
                 f"a position is (topic, partition): offset from 0 on, not {key!r}: {offset!r}",
             )  # fmt: skip
             tp = TopicPartition(*key)
-            found[tp] = OffsetAndEpoch(offset, self._subscription.epoch(tp))
+            found[tp] = self._subscription.with_epoch(tp, offset)
         return found
 
     def _check_still_owned(self, record: Record) -> None:

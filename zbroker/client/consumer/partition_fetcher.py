@@ -20,7 +20,7 @@ stopped  the application calls again after an error         fetching or starting
 A partition gets another leader: what is under way to the one before is abandoned, and the new one is asked and
 subscribed to at once. Its first answer to a fetch says whether its log still has the record before the position. Where
 it has not (an unclean election), the position goes back to where both histories part, and the application is told which
-offsets changed, once, before anything of the new history.
+offsets changed, once, before anything of the new history. After a lost connection, `LastBatch` is checked first.
 
 Back-pressure: while `buffer_bytes` wait for the application nothing is fetched, and what is pushed is dropped and the
 subscription ended; it is fetched later.
@@ -41,6 +41,7 @@ from zbroker.client.consumer.consumer_settings import (
     counts_from_end,
 )
 from zbroker.client.consumer.fetch_merger import BatchSlice, FetchMerger
+from zbroker.client.consumer.last_batch import LastBatch
 from zbroker.client.consumer.prefetch_buffer import CompletedFetch, PrefetchBuffer
 from zbroker.client.consumer.subscription import FetchPosition
 from zbroker.client.held_back import open_transaction
@@ -54,6 +55,7 @@ from zbroker.client.network.network_client import (
     ReplyOrError,
     SubjectSubscription,
 )
+from zbroker.client.network.node_features import has_feature
 from zbroker.client.records import TopicPartition
 from zbroker.errors import (
     CorruptBatch,
@@ -101,6 +103,8 @@ class FetchContext(msgspec.Struct):
     """Called when a fetcher has reached its end, with `until_end`."""
     on_start_found: Callable[[Any], None] = lambda _fetcher: None
     """Told of each `PartitionFetcher` that has found out where `start` is."""
+    late_starts: set[tuple[str, float]] = msgspec.field(default_factory=set)
+    """The topics and moments for which the log has said that `"latest"` may have skipped records."""
     unreached: set[TopicPartition] | None = msgspec.field(default_factory=set)
     """Partitions whose leader has not answered yet; None once every leader has.
 
@@ -141,6 +145,7 @@ class PartitionFetcher:
         """How often the answer was not exact enough."""
         self.state: Literal["starting", "fetching", "live", "stopped"] = "starting"
         self.merger = FetchMerger(0)
+        self.last_batch = LastBatch(context.network)
         self.end_offset: int | None = None
         """Where to stop, with `until_end`."""
         self.awaited_end = -1
@@ -225,6 +230,7 @@ class PartitionFetcher:
         self.close()
         self.topic_id = topic_id
         self.merger = FetchMerger(0)
+        self.last_batch.forget()
         self.truncated_from = None
         self.start = "earliest"
         self.end_offset, self.awaited_end = None, -1
@@ -270,7 +276,7 @@ class PartitionFetcher:
             return None
         if self.state == "live":
             silent_at = (self.last_push_at or now) + PUSH_TIMEOUT
-            if now >= silent_at:
+            if now >= silent_at or self.last_batch.is_in_doubt:
                 self.state = "fetching"
             elif self.merger.is_validated and not self.merger.is_lagging:
                 return silent_at
@@ -286,9 +292,10 @@ class PartitionFetcher:
         buffer = self._context.buffer
         if body is None or self.state != "live" or self.end_offset is not None or (buffer.ready and buffer.is_full()):
             return False
-        batch = self.merger.take_next_batch(push, body)
+        batch = None if self.last_batch.is_in_doubt else self.merger.take_next_batch(push, body)
         if batch is None:
             return False
+        self.last_batch.header = batch.header
         if sender is None or sender == self.subscribed_to:
             self.last_push_at = now
         self.emitted_position = position = self.merger.position
@@ -303,7 +310,7 @@ class PartitionFetcher:
         if sender is None or sender == self.subscribed_to:
             self.last_push_at = now
         self._note_open_transaction(push, now)
-        if body is None:
+        if body is None or self.last_batch.is_in_doubt:
             merger.on_beacon(push)
         elif buffer.is_full() or (self.end_offset is not None and merger.position >= self.end_offset):
             merger.on_beacon(push)
@@ -409,6 +416,8 @@ class PartitionFetcher:
         if counts_from_end(start) and not self._is_exact(reply.unchanged_for, now - self.start_asked_at):
             return  # asked again at once
         earlier, self.first_poll_end = self.first_poll_end, None
+        if start == "latest" and not reply.is_measured and not (earlier and earlier.is_measured):
+            self._warn_of_late_start(request.address, earlier or reply)
         if counts_from_end(start) and earlier is not None and reply.log_start_offset <= earlier.offset < reply.offset:
             reply.offset = earlier.offset
             reply.last_fetched_epoch = earlier.last_fetched_epoch
@@ -427,6 +436,20 @@ class PartitionFetcher:
         self._emit_position(self.merger.position, unconfirmed=isinstance(start, int))
         if self.merger.position <= reply.high_watermark:
             self._check_end()  # else a fetch is to say what is wrong with the offset
+
+    def _warn_of_late_start(self, address: Address, reply: messages.ListOffsetsReply) -> None:
+        """Says once for each topic that its leader was not running at the moment that `"latest"` means."""
+        context = self._context
+        start = (self.tp.topic, self.latest_at)
+        is_known = has_feature(context.network.hellos.get(address), "measured ends")
+        if is_known and reply.offset > reply.log_start_offset and start not in context.late_starts:
+            context.late_starts.add(start)
+            log.warning(
+                'the leader of %s/%d has started after this consumer, so "latest" is offset %d, and any records that '
+                "the topic got between the two starts are skipped; a group or a start time avoids that",
+                *self.tp,
+                reply.offset,
+            )
 
     def _is_exact(self, unchanged: int, took: float) -> bool:
         """Whether the answer is where the log ended at `latest_at`, and not where it ended a little later.
@@ -453,6 +476,9 @@ class PartitionFetcher:
         merger, settings = self.merger, self._context.settings
         if not merger.is_lagging and self.subscribed_to is None:
             self._subscribe(address)
+        if self.last_batch.needs_check:
+            self._fetch_last_batch(address, now)
+            return
         wait = FETCH_MAX_WAIT if merger.is_validated else 0.0
         request = messages.Fetch(
             topic=self.tp.topic, topic_id=self.topic_id, partition=self.tp.partition,
@@ -463,12 +489,37 @@ class PartitionFetcher:
             address, request, self._on_fetch, now=now, timeout=settings.request_timeout + wait
         )
 
+    def _fetch_last_batch(self, address: Address, now: float) -> None:
+        request = messages.Fetch(
+            topic=self.tp.topic,
+            topic_id=self.topic_id,
+            partition=self.tp.partition,
+            offset=self.last_batch.offset,
+            max_bytes=1,
+            isolation="uncommitted",
+        )
+        timeout = self._context.settings.request_timeout
+        self.request = self._context.network.send(address, request, self._on_last_batch, now=now, timeout=timeout)
+
+    def _on_last_batch(self, request: InFlightRequest, outcome: ReplyOrError, body: Body, now: float) -> None:
+        if isinstance(outcome, OffsetOutOfRange | DataDamaged):  # the next fetch shows whether that matters
+            self.request = None
+            self.last_batch.forget()
+        elif (reply := self._check_reply(request, outcome, messages.FetchReply, now)) is not None:
+            try:
+                self.last_batch.check(reply, body or b"")
+            except ZBrokerError:
+                self.last_batch.forget()
+
     def _on_fetch(self, request: InFlightRequest, outcome: ReplyOrError, body: Body, now: float) -> None:
         reply = self._check_reply(request, outcome, messages.FetchReply, now)
         if reply is None:
             return
         if self.truncated_from is not None:
             self._report_truncation(self.truncated_from)
+            return
+        if self.last_batch.is_replaced:
+            self._report_rollback()
             return
         merger = self.merger
         offset = merger.position
@@ -506,7 +557,10 @@ class PartitionFetcher:
         if not isinstance(outcome, expected):
             self._on_failure(outcome, now)
         elif self.merger.is_stale(outcome.leader_epoch):
-            self._on_failure(StaleEpoch(f"{request.address} has been succeeded as the leader"), now)
+            if self._take_rollback():
+                self.merger.forget_leader()
+            else:
+                self._retry_later(StaleEpoch(f"{request.address} has been succeeded as the leader"), now)
         else:
             if self._context.settings.isolation == "uncommitted":
                 outcome.high_watermark = max(outcome.high_watermark, outcome.replicated_end)
@@ -558,6 +612,8 @@ class PartitionFetcher:
     # What the application gets ---
 
     def _set_position(self, position: int, epoch: int) -> None:
+        if epoch < 0:  # a pause keeps the epoch, and a seek does not
+            self.last_batch.forget()
         before = self.merger
         self.merger = FetchMerger(position, epoch)
         self.merger.on_high_watermark(before.leader_epoch, before.high_watermark)
@@ -576,6 +632,8 @@ class PartitionFetcher:
     def _buffer_batches(self, batches: list[BatchSlice]) -> None:
         buffer, end_offset = self._context.buffer, self.end_offset
         last, epoch = None, -1
+        if batches:
+            self.last_batch.header = batches[-1].header
         for batch in batches:
             if end_offset is not None and batch.first_offset >= end_offset:
                 break
@@ -616,7 +674,9 @@ class PartitionFetcher:
         error.details.setdefault("topic", self.tp.topic)
         error.details.setdefault("partition", self.tp.partition)
         self._stop()
-        self._context.buffer.append(CompletedFetch(self.tp, self.fetch_position, self.merger.position, error=error))
+        merger = self.merger
+        fetch = CompletedFetch(self.tp, self.fetch_position, merger.position, error=error, epoch=merger.position_epoch)
+        self._context.buffer.append(fetch)
 
     # When something is wrong ---
 
@@ -630,15 +690,25 @@ class PartitionFetcher:
                 self._truncate(epoch, end)
             else:  # it does not say: nothing of the last epoch is left, perhaps
                 self._truncate(self.merger.position_epoch - 1, self.merger.position - 1)
-        elif isinstance(error, StaleEpoch) and self.rollbacks != self._context.metadata.rollbacks:
-            self.rollbacks = self._context.metadata.rollbacks
-            self.merger = FetchMerger(self.merger.position)  # without the epochs, which have gone back
-            self.start_epoch = -1
-            self._stop_with_error(_rolled_back_error(self.tp, self.merger.position))
+        elif isinstance(error, StaleEpoch) and self._take_rollback():  # nodes up to 0.6.1 never say `Diverged` here
+            self._report_rollback()
         elif error.retriable:
             self._retry_later(error, now)
         else:
             self._stop_with_error(error)
+
+    def _take_rollback(self) -> bool:
+        """Returns whether the metadata have gone back since the last call."""
+        before = self.rollbacks
+        self.rollbacks = self._context.metadata.rollbacks
+        return self.rollbacks != before
+
+    def _report_rollback(self) -> None:
+        """Tells the application that the log has changed, though the leader epochs do not show from which offset."""
+        self.merger = FetchMerger(self.merger.position)
+        self.start_epoch = -1
+        self.last_batch.forget()
+        self._stop_with_error(_rolled_back_error(self.tp, self.merger.position))
 
     def _retry_later(self, error: ZBrokerError, now: float) -> None:
         metadata, leader = self._context.metadata, self.leader
@@ -711,8 +781,10 @@ class PartitionFetcher:
         """Tells the application which offsets changed, from the position up to that of before."""
         (topic, partition), position, epoch = self.tp, self.merger.position, self.merger.position_epoch
         self.truncated_from = None
-        if before <= position:
+        if before <= position:  # the leader has said that the log differs, but not from where
+            self._report_rollback()
             return
+        self.last_batch.forget()
         self.emitted_position = position
         if self._context.settings.until_end:
             self.end_offset, self.awaited_end = None, -1  # it may be beyond what there is now

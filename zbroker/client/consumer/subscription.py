@@ -578,8 +578,18 @@ class SubscriptionState:
                 if partition.uncommitted is not None and offset < partition.uncommitted.end:  # the log has diverged
                     self._note_withdrawn(tp, partition)
                     partition.reread.clear()
-                partition.set_position(OffsetAndEpoch(offset, partition.epoch))
+                partition.set_position(self.with_epoch(tp, offset))
                 partition.position_exists = exists
+
+    def go_back(self, tp: TopicPartition, position: OffsetAndEpoch) -> None:
+        """Sets the position at which a diverged log is read again. No offset behind it counts as processed."""
+        with self._lock:
+            self.set_position(tp, position.offset)
+            partition = self.get(tp)
+            if partition is not None:
+                partition.position = position
+                if partition.processed is not None and partition.processed.offset >= position.offset:
+                    partition.processed = position
 
     def take_back(self) -> list[TopicPartition]:
         """A call was interrupted before it handed out what it took: answers the partitions to fetch again."""
@@ -667,12 +677,14 @@ class SubscriptionState:
 
     # The application's thread: commits ---
 
-    def epoch(self, tp: TopicPartition) -> int:
-        """Leader epoch of what was handed out last of a partition, or -1."""
+    def with_epoch(self, tp: TopicPartition, offset: int) -> OffsetAndEpoch:
+        """Returns an offset with the position's leader epoch. Beyond the position, that epoch would suggest a loss."""
         with self._lock:
             partition = self.get(tp)
             position = None if partition is None else self._position(partition)
-            return -1 if position is None else position.epoch
+            if position is None or offset > position.offset:
+                return OffsetAndEpoch(offset)
+            return OffsetAndEpoch(offset, position.epoch)
 
     def to_commit(self, *, in_hand: bool) -> dict[TopicPartition, OffsetAndEpoch]:
         """What `commit()` covers: how far each partition was handed out.
@@ -784,7 +796,7 @@ class SubscriptionState:
                 position = self._position(partition)
                 if position is not None and position.offset > offset and position.offset in partition.gap:
                     return position
-            return OffsetAndEpoch(offset + 1, self.epoch(tp))
+            return self.with_epoch(tp, offset + 1)
 
     def on_committed(self, positions: Mapping[TopicPartition, OffsetAndEpoch]) -> None:
         """Notes that a commit has succeeded, or that its transaction has."""

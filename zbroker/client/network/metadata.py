@@ -2,8 +2,8 @@
 
 Any node can answer a metadata request (`routed_request`). The node that announced a newer version is asked first,
 then the node that answered last, and nodes that did not answer last of all. The cache drops replies that are older than
-what it has, and leaders of older epochs. It only goes back if the controller's own metadata stay older, or a single
-node names older epochs: then the cluster has come back from old disk images.
+what it has, and leaders of older epochs. It only goes back if the controller's own metadata or epochs stay older, or a
+single node names older epochs: then the cluster has come back from old disk images.
 
 ============================================= =======================================================================
 event                                         next metadata request
@@ -212,7 +212,7 @@ class MetadataCache:
     def update(self, reply: messages.MetadataReply, now: float) -> None:
         """Takes the metadata of a reply to another request than the cache's own."""
         if self.is_up_to_date(reply):
-            self._older_since = None
+            self._compare_epochs(reply, None, now)
             self._apply(reply, [], now)
             if reply.controller is None:
                 self._rotate = True  # the node may be cut off from the others, and its metadata then stay old
@@ -233,10 +233,10 @@ class MetadataCache:
         """Notes a leader epoch that a reader has seen, and that the partition's leader no longer has.
 
         Records can arrive while metadata do not, so the cache may have missed that epoch. Without it, the next reply
-        of a single node would not show that the node has come back from an old disk image.
+        would not show that the cluster has come back from old disk images.
         """
         leader = self.leader(topic, partition)
-        if leader is not None and len(self.nodes) == 1 and seen_epoch > leader.epoch:
+        if leader is not None and seen_epoch > leader.epoch:
             self._set_leader(topic, partition, msgspec.structs.replace(leader, epoch=seen_epoch))
 
     def _set_leader(self, topic: str, partition: int, leader: LeaderAndEpoch) -> None:
@@ -318,6 +318,16 @@ class MetadataCache:
         for name, view in self.topics.items():
             leaders = tuple(msgspec.structs.replace(leader, epoch=-1) for leader in view.leaders)
             self.topics[name] = msgspec.structs.replace(view, leaders=leaders)
+
+    def _compare_epochs(self, reply: messages.MetadataReply, sender: Address | None, now: float) -> None:
+        """Notices a cluster that has gone back, although its metadata version has passed the cache's again."""
+        if not self._has_older_epochs(reply):
+            self._older_since = None
+        elif len(reply.nodes) == 1:
+            self._on_rollback()
+        elif sender is not None and sender == self.nodes.get(reply.controller or ""):
+            # Any other node may just not have heard of the new leader yet.
+            self._on_older_controller(now)
 
     def _has_older_epochs(self, reply: messages.MetadataReply) -> bool:
         """Whether a reply has a lower leader epoch for a partition than this cache has."""
@@ -416,7 +426,7 @@ class MetadataCache:
         if self.unreachable_reason:  # all nodes may have been down, and none could say so
             self.node_addresses.on_metadata(None, now)
         self.unreachable_reason = ""
-        self._older_since = None
+        self._compare_epochs(outcome, address, now)
         self._backoff.reset()
         self.node_addresses.on_metadata(outcome.controller, now)
         self._apply(outcome, self._requested_topics, now)
@@ -442,9 +452,6 @@ class MetadataCache:
         )
 
     def _apply(self, reply: messages.MetadataReply, requested: list[str] | None, now: float) -> None:
-        # In a larger cluster, another node may have named a newer leader than the node that answers knows.
-        if len(reply.nodes) == 1 and reply.metadata_offset >= self.version and self._has_older_epochs(reply):
-            self._on_rollback()
         self.last_reply = reply
         if reply.cluster_id != self.cluster_id:
             self.cluster_id = reply.cluster_id

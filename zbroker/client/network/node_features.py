@@ -5,8 +5,13 @@ from __future__ import annotations
 from zbroker.errors import UnknownOperation, UnsupportedVersion
 from zbroker.protocol import messages
 
-_NAMED_IN_HELLO_AS = {"rates": "queues", "compare-and-set": "produce_if", "removing topics": "queue_changes"}
-"""Rates have no name of their own there. They came with the same release as queues."""
+_NAMED_IN_HELLO_AS = {
+    "rates": "queues",
+    "compare-and-set": "produce_if",
+    "removing topics": "queue_changes",
+    "measured ends": "schemas",
+}
+"""A feature without a name of its own there goes by the name of another feature of the same release."""
 
 
 class NodeTooOld(UnsupportedVersion, UnknownOperation):

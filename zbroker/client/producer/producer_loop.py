@@ -98,7 +98,7 @@ class ProducerLoop(LoopHandler):
             self._fail_unfinished(TransactionAborted(message, reason=abort_reason(current.error)))
             manager.notify()
         is_flushed = is_complete and len(self._context.finished) == len(accumulator.incomplete)
-        return manager.step(now, is_flushed=is_flushed, has_sent=bool(self.queues))
+        return manager.step(now, is_flushed=is_flushed, partitions=len(self.queues))
 
     def _is_calm(self) -> bool:
         """Whether nothing waits for metadata or for a partition, and the newest metadata are taken into account."""

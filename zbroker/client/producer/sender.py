@@ -53,6 +53,7 @@ from typing import Literal
 
 import msgspec
 
+from zbroker.client.logger import log
 from zbroker.client.network.backoff import RetryBackoff, is_leadership_change
 from zbroker.client.network.metadata import LeaderAndEpoch, MetadataCache
 from zbroker.client.network.network_client import Body, InFlightRequest, NetworkClient, ReplyOrError
@@ -205,6 +206,7 @@ class Sender:
         self._next_send_order = 0
         self._last_count = 0
         """The records in the batch that was sent last."""
+        self._last_acknowledged: messages.ProduceReply | None = None
         self._sequence_gap = False
         self._out_of_order_count = 0
         self._leader: LeaderAndEpoch | None = None
@@ -253,6 +255,7 @@ class Sender:
         if view is not None and view.topic_id != self.topic_id:
             # The topic was created again. What was sent to the old one is gone, and the new one has no sequences yet.
             self._restart_sequences()
+            self._last_acknowledged = None
             self.topic_id = view.topic_id
             self._retry_at = 0.0
         leader = metadata.leader(*self.tp)
@@ -431,6 +434,7 @@ class Sender:
             self._context.stalled.remove(self.tp)
         self._out_of_order_count = 0
         if isinstance(reply, messages.ProduceReply):
+            self._last_acknowledged = reply
             batch.base_offset = reply.base_offset
             batch.durability = reply.durability
             view = self._context.metadata.topics.get(self.tp.topic)
@@ -459,6 +463,7 @@ class Sender:
 
     def _on_out_of_order(self, first: ProducerBatch, error: ZBrokerError, now: float) -> None:
         """The log lacks what came before the first unacknowledged batch, or has forgotten the producer."""
+        self._warn_if_lost(error.details.get("epochs", []))
         if self._context.transactions is not None:
             self._give_up(first, error)
         elif self._context.settings.gapless and first.sequence > 0:
@@ -473,6 +478,21 @@ class Sender:
             self._retry_at = now + self._retries.after(error)
             if first.sequence > 0:
                 self._bump_epoch()
+
+    def _warn_if_lost(self, epoch_starts: list[tuple[int, int]]) -> None:
+        """Warns if the offset of the last acknowledged batch belongs to another leader epoch by now."""
+        last = self._last_acknowledged
+        if last is None:
+            return
+        epochs = [epoch for epoch, start in epoch_starts if start <= last.base_offset]
+        if epochs and epochs[-1] != last.leader_epoch:
+            self._last_acknowledged = None
+            log.warning(
+                "%s/%d has lost acknowledged records, at least the batch at offset %d; they are not sent again. A "
+                "disk has lost writes or was put back to an image: see `zbroker cluster status`",
+                *self.tp,
+                last.base_offset,
+            )
 
     def _retry(self, error: ZBrokerError, now: float) -> None:
         metadata = self._context.metadata

@@ -149,21 +149,23 @@ class TransactionManager:
 
     # The client's thread ---
 
-    def step(self, now: float, *, is_flushed: bool, has_sent: bool) -> float | None:
+    def step(self, now: float, *, is_flushed: bool, partitions: int) -> float | None:
         """Sends what is due; returns when to call again.
 
         Args:
             is_flushed: whether the current transaction is ending, and has neither a call nor a batch under way.
-            has_sent: whether a batch of it may have reached a partition.
+            partitions: how many partitions its batches may have reached.
         """
         current = self.current
         if self.fenced is not None:
             self._fail_line(self.fenced)
         elif current is not None and is_flushed and not current.is_sent:
-            if has_sent or current.has_offsets:
+            if partitions or current.has_offsets:
                 current.is_sent = True
                 ids = self.transactional_id, self.producer_id, self.producer_epoch
-                self._ask(messages.EndTransaction(*ids, commit=current.error is None), self._on_ended, now)
+                targets = partitions + int(current.has_offsets)
+                end = messages.EndTransaction(*ids, commit=current.error is None, min_targets=targets)
+                self._ask(end, self._on_ended, now)
             else:  # the coordinator has never heard of it
                 current.answer = None if current.error else "committed"
                 self._pop()

@@ -16,7 +16,7 @@ from zbroker.client.admin.fetching import fetch_batches
 from zbroker.client.admin.operations import Kind, Operation, ask, find_topic
 from zbroker.client.batch_records import records_of
 from zbroker.client.held_back import open_transaction
-from zbroker.client.positions import Position, digest_of
+from zbroker.client.positions import Absence, Position, Verdict, digest_of, judge
 from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import Diverged, InvalidRequest, OffsetOutOfRange, RequestTimedOut, TopicChanged, UnknownTopic
 from zbroker.protocol import messages
@@ -217,7 +217,8 @@ class TableReader:
         while (disconnects := self._disconnects()) != self._verified_disconnects:
             if last is not None:
                 _, records = yield from self._read(last.offset - 1, max_bytes=1)
-                if not any(record.offset == last.offset - 1 and last.follows(record) for record in records):
+                found: Record | Absence = records[0] if records and records[0].offset < last.offset else "empty"
+                if judge(found, last.follows, compacts=True) is not Verdict.SAME:  # starting over is always right
                     raise Diverged("the last record that was read is gone")
             self._verified_disconnects = disconnects
 

@@ -26,6 +26,7 @@ from zbroker.metadata.controller import unclean_recovery
 from zbroker.metadata.controller.partition_leaders import choose_leader, leaderships
 from zbroker.metadata.controller.quorum_loss import EPOCHS_SKIPPED
 from zbroker.metadata.controller.topic_lifecycle import PartitionRef, all_partitions
+from zbroker.metadata.controller.unused_epochs import unused_epoch
 from zbroker.metadata.records import VERIFIED_LOGS_LEVEL, LeaderChanged, MetadataRecord
 from zbroker.metadata.rollback_protection import ABANDONED
 from zbroker.metadata.state import ClusterState, PartitionState, ReplicaLogEnd, cannot_commit
@@ -36,18 +37,21 @@ OPENING_WAIT_MS = 60_000
 """How long it waits for a replica whose node is up, but has not opened the log yet."""
 
 
-def elect_leaders(state: ClusterState, up_for: Mapping[str, int], *, lacks_voter: bool = False) -> list[MetadataRecord]:
+def elect_leaders(
+    state: ClusterState, up_for: Mapping[str, int], *, lacks_voter: bool = False, seconds: int = 0
+) -> list[MetadataRecord]:
     """Elects a leader for each partition whose logs can be compared now.
 
     Args:
         up_for: for how many milliseconds each node has been up.
         lacks_voter: a voter is not heard. It may have the only copy of the latest metadata, with later leader epochs.
             These are skipped, because two leaders of one epoch would make different records look equal.
+        seconds: the controller's clock, in seconds since 1970.
     """
     waiting = [ref for ref in all_partitions(state) if _is_comparing(state, ref[2])]
     load = leaderships(state) if waiting else Counter[str]()
     skipped = EPOCHS_SKIPPED if lacks_voter else 0
-    return [_elect(state, ref, load, skipped) for ref in waiting if _is_due(state, ref[2], up_for)]
+    return [_elect(state, ref, load, skipped, seconds) for ref in waiting if _is_due(state, ref[2], up_for)]
 
 
 def waiting_for(state: ClusterState, partition: PartitionState) -> list[str]:
@@ -83,7 +87,9 @@ def _is_due(state: ClusterState, partition: PartitionState, up_for: Mapping[str,
     return waited >= wait or not missing
 
 
-def _elect(state: ClusterState, ref: PartitionRef, load: Counter[str], skipped_epochs: int) -> MetadataRecord:
+def _elect(
+    state: ClusterState, ref: PartitionRef, load: Counter[str], skipped_epochs: int, seconds: int
+) -> MetadataRecord:
     topic, number, partition = ref
     reports = _reports(state, partition)
     holders = _holders(state, partition)
@@ -95,7 +101,8 @@ def _elect(state: ClusterState, ref: PartitionRef, load: Counter[str], skipped_e
     isr = sorted({leader, *(node for node in partition.isr if node in holders and state.is_up(node))})
     elr = [node for node in holders if node not in isr] if cannot_commit(topic, isr) else []
     is_unverified = len(reports.keys() & holders) < 2 or unclean_recovery.outreaches(reports.values(), reports[leader])
-    epoch = partition.epoch + 1 + skipped_epochs
+    token = state.disk_tokens.get(state.nodes[leader].disk_id, 0)
+    epoch = unused_epoch(partition.epoch + 1 + skipped_epochs, seconds, token)
     return LeaderChanged(topic.topic_id, number, leader, epoch, isr, elr=elr, unverified=is_unverified)
 
 

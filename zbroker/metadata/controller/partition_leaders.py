@@ -29,6 +29,7 @@ from zbroker.errors import InvalidRequest, NotLeader, StaleEpoch
 from zbroker.metadata import rollback_protection
 from zbroker.metadata.controller import unclean_recovery
 from zbroker.metadata.controller.topic_lifecycle import PartitionRef, all_partitions, find_partition
+from zbroker.metadata.controller.unused_epochs import unused_epoch
 from zbroker.metadata.records import (
     VERIFIED_LOGS_LEVEL,
     DiskTokenRenewed,
@@ -43,13 +44,6 @@ from zbroker.metadata.state import ClusterState, PartitionState, cannot_commit
 from zbroker.protocol.peer_messages import ChangeIsr, RegisterNode, ReplaceLeader
 
 Reason = Literal["gone", "silent", "stopped", "stalled"]
-
-EPOCH_CLOCK_START = 1_767_225_600
-"""Leader epochs that follow the clock count the seconds since this time, the beginning of 2026."""
-EPOCH_CLOCK_END = EPOCH_CLOCK_START + 2**31 - 2**24
-"""A clock that is later than this is wrong, and is ignored, so that room for later epochs is left."""
-RANDOM_EPOCHS = 10_000
-"""The most leader epochs that a start without a clock skips. That leaves room for 200,000 starts."""
 
 
 def renew_disk_token(state: ClusterState, node: str, disk_id: str, tokens: Sequence[int]) -> list[MetadataRecord]:
@@ -76,9 +70,6 @@ def register_node(state: ClusterState, node: str, request: RegisterNode, *, seco
         seconds: the controller's clock, in seconds since 1970.
     """
     disk_id, incarnation = request.disk_id, request.incarnation
-    min_epoch = 0
-    if state.voters == {node: disk_id}:
-        min_epoch = _unused_epoch(state, seconds, request.disk_tokens[-1])
     before = state.nodes.get(node)
     same_disk = before is not None and before.disk_id == disk_id
     same_start = same_disk and before is not None and before.incarnation == incarnation
@@ -108,27 +99,13 @@ def register_node(state: ClusterState, node: str, request: RegisterNode, *, seco
             had_disk = partition.needed_disk
         if had_disk == disk_id:
             is_trusted = node not in partition.unverified and not state.loses_trust(partition, node, incarnation)
+            min_epoch = 0 if same_start else unused_epoch(partition.epoch + 1, seconds, request.disk_tokens[-1])
             records += _on_restart(
                 state, ref, node, load, is_complete=is_complete, is_trusted=is_trusted, min_epoch=min_epoch
             )
         else:
             records += _on_disk_replaced(state, ref, node, had_disk, load)
     return records
-
-
-def _unused_epoch(state: ClusterState, seconds: int, token: int) -> int:
-    """Returns the least leader epoch for the start of an only voter.
-
-    An only voter can be restored from an older copy without a trace. So its leader epochs follow the clock: epochs
-    after the restore are always new, and consumers that had read further get a `Diverged` error. If the clock is not
-    set, the random part of the disk's new token makes it unlikely that an epoch is used again.
-    """
-    if seconds >= EPOCH_CLOCK_END:
-        return 0
-    if seconds >= EPOCH_CLOCK_START:
-        return seconds - EPOCH_CLOCK_START
-    newest = max((partition.epoch for _, _, partition in all_partitions(state)), default=0)
-    return newest + 1 + token % RANDOM_EPOCHS
 
 
 def _on_restart(
@@ -146,6 +123,7 @@ def _on_restart(
     Args:
         is_complete: the node had flushed every record that it acknowledged.
         is_trusted: it may lead without a comparison of the logs.
+        min_epoch: the least leader epoch if no other replica takes over.
     """
     topic, _, partition = ref
     isr = partition.isr
@@ -166,7 +144,7 @@ def _on_restart(
         return []
     avoid = node if partition.leader == node else None
     leader = choose_leader(state, partition, up, load, avoid=avoid)
-    return [_change_leader(ref, leader, isr, elr=elr, min_epoch=min_epoch)]
+    return [_change_leader(ref, leader, isr, elr=elr, min_epoch=min_epoch if leader == node else 0)]
 
 
 def _on_disk_replaced(

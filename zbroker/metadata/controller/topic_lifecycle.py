@@ -122,9 +122,8 @@ def delete_topic(state: ClusterState, request: DeleteTopic) -> list[TopicDeleted
 def allocate_producer_ids(state: ClusterState, node: str) -> ProducerIdsAllocated:
     """Gives a node the next block of producer ids.
 
-    Each cluster has its own range of 2^32 ids below 2^52. A producer may outlive its cluster and continue with another
-    one, for example one that was restored from a backup. If another producer had the same id there, records of one
-    could pass for duplicates of the other's, and would be lost.
+    Each cluster has its own range of 2^32 numbers below 2^52. That is for nodes up to version 0.6.1, which use these
+    numbers as ids without adding random bits (`broker.cluster.producer_ids`).
     """
     own = (crc32c((state.cluster_id or "").encode()) >> 12) << 32
     first = max(state.next_producer_id, own)
