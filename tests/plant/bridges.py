@@ -254,6 +254,14 @@ class MqttSink(Sink):
         return [number_in(payload) for _, payload in list(self._received)]
 
 
+ASKS_WHERE_TO_GO_ON = Outcome(
+    "The bridge's stored offset now refers to a different record. Restart the bridge with "
+    "`--on-diverged newer` to continue at the first new record.",
+    says="--on-diverged",
+    remedy=lambda part: part.options.extend(["--on-diverged", "newer"]),
+)
+
+
 class SqlSink(Sink):
     name = "sql"
     title = "bridge to SQL"
@@ -262,12 +270,8 @@ class SqlSink(Sink):
     outcomes: ClassVar = {
         Event.AWAY_60_DAYS: COUNTS_DELETED,
         Event.RESTORE: IS_AHEAD,
-        Event.SITE_IMAGE: Outcome(
-            "The bridge's stored offset now refers to a different record. Restart the bridge with "
-            "`--on-diverged newer` to continue at the first new record.",
-            says="--on-diverged",
-            remedy=lambda part: part.options.extend(["--on-diverged", "newer"]),
-        ),
+        Event.SITE_IMAGE: ASKS_WHERE_TO_GO_ON,
+        Event.ALL_IMAGES: ASKS_WHERE_TO_GO_ON,
     }
 
     def set_up(self):
@@ -286,7 +290,12 @@ class ParquetSink(Sink):
     name = "parquet"
     title = "bridge to Parquet"
     promise = Promise.EXACTLY_ONCE
-    outcomes: ClassVar = {Event.AWAY_60_DAYS: COUNTS_DELETED, Event.RESTORE: IS_AHEAD, Event.SITE_IMAGE: IS_AHEAD}
+    outcomes: ClassVar = {
+        Event.AWAY_60_DAYS: COUNTS_DELETED,
+        Event.RESTORE: IS_AHEAD,
+        Event.SITE_IMAGE: IS_AHEAD,
+        Event.ALL_IMAGES: IS_AHEAD,
+    }
 
     def sink(self):
         return [f"parquet:{self.folder / 'archive'}", "--every", "1s"]
@@ -305,6 +314,7 @@ class Copy(Sink):
         Event.AWAY_60_DAYS: COUNTS_DELETED,
         Event.RESTORE: IS_AHEAD,
         Event.SITE_IMAGE: IS_AHEAD,
+        Event.ALL_IMAGES: IS_AHEAD,
         Event.MORE_PARTITIONS: Outcome(
             "The bridge prints the command that adds the missing partitions to the destination topic.",
             says="has 4 partitions, and its sink",

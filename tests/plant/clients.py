@@ -66,6 +66,9 @@ class Consumer(Reader):
         Event.AWAY_10_DAYS: STARTS_AT_LATEST,
         Event.AWAY_60_DAYS: STARTS_AT_LATEST,
         Event.SITE_IMAGE: STARTS_AT_LATEST,
+        Event.ALL_IMAGES: Outcome(
+            "The consumer raises `Diverged`, and continues with the first new record.", says="Diverged.* consumer/"
+        ),
         Event.RESTORE: Outcome(
             "The consumer raises `TopicChanged`, and then reads the topic from the beginning.",
             repeated=(Round.BEFORE,),
@@ -153,6 +156,7 @@ class Watch(Reader):
     outcomes: ClassVar = {
         Event.RESTORE: LOSES_UNSAVED,
         Event.SITE_IMAGE: LOSES_UNSAVED,
+        Event.ALL_IMAGES: LOSES_UNSAVED,
         Event.POWER_CUT: FINDS_NO_NODE,
         Event.CLOCKS_AT_1970: FINDS_NO_NODE,
         Event.AWAY_60_DAYS: GOES_ON,

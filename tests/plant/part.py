@@ -191,6 +191,11 @@ class Writer(Part):
     outcomes: ClassVar = {
         Event.RESTORE: LOSES_UNSAVED,
         Event.SITE_IMAGE: LOSES_UNSAVED,
+        Event.ALL_IMAGES: Outcome(
+            "The part reports that records which are newer than the disk images are lost, and continues.",
+            lost=(Round.UNSAVED,),
+            says="has lost acknowledged records",
+        ),
         Event.NEW_TOPIC: Outcome(
             "The old topic's records are deleted with that topic. The part writes to the new topic.",
             lost=(Round.BEFORE,),
@@ -258,6 +263,13 @@ class Relay(Reader):
     outcomes: ClassVar = {
         Event.RESTORE: LOSES_UNSAVED,
         Event.SITE_IMAGE: LOSES_UNSAVED,
+        Event.ALL_IMAGES: Outcome(
+            "The part stops, because its last writes are lost. When you start it again, it continues from the state in "
+            "the disk images.",
+            lost=(Round.UNSAVED,),
+            says="has lost (commits|its last transactions)|OUT_OF_ORDER_SEQUENCE_NUMBER",
+            remedy=Part.restart_only,
+        ),
         Event.AWAY_60_DAYS: Outcome(
             'The group\'s offsets and the oldest records have expired. The part starts at `"earliest"`.',
             lost=(Round.EARLY,),

@@ -192,12 +192,16 @@ def test_all_nodes_come_back_from_images_under_running_parts(plant):
     images = [shutil.copytree(node.data, plant.folder / f"image-{node.name}") for node in plant.nodes]
     plant.start_nodes()
     plant.run(Round.UNSAVED)
-    plant.signal_parts(signal.SIGSTOP)  # so that none of them sees the logs while they are short
+    # Sleepers never see the logs while these are short. For a sleeping app, chance would decide whether it stops.
+    sleepers = [part for part in plant.parts if part.name != "app"]
+    for part in sleepers:
+        part.send_signal(signal.SIGSTOP)
     plant.kill_nodes()
     for image, node in zip(images, plant.nodes, strict=True):
         put_back(image, node)
     plant.start_nodes()
     plant.feed(Round.MEANWHILE, plant.readers, count=40)
+    wait_for(lambda: not any(group.members for group in plant.admin.groups()), PATIENCE, "all sessions to end")
     plant.signal_parts(signal.SIGCONT)
     plant.recover(Event.ALL_IMAGES)
     plant.check(Event.ALL_IMAGES)

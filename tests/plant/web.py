@@ -81,6 +81,13 @@ class Device(Web, Writer):
         return not self._messages.unfinished_tasks
 
 
+GETS_NEWER_RECORDS = Outcome(
+    "The page receives the event `gap`, and continues with the records that are newer than the last record it "
+    "received.",
+    says="gap: .*has lost records",
+)
+
+
 class Page(Web, Reader):
     """It reconnects with `Last-Event-ID` as `EventSource` does, and gives up after an error status."""
 
@@ -93,11 +100,8 @@ class Page(Web, Reader):
             "The page receives the event `gap`, and continues at the end of the restored records.",
             says="gap: .*restored from a backup",
         ),
-        Event.SITE_IMAGE: Outcome(
-            "The page receives the event `gap`, and continues with the records that are newer than the last record it "
-            "received.",
-            says="gap: .*has lost records",
-        ),
+        Event.SITE_IMAGE: GETS_NEWER_RECORDS,
+        Event.ALL_IMAGES: GETS_NEWER_RECORDS,
         Event.NEW_TOPIC: Outcome(
             "The page receives the event `gap`, and then reads the new topic from the beginning.",
             says="gap: .*created again",

@@ -1,6 +1,7 @@
 """The plant's program on librdkafka: `kafka_client.py TOPIC SETTINGS`. It passes each number on, at least once."""
 
 import json
+import os
 import signal
 import sys
 import threading
@@ -9,15 +10,23 @@ import time
 from confluent_kafka import Consumer, KafkaException, Producer
 
 
-def raise_failure(error, _message):
+def exit_on_failure(error, _message):
     if error is not None:
-        raise KafkaException(error)
+        print(error, file=sys.stderr)
+        os._exit(1)  # an exception does not get through the library after a fatal error
+
+
+def exit_if_fatal(error):
+    if error.fatal():
+        exit_on_failure(error, None)
 
 
 def main(topic, settings):
     stopping = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
-    producer = Producer(settings | {"enable.idempotence": True, "on_delivery": raise_failure})
+    producer = Producer(
+        settings | {"enable.idempotence": True, "on_delivery": exit_on_failure, "error_cb": exit_if_fatal}
+    )
     member = {"group.id": topic, "auto.offset.reset": "earliest", "enable.auto.offset.store": False}
     quick = {"session.timeout.ms": 10_000, "heartbeat.interval.ms": 1000, "auto.commit.interval.ms": 1000}
     consumer = Consumer(settings | member | quick | {"topic.metadata.refresh.interval.ms": 2000})

@@ -622,10 +622,10 @@ class Consumer(BaseConsumer):
             read tries the same records again.
         InvalidRecord: a batch is malformed. Call `skip_damaged()` or `seek()` to continue.
         SerializationError: a deserializer has failed. Call `skip_damaged()` or `seek()` to continue.
-        Diverged: after an unclean election, the new leader lacks records that the consumer has already returned. The
-            error is raised once. `details` has `"topic"`, `"partition"` and the affected offsets, from `"first"` up to
-            but excluding `"next"`. The next call continues at `"first"`. Other elections lose nothing, and raise no
-            error.
+        Diverged: after an unclean election or an old disk image, the log lacks records that the consumer has already
+            returned. The error is raised once. `details` has `"topic"`, `"partition"` and the affected offsets, from
+            `"first"` up to but excluding `"next"`. Both are equal if the offsets are not known. The next call
+            continues at `"first"`. Other elections lose nothing, and raise no error.
         TopicChanged: the topic was deleted and created again. The next call reads the new topic from its start.
         ServersUnreachable: a node is up, but its advertised address cannot be reached from here. The error is raised
             only until the consumer has reached all its partitions for the first time. After that, the consumer logs a
