@@ -13,6 +13,7 @@ from typing import Any
 
 from zbroker.errors import DataDamaged
 from zbroker.log import (
+    AppendFailed,
     Completion,
     Files,
     Log,
@@ -25,6 +26,7 @@ from zbroker.log import (
     StorageRequest,
     execute,
 )
+from zbroker.log.events import ReadDelayed
 from zbroker.log.torn_writes import without_flush_mark
 from zbroker.node.disk.files import RealFiles
 from zbroker.protocol import batch as batches
@@ -90,6 +92,11 @@ class World:
     def run(self) -> list[LogEvent]:
         """Everything that is under way, to its end; what the log said since the last time."""
         self.storage.run_all()
+        while self.log.read_retries.waiting:
+            self.now += 1000
+            self.log.on_tick(self.now)
+            self.storage.run_all()
+            self.events = [event for event in self.events if not isinstance(event, ReadDelayed | AppendFailed)]
         events, self.events = self.events, []
         return events
 
@@ -177,7 +184,7 @@ class World:
 
     def read(self, offset: int, max_bytes: int = 1 << 20, limit: int | None = None) -> ReadDone:
         self.log.reader.read("token", offset, max_bytes, self.log.written_offset if limit is None else limit)
-        (event,) = self.run()
+        (event,) = (event for event in self.run() if not isinstance(event, ReadDelayed))
         assert isinstance(event, ReadDone), event
         return event
 

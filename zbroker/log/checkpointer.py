@@ -16,6 +16,7 @@ import msgspec
 
 from zbroker.log.checkpoint import Checkpoint, describe_segments
 from zbroker.log.damage import merge_ranges
+from zbroker.log.derived_state import SnapshotSource
 from zbroker.log.index import Index
 from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.log_view import LogView
@@ -249,8 +250,8 @@ class Checkpointer:
             newest = log.written_offset if snapshot.has_state else -1
             request.snapshots += [snapshot] if snapshot.has_state else []
         request.changes = changes if log.written_offset == log.end_offset else -1
-        # A truncation rebuilds the producers' state from the snapshot at a segment's base. The two newest stay, too.
-        kept = {newest, *self.snapshots[-2:], *(segment.base_offset for segment in segments)}
+        request.first_snapshot = self._first_snapshot_source(request)
+        kept = {newest, *self.snapshots[-2:], *self._bases_worth_a_snapshot(segments)}
         request.obsolete_snapshots = [offset for offset in self.snapshots if offset not in kept]
         request.indexes = [_written_index(s, s.index) for s in segments if s.index and s.indexed_size < s.size]
         request.checkpoint = Checkpoint(
@@ -260,6 +261,28 @@ class Checkpointer:
         self._bytes_since = self._batches_since = 0
         self.is_due = False
         self._checkpoint_at = now
+
+    def _bases_worth_a_snapshot(self, segments: list[Segment]) -> list[int]:
+        """Returns the base offsets at which producer snapshots stay.
+
+        A truncation rebuilds the producers' state from the last snapshot before it, and rarely reaches beyond two
+        segments. An older snapshot only spares it a scan, so it stays only if it is small beside its segment. The
+        first segment's snapshot has the producers whose batches are deleted.
+        """
+        size_min = PRODUCER_COST * len(self._log.producers)
+        large = [segment for segment in segments if segment.size >= size_min]
+        return [segment.base_offset for segment in (*segments[:1], *large, *segments[-2:])]
+
+    def _first_snapshot_source(self, request: Maintenance) -> SnapshotSource | None:
+        """Returns how to rebuild the snapshot behind the segments that a request deletes. It may not be on disk."""
+        log = self._log
+        deleted = log.segments[: len(request.deleted_segments)]
+        if not deleted or not self.snapshots:
+            return None
+        offset = deleted[-1].end_offset
+        if any(snapshot.offset == offset for snapshot in request.snapshots):
+            return None
+        return SnapshotSource(offset, deleted, list(self.snapshots), log.settings.producer_expiry)
 
     def on_flushed(self, request: Maintenance) -> None:
         """Everything that the request was to flush is on disk."""

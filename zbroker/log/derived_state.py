@@ -112,6 +112,22 @@ def rebuild_producers(
     return RebuiltProducers(table, begin if changes == table.changes else UNSAVED, damaged)
 
 
+class SnapshotSource(msgspec.Struct, frozen=True):
+    """The segments and older snapshots from which the producer snapshot at an offset can be rebuilt."""
+
+    offset: int
+    segments: list[Segment]
+    snapshots: list[int]
+    expiry: int
+
+    def rebuild(self, files: Files, folder: str) -> ProducerSnapshot | None:
+        """Returns the snapshot, or None if it is on disk already, or if damage may hide the end of a transaction."""
+        rebuilt = rebuild_producers(files, folder, self.segments, self.snapshots, self.offset, self.expiry)
+        if rebuilt.snapshot == self.offset or rebuilt.damaged:
+            return None
+        return rebuilt.producers.snapshot(self.offset, self.segments[-1].last_run_time)
+
+
 def iter_headers(
     files: Files,
     folder: str,

@@ -56,6 +56,12 @@ class ReadDone(msgspec.Struct):
     error: ZBrokerError | None = None
 
 
+class ReadDelayed(msgspec.Struct):
+    """The disk has failed to read. The request is repeated, and its own event comes later."""
+
+    error: ZBrokerError
+
+
 class OffsetFound(msgspec.Struct):
     """The first record with the timestamp or a later one; offset `limit` and timestamp -1 where there is none."""
 
@@ -105,5 +111,5 @@ class LogClosed(msgspec.Struct):
 
 LogEvent = (
     LogOpened | LogFailed | AppendFailed | EpochBegun | ReadDone | OffsetFound | LogStartMoved | LogTruncated
-    | CompactionDone | LogClosed
+    | CompactionDone | LogClosed | ReadDelayed
 )  # fmt: skip

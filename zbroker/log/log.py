@@ -19,6 +19,7 @@ from       to                when
 closed     opening           `open()`
 opening    open              recovery is done → `LogOpened`
 opening    opening           a limit of the operating system was reached → `AppendFailed`; tried again every second
+opening    opening           the disk failed to read → `AppendFailed`; tried again every second (`read_retries`)
 opening    failed            recovery failed → `LogFailed`
 open       closing           `close()`, also where it was called during the opening
 open       failed            a write or a flush failed for another reason than a limit → `LogFailed`
@@ -49,6 +50,7 @@ from zbroker.log.events import (
     LogFailed,
     LogOpened,
     LogTruncated,
+    ReadDelayed,
 )
 from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.log_view import LogState
@@ -56,6 +58,7 @@ from zbroker.log.lost_offsets import LostOffsets
 from zbroker.log.os_errors import LIMIT_ERRORS, is_limit, limit_error
 from zbroker.log.producer_state import ProducerStates
 from zbroker.log.read_requests import FindFirstBatches, FindOffset, Read
+from zbroker.log.read_retries import ReadRetries
 from zbroker.log.reader import LogReader
 from zbroker.log.recovery import RecoveredLog
 from zbroker.log.retention import Retention
@@ -135,6 +138,7 @@ class Log:
         view: Log = weakref.proxy(self)  # without a reference cycle, the log of a deleted partition is freed at once
         self.checkpointer = Checkpointer(view)
         self.reader = LogReader(view)
+        self.read_retries = ReadRetries(view)
         self.retention = Retention(view, self.tail, self.reader)
         self.cleaner = Cleaner(view, self.reader, self.checkpointer)
         self._storage = storage
@@ -174,6 +178,7 @@ class Log:
 
     def close(self) -> None:
         """Writes and flushes every batch and saves a checkpoint; ends in `LogClosed`."""
+        self.read_retries.close()
         if self.state == "open":
             self.cleaner.abort()
             self._set_state("closing")
@@ -500,6 +505,7 @@ class Log:
             now: monotonic, ms.
         """
         self._now = now
+        self.read_retries.on_tick(now)
         if self._reopen_at is not None and now >= self._reopen_at:
             self._reopen_at = None
             self._recover()
@@ -508,7 +514,7 @@ class Log:
     @property
     def is_idle(self) -> bool:
         """Whether the log needs no `on_tick` before `next_due`, as long as nobody uses it and no request completes."""
-        if self.full or self.limit_error is not None or self.cleaner.is_running:
+        if self.full or self.limit_error is not None or self.cleaner.is_running or self.read_retries.waiting:
             return False
         if self.state != "open" or self.tail.current is not None or self._maintenance is not None:
             return True  # the completion of that request starts what waits
@@ -631,16 +637,24 @@ class Log:
 
     # Truncation ---
 
-    def truncate(self, token: Any, offset: int) -> None:
+    def truncate(self, token: Any, offset: int, *, keeps_tail: bool = False) -> None:
         """Discards the batches that reach beyond an offset, and the epochs that begin at or after it.
 
         Ends in `LogTruncated` once that is on disk. Nothing may be appended before.
+
+        Args:
+            keeps_tail: the batches are copied to `cut_off` first.
         """
         assert offset >= self.start_offset, (offset, self.start_offset)
         assert offset >= min(self.cleaner.state.compacted_below, self.end_offset), "what is compacted is not truncated"
-        self._truncate_once_still(
-            lambda: self.checkpointer.make_truncation(token, offset, self.epochs, epochs_saved=not self._epochs_unsaved)
-        )
+
+        def make_request() -> Truncate:
+            is_saved = not self._epochs_unsaved
+            request = self.checkpointer.make_truncation(token, offset, self.epochs, epochs_saved=is_saved)
+            request.keeps_tail = keeps_tail
+            return request
+
+        self._truncate_once_still(make_request)
 
     def record_compacted_below(self, token: Any, offset: int) -> None:
         """Records that the batches to come are copied from a log that is compacted below an offset.
@@ -659,7 +673,7 @@ class Log:
         """
 
         def make_request() -> SetAside:
-            segments = [Segment(each.base_offset, each.size) for each in self.segments if each.end_offset > offset]
+            segments = self._segments_beyond(offset)
             return SetAside(owner=self.folder, lane="write", token=token, offset=offset, epoch=epoch, segments=segments)
 
         self._truncate_once_still(make_request, discards=False)
@@ -671,6 +685,7 @@ class Log:
         epoch: int = -1,
         cleaner_state: CleanerState | None = None,
         lost: LostOffsets | None = None,
+        keep_from: int = 1 << 62,
     ) -> None:
         """Discards the whole log and begins again at an offset, for a follower that was away for too long.
 
@@ -680,6 +695,7 @@ class Log:
             epoch: leader epoch of the record before the offset, -1 where it is not known.
             cleaner_state: what compaction has done to the leader's log, from which this one is copied again.
             lost: the offsets before `offset` that the leader has lost.
+            keep_from: the batches from this offset on are copied to `cut_off` first.
         """
         self._truncate_once_still(
             lambda: TruncateFully(
@@ -687,8 +703,12 @@ class Log:
                 segments=[segment.base_offset for segment in self.segments],
                 snapshots=list(self.checkpointer.snapshots), settings=self.settings,
                 cleaner_state=cleaner_state or CleanerState(), lost=lost,
+                tail=self._segments_beyond(keep_from), keep_from=keep_from,
             )
         )  # fmt: skip
+
+    def _segments_beyond(self, offset: int) -> list[Segment]:
+        return [Segment(each.base_offset, each.size) for each in self.segments if each.end_offset > offset]
 
     def _truncate_once_still(self, make_request: Callable[[], Truncation], *, discards: bool = True) -> None:
         assert self.state == "open", self.state
@@ -782,6 +802,8 @@ class Log:
         """
         self._now = max(self._now, now)
         request = completion.request
+        if completion.is_read_error and (delay := self._on_read_error(completion)) is not None:
+            return delay
         event: LogEvent | None = None
         if isinstance(request, Read | FindOffset):
             event = self.reader.on_done(completion)
@@ -816,6 +838,18 @@ class Log:
             self.proceed()
         return event
 
+    def _on_read_error(self, completion: Completion) -> LogEvent | None:
+        """Has a request repeated, and returns the event for that. Returns None if the request ends with its error."""
+        assert isinstance(completion.error, ZBrokerError)
+        if self.settings.lane == "metadata" and self.state in ("opening", "open"):
+            return self.fail(completion.error)  # a node cannot run with a part of its metadata
+        if not self.read_retries.retry(completion.request, self._now):
+            return None
+        if self.state != "opening":
+            return ReadDelayed(completion.error)
+        self.limit_error = completion.error
+        return AppendFailed(0, completion.error)
+
     def _set_state(self, state: LogState) -> None:
         assert state in TRANSITIONS[self.state], f"{self.state} → {state}"
         self.state = state
@@ -826,6 +860,7 @@ class Log:
         self.tail.writes.clear()
         self.tail.open_write = None
         self.reader.unblock()
+        self.read_retries.close()
         if isinstance(error, OSError):
             error = StorageFailed(f"the log in {self.folder} failed: {error}")
         return LogFailed(error)

@@ -1,8 +1,8 @@
 """What an error of the operating system means for a log: whether the log can go on, and what to do about it.
 
 Errors in the table `LIMITS` are limits of the system, such as a full disk. The request fails without changing
-anything, and the log goes on once a probe succeeds. Every other error is a failure of the disk: nobody knows what was
-written, and the node stops.
+anything, and the log goes on once a probe succeeds. A read that fails is repeated (`read_retries`). Every other error
+is a failure of the disk: nobody knows what was written, and the node stops.
 """
 
 from __future__ import annotations
@@ -63,6 +63,11 @@ FAILURES: dict[int, str] = {
 def is_limit(error: OSError) -> bool:
     """Whether an error is a limit of the system, and not a failure of the disk."""
     return error.errno in LIMITS
+
+
+def is_read_error(error: OSError) -> bool:
+    """Returns whether the error of a read means that the disk has failed to deliver a file that exists."""
+    return not is_limit(error) and not isinstance(error, FileNotFoundError | IsADirectoryError)
 
 
 def may_be_partial(error: OSError) -> bool:

@@ -11,6 +11,9 @@ checkpoint nobody knows what had been flushed, and every hole counts as damage. 
 checkpoint's recovery point, or below the log's entry in `flushed_ends`, is damage too. So is a whole log that is in the
 `inventory`, and has neither a checkpoint nor a segment.
 
+Nothing is truncated without a copy. What looks like a torn write goes to `cut_off`. What the disk has failed to read,
+or what no crash explains, may have been acknowledged, and goes to `set_aside`.
+
 Unused space (`unused_space`) is neither a torn write nor damage, and is trimmed.
 """
 
@@ -21,13 +24,25 @@ from itertools import pairwise
 import msgspec
 
 from zbroker.log import checkpoint as checkpoints
-from zbroker.log import durable_file, file_names, flushed_ends, inventory, leader_epochs, lost_offsets, unused_space
+from zbroker.log import (
+    cut_off,
+    durable_file,
+    file_names,
+    flushed_ends,
+    healed_damage,
+    inventory,
+    leader_epochs,
+    lost_offsets,
+    set_aside,
+    unused_space,
+)
 from zbroker.log.checkpoint import Checkpoint, describe_segments
 from zbroker.log.cleaner import state as cleaner_state
 from zbroker.log.cleaner.state import CleanerState
 from zbroker.log.damage import merge_ranges
 from zbroker.log.derived_state import (
     UNSAVED,
+    SnapshotSource,
     iter_headers,
     load_or_build_index,
     load_producer_snapshot,
@@ -39,9 +54,10 @@ from zbroker.log.index import Index
 from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.lost_offsets import LostOffsets
 from zbroker.log.producer_state import ProducerSnapshot, ProducerStates
-from zbroker.log.segment import CHUNK, DamagedRange, ScanCursor, Segment, read_leniently, scan, valid_header_at
+from zbroker.log.segment import DamagedRange, ScanCursor, Segment, read_leniently, scan, valid_header_at
+from zbroker.log.segment_copies import SegmentPart, whole_segment
 from zbroker.log.settings import LogSettings
-from zbroker.log.storage import Files
+from zbroker.log.storage import Files, watch_reads
 from zbroker.log.torn_writes import ScanStart, flushed_below_hole, has_unwritten_blocks
 from zbroker.protocol.batch import HEADER_SIZE, BatchHeader
 
@@ -127,7 +143,12 @@ class _Recovery:
     """One recovery, step by step."""
 
     def __init__(self, files: Files, folder: str, settings: LogSettings) -> None:
-        self.files, self.folder, self.settings = files, folder, settings
+        unreadable: set[str] = set()
+        self.unreadable = unreadable
+        """The files in which a read has failed."""
+        self.files = watch_reads(files, lambda path, _: unreadable.add(path))
+        self.folder = folder
+        self.settings = settings
         self.checkpoint = checkpoints.load(files, folder)
         self.cleaner_state = cleaner_state.load(files, folder)
         self._finish_interrupted_swap()
@@ -135,6 +156,7 @@ class _Recovery:
         """Everything below this offset had been on disk."""
         if self.checkpoint is not None:
             self.recorded_end = flushed_ends.flushed_below(files, folder, self.checkpoint)
+            healed_damage.forget(files, folder, self.checkpoint)
         self.listing = files.list(folder)
         self.leader_epochs, self.epochs_known = self._load_epochs()
         self.bases = file_names.offsets(self.listing, file_names.LOG)
@@ -148,6 +170,8 @@ class _Recovery:
 
     def run(self, *, is_listed: bool) -> RecoveredLog:
         state = self.state
+        if file_names.LOST_OFFSETS in self.listing:
+            state.lost = lost_offsets.load(self.files, self.folder)
         if is_listed and self.checkpoint is None and not self.bases:
             self._record_loss()
         if self.checkpoint is None and not self.bases:
@@ -157,6 +181,7 @@ class _Recovery:
             self._skip_replaced_segments()
             self.sizes = {base: self.files.size(self._path(base)) for base in self.bases}
             state.snapshots = file_names.offsets(self.listing, file_names.PRODUCER_SNAPSHOT)
+            self._save_first_snapshot()
             state.clean = self._was_clean_shutdown()
             self.epochs_known = self.epochs_known and self._epochs_fit_checkpoint()
             if state.clean and self.epochs_known:
@@ -164,12 +189,8 @@ class _Recovery:
             else:
                 self._recover_unclean()
             self._remove_deleted_segments()
-        if state.segments:
-            self._prepare_active(state.segments[-1])
         state.producers.written_offset = state.end_offset
         self._restore_cleaner_state()
-        if file_names.LOST_OFFSETS in self.listing:
-            state.lost = lost_offsets.load(self.files, self.folder)
         return state
 
     # Compaction ---
@@ -278,6 +299,21 @@ class _Recovery:
             self.deleted_segments += sorted(replaced)
             self.bases = [base for base in self.bases if base not in replaced]
 
+    def _save_first_snapshot(self) -> None:
+        """Gives the first segment a producer snapshot, while the deleted segments before it can still be read."""
+        snapshots = self.state.snapshots
+        if self.checkpoint is None or not self.deleted_segments or not snapshots:
+            return
+        deleted = [each for each in self.checkpoint.restore_segments() if each.base_offset in self.deleted_segments]
+        if not deleted or deleted[-1].end_offset in snapshots:
+            return
+        offset = deleted[-1].end_offset
+        source = SnapshotSource(offset, deleted, snapshots, self.settings.producer_expiry)
+        snapshot = source.rebuild(self.files, self.folder)
+        name = file_names.name(offset, file_names.PRODUCER_SNAPSHOT)
+        if snapshot is not None and self._save_if_room(name, snapshot.encode()):
+            snapshots.append(offset)
+
     def _remove_deleted_segments(self) -> None:
         """Deletes these segments, whose headers are not needed any more, and temporary files."""
         for base in self.deleted_segments:
@@ -308,6 +344,8 @@ class _Recovery:
         state.last_run_time = known.last_run_time
         state.damaged = list(known.damaged)
         self._restore_producers(known, known.recovery_point)
+        if state.segments:
+            self._prepare_active(state.segments[-1])
         if state.snapshot != known.producer_snapshot:
             self._save_snapshot()
             self._save_checkpoint(clean=True)
@@ -324,6 +362,7 @@ class _Recovery:
         state.producers.skip_to(state.end_offset)
         state.epochs.limit_to(state.end_offset)
         state.damaged = merge_ranges(state.damaged, state.start_offset)
+        self._prepare_active(state.segments[-1])
         self._make_durable()
 
     def _usable_checkpoint(self) -> Checkpoint | None:
@@ -540,6 +579,7 @@ class _Recovery:
         holds_end = bool(scans) and scans[0].segment.base_offset <= expected
         default = 0 if holds_end else -1
         last = max((n for n, scanned in enumerate(scans) if scanned.batch_count), default=default)
+        self._keep_tail(scans, last, floor)
         end, time = expected, -1
         for scanned in scans[: last + 1]:
             segment = scanned.segment
@@ -573,6 +613,30 @@ class _Recovery:
             segment.end_offset = following.base_offset
         state.segments[-1].end_offset = state.end_offset = end
 
+    def _keep_tail(self, scans: list[_ScannedSegment], last: int, floor: int) -> None:
+        """Copies everything behind the log's last batch, which is in the scan with the number `last`."""
+        parts = [whole_segment(self.folder, each.segment.base_offset, each.size) for each in scans]
+        if last >= 0:
+            parts[last] = parts[last]._replace(base_offset=scans[last].segment.end_offset, start=scans[last].valid_size)
+        parts = [parts[at] for at in range(max(last, 0), len(scans)) if scans[at].used_size > parts[at].start]
+        if not parts:
+            return
+        is_known_damage = parts[0].base_offset < floor
+        is_unexplained = not (self.settings.is_replicated or is_known_damage or self._looks_torn(parts[0]))
+        if not is_unexplained and self.unreadable.isdisjoint(part.path for part in parts):
+            cut_off.keep(self.files, self.folder, parts)
+            return
+        folder = set_aside.new_folder(self.files, self.folder, "start")
+        for part in parts:
+            set_aside.keep(self.files, part, folder)
+
+    def _looks_torn(self, tail: SegmentPart) -> bool:
+        """Returns whether a crash explains the tail's first header: it is intact, cut short, or partly unwritten."""
+        head = read_leniently(self.files, tail.path, tail.start, HEADER_SIZE)
+        if len(head) < HEADER_SIZE or valid_header_at(head, 0, ScanCursor(0), exact=False) is not None:
+            return True
+        return has_unwritten_blocks(self.files, tail.path, tail.start, tail.start + HEADER_SIZE)
+
     def _truncate_tail(self, scanned: _ScannedSegment) -> None:
         """Truncates what follows a segment's last batch: a torn write, unused space, or both."""
         segment = scanned.segment
@@ -594,7 +658,7 @@ class _Recovery:
                 continue  # sealed before the checkpoint, and on disk
             path = self._path(segment.base_offset)
             if self.fsync_failed:
-                self._rewrite(path, segment.size)
+                set_aside.rewrite(files, path, segment.size)  # pages that are not on disk may count as clean
             else:
                 durable_file.flush(files, folder, path)
         durable_file.flush_folder(files, folder)
@@ -606,7 +670,7 @@ class _Recovery:
         for snapshot in state.snapshots_to_save:
             if (snapshot.has_state or state.snapshots) and snapshot.offset in bases:
                 name = file_names.name(snapshot.offset, file_names.PRODUCER_SNAPSHOT)
-                if self._save_if_room(name, snapshot.encode()) and name not in self.listing:
+                if self._save_if_room(name, snapshot.encode()) and snapshot.offset not in state.snapshots:
                     state.snapshots.append(snapshot.offset)
         self._save_snapshot()
         for segment in state.segments:
@@ -619,17 +683,6 @@ class _Recovery:
         elif self.fsync_failed:
             durable_file.remove(self.files, f"{folder}/{file_names.FSYNC_FAILED}")
             durable_file.flush_folder(files, folder)
-
-    def _rewrite(self, path: str, size: int) -> None:
-        """Copies a segment to a new file: after a failed flush, pages that are not on disk may count as clean."""
-        temporary = path + file_names.TEMPORARY
-        self.files.write(temporary, 0, [])
-        self.files.truncate(temporary, 0)
-        for position in range(0, size, CHUNK):
-            data = read_leniently(self.files, path, position, min(CHUNK, size - position))
-            self.files.write(temporary, position, [data])
-        durable_file.flush(self.files, self.folder, temporary)
-        self.files.rename(temporary, path)
 
     # Producers, checkpoint and indexes ---
 

@@ -85,8 +85,10 @@ class Retention:
         for segment, following in pairwise(log.segments):
             excess -= segment.size
             by_size = size_kept is not None and excess >= 0
-            # A segment that is damaged from end to end has no time of its own: it is older than the next one.
-            last = segment.last_run_time if segment.last_run_time >= 0 else following.last_run_time
+            last = segment.last_run_time
+            if last < 0 or any(first < segment.end_offset <= behind for first, behind in log.damaged):
+                # Of records that could not be read, it is only known that they are older than the next segment's.
+                last = max(last, following.last_run_time)
             if segment.end_offset > high_watermark or not (by_size or self._is_expired(last, run_time)):
                 break
             if not by_size and stable is not None and segment.end_offset > max(stable, start):

@@ -1,4 +1,4 @@
-"""Keeps a copy of records that a replica has to truncate although they may have been acknowledged.
+"""Keeps what a follower or recovery has to truncate, if it may be the only copy of acknowledged records.
 
 Each copy is a segment file in the folder `set-aside` of the data folder, where deleting or moving a topic does not
 touch it. `zbroker log show` reads it. No node reads or deletes it: it is a finding until an operator removes it.
@@ -6,11 +6,13 @@ touch it. `zbroker log show` reads it. No node reads or deletes it: it is a find
 
 from __future__ import annotations
 
+from itertools import count
 from typing import Any, ClassVar
 
 from zbroker.log import durable_file, file_names, os_errors
-from zbroker.log.segment import CHUNK, DamagedRange, ScanCursor, Segment, read_leniently, scan
-from zbroker.log.storage import DiskEvidence, Files, StorageRequest
+from zbroker.log.segment import Segment
+from zbroker.log.segment_copies import SegmentPart, copy_part, flush_names, log_name, parts_beyond, write_copy
+from zbroker.log.storage import DiskEvidence, Files, StorageRequest, watch_reads
 
 FOLDER = "set-aside"
 
@@ -21,7 +23,7 @@ def folder_name(log_folder: str, epoch: int) -> str:
     >>> folder_name("topics/c0ffee/2", 7), folder_name("metadata", 3)
     ('c0ffee-2-epoch-7', 'metadata-epoch-3')
     """
-    return "-".join([*log_folder.split("/")[-2:], "epoch", str(epoch)])
+    return f"{log_name(log_folder)}-epoch-{epoch}"
 
 
 class SetAside(StorageRequest):
@@ -42,42 +44,49 @@ class SetAside(StorageRequest):
     def run(self, files: Files) -> None:
         """Raises `DiskFull` or `LimitReached` if there is no room for the copy."""
         folder = f"{FOLDER}/{folder_name(self.owner, self.epoch)}"
-        try:
-            for segment in self.segments:
-                self._copy(files, segment, folder)
-            if files.list(folder):  # else the log has lost these batches too
-                for each in (folder, FOLDER, ""):
-                    files.flush_folder(each)
-        except OSError as error:
-            if os_errors.is_limit(error):
-                raise os_errors.limit_error(folder, error) from error
-            raise
+        with os_errors.raising_limits(folder):
+            for part in parts_beyond(files, self.owner, self.segments, self.offset):
+                if files.size(file_names.path(folder, part.base_offset, file_names.LOG)) < part.size:
+                    keep(files, part, folder)
+                else:  # a crash interrupted the truncation that followed an earlier copy
+                    flush_names(files, folder)
 
-    def _copy(self, files: Files, segment: Segment, folder: str) -> None:
-        source = file_names.path(self.owner, segment.base_offset, file_names.LOG)
-        first = self._first_batch(files, source, segment) if files.size(source) > 0 else None
-        if first is None:
-            return
-        start, base_offset = first
-        target = file_names.path(folder, base_offset, file_names.LOG)
-        if files.size(target) >= segment.size - start:
-            return  # a crash interrupted the truncation that followed an earlier copy
-        temporary = target + file_names.TEMPORARY
+
+def new_folder(files: Files, log_folder: str, reason: str) -> str:
+    """Returns the path of a folder `ID-PARTITION-REASON-N` that has no files yet."""
+    folders = (f"{FOLDER}/{log_name(log_folder)}-{reason}-{number}" for number in count(1))
+    return next(folder for folder in folders if not files.list(folder))
+
+
+def keep(files: Files, part: SegmentPart, folder: str) -> None:
+    """Copies a part to a folder. If the disk fails to read some of it, the segment's own file is set aside too."""
+    moved = False
+
+    def keep_original(path: str, _: OSError) -> None:
+        nonlocal moved
+        if not moved:
+            moved = True
+            rewrite(files, path, files.size(path), keeps_original=True)
+
+    copy_part(watch_reads(files, keep_original), part, folder)
+
+
+def rewrite(files: Files, path: str, size: int, *, keeps_original: bool = False) -> None:
+    """Replaces a segment's file by a flushed copy of its first bytes.
+
+    Bad blocks cannot be copied, and may be readable later. So a file that has any is moved here, and is not deleted.
+    """
+    log_folder, _, name = path.rpartition("/")
+    temporary = path + file_names.TEMPORARY
+    errors: list[OSError] = []
+    watched = watch_reads(files, lambda _, error: errors.append(error))
+    write_copy(watched, SegmentPart(path, 0, 0, size), temporary)
+    durable_file.flush(files, log_folder, temporary)
+    if errors or keeps_original:
+        folder = new_folder(files, log_folder, "unreadable")
         files.make_folder(folder)
-        durable_file.remove(files, temporary)
-        try:
-            for position in range(start, segment.size, CHUNK):
-                data = read_leniently(files, source, position, min(CHUNK, segment.size - position))
-                files.write(temporary, position - start, [data])
-        except OSError:
-            durable_file.remove(files, temporary)
-            raise
-        files.flush(temporary)
-        files.rename(temporary, target)
-
-    def _first_batch(self, files: Files, path: str, segment: Segment) -> tuple[int, int] | None:
-        """Returns the position and the base offset of the segment's first batch that reaches beyond the offset."""
-        for found in scan(files, path, 0, segment.size, ScanCursor(segment.base_offset), payloads=False):
-            if not isinstance(found, DamagedRange) and found[1].next_offset > self.offset:
-                return found[0], found[1].base_offset
-        return None
+        flush_names(files, folder)
+        files.rename(path, f"{folder}/{name}")
+        files.flush_folder(folder)
+    files.rename(temporary, path)
+    durable_file.flush_folder(files, log_folder)

@@ -17,12 +17,13 @@ metadata   every request of the metadata log, which never waits for other logs' 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any, Literal, Protocol
+from collections.abc import Callable, Sequence
+from typing import Any, Literal, Protocol, cast
 
 import msgspec
 
-from zbroker.errors import StorageFailed, ZBrokerError
+from zbroker.errors import LimitReached, StorageFailed, ZBrokerError
+from zbroker.log import file_names, os_errors
 from zbroker.protocol.batch import Buffer
 
 Lane = Literal["write", "flush", "read", "compaction", "metadata"]
@@ -86,16 +87,54 @@ class Files(Protocol):
         ...
 
 
+class ReadFailed(Exception):
+    """Ends a request at a read error. It is no `OSError`, so that code which skips bad blocks does not catch it."""
+
+
+class _WatchedFiles:
+    def __init__(self, files: Files, on_error: Callable[[str, OSError], None]) -> None:
+        self._files = files
+        self._on_error = on_error
+
+    def read(self, path: str, position: int, length: int) -> bytes:
+        try:
+            return self._files.read(path, position, length)
+        except OSError as error:
+            if os_errors.is_read_error(error):
+                self._on_error(path, error)
+            raise
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._files, name)
+
+
+def watch_reads(files: Files, on_error: Callable[[str, OSError], None]) -> Files:
+    """Returns the same files, which call `on_error` with the path before they raise a read error."""
+    return cast("Files", _WatchedFiles(files, on_error))
+
+
+def _end_request(path: str, error: OSError) -> None:
+    if not path.endswith(file_names.INDEX):  # an index is rebuilt, and nothing is lost with it
+        raise ReadFailed(
+            f"the disk fails to read {path} ({error.strerror}); the file may be intact, so keep it, and check the disk "
+            "with `dmesg`"
+        ) from error
+
+
 class StorageRequest(msgspec.Struct, eq=False, kw_only=True):
     """Work for a storage, which a subclass does in `run`.
 
     Attributes:
         owner: the folder of the log that submits it, which gets the completion.
         lane: see the module.
+        accepts_bad_blocks: what the disk fails to read counts as damaged. Otherwise a read error ends the request.
+        failed_reads: how often that has happened (`read_retries`).
     """
 
     owner: str
     lane: Lane
+    accepts_bad_blocks: bool = False
+    failed_reads: int = 0
 
     @property
     def may_run_inline(self) -> bool:
@@ -124,11 +163,16 @@ class StorageRequest(msgspec.Struct, eq=False, kw_only=True):
 
 
 class Completion(msgspec.Struct, eq=False):
-    """A request that is done, with its result or its error."""
+    """A request that is done, with its result or its error.
+
+    Attributes:
+        is_read_error: the error is a `LimitReached` for a read that has failed. The request can be repeated.
+    """
 
     request: StorageRequest
     result: Any = None
     error: OSError | ZBrokerError | None = None
+    is_read_error: bool = False
 
 
 class Storage(Protocol):
@@ -148,8 +192,12 @@ class Storage(Protocol):
 
 def execute(files: Files, request: StorageRequest) -> Completion:
     """Runs a request. Whatever goes wrong becomes the completion's error: the log waits for a completion."""
+    if not request.accepts_bad_blocks:
+        files = watch_reads(files, _end_request)
     try:
         return Completion(request, request.run(files))
+    except ReadFailed as error:
+        return Completion(request, None, LimitReached(str(error)), is_read_error=True)
     except (OSError, ZBrokerError) as error:
         return Completion(request, None, error)
     except Exception as error:

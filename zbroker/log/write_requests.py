@@ -12,17 +12,26 @@ from typing import Any, ClassVar, Literal
 import msgspec
 
 from zbroker.errors import StorageFailed, ZBrokerError
-from zbroker.log import durable_file, file_names, inventory, lost_offsets, os_errors, unused_space
+from zbroker.log import cut_off, durable_file, file_names, inventory, lost_offsets, os_errors, unused_space
 from zbroker.log.checkpoint import Checkpoint
 from zbroker.log.cleaner.state import CleanerState
 from zbroker.log.damage import merge_ranges
-from zbroker.log.derived_state import UNSAVED, build_index, newest_producer_snapshot, rebuild_producers, save_index
+from zbroker.log.derived_state import (
+    UNSAVED,
+    RebuiltProducers,
+    SnapshotSource,
+    build_index,
+    newest_producer_snapshot,
+    rebuild_producers,
+    save_index,
+)
 from zbroker.log.index import Index
 from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.lost_offsets import LostOffsets
 from zbroker.log.producer_state import ProducerSnapshot, ProducerStates
 from zbroker.log.recovery import RecoveredLog, recover
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, scan
+from zbroker.log.segment_copies import parts_beyond, whole_segment
 from zbroker.log.settings import LogSettings
 from zbroker.log.storage import DiskEvidence, Files, Storage, StorageRequest
 from zbroker.log.torn_writes import with_flush_mark
@@ -169,6 +178,7 @@ class Maintenance(StorageRequest):
         indexes: indexes to save. They are not flushed, since they can be rebuilt.
         epochs: the epoch table's bytes, where it has changed.
         deleted_segments: base offsets of the segments to delete.
+        first_snapshot: gives the first segment that stays a snapshot, before the others are deleted.
         obsolete_snapshots: offsets of the producer snapshots to delete.
         cleaner_state: for a swap: it is saved first, so that recovery finishes a swap that a crash interrupts.
         is_swap_over: after a swap: the file says that none is under way any more.
@@ -194,6 +204,7 @@ class Maintenance(StorageRequest):
     trim: tuple[int, int] | None = None
     creates_folder: bool = False
     adds_entry: bool = False
+    first_snapshot: SnapshotSource | None = None
 
     def run(self, files: Files) -> bool:
         """Returns whether the checkpoint is saved. If a full disk keeps it from being saved, no segment is deleted.
@@ -201,6 +212,11 @@ class Maintenance(StorageRequest):
         Raises:
             DiskFull, LimitReached: no segment has changed.
         """
+        if self.first_snapshot is not None:
+            with os_errors.raising_limits(self.owner):
+                snapshot = self.first_snapshot.rebuild(files, self.owner)
+            if snapshot is not None:
+                self.snapshots.append(snapshot)
         if self.creates_folder:
             inventory.create_folder(files, self.owner)
         _trim(files, self.owner, self.trim)
@@ -298,6 +314,7 @@ class Truncate(StorageRequest):
         entries: the epoch table; `epochs_saved`: it is on disk.
         exact_from: the log can roll back its producers' state to this offset (`ProducerStates.rollback_floor`).
         has_files: False if there is nothing to discard but epochs in memory.
+        keeps_tail: what is discarded is copied to `cut_off` first.
     """
 
     token: Any
@@ -313,6 +330,7 @@ class Truncate(StorageRequest):
     exact_from: int
     settings: LogSettings
     has_files: bool = True
+    keeps_tail: bool = False
 
     disk_evidence: ClassVar[DiskEvidence] = "work"
 
@@ -326,6 +344,13 @@ class Truncate(StorageRequest):
             return TruncationResult(0, [], LeaderEpochs(), False, None, -1, [])
         kept, place = self._find(files)
         end = place.end_offset
+        # All reads come before the first change, so that the request can be repeated after a read error.
+        rebuilt = self._rebuild_producers(files, kept, place)
+        if self.keeps_tail:
+            self._keep_tail(files, kept, place)
+        if kept and kept[-1].index is None:
+            interval = self.settings.index_interval
+            kept[-1].index = build_index(files, self.owner, kept[-1].base_offset, place.position, interval)
         only_file = self._is_only_in_last_segment(kept, end)
         for base in self.flush:
             if base <= end and not (only_file and base == kept[-1].base_offset):
@@ -333,9 +358,31 @@ class Truncate(StorageRequest):
         if not only_file:
             self._move_checkpoint_back(files, kept, place)
         try:
-            return self._discard(files, kept, place, only_file=only_file)
+            result = self._discard(files, kept, place, only_file=only_file)
         except os_errors.LIMIT_ERRORS as error:
             raise StorageFailed(f"{self.owner} could not be cut: {error}") from error
+        if rebuilt is not None:
+            result.producers = rebuilt.producers
+            result.damaged = rebuilt.damaged
+        return result
+
+    def _rebuild_producers(self, files: Files, kept: list[Segment], place: TruncationPoint) -> RebuiltProducers | None:
+        """Returns the producers' state at the new end, or None if the log can roll back its state in memory."""
+        end = place.end_offset
+        if end >= self.exact_from:
+            return None
+        shortened = [msgspec.structs.replace(last, size=place.position, end_offset=end) for last in kept[-1:]]
+        segments = kept[:-1] + shortened
+        rebuilt = rebuild_producers(files, self.owner, segments, self.snapshots, end, self.settings.producer_expiry)
+        rebuilt.producers.last_run_time = place.last_run_time
+        return rebuilt
+
+    def _keep_tail(self, files: Files, kept: list[Segment], place: TruncationPoint) -> None:
+        segments = kept[-1:] + self.segments[len(kept) :]
+        parts = [whole_segment(self.owner, segment.base_offset, segment.size) for segment in segments]
+        if kept:
+            parts[0] = parts[0]._replace(base_offset=place.end_offset, start=place.position)
+        cut_off.keep(files, self.owner, parts)
 
     def _discard(
         self, files: Files, kept: list[Segment], place: TruncationPoint, *, only_file: bool
@@ -351,13 +398,7 @@ class Truncate(StorageRequest):
         table, saved = self._truncate_epochs(files, end)
         snapshots = [offset for offset in self.snapshots if offset <= end]
         checkpointed = self.checkpointed if only_file else end
-        result = TruncationResult(end, kept, table, saved, None, place.last_run_time, snapshots, checkpointed)
-        if end < self.exact_from:
-            rebuilt = rebuild_producers(files, self.owner, kept, snapshots, end, self.settings.producer_expiry)
-            rebuilt.producers.last_run_time = place.last_run_time
-            result.producers = rebuilt.producers
-            result.damaged = rebuilt.damaged
-        return result
+        return TruncationResult(end, kept, table, saved, None, place.last_run_time, snapshots, checkpointed)
 
     def _find(self, files: Files) -> tuple[list[Segment], TruncationPoint]:
         """The segments that stay, and where the last one is to end."""
@@ -438,11 +479,8 @@ class Truncate(StorageRequest):
         durable_file.flush(files, self.owner, path)
         segment.size, segment.end_offset, segment.last_run_time = position, place.end_offset, place.last_run_time
         segment.filled_size = 0
-        if segment.index is None:
-            interval = self.settings.index_interval
-            segment.index = build_index(files, self.owner, segment.base_offset, position, interval)
-        else:
-            segment.index.truncate(position, place.max_timestamp)
+        assert segment.index is not None
+        segment.index.truncate(position, place.max_timestamp)
         segment.max_timestamp = segment.index.max_timestamp
 
     def _truncate_epochs(self, files: Files, end: int) -> tuple[LeaderEpochs, bool]:
@@ -465,6 +503,7 @@ class TruncateFully(StorageRequest):
         segments: base offsets of the segments to delete. `snapshots`: offsets of the producer snapshots to delete.
         cleaner_state: what compaction has done to the log from which this one is copied again.
         lost: the offsets before `offset` that are lost, and not deleted.
+        tail: the segments that reach beyond `keep_from`, from which on the batches are copied to `cut_off` first.
     """
 
     token: Any
@@ -475,6 +514,8 @@ class TruncateFully(StorageRequest):
     settings: LogSettings
     cleaner_state: CleanerState
     lost: LostOffsets | None = None
+    tail: list[Segment] = msgspec.field(default_factory=list)
+    keep_from: int = 0
 
     disk_evidence: ClassVar[DiskEvidence] = "work"
 
@@ -485,6 +526,7 @@ class TruncateFully(StorageRequest):
             DiskFull, LimitReached: a file could not be saved; nothing has been discarded.
             StorageFailed: a later step failed. The next opening finishes the truncation.
         """
+        cut_off.keep(files, self.owner, parts_beyond(files, self.owner, self.tail, self.keep_from))
         inventory.create_folder(files, self.owner)
         if self.lost is not None:
             lost_offsets.save(files, self.owner, self.lost)

@@ -75,6 +75,7 @@ class Follower:
         known_high_watermark: int,
         unclean: bool = False,
         may_be_acknowledged: Callable[[int], bool] = lambda _: False,
+        keeps_tail: Callable[[int], bool] = lambda _: False,
         run_time: Callable[[], int] = lambda: 0,
     ) -> None:
         """A follower of the leader of an epoch.
@@ -84,6 +85,7 @@ class Follower:
             known_high_watermark: the high watermark as it was known here before.
             unclean: the epoch is of an unclean election: what was committed may be discarded.
             may_be_acknowledged: tells whether records from an offset on must be set aside before they are discarded.
+            keeps_tail: tells whether records from an offset on are copied to `cut_off` when they are discarded.
             run_time: returns the cluster's run time in ms, which is saved with offsets that the leader has lost.
         """
         self.log = log
@@ -95,9 +97,12 @@ class Follower:
         self._send = send
         self._unclean = unclean
         self._may_be_acknowledged = may_be_acknowledged
+        self._keeps_tail = keeps_tail
         self._run_time = run_time
         self._may_discard = False
         """What the leader lacks is set aside, or is known to need no copy."""
+        self._missing_from: int | None = None
+        """What the leader lacked when this follower asked for its whole log."""
         self._is_setting_aside = False
         self._session = -1
         self._has_agreed = False
@@ -189,7 +194,19 @@ class Follower:
             return max(log.first_offset, message.log_start)  # the leader may have lost its first segments
         if self._may_differ_before(message):  # this log is begun anew, and the leader may have lost its whole folder
             return max(log.first_offset, min(message.log_start, message.base_offset))
+        if self._may_differ_behind_damage(message):
+            return max(log.first_offset, min(message.base_offset, self._first_damaged()))
         return max(log.first_offset, message.base_offset)
+
+    def _may_differ_behind_damage(self, message: AppendEntries) -> bool:
+        """Returns whether the leader may lack records that are discarded with the damage, before the probe's base.
+
+        A damaged log is cut without a search for the offset at which the two logs part.
+        """
+        log = self.log
+        last = min(message.base_offset, log.end_offset) - 1
+        is_damaged = 0 <= self._first_damaged() <= last
+        return is_damaged and log.epoch_at(last) != message.prev_epoch and self._may_be_acknowledged(last)
 
     def _must_set_aside(self, message: AppendEntries) -> bool:
         if self._may_discard or self._has_agreed:
@@ -237,7 +254,7 @@ class Follower:
             self._request_full_resync(message)
         else:
             self._expect_truncation(message, base)
-            log.truncate(self, base)
+            log.truncate(self, base, keeps_tail=self._keeps_tail(base))
 
     def _request_full_resync(self, message: AppendEntries) -> None:
         """Discards everything, where that is allowed, once the leader asks where its own log begins."""
@@ -248,6 +265,7 @@ class Follower:
             self._restart_log(message)
         else:
             self._may_discard = True  # the next probe is at the leader's log start, whatever the leader has
+            self._missing_from = self._first_missing(message)
             self._answer("behind", end=0)
 
     def _restart_log(self, message: AppendEntries) -> None:
@@ -255,12 +273,14 @@ class Follower:
         if self._skips_lost_offsets(message):
             # These offsets look deleted from now on, and so they will to the leader once it follows this log.
             lost = LostOffsets(message.log_start, message.base_offset, self._run_time())
+        keep_from = self._first_missing(message) if self._missing_from is None else self._missing_from
+        self._missing_from = None
         self._expect_truncation(message, message.base_offset)
         leader_log = CleanerState(
             compacted_below=message.compacted_below, tombstones_removed_below=message.tombstones_removed_below,
             copied_in_epoch=self.epoch,
         )  # fmt: skip
-        self.log.truncate_fully(self, message.base_offset, message.prev_epoch, leader_log, lost)
+        self.log.truncate_fully(self, message.base_offset, message.prev_epoch, leader_log, lost, keep_from)
 
     def _skips_lost_offsets(self, message: AppendEntries) -> bool:
         """Returns whether the leader has lost the offsets before a probe's base, at which this log is begun anew."""

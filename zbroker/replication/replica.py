@@ -114,6 +114,8 @@ class Replica:
         self.run_time_at: Callable[[int], int] = lambda now: now
         self._resigned_for: list[tuple[int, int]] = []
         self._high_watermark = 0
+        self._recovered_below = 0
+        """The records below this offset are from before the node's start."""
         self._send = send
         self._answer = answer
         self._throttles = throttles
@@ -213,7 +215,7 @@ class Replica:
                 epoch=leader_and_isr.epoch, send=lambda answer: self._answer(leader, answer),
                 known_high_watermark=min(self._high_watermark, self.log.end_offset), unclean=leader_and_isr.unclean,
                 may_be_acknowledged=self.may_be_acknowledged or self._may_be_lost_by_leader,
-                run_time=lambda: self.run_time_at(self._now),
+                keeps_tail=self._keeps_tail, run_time=lambda: self.run_time_at(self._now),
             )  # fmt: skip
             settings = self.settings
             ready = AppendEntriesReply(
@@ -227,6 +229,16 @@ class Replica:
         if self.is_overruled:
             return True
         return self.leader_and_isr is not None and self.log.epoch_at(offset) < self.leader_and_isr.unverified_epoch
+
+    def _keeps_tail(self, offset: int) -> bool:
+        """Returns whether a truncation keeps a copy.
+
+        A replica that has kept running and is in sync keeps none. The leader has all committed records, and a
+        fail-over would wait for the copy.
+        """
+        appointed = self.leader_and_isr
+        assert appointed is not None
+        return offset < self._recovered_below or appointed.unclean or self.settings.node not in appointed.isr
 
     @property
     def is_damaged(self) -> bool:
@@ -396,6 +408,7 @@ class Replica:
             return
         self.state = "idle"
         log = self.log
+        self._recovered_below = log.end_offset
         committed = log.start_offset
         if not log.cleaner.state.is_assumed:
             committed = max(committed, min(log.cleaner.state.compacted_below, log.end_offset))
@@ -409,6 +422,7 @@ class Replica:
             self.follower.on_epoch_begun(event)
 
     def _truncated(self, event: LogTruncated) -> None:
+        self._recovered_below = min(self._recovered_below, event.end_offset)
         follower = self.follower
         if follower is None:
             return

@@ -64,7 +64,8 @@ def test_the_short_log_never_leads_in_any_order_of_starts(order):
     assert log_comparison.waiting_for(site.state, site.partition) == sorted(order[1:])
     site.report(order[1], ends[order[1]])
     assert site.elect(WAIT_MS) in ("b", "c")
-    assert (site.partition.isr, site.partition.unclean, site.partition.unverified_epoch) == (list("abc"), False, -1)
+    assert (site.partition.isr, site.partition.unclean) == (list("abc"), False)
+    assert site.partition.unverified_epoch == site.partition.epoch, "the third log was not compared"
 
 
 def test_a_third_replica_is_waited_for_while_its_node_is_up():

@@ -24,6 +24,7 @@ class LogReporter:
         """
         self._log, self._topic, self._number, self._partition, self._report = log, topic, number, partition, report
         self._next_report = self._next_failure_report = 0
+        self._next_read_report = 0
         self._compactions: list[CompactionDone] = []
         """Compactions that have removed records, and are not reported yet."""
 
@@ -51,6 +52,12 @@ class LogReporter:
         if now >= self._next_failure_report:
             self._next_failure_report = now + REPORT_MS
             self._report("append_failed", partition=self._partition, error=str(error))
+
+    def on_read_delayed(self, error: ZBrokerError, now: int) -> None:
+        """Reports that the disk has failed to read."""
+        if now >= self._next_read_report:
+            self._next_read_report = now + REPORT_MS
+            self._report("storage_request_failed", folder=self._log.folder, error=str(error))
 
     def on_transaction_lost(self, producer_id: int) -> None:
         """A transaction is aborted here because its outcome is not known any more."""

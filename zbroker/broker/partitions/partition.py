@@ -59,6 +59,7 @@ from zbroker.log.events import (
     LogOpened,
     LogStartMoved,
     OffsetFound,
+    ReadDelayed,
     ReadDone,
 )
 from zbroker.log.log import Log
@@ -571,6 +572,8 @@ class Partition:
             case LogOpened():
                 self.watermarks.open(self.log.last_stable_offset(self.log.end_offset), self.clock())
                 self.reporter.on_opened(event)
+            case ReadDelayed():
+                self.reporter.on_read_delayed(event.error, self.now)
             case CompactionDone():
                 self.reporter.on_compacted(event)
 

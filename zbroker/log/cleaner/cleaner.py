@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import msgspec
 
-from zbroker.errors import StorageFailed
+from zbroker.errors import StorageFailed, ZBrokerError
 from zbroker.log.checkpointer import Checkpointer
 from zbroker.log.cleaner.compaction import (
     DEDUPE_BUFFER_BYTES,
@@ -38,7 +38,7 @@ from zbroker.log.cleaner.compaction import (
 )
 from zbroker.log.cleaner.state import CleanerState
 from zbroker.log.damage import merge_ranges
-from zbroker.log.events import CompactionDone, LogEvent
+from zbroker.log.events import CompactionDone, LogEvent, ReadDelayed
 from zbroker.log.log_view import LogView
 from zbroker.log.os_errors import LIMIT_ERRORS
 from zbroker.log.reader import LogReader
@@ -74,6 +74,8 @@ class Cleaner:
         self._run_time = 0
         self._mapped_to = state.first_dirty_offset
         self._retry_at = 0
+        self._accepts_bad_blocks = False
+        """A read error has ended the last compaction. If the next one meets it again, it is damage."""
         self._is_checkpoint_stale = state.swap is not None
 
     def on_log_emptied(self, state: CleanerState) -> None:
@@ -170,7 +172,9 @@ class Cleaner:
         """Submits the next slice, if there is one."""
         compaction = self._compaction
         if compaction is not None and not self.is_busy and compaction.ready is None and self._may_proceed():
-            self._submit(CompactionSlice(owner=self._log.folder, lane="compaction", work=compaction))
+            request = CompactionSlice(owner=self._log.folder, lane="compaction", work=compaction)
+            request.accepts_bad_blocks = self._accepts_bad_blocks
+            self._submit(request)
 
     def _submit(self, request: StorageRequest) -> None:
         self._request = request
@@ -205,6 +209,8 @@ class Cleaner:
             compaction.ready = None
         if isinstance(error, StorageFailed):
             return self._log.fail(error)
+        if completion.is_read_error:
+            self._accepts_bad_blocks = True
         if error is not None:
             self._retry_at = self._run_time + RETRY_MS
         if self._aborting and (error is not None or compaction.done):
@@ -214,9 +220,10 @@ class Cleaner:
         elif compaction.done:
             self._finish(compaction.stats)
         self.proceed()
-        return None
+        return ReadDelayed(error) if completion.is_read_error and isinstance(error, ZBrokerError) else None
 
     def _finish(self, stats: CompactionStats) -> None:
+        self._accepts_bad_blocks = bool(stats.damaged)
         self._log.damaged = merge_ranges([*self._log.damaged, *stats.damaged])
         self._mapped_to = max(self._mapped_to, stats.mapped_to)
         self._done_event = CompactionDone(

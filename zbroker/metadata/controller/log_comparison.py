@@ -11,8 +11,8 @@ may also have records that a holder has lost.
 
 The election takes place once two holders have reported, or one holder and all other replicas. Otherwise it takes place
 after `WAIT_MS`. Further holders that are up get that time too, since disks of one model may fail together. Without a
-second holder, the new epoch is recorded as unverified. A replica that later has to truncate records from before that
-epoch keeps a copy of them (`zbroker.log.set_aside`).
+second holder, or if any holder is missing, the new epoch is recorded as unverified. A replica that later has to
+truncate records from before that epoch keeps a copy of them (`zbroker.log.set_aside`).
 
 An unclean recovery in which only one replica counts ends here too, with that replica as the only holder.
 """
@@ -94,7 +94,8 @@ def _elect(state: ClusterState, ref: PartitionRef, load: Counter[str], skipped_e
     # A holder that is down stays eligible for as long as nothing is committed without it.
     isr = sorted({leader, *(node for node in partition.isr if node in holders and state.is_up(node))})
     elr = [node for node in holders if node not in isr] if cannot_commit(topic, isr) else []
-    is_unverified = len(reports.keys() & holders) < 2 or unclean_recovery.outreaches(reports.values(), reports[leader])
+    lacks_holder = len(holders) < 2 or any(node not in reports for node in holders)
+    is_unverified = lacks_holder or unclean_recovery.outreaches(reports.values(), reports[leader])
     epoch = partition.epoch + 1 + skipped_epochs
     return LeaderChanged(topic.topic_id, number, leader, epoch, isr, elr=elr, unverified=is_unverified)
 

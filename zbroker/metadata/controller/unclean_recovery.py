@@ -37,6 +37,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import chain, repeat
 
+import msgspec
+
 from zbroker.errors import InvalidRequest, NotReady
 from zbroker.metadata.controller.quorum_loss import EPOCHS_SKIPPED
 from zbroker.metadata.controller.topic_lifecycle import PartitionRef, all_partitions, find_partition, find_topic
@@ -299,7 +301,9 @@ def accept_loss(state: ClusterState, request: AcceptLoss) -> list[LeaderChanged 
         )
     leader = _first_up(state, _with_longest_log(state, partition, candidates))
     assert leader is not None
-    return [elect_unclean(state, (topic, number, partition), leader, [leader])]
+    elected = elect_unclean(state, (topic, number, partition), leader, [leader])
+    # A disk that comes back after all has the only copy of the records that are given up.
+    return [msgspec.structs.replace(elected, unverified=state.feature_level >= VERIFIED_LOGS_LEVEL)]
 
 
 def _candidates(state: ClusterState, partition: PartitionState, name: str) -> list[str]:

@@ -250,16 +250,16 @@ def disk_stalled(facts: NodeFacts) -> Iterator[Problem]:
 
 
 def records_set_aside(facts: NodeFacts) -> Iterator[Problem]:
-    """The node had records that a leader lacked after its restart."""
+    """The node had records that it could not read, or that a leader lacked."""
     if facts.set_aside:
         names = sorted(set(facts.set_aside.values()))
         more = f" and {len(names) - NAMES_SHOWN:,} more" if len(names) > NAMES_SHOWN else ""
         yield Problem(
             facts.node,
             f"acknowledged records of {', '.join(names[:NAMES_SHOWN])}{more} may be lost: {facts.node} had records "
-            "that another node lacked when it became leader after a restart. Check that node's disk. The records are "
-            f"in the folder {set_aside.FOLDER} in the data folder of {facts.node}. Save what you need, and then remove "
-            "that folder",
+            "that it could not read at its start, or that another node lacked when it became leader. Check the disks. "
+            f"The records are in the folder {set_aside.FOLDER} in the data folder of {facts.node}. Save what you need, "
+            "and then remove that folder",
             f"zbroker log show DATA/{set_aside.FOLDER} --records",
         )
 
