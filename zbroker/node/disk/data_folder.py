@@ -18,6 +18,7 @@ import msgspec
 from zbroker._util.flush import flush, flush_folder
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.errors import DataFolderError, ZBrokerError
+from zbroker.log import inventory
 from zbroker.metadata.rollback_protection import next_token
 from zbroker.node.disk import data_folder_info
 from zbroker.node.disk.data_folder_info import FORMAT, IDENTITY, LOCK, PARTIAL, Identity
@@ -83,6 +84,14 @@ class DataFolder:
             os.close(self._lock)
             raise
 
+    def fill_spares(self) -> None:
+        """Makes the spare files that are missing, unless the disk lacks room even for the reserve."""
+        if self.reserve.missing:
+            self.reserve.fill()
+        if not self.reserve.missing:
+            logs = RealFiles(self.path).list(inventory.FOLDER)
+            self.reserve.spares.fill(len(logs))
+
     def exists(self) -> bool:
         """Whether the folder is still at its path. Somebody may remove or move it while the node runs."""
         try:
@@ -111,7 +120,8 @@ class DataFolder:
                 f"the data folder {self.path} was just released by another node; start this node again"
             )
         os.ftruncate(self._lock, 0)
-        os.pwrite(self._lock, f"{os.getpid()}\n".encode(), 0)
+        with contextlib.suppress(OSError):  # the number only improves a message, and the disk may be full
+            os.pwrite(self._lock, f"{os.getpid()}\n".encode(), 0)
 
     def _owns_lock(self) -> bool:
         """Whether the locked file is still in the folder. Its last owner may just have removed it."""
@@ -190,18 +200,19 @@ class DataFolder:
     def _write_identity(self, identity: Identity) -> None:
         """Replaces `node.json` atomically."""
         text = msgspec.json.format(msgspec.json.encode(identity)).decode() + "\n"
-        file, partial = self.path / IDENTITY, self.path / PARTIAL
+        file = self.path / IDENTITY
         try:
-            self.reserve.run(lambda: self._replace(file, partial, text))
+            self._replace_identity(text.encode())
         except OSError as error:
             raise DataFolderError(
                 f"{file} cannot be written: {error.strerror}; a node notes there that it starts"
             ) from None
 
-    def _replace(self, file: Path, partial: Path, text: str) -> None:
-        with partial.open("w", encoding="utf-8") as out:
-            out.write(text)
-            out.flush()
-            flush(out.fileno())
-        partial.rename(file)
+    def _replace_identity(self, data: bytes) -> None:
+        with contextlib.closing(RealFiles(self.path, reserve=self.reserve)) as files:
+            files.write(PARTIAL, 0, [data])
+            files.truncate(PARTIAL, len(data))
+            with (self.path / PARTIAL).open("rb") as file:
+                flush(file.fileno())
+            files.rename(PARTIAL, IDENTITY)
         flush_folder(self.path)

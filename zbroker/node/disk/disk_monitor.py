@@ -17,6 +17,8 @@ INTERVAL_S = 2.0
 class DiskMonitor:
     """Checks every two seconds how much space the disk has, what is set aside, and whether the data folder exists.
 
+    It also has spare files made for new logs.
+
     If somebody removes the folder, the node still writes to its open files, but these vanish when the process ends.
 
     Attributes:
@@ -50,6 +52,7 @@ class DiskMonitor:
             self.free = disk.f_bavail * disk.f_frsize
             copies = Path(self._folder.path, set_aside.FOLDER).glob(f"*/*{file_names.LOG}")
             self.set_aside = sorted({copy.parent.name for copy in copies})
+            self._folder.fill_spares()
         else:
             self.error = DataFolderError(
                 f"the data folder {self._folder.path} was removed or moved while the node ran, and what is written now "

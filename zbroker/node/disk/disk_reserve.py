@@ -7,7 +7,7 @@ New records never use the reserve. These writes may:
 - the output of compaction, which may take half of the reserve.
 
 The reserve is the file `reserve` at the top of the data folder. The file shrinks in steps when space is needed, and
-grows again once the disk has plenty.
+grows again once the disk has plenty. If the freed space is not the node's to use, `spare_files` take over.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
+
+from zbroker.node.disk.spare_files import SpareFiles
 
 T = TypeVar("T")
 
@@ -43,9 +45,15 @@ class DiskReserve:
         """
         self._path = folder / NAME
         self.size = size
+        self.spares = SpareFiles(folder)
         self._lock = threading.Lock()
         self.missing = 0
         """Bytes that the reserve lacks at present."""
+
+    @property
+    def is_used_up(self) -> bool:
+        """Whether nothing is left to free."""
+        return self.missing >= self.size
 
     def fill(self) -> None:
         """Fills the reserve up if the disk has plenty of free space. A full disk is no error."""

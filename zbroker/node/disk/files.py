@@ -5,16 +5,18 @@ Files stay open between requests. All calls are thread-safe: a file is closed on
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import threading
 from collections import OrderedDict
 from collections.abc import Sequence
+from pathlib import Path
 
 from zbroker._util.flush import flush
-from zbroker.log import file_names
+from zbroker.log import cut_off, file_names
 from zbroker.metadata.bootstrap import FOLDER as METADATA_FOLDER
-from zbroker.node.disk.disk_reserve import DiskReserve
+from zbroker.node.disk.disk_reserve import FULL, DiskReserve
 from zbroker.node.limits import descriptors
 from zbroker.protocol.batch import Buffer
 
@@ -23,6 +25,7 @@ _JOIN_BELOW = 4096
 _COMPACTED = file_names.LOG + file_names.TEMPORARY
 """Files that compaction writes. They may take half of the disk reserve, since compaction frees space in the end. The
 other half is left for small files."""
+_WITHOUT_SPARES = (_COMPACTED, file_names.INDEX + file_names.TEMPORARY)
 _READ, _WRITE = os.O_RDONLY | os.O_CLOEXEC, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
 
 
@@ -93,10 +96,29 @@ class RealFiles:
     def write(self, path: str, position: int, buffers: Sequence[Buffer]) -> None:
         """Writes all buffers one after the other, in as few system calls as possible."""
         if self._reserve is not None and (not buffers or _may_use_reserve(path)):
-            keep = self._reserve.size // 2 if path.endswith(_COMPACTED) else 0
-            self._reserve.run(lambda: self._write(path, position, buffers), keep)
+            self._write_with_reserve(self._reserve, path, position, buffers)
         else:
             self._write(path, position, buffers)
+
+    def _write_with_reserve(self, reserve: DiskReserve, path: str, position: int, buffers: Sequence[Buffer]) -> None:
+        is_segment = path.endswith(file_names.LOG)
+        if reserve.is_used_up and is_segment and buffers and not any(map(any, buffers)):
+            # The log goes on without unused space. Trimming it later would free all blocks that a spare has left.
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        keep = reserve.size // 2 if path.endswith(_COMPACTED) else 0
+        try:
+            reserve.run(lambda: self._write(path, position, buffers), keep)
+        except OSError as error:
+            if error.errno not in FULL or not buffers or path.endswith(_WITHOUT_SPARES):
+                raise
+            file = Path(self._path(path))
+            data = b"".join(buffers)
+            is_metadata = path.startswith(f"{METADATA_FOLDER}/")
+            try:
+                if not reserve.spares.write(file, position, data, may_be_large=is_metadata, will_grow=is_segment):
+                    raise
+            finally:
+                self._close_below(path)
 
     def _write(self, path: str, position: int, buffers: Sequence[Buffer]) -> None:
         file = self._acquire(path, writable=True)
@@ -126,13 +148,18 @@ class RealFiles:
         """Cuts the file to `length` bytes, or extends it with zeros."""
         file = self._acquire(path, writable=True, create=False)
         try:
-            os.ftruncate(file.fd, length)
+            if os.fstat(file.fd).st_size != length:  # else it would only free the blocks that a spare has left
+                os.ftruncate(file.fd, length)
         finally:
             self._release(file)
 
     def rename(self, old: str, new: str) -> None:
         """Renames a file or folder. A file that has the new name is replaced atomically."""
-        os.rename(self._path(old), self._path(new))
+        # Another thread may still be reading a segment or an index, so these never become spares.
+        if self._reserve is not None and self._reserve.spares.are_in_use and not old.endswith(_WITHOUT_SPARES):
+            self._reserve.spares.replace(Path(self._path(old)), Path(self._path(new)))
+        else:
+            os.rename(self._path(old), self._path(new))
         self._close_below(old)
         self._close_below(new)
 
@@ -232,8 +259,8 @@ def _groups(buffers: Sequence[Buffer]) -> list[Sequence[Buffer]]:
 
 
 def _may_use_reserve(path: str) -> bool:
-    """Whether a write to this file may use the disk reserve: not new records, nor the probe for free space."""
-    if path.endswith(file_names.PROBE):
+    """Whether a write to this file may use the disk reserve: not new records, cut tails or the probe for space."""
+    if path.endswith(file_names.PROBE) or path.startswith(f"{cut_off.FOLDER}/"):
         return False
     return not path.endswith(file_names.LOG) or path.startswith(f"{METADATA_FOLDER}/")
 

@@ -1,0 +1,111 @@
+"""A disk on which the blocks that a node frees are not its own to use."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import subprocess
+import sys
+
+import pytest
+
+from zbroker import Admin, Consumer, Producer
+from zbroker.log import durable_file
+from zbroker.node.disk import spare_files
+from zbroker.node.disk.data_folder import DataFolder
+from zbroker.node.disk.files import RealFiles
+from zbroker.testing.nodes import running_node, wait_for
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="spare files need fallocate")
+FILL = ["dd", "if=/dev/zero", "of=syslog", "bs=4k", "oflag=append", "conv=notrunc,fsync"]
+
+
+@pytest.fixture
+def files(tmp_path, monkeypatch):
+    """Files that can be written only within the blocks that they have."""
+    write = os.pwritev
+
+    def write_within_blocks(fd, buffers, position):
+        if position + sum(map(len, buffers)) > os.fstat(fd).st_blocks * 512:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return write(fd, buffers, position)
+
+    with contextlib.closing(DataFolder(tmp_path, "a")) as folder:
+        folder.fill_spares()
+    monkeypatch.setattr(os, "pwritev", write_within_blocks)
+    monkeypatch.setattr(os, "pwrite", lambda fd, data, position: write_within_blocks(fd, [data], position))
+    folder = DataFolder(tmp_path, "a")
+    with contextlib.closing(folder), contextlib.closing(RealFiles(tmp_path, reserve=folder.reserve)) as files:
+        files.make_folder("metadata")
+        yield files
+
+
+def test_a_small_file_is_replaced_more_often_than_there_are_spares(files):
+    for size in range(30, 0, -1):
+        durable_file.save(files, "metadata", "vote-state", b"x" * size)
+        assert files.read("metadata/vote-state", 0, 99) == b"x" * size
+
+
+def test_the_metadata_log_grows_and_records_do_not(files):
+    for number in range(100):
+        files.write("metadata/0.log", number * 5000, [b"x" * 5000])
+        files.truncate("metadata/0.log", (number + 1) * 5000)
+    assert files.read("metadata/0.log", 0, 1 << 20) == b"x" * 500_000
+    with pytest.raises(OSError, match="No space"):
+        files.write("0.log", 0, [b"x"])
+
+
+def test_a_spare_that_a_crash_has_left_in_use_is_not_overwritten(files, tmp_path):
+    identity = (tmp_path / "node.json").read_bytes()
+    os.link(tmp_path / "node.json", tmp_path / spare_files.NAME / "0")
+    durable_file.save(files, "metadata", "vote-state", b"x")
+    assert (tmp_path / "node.json").read_bytes() == identity
+
+
+@pytest.fixture
+def ext4(tmp_path, monkeypatch):
+    """A disk with 5% for the user 65534, who plays root, and not for the nodes."""
+    image = tmp_path / "image"
+    image.touch()
+    os.truncate(image, 192 << 20)
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    try:
+        subprocess.run(["mkfs.ext4", "-q", "-b4096", image], check=True, capture_output=True)
+        subprocess.run(["mount", "-o", "loop,resuid=65534,resgid=65534", image, disk], check=True, capture_output=True)
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip("only root may mount")
+    disk.chmod(0o777)
+    python = tmp_path / "python"
+    python.write_text(f'#!/bin/sh\nexec setpriv --bounding-set=-sys_resource {sys.executable} "$@"\n')
+    python.chmod(0o755)
+    monkeypatch.setattr(sys, "executable", str(python))
+    yield disk
+    subprocess.run(["umount", "-l", disk], check=True)
+    image.unlink()
+
+
+@pytest.mark.slow
+def test_a_node_restarts_and_deletes_records_on_a_disk_that_root_has_filled(tmp_path, ext4):
+    (ext4 / "data").mkdir()
+    (tmp_path / "data").symlink_to(ext4 / "data")
+    partitions = 30
+    with running_node(tmp_path) as node, Admin(node.servers, timeout=30) as admin:
+        admin.create_topic("t", partitions=partitions)
+        with Producer(node.servers) as producer:
+            for number in range(2 * partitions):
+                producer.send("t", os.urandom(500_000), None, number % partitions).result(30)
+        spares = sum(spare_files.COUNTS.values()) + partitions
+        wait_for(lambda: len(os.listdir(node.data / spare_files.NAME)) >= spares, 30, "a spare for each log")
+        for end in (node.kill, node.stop) * 2:
+            subprocess.run(FILL, user=65534, cwd=ext4, capture_output=True, check=False)
+            end()
+            node.start(30)
+            with Consumer(node.servers, "t", start="earliest", until_end=True) as consumer:
+                assert sum(1 for _ in consumer) == 2 * partitions
+        assert not (node.data / "reserve").exists() or not (node.data / "reserve").stat().st_size
+        for number in range(partitions):
+            assert admin.delete_records("t", number, 2) == 2
+        with Producer(node.servers) as producer:
+            assert producer.send("t", b"after").result(60).offset == 2

@@ -1,0 +1,129 @@
+"""The folder `spares`: files whose blocks are allocated already, for a disk that gives the node no new block.
+
+ext4 keeps 5% of a disk for root. Once root has used some of that, the blocks that the node frees are root's too, and
+`disk_reserve` does not help. But a file can still be written within its own blocks, and be renamed. So a spare takes
+the place of a file that cannot grow, and a small file that is replaced becomes a spare.
+
+A new spare is empty, and its blocks lie beyond its end, so that the metadata log can go on appending. That needs Linux.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import sys
+import threading
+from collections import Counter
+from pathlib import Path
+
+from zbroker._util.flush import flush, flush_folder
+
+NAME = "spares"
+SMALL = 4 << 10
+MEDIUM = 64 << 10
+LARGE = 1280 << 10
+"""Room for a whole segment of the metadata log."""
+COUNTS = {SMALL: 16, MEDIUM: 4, LARGE: 2}
+"""How many spares there are of each capacity. Each log adds a small one, for the producer snapshot of a restart."""
+
+_KEEP_SIZE = 1
+
+
+class SpareFiles:
+    """The spares of one data folder. Thread-safe."""
+
+    def __init__(self, data_folder: Path) -> None:
+        self._folder = data_folder / NAME
+        self._lock = threading.Lock()
+        self._filled_for = -1
+        self._lent = 0
+
+    @property
+    def are_in_use(self) -> bool:
+        """Whether spares have been taken, and have not been replaced yet."""
+        return self._lent > 0
+
+    def fill(self, logs: int) -> None:
+        """Makes the spares that are missing for so many logs, as far as the disk has room."""
+        with self._lock, contextlib.suppress(OSError):
+            if logs <= self._filled_for and not self._lent:
+                return
+            self._folder.mkdir(exist_ok=True)
+            missing = Counter(COUNTS)
+            missing[SMALL] += logs
+            for capacity, _ in self._list():
+                missing[max((each for each in COUNTS if each <= capacity), default=SMALL)] -= 1
+            for capacity in missing.elements():
+                _allocate(self._new_path(), capacity)
+            self._filled_for = logs
+            self._lent = 0
+
+    def write(self, path: Path, position: int, data: bytes, *, may_be_large: bool, will_grow: bool) -> bool:
+        """Replaces a file by a spare with the file's content and the new data. Returns False if no spare fits.
+
+        Args:
+            may_be_large: the file may take one of the few large spares.
+            will_grow: the file gets the largest spare, and not the smallest.
+        """
+        content = bytearray(path.read_bytes() if path.exists() else b"").ljust(position, b"\0")
+        content[position : position + len(data)] = data
+        with self._lock:
+            spares = [spare for size, spare in self._list() if len(content) <= size and (may_be_large or size < LARGE)]
+            if not spares:
+                return False
+            spare = spares[-1] if will_grow else spares[0]
+            self._lent += 1
+            _overwrite(spare, content)
+            spare.rename(path)
+            flush_folder(path.parent)
+        return True
+
+    def replace(self, old: Path, new: Path) -> None:
+        """Renames a file. If that replaces a small file, the latter becomes a spare."""
+        with self._lock:
+            with contextlib.suppress(OSError):
+                if self._lent > 0 and new.stat().st_size <= MEDIUM:
+                    os.link(new, self._new_path())
+                    self._lent -= 1
+            old.rename(new)
+            flush_folder(new.parent)  # else a power cut could give an overwritten spare its old name back
+
+    def _list(self) -> list[tuple[int, Path]]:
+        """Returns the spares with their capacities, the smallest first, and removes those that are of no use."""
+        spares = []
+        for path in self._folder.glob("*"):
+            status = path.stat()
+            capacity = status.st_blocks * 512
+            # A copy of the folder lacks the blocks. After a crash in `replace`, a spare may still be in use.
+            if not capacity or status.st_nlink > 1:
+                path.unlink()
+            else:
+                spares.append((capacity, path))
+        return sorted(spares)
+
+    def _new_path(self) -> Path:
+        return self._folder / os.urandom(6).hex()
+
+
+def _overwrite(path: Path, content: bytearray) -> None:
+    with path.open("r+b") as file:
+        file.write(content)
+        file.flush()
+        if path.stat().st_size > len(content):  # any truncation frees the blocks beyond the end
+            file.truncate()
+        flush(file.fileno())
+
+
+def _allocate(path: Path, capacity: int) -> None:
+    """Creates an empty file with blocks for so many bytes."""
+    if sys.platform != "linux":
+        return
+    libc = ctypes.CDLL(None, use_errno=True)
+    fallocate = getattr(libc, "fallocate64", None) or libc.fallocate
+    with path.open("xb") as file:
+        has_failed = fallocate(file.fileno(), _KEEP_SIZE, ctypes.c_int64(0), ctypes.c_int64(capacity))
+    if has_failed:
+        code = ctypes.get_errno()
+        path.unlink()
+        raise OSError(code, os.strerror(code))
