@@ -12,6 +12,7 @@ class Event(Enum):
     """The value is the heading in the docs."""
 
     POWER_CUT = "power cut"
+    READ_ERROR = "read error"
     RESTORE = "restore"
     NODE_IMAGE = "node image"
     SITE_IMAGE = "site image"

@@ -126,6 +126,23 @@ def test_all_power_is_lost_and_one_disk_is_damaged(plant):
     plant.check(Event.POWER_CUT)
 
 
+def test_all_disks_fail_to_read_at_a_start(plant):
+    failing = plant.folder / "failing"
+    plant.variables["PLANT_READ_ERRORS"] = str(failing)
+    plant.open()
+    cut_power(plant)
+    failing.touch()
+    for node in plant.nodes:
+        plant.spawn(node)
+    wait_for(lambda: all("fails to read" in node.said() for node in plant.nodes), PATIENCE, "the read errors")
+    failing.unlink()
+    plant.start_nodes()
+    plant.start_parts()
+    plant.recover(Event.READ_ERROR)
+    plant.check(Event.READ_ERROR)
+    assert not [finding for finding in plant.admin.cluster().findings if finding.code.endswith("_damaged")]
+
+
 def test_the_nodes_are_destroyed_and_restored(plant):
     plant.open()
     plant.zbroker("backup", plant.folder / "saved")

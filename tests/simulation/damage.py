@@ -100,6 +100,32 @@ class Damage:
 
         self._harm(act)
 
+    def bad_block(self) -> None:
+        """A block of a partition's file cannot be read until it is written again; often the log's last block."""
+
+        def act(machine: Machine, folder: str) -> None:
+            disk = machine.disk
+            segments = [f"{folder}/{name}" for name in disk.list(folder) if name.endswith(".log")]
+            if segments and self._rng.random() < 0.4:
+                end = unused_space.find(disk, segments[-1], disk.size(segments[-1]))
+                disk.make_unreadable(segments[-1], end - 1, 1)
+                return
+            path = self._some_file(machine, folder, self._rng.choice(("", ".log")))
+            if path is not None and disk.size(path) > 0:
+                disk.make_unreadable(path, self._some_position(machine, path), 1)
+
+        self._harm(act)
+
+    def unreadable_metadata(self) -> None:
+        """A file of a voter's metadata cannot be read for as long as faults go on."""
+        machine = self._victim()
+        if machine is None:
+            return
+        unreadable = self._some_file(machine, METADATA, "")
+        machine.disk.fails_read = lambda path: path == unreadable
+        machine.kill()
+        self._schedule.start_later(machine, most=1.0)
+
     def cut_file(self) -> None:
         """A segment's end is gone."""
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from simulation.fault_schedule import FaultSchedule
 from support.segments import fill_up
 
@@ -12,6 +14,11 @@ STALL_TIMEOUT = 1500
 """Milliseconds after which a simulated node takes its disk for stalled."""
 STALL_BORNE = (STALL_TIMEOUT + 4000) * MS
 """By then others lead: the controller may have to be elected, and to notice a silence."""
+UNREADABLE = (
+    "", "topics/", "topics/", "topics/.*log$", "topics/.*log$", "checkpoint$", "index$", "producers$", "epochs$",
+    "compaction$", "flushed-ends$", "metadata/", "metadata/.*log$", "snapshot", "vote-state$",
+)  # fmt: skip
+"""Patterns for the paths whose reads fail together."""
 
 
 class DiskFaults:
@@ -26,6 +33,7 @@ class DiskFaults:
         self._cluster = schedule.cluster
         self._rng = schedule.rng
         self._only_stalls = only_stalls
+        self._next_read_errors = 0.0
 
     def power_loss(self) -> None:
         """One machine is off, and comes back later with what was flushed."""
@@ -100,3 +108,18 @@ class DiskFaults:
         machine = self._schedule.any_up()
         if machine is not None:
             machine.disk.fail_flushes = 1
+
+    def read_errors(self) -> None:
+        """All or some reads of one kind of file fail for a while, on one machine or all, and often at a start."""
+        machine = self._schedule.any_up()
+        if machine is None or self._cluster.now < self._next_read_errors:
+            return
+        self._next_read_errors = self._cluster.now + 6  # in a row they would last, and be damage on several disks
+        pattern = self._rng.choice(UNREADABLE)
+        share = self._rng.choice((1.0, 1.0, 0.3))
+        for each in self._cluster.up if self._rng.random() < 0.3 else [machine]:
+            each.disk.fails_read = lambda path: bool(re.search(pattern, path)) and self._rng.random() < share
+            self._schedule.undo_later(lambda disk=each.disk: setattr(disk, "fails_read", None), most=3.0)
+            if self._rng.random() < 0.6:
+                each.kill()
+                self._schedule.start_later(each, most=0.1)

@@ -84,6 +84,15 @@ PROFILES: dict[str, Profile] = {
         about="bits flipped, files cut and lost, a disk replaced or put back from a copy; kills and cuts beside it",
         weights={**PROCESS, **NETWORK, **DAMAGE},
     ),
+    "unreadable": Profile(
+        about="reads fail for a while, at a start or later; kills and power failures beside it",
+        weights={**PROCESS, "read_errors": 25, "power_loss": 3, "power_loss_all": 1, "isolate": 3},
+        ages=True,
+    ),
+    "bad-blocks": Profile(
+        about="one disk has blocks that stay unreadable; short read errors, kills and cuts beside it",
+        weights={"bad_block": 12, "unreadable_metadata": 1, "read_errors": 2, "kill": 1, "restart": 1, "isolate": 1},
+    ),
     "dark": Profile(
         about="machines lose their power, one or all, under topics that are not flushed at once",
         weights={

@@ -13,12 +13,14 @@ from typing import TYPE_CHECKING
 import msgspec
 from simulation.committed_log import CommittedLog
 from simulation.group_invariants import GroupObserver
+from simulation.kept_bytes_invariants import KeptBytesObserver
 from simulation.leader_invariants import LeaderObserver
 from simulation.retention_invariants import RetentionObserver
 
 from zbroker.broker.interfaces import RequestContext
 from zbroker.broker.partitions.partition import partition_folder
 from zbroker.log import durable_file
+from zbroker.log.storage import StorageRequest
 from zbroker.metadata.quorum import FOLDER
 from zbroker.metadata.raft.vote_state import MAGIC, NAME, VoteState
 from zbroker.metadata.state import ClusterState, PartitionState
@@ -71,6 +73,7 @@ class Invariants(Observer):
         self.checks: dict[str, int] = {}
         self.unclean_elections: list[UncleanElection] = []
         self.all_keep_up = False
+        self._kept_bytes = KeptBytesObserver()
         self._applied = -1
         self._waiting: dict[str, dict[str, str]] = {}
         """For partitions in unclean recovery, the disks of the last known ISR: by folder, then by node."""
@@ -103,10 +106,16 @@ class Invariants(Observer):
 
     # Disks ---
 
+    def on_disk_request(self, process: Process, request: StorageRequest) -> None:
+        """See `Observer`."""
+        self._kept_bytes.on_disk_request(process, request)
+
     def on_write(self, process: Process, copy: DiskLog, added: list[StoredBatch], cut: int) -> None:
         """See `Observer`."""
         if cut >= 0:
             self._check_cut(process, copy, cut)
+        if self._kept_bytes.check(process.machine, copy, self.committed_log(copy.folder)):
+            self._count("bytes-kept cuts")
         if added is copy.batches and copy.written < copy.flushed_before:
             raise InvariantViolated(
                 f"durability: {process.name} had flushed {copy.folder} up to {copy.flushed_before}, and recovered it "

@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from itertools import permutations
+from unittest import mock
 
 import msgspec
 from simulation.disk_faults import STALL_TIMEOUT
@@ -175,6 +176,7 @@ class Simulation:
         if transactions:
             self.invariants.transactions = TransactionObserver(self.invariants)
 
+    @mock.patch.multiple("zbroker.log.read_retries", TRIES=7, RECOVERY_TRIES=7)  # a run lasts less than a minute
     def run(self) -> Result:
         """Runs all phases. Exceptions become problems of the result."""
         problems: list[str] = []

@@ -15,6 +15,7 @@ from broker import test_turns
 from simulation.faults import PROCESS, Profile
 from simulation.run import Simulation, simulate
 from simulation.scenario import Scenario, cut_off_with_a_record
+from support.segments import used_size
 from system.test_first_writes import move
 
 from zbroker.broker.cluster import node_identity
@@ -24,7 +25,7 @@ from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.partitions.watermark_history import PastWatermark, WatermarkHistory
 from zbroker.client.consumer.fetch_merger import FetchMerger
 from zbroker.client.producer.direct_sender import DirectSender
-from zbroker.log import inventory
+from zbroker.log import cut_off, file_names, inventory, read_retries
 from zbroker.log import recovery as log_recovery
 from zbroker.log.log import Log
 from zbroker.log.producer_state import ProducerStates
@@ -383,6 +384,16 @@ def leave_a_new_folder_unflushed(patch: Patch) -> None:
     patch.setattr(inventory, "create_folder", create_folder)
 
 
+def take_a_read_error_for_a_torn_write(patch: Patch) -> None:
+    """What the disk fails to read is truncated, and only the zeros that stood in for it are kept."""
+    patch.setattr(log_recovery, "watch_reads", lambda files, _on_error: files)
+
+
+def keep_no_tail(patch: Patch) -> None:
+    """Nothing that is cut off a log is kept, unless it is a finding."""
+    patch.setattr(cut_off, "keep", lambda *_: None)
+
+
 DEPOSED = Profile(about="leaders die and hang", weights={"kill_leader": 5, "freeze": 6, "restart": 3})
 MISTAKES: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
     (forget_votes, "process", 0),
@@ -416,6 +427,8 @@ MISTAKES: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
     (take_a_lost_log_for_empty, Profile(about="folders are lost", weights={"lose_folder": 1}), 0),
     (list_a_log_before_it_has_files, "empty", 0),
     (leave_a_new_folder_unflushed, "empty", 0),
+    (take_a_read_error_for_a_torn_write, "bad-blocks", 0),
+    (keep_no_tail, "dark", 0),
 ]
 """Each with a profile that meets it, and the seed to begin with: one that noticed when it was looked for."""
 SEEDS = 40
@@ -560,11 +573,28 @@ def write_while_a_join_is_unconfirmed() -> None:
     scenario.heal()
 
 
+def start_with_an_unreadable_end() -> None:
+    """A follower's last records are in a bad block."""
+    scenario = Scenario()
+    for _ in range(3):
+        scenario.takes()
+    follower = scenario.followers[0]
+    folder = follower.broker.replica_manager.find(scenario.topic_id, 0).log.folder
+    follower.kill()
+    path = file_names.path(folder, 0, file_names.LOG)
+    follower.disk.make_unreadable(path, used_size(follower.disk, path) - 1, 1)
+    follower.disk_logs.of(folder).is_suspect = True
+    follower.start()
+    scenario.cluster.run(read_retries.RECOVERY_TRIES + 10)
+    scenario.heal()
+
+
 @pytest.mark.parametrize(
     ("mistake", "script", "rule"),
     [
         (lead_on_after_a_restart, restart_the_only_replica_at_once, "election-safety"),
         (ignore_pending, write_while_a_join_is_unconfirmed, "committed-on-isr"),
+        (take_a_read_error_for_a_torn_write, start_with_an_unreadable_end, "bytes-kept"),
     ],
 )
 def test_a_rare_mistake_is_noticed_by_script(

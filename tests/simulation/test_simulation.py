@@ -56,6 +56,7 @@ def test_every_check_is_made_and_every_outcome_is_met() -> None:
         "log-matching records",
         "committed-on-isr joined",
         "safe-truncation cuts",
+        "bytes-kept cuts",
         "committed-reads served",
         "election-safety vote states",
         "election-safety complete",

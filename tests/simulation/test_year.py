@@ -21,6 +21,7 @@ LIMITS = {
     "zbroker.client.consumer.fetch_merger.MAX_EPOCH_STARTS": 4,
     "zbroker.client.consumer.fetcher.GONE_TOPICS_KEPT": 30.0,  # the simulated seconds of a week's shifts
     "zbroker.groups.expiry.EXPIRED_MAX": 2,
+    "zbroker.log.cut_off.TAILS_MAX": 1,
     "zbroker.log.producer_state.ProducerStates.ROLLBACK_MAX": 4,
     "zbroker.log.producer_state.ProducerStates.TRANSACTION_CHANGES_MAX": 8,
     "zbroker.log.reader.INDEXES_LOADED": 1,

@@ -150,6 +150,27 @@ def test_a_replica_that_returns_too_late_keeps_what_it_has_to_truncate():
     assert len(scenario.values()) == RECORDS // 2 + 1
 
 
+@pytest.mark.parametrize("late", ["n1", "n2", "n3"])
+def test_a_late_replica_keeps_what_both_others_have_lost(late):
+    scenario = Scenario(invariants=LossIsExpected())
+    for _ in range(RECORDS):
+        scenario.takes()
+    cluster = scenario.cluster
+    folder = partition_folder(scenario.topic_id, 0)
+    healthy = cluster.machines[late]
+    lose_power(scenario)
+    whole = used_bytes(healthy.disk, file_names.path(folder, 0, file_names.LOG))
+    for machine in cluster.machines.values():
+        if machine is not healthy:
+            shorten(machine, folder, len(whole) // 2)
+            machine.start()
+    cluster.run(30)
+    scenario.takes()
+    healthy.start()
+    cluster.run_until(scenario.in_sync, 20, "all in sync")
+    assert kept_by(healthy) == whole[len(whole) // 2 :]
+
+
 def dark_with_a_topic_on_one_disk(scenario):
     """Creates a topic while one voter is down, and takes it from a second. Returns these two voters, and the third."""
     healthy = scenario.controller

@@ -87,6 +87,9 @@ class Observer:
     def on_broker_call(self, process: Process) -> None:
         """A call of a broker has returned."""
 
+    def on_disk_request(self, process: Process, request: StorageRequest) -> None:
+        """A request is about to run on a disk."""
+
     def on_write(self, process: Process, copy: DiskLog, added: list[StoredBatch], cut: int) -> None:
         """A request has run on a disk.
 
@@ -340,6 +343,10 @@ class DelayedStorage(SimulatedStorage):
     def reschedule(self) -> None:
         """Gives waiting requests new times, since the disk's speed has changed."""
         self._schedule(self.steps_left)
+
+    def _execute(self, request: StorageRequest) -> Completion:
+        self._process.cluster.observer.on_disk_request(self._process, request)
+        return super()._execute(request)
 
     def _schedule(self, steps: int) -> None:
         for _ in range(steps):
@@ -836,6 +843,7 @@ class SimulatedCluster:
             machine.set_clock_rate(1.0)
             machine.disk.free_bytes = None
             machine.disk.fail_flushes = 0
+            machine.disk.fails_read = None
             machine.disk.stop_lying()
             machine.disk.crash_at = None
             if machine.process is not None:

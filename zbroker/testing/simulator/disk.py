@@ -41,6 +41,10 @@ class SimulatedFile:
         """Changes the cache. The disk follows at a flush."""
         apply_change(self.cached, change)
         self.changes.append(change)
+        if self.unreadable:  # a disk replaces a bad block when it is written or freed
+            position, data = change
+            end = 1 << 62 if data is None else position + len(data)
+            self.unreadable = [bad for bad in self.unreadable if not position <= bad[0] < end]
 
     def flush(self) -> None:
         """Brings the disk up to the cache."""
@@ -178,6 +182,8 @@ class SimulatedDisk:
         operations: how many calls have changed or flushed something.
         crash_at: the operation in whose middle the power goes, None for never.
         fail_flushes: how many of the next flushes fail. Their changes are dropped, and later flushes succeed.
+        fails_read: tells by a file's path whether a request's read fails now. A test's own reads never do.
+        is_in_request: a storage request is running.
         lies: it confirms flushes without doing them, until its power goes or `stop_lying` is called.
         flushes: how many flushes of files and folders there were.
     """
@@ -189,6 +195,8 @@ class SimulatedDisk:
         self.crash_at: int | None = None
         self.fail_flushes = 0
         self.lies = False
+        self.fails_read: Callable[[str], bool] | None = None
+        self.is_in_request = False
         self.flushes = 0
         self.is_off = False
         self.hook: Callable[[str, str], None] | None = None
@@ -280,6 +288,8 @@ class SimulatedDisk:
         """Reads up to `length` bytes."""
         self._check_power()
         file = self._file(path)
+        if self.fails_read is not None and self.is_in_request and self.fails_read(path):
+            raise OSError(errno.EIO, "input/output error", path)
         if any(first < position + length and position < end for first, end in file.unreadable):
             raise OSError(errno.EIO, "bad block", path)
         return bytes(file.cached[position : position + length])
@@ -350,6 +360,9 @@ class SimulatedDisk:
         else:
             target.change((new_name, node))
             source.change((name, None))
+            # A journal makes the move atomic, while folders here lose their changes one by one.
+            self._flush_or_lie(target)
+            self._flush_or_lie(source)
 
     def remove(self, path: str) -> None:
         """Removes a file."""
@@ -510,7 +523,7 @@ class SimulatedStorage:
         )
         if run:
             self.running = self._pick_request()
-            done = execute(self.disk, self.running)
+            done = self._execute(self.running)
             self.running = None
             self._done.append(done)
             if self._observe is not None:
@@ -528,6 +541,13 @@ class SimulatedStorage:
         """Drops all requests and completions, since the process has ended."""
         self._waiting.clear()
         self._done.clear()
+
+    def _execute(self, request: StorageRequest) -> Completion:
+        self.disk.is_in_request = True
+        try:
+            return execute(self.disk, request)
+        finally:
+            self.disk.is_in_request = False
 
     def _pick_request(self) -> StorageRequest:
         if self._rng is None:

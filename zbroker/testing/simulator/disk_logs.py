@@ -229,8 +229,8 @@ class DiskLogs:
         copy.changes += 1
 
     def _failed(self, copy: DiskLog, done: Completion) -> None:
-        """A full disk leaves everything as it was. After any other error nothing is certain."""
-        if getattr(done.error, "code", "") != "disk_full":
+        """A full disk or a read error leaves everything as it was. After any other error nothing is certain."""
+        if getattr(done.error, "code", "") != "disk_full" and not done.is_read_error:
             copy.is_exact = False
             copy.is_suspect = True
             copy.changes += 1

@@ -3,8 +3,10 @@
 PLANT_CLOCK_BEHIND  seconds by which the wall clock is behind
 PLANT_ROUTES        JSON: for each ZeroMQ endpoint behind a slow link, the endpoint of that link
 PLANT_DAYS          for a node: a file with the number of days for which the cluster has been running
+PLANT_READ_ERRORS   for a node: a file that makes all reads of partitions fail while it exists
 """
 
+import errno
 import json
 import os
 import time
@@ -39,6 +41,19 @@ def let_days_pass(file):
     group_shard.EXPIRE_OFFSETS_MS = 200  # the days pass in less time than lies between two of these checks
 
 
+def fail_reads_while(file):
+    read = os.pread
+
+    def read_or_fail(descriptor, length, position):
+        if file.exists() and "/topics/" in os.readlink(f"/proc/self/fd/{descriptor}"):
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return read(descriptor, length, position)
+
+    os.pread = read_or_fail
+
+
+if "PLANT_READ_ERRORS" in os.environ:
+    fail_reads_while(Path(os.environ["PLANT_READ_ERRORS"]))
 if "PLANT_CLOCK_BEHIND" in os.environ:
     set_clock_back(int(os.environ["PLANT_CLOCK_BEHIND"]))
 if "PLANT_ROUTES" in os.environ:

@@ -1,0 +1,38 @@
+"""Nodes whose disks fail to read."""
+
+from __future__ import annotations
+
+from simulation.scenario import Scenario
+
+from zbroker.metadata.quorum import FOLDER as METADATA
+
+
+def test_a_node_stops_at_unreadable_metadata_and_is_whole_afterwards():
+    scenario = Scenario()
+    scenario.takes()
+    machine = scenario.followers[0]
+    for name in machine.disk.list(METADATA):
+        if name.endswith(".index"):
+            continue
+        machine.kill()
+        machine.disk.fails_read = f"{METADATA}/{name}".__eq__
+        machine.start()
+        scenario.cluster.run_until(lambda: not machine.is_up, 5, f"it stops for {name}")
+        assert f"fails to read {METADATA}/{name}" in str(machine.error)
+        scenario.cluster.heal()
+        scenario.serves(machine)
+    scenario.heal()
+
+
+def test_others_lead_while_a_node_cannot_open_its_log():
+    scenario = Scenario()
+    scenario.takes()
+    machine = scenario.leader
+    machine.kill()
+    machine.disk.fails_read = lambda path: path.startswith("topics/")
+    machine.start()
+    scenario.another_leads(machine)
+    scenario.takes()
+    scenario.cluster.run_until(lambda: "fails to read" in machine.broker.health.facts.limit_reached, 5, "a finding")
+    scenario.heal()
+    assert len(scenario.values()) == 2
