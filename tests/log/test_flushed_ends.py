@@ -129,6 +129,18 @@ def test_a_checkpoint_records_the_end_if_the_file_cannot(call, error):
     assert node.recovery_point == 11
 
 
+def test_an_unreadable_file_is_overwritten_only_at_the_second_try():
+    node = node_with_recorded_end()
+    before = node.disk.durable(NAME)
+    node.disk.make_unreadable(NAME, 0, 1)
+    node.fill(1)
+    node.wait_a_minute()
+    assert node.disk.durable(NAME) == before
+    node.fill(1)
+    node.wait_a_minute()
+    assert node.content(NAME) != before
+
+
 # What is no damage ---
 
 

@@ -114,6 +114,16 @@ def fail_with(number):
     return fail
 
 
+def test_a_read_error_ends_a_migration_before_it_changes_a_log(folder, monkeypatch):
+    before = {path: path.read_bytes() for path in folder.rglob("*.log")}
+    read = RealFiles.read
+    fail = fail_with(errno.EIO)
+    monkeypatch.setattr(RealFiles, "read", lambda *given: fail() if "topics/" in given[1] else read(*given))
+    with pytest.raises(DataFolderError, match=r"fails to read .* no record is lost"):
+        DataFolder(folder, "node1")
+    assert {path: path.read_bytes() for path in folder.rglob("*.log")} == before
+
+
 def test_a_start_finishes_a_migration_that_ended_while_files_were_swapped(folder, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(RealFiles, "remove", fail_with(errno.EIO))

@@ -77,6 +77,8 @@ class KeptBytesObserver:
             gone = {batch for batch in gone if ledger.find(batch.base) == batch}
             for other in machine.cluster.machines.values():  # a bad block is copied again from there
                 gone -= batches_in(other.disk, copy.folder)
+                removed_below = other.disk_logs.by_folder.get(copy.folder, copy).comparable_from
+                gone = {batch for batch in gone if batch.base >= removed_below}  # by retention or compaction
         if gone:
             raise InvariantViolated(f"bytes-kept: {machine.name} has destroyed {min(gone)} of {copy.folder}")
         return True

@@ -23,7 +23,7 @@ from zbroker.metadata.controller import log_comparison
 from zbroker.metadata.quorum import FOLDER as METADATA
 from zbroker.metadata.raft import restart_check
 from zbroker.protocol.features import FEATURE_LEVEL
-from zbroker.protocol.messages import FinishUpgrade, InitProducerId
+from zbroker.protocol.messages import AcceptLoss, FinishUpgrade, InitProducerId
 from zbroker.testing.nodes import ClusterProcesses, wait_for
 from zbroker.testing.simulator.cluster import Observer, SimulatedCluster
 
@@ -169,6 +169,24 @@ def test_a_late_replica_keeps_what_both_others_have_lost(late):
     healthy.start()
     cluster.run_until(scenario.in_sync, 20, "all in sync")
     assert kept_by(healthy) == whole[len(whole) // 2 :]
+
+
+def test_a_disk_that_returns_after_an_accepted_loss_keeps_its_records():
+    scenario = Scenario(invariants=LossIsExpected(), replicas=2, min_insync=1)
+    cluster = scenario.cluster
+    last = scenario.leader
+    (behind,) = scenario.followers
+    behind.kill()
+    cluster.run_until(lambda: scenario.in_sync(last.name), 20, "the leader is alone")
+    scenario.takes()
+    last.kill()
+    lost = used_bytes(last.disk, file_names.path(partition_folder(scenario.topic_id, 0), 0, file_names.LOG))
+    behind.start()
+    cluster.run_until(lambda: behind.name in scenario.state.log_ends, 40, "the partition waits")
+    scenario.admin.call(AcceptLoss(topic="t", partition=0), node=behind.name)
+    last.start()
+    cluster.run_until(scenario.in_sync, 20, "all in sync")
+    assert kept_by(last) == lost != b""
 
 
 def dark_with_a_topic_on_one_disk(scenario):

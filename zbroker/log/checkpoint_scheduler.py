@@ -43,6 +43,8 @@ class CheckpointScheduler:
         """The logs whose ends are still to be saved, each with the offset up to which it has to be flushed first."""
         self._saving: list[Log] = []
         self._is_name_flushed = False
+        self._was_unreadable = False
+        """The last request has met a read error. The next one writes over the bad blocks."""
         self._next_round: int | None = None
         self._next_save = 0
 
@@ -82,6 +84,7 @@ class CheckpointScheduler:
         """Takes the result of `SaveFlushedEnds`. If that has failed, checkpoints record the ends instead."""
         logs = self._saving
         self._saving = []
+        self._was_unreadable = completion.is_read_error
         if completion.error is None:
             self._is_name_flushed = True
             return
@@ -120,7 +123,9 @@ class CheckpointScheduler:
             self._saving.append(log)
         if ends:
             flush_folder = not self._is_name_flushed
-            self._storage.submit(SaveFlushedEnds(owner="", lane="flush", ends=ends, flush_folder=flush_folder))
+            request = SaveFlushedEnds(owner="", lane="flush", ends=ends, flush_folder=flush_folder)
+            request.accepts_bad_blocks = self._was_unreadable
+            self._storage.submit(request)
 
 
 def _request_checkpoints(logs: list[Log]) -> None:

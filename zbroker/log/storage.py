@@ -113,6 +113,11 @@ def watch_reads(files: Files, on_error: Callable[[str, OSError], None]) -> Files
     return cast("Files", _WatchedFiles(files, on_error))
 
 
+def without_bad_blocks(files: Files) -> Files:
+    """Returns the same files, which raise `ReadFailed` for a read error."""
+    return watch_reads(files, _end_request)
+
+
 def _end_request(path: str, error: OSError) -> None:
     if not path.endswith(file_names.INDEX):  # an index is rebuilt, and nothing is lost with it
         raise ReadFailed(
@@ -193,7 +198,7 @@ class Storage(Protocol):
 def execute(files: Files, request: StorageRequest) -> Completion:
     """Runs a request. Whatever goes wrong becomes the completion's error: the log waits for a completion."""
     if not request.accepts_bad_blocks:
-        files = watch_reads(files, _end_request)
+        files = without_bad_blocks(files)
     try:
         return Completion(request, request.run(files))
     except ReadFailed as error:

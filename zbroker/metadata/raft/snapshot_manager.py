@@ -214,7 +214,7 @@ class SnapshotManager:
             self._adopt()
         elif log.end_offset > log.start_offset:
             self.state = "clearing"
-            log.truncate(self, log.start_offset)
+            log.truncate(self, log.start_offset, keeps_tail=True)
         else:
             self._restart_log()
 

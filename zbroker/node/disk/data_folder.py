@@ -19,6 +19,7 @@ from zbroker._util.flush import flush, flush_folder
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.errors import DataFolderError, ZBrokerError
 from zbroker.log import inventory
+from zbroker.log.storage import ReadFailed, without_bad_blocks
 from zbroker.metadata.rollback_protection import next_token
 from zbroker.node.disk import data_folder_info
 from zbroker.node.disk.data_folder_info import FORMAT, IDENTITY, LOCK, PARTIAL, Identity
@@ -152,7 +153,7 @@ class DataFolder:
             if known.migrating:
                 migration.swap(files)
                 report("migrated")
-        except OSError as error:
+        except (OSError, ReadFailed) as error:
             raise DataFolderError(
                 f"the data folder {self.path} is of the first release, and migrating it failed ({error}); no record "
                 "is lost: remove the cause, and start the node again"
@@ -167,8 +168,8 @@ class DataFolder:
         migration.discard(files)
         migration.check_room(files, self.path)
         try:
-            migration.stage(files, report, clean_shutdown_token=token)
-        except (OSError, ZBrokerError):
+            migration.stage(without_bad_blocks(files), report, clean_shutdown_token=token)
+        except (OSError, ReadFailed, ZBrokerError):
             migration.discard(files)
             raise
         new = Identity(FORMAT, old.node, old.disk_id, __version__, clean=token, migrating=True, open=True)
