@@ -31,6 +31,7 @@ class StubSurroundings:
 
     def __init__(self) -> None:
         self.applied_offset = 5
+        self.allowance = 0
         self.cluster_state = ClusterState()
         self.leader: str | None = "n2"
         self.taken: list[tuple[str, Any, Callable[[ControllerResult], None]]] = []

@@ -87,11 +87,11 @@ class LinearizableReads:
             for read in self._take(lambda waiter: waiter.round > 0):
                 read.on_confirmed(None)
 
-    def on_tick(self, leader: Leader, now: int) -> None:
+    def on_tick(self, leader: Leader, now: int, allowance: int = 0) -> None:
         """About every 100 ms: asks again, since messages may be lost, and refuses what has waited too long."""
         if not self._pending:
             return
-        for read in self._take(lambda waiter: waiter.deadline <= now):
+        for read in self._take(lambda waiter: waiter.deadline + allowance <= now):
             read.on_confirmed(
                 NotReady(f"the in-sync replicas of {self._name} do not confirm that this node still leads it")
             )

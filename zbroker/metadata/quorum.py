@@ -118,6 +118,8 @@ class MetadataQuorum:
         voter: this node's part in elections. It handles the messages of elections.
         overruled_partitions: those whose ISR or leader had changed in records that this node read at its start, and
             that a leader has replaced since. These records may have been committed, and lost by another node's disk.
+        allowance: ms that every wait for another node is longer at present, because nodes are busy.
+        leads_by_allowance: this node leads, and would have stepped down without the allowance.
         error: the error that ended in the state `failed`.
     """
 
@@ -144,6 +146,8 @@ class MetadataQuorum:
         self.uncommitted_state: ClusterState | None = None
         self.cluster_clock = ClusterClock()
         self.error: ZBrokerError | None = None
+        self.allowance = 0
+        self.leads_by_allowance = False
         self._transport = transport
         self._election_timeout = settings.timeout
         self._pending_decisions: deque[tuple[int, int, OnCommit]] = deque()
@@ -233,7 +237,7 @@ class MetadataQuorum:
         leader = self.replica.leader
         if not self.is_controller or leader is None or self._unapplied.voters is not None:
             return []
-        heard_since = self._now - self._election_timeout
+        heard_since = self._now - self._election_timeout - self.allowance
         return [self.node] + [
             node
             for node, follower in leader.followers.items()
@@ -284,6 +288,13 @@ class MetadataQuorum:
         self.voter_set.peers = {node: start for node, start in peers.items() if node != self.node}
         if self.replica.leader_and_isr is not None:
             self._apply_leadership()
+
+    def set_allowance(self, allowance: int) -> None:
+        """Sets how many ms longer this node waits for the others."""
+        self.allowance = allowance
+        self._throttle.allowance = allowance
+        if self.voter.election is not None:
+            self.voter.election.allowance = allowance
 
     def set_disk_usable(self, *, usable: bool, now: int) -> None:
         """Notes whether this node's disk works. If not, the node cannot save votes, and another voter should lead.
@@ -539,6 +550,8 @@ class MetadataQuorum:
             self._heartbeat_at = now
             leader.heartbeat(now)
             since = now - self._election_timeout
+            self.leads_by_allowance = since > self._leader_since and not leader.heard_majority_since(since)
+            since -= self.allowance
             if since > self._leader_since and not leader.heard_majority_since(since):
                 election.on_quorum_lost(now)
         self.replica.on_tick(now)
@@ -597,6 +610,7 @@ class MetadataQuorum:
             self._fail(error)
             return
         self.state = "following"
+        election.allowance = self.allowance
         self._read_at_start = log.end_offset
         self.cluster_clock.continue_from(self.cluster_state.run_time, self._now)
         self._update_voters()
@@ -660,6 +674,7 @@ class MetadataQuorum:
         self.state = "following"
         self.uncommitted_state = self._snapshot_sender = None
         self._leadership_transfer.stop()
+        self.leads_by_allowance = False
         self._no_op_end = -1
         waiting, self._pending_decisions = self._pending_decisions, deque()
         unknown = NotReady("the controller changed before this was committed", outcome_unknown=True)

@@ -349,3 +349,17 @@ def test_epochs_go_on_where_one_was_named_that_is_as_large_as_may_be() -> None:
     assert election.epoch == MAX_PLAUSIBLE_EPOCH
     election.on_vote_request("b", ask(MAX_PLAUSIBLE_EPOCH + MAX_EPOCHS_AHEAD), 1)
     assert around.saved() == [("b", VoteReply(epoch=MAX_PLAUSIBLE_EPOCH + MAX_EPOCHS_AHEAD, granted=True))]
+
+
+def test_elections_back_off_until_there_is_a_leader() -> None:
+    election, around = voter(VoteState(1))
+    waits = []
+    for epoch in range(2, 9):
+        now = election.due
+        election.on_tick(now)
+        election.on_vote("b", VoteReply(epoch=epoch, granted=True, pre_vote=True), now)
+        around.saved()
+        waits.append(election.due - now)
+    assert waits == [1250, 1250, 1250, 2500, 5000, 10_000, 10_000]
+    election.on_leader_heard("b", 8, now)
+    assert election.due - now == 1250

@@ -98,7 +98,7 @@ class ControllerChannel:
         """Asks the controller; `on_result` hears of the answer once it holds here.
 
         Args:
-            timeout: ms after which the outcome is unknown; None waits for as long as it takes.
+            timeout: ms, besides the allowance, after which the outcome is unknown; None waits for as long as it takes.
             spares_reserve: the request may not use the administrators' reserve of a limit.
         """
         self._now = now
@@ -178,14 +178,15 @@ class ControllerChannel:
         """About every 100 ms."""
         self._now, self._wall = now, wall
         pause = RETRY_MS * (1 + len(self._pending) // BACKLOG)
+        allowance = self._peers.allowance
         for pending in list(self._pending.values()):
-            if pending.deadline is not None and now >= pending.deadline:
+            if pending.deadline is not None and now >= pending.deadline + allowance:
                 del self._pending[pending.number]
                 why = pending.retry_reason or "the controller did not answer in time"
                 pending.on_result(ControllerResult(0, error=NotReady(why, outcome_unknown=True)))
             elif pending.result is None and now - pending.sent_at >= pause:
                 self._send(pending)
-            elif pending.result is not None and now - pending.result_at >= APPLY_TIMEOUT_MS:
+            elif pending.result is not None and now - pending.result_at >= APPLY_TIMEOUT_MS + allowance:
                 pending.result = None
                 self._send(pending)
 

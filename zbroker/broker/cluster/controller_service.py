@@ -10,6 +10,8 @@ Evidence of death, either is enough:
 - gone: a majority of the voters, this node among them or not, says that the node's own port refuses its connects;
 - silent: this node has led for a session timeout, and has not heard the other for one. The controller before it needs
   less: a majority had not heard it for an election timeout when it voted for another.
+
+While nodes are busy, these times are longer by the allowance (`pauses`).
 """
 
 from __future__ import annotations
@@ -159,6 +161,10 @@ class ControllerService:
     def _draft(self) -> ClusterState | None:
         """The metadata with all that is proposed; None unless this node is the controller, and ready."""
         return self._quorum.uncommitted_state if self._quorum.is_controller else None
+
+    @property
+    def _session_timeout(self) -> int:
+        return self._settings.session_timeout + self._peers.allowance
 
     # Requests ---
 
@@ -333,7 +339,8 @@ class ControllerService:
         self._next_comparison = now + COMPARISON_MS
         starts = [(name, node.incarnation) for name, node in draft.nodes.items() if draft.is_up(name)]
         self._up_since = {start: self._up_since.get(start, now) for start in starts}
-        up_for = {name: now - since for (name, _), since in self._up_since.items()}
+        allowance = self._peers.allowance
+        up_for = {name: max(0, now - since - allowance) for (name, _), since in self._up_since.items()}
         lacks_voter = not draft.voters.keys() <= {self._settings.node, *self._peers.alive()}
         self._propose(draft, log_comparison.elect_leaders(draft, up_for, lacks_voter=lacks_voter))
 
@@ -374,6 +381,7 @@ class ControllerService:
         draft = self._draft
         if draft is None:
             return
+        counts_for = CONNECTIONS_REFUSED_MS + self._peers.allowance
         for node in sorted(self._refused_connections):
             reports = self._refused_connections[node]
             registered = draft.nodes.get(node)
@@ -382,7 +390,7 @@ class ControllerService:
             reporters = [
                 reporter
                 for reporter, (incarnation, at) in reports.items()
-                if incarnation == registered.incarnation and self._now - at <= CONNECTIONS_REFUSED_MS
+                if incarnation == registered.incarnation and self._now - at <= counts_for
             ]
             if is_majority(reporters, list(draft.voters)):
                 first_report = min(reports[reporter][1] for reporter in reporters)
@@ -396,7 +404,7 @@ class ControllerService:
             since = controller_since if heard is None else max(heard, controller_since)
             if heard is None and node == self._previous_controller:
                 since -= self._settings.election_timeout
-            if self._now - since > self._settings.session_timeout:
+            if self._now - since > self._session_timeout:
                 self._fence(draft, node, "silent", since)
 
     def _fence(self, draft: ClusterState, node: str, reason: partition_leaders.Reason, since: int) -> None:
@@ -517,7 +525,7 @@ class ControllerService:
 
     def change_voters(self, draft: ClusterState, _node: str, request: ChangeVoters) -> Sequence[MetadataRecord]:
         """Changes the voters. What a link remembers of the disk of a node that is gone does not count."""
-        quorum, since = self._quorum, self._now - self._settings.session_timeout
+        quorum, since = self._quorum, self._now - self._session_timeout
         disks = {
             node: disk
             for node, disk in quorum.voter_set.disk_ids.items()

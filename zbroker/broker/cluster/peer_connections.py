@@ -79,6 +79,7 @@ class PeerConnection(msgspec.Struct):
         cluster: its cluster's id, empty where it has none.
         knows_this_incarnation: it knows this node's incarnation.
         refuses_connections: its port refused this node's last connect.
+        has_ended: its port has refused a connect since its last handshake, so it is not merely slow.
         heard_at: when it last sent anything but a handshake; ms, monotonic.
         silence: since its last message or handshake; ms in which this node ran.
         handshake_at: when it was last sent a handshake; ms, monotonic.
@@ -89,6 +90,7 @@ class PeerConnection(msgspec.Struct):
     cluster: str = ""
     knows_this_incarnation: bool = False
     refuses_connections: bool = False
+    has_ended: bool = False
     heard_at: int = -1_000_000
     silence: int = 0
     handshake_at: int = -1_000_000
@@ -106,6 +108,7 @@ class PeerConnections:
         cluster: this node's cluster id, empty before it has one.
         lacks_first_voters: this disk does not know the initial voters.
         is_open: messages are sent and accepted.
+        allowance: ms that every wait for a peer is longer at present; see `pauses`.
         dropped: what was dropped, by reason.
         findings: what this node finds wrong with itself, for the others to know.
         topic_count: how many the cluster has, -1 before that is known; for nodes of other clusters to know.
@@ -126,6 +129,7 @@ class PeerConnections:
             identity: what is known of this node's disk and name, and of other disks; asked once this is open.
         """
         self.is_open = False
+        self.allowance = 0
         self.cluster = ""
         self.lacks_first_voters = True
         self.dropped: Counter[str] = Counter()
@@ -280,6 +284,7 @@ class PeerConnections:
         peer.incarnation = envelope.incarnation
         peer.handshake, peer.cluster = handshake, envelope.cluster
         peer.refuses_connections = False
+        peer.has_ended = False
         peer.silence = 0
         peer.knows_this_incarnation = peer.knows_this_incarnation or handshake.peer_incarnation == settings.incarnation
         if not peer.knows_this_incarnation or was[1] != peer.incarnation:
@@ -309,7 +314,8 @@ class PeerConnections:
         return self._is_alive(peer)
 
     def _is_alive(self, peer: PeerConnection) -> bool:
-        return peer.linked and not peer.refuses_connections and peer.silence < SILENT_MS
+        allowance = 0 if peer.has_ended else self.allowance
+        return peer.linked and not peer.refuses_connections and peer.silence < SILENT_MS + allowance
 
     def _refuse_rolled_back(self, name: str, peer: PeerConnection, incarnation: int, handshake: Handshake) -> None:
         """A peer's disk is rolled back. It is told which token it lacks, and the link stays as it was."""
@@ -343,6 +349,7 @@ class PeerConnections:
         if peer is not None:
             peer.refuses_connections = event == "gone"
             if peer.refuses_connections:
+                peer.has_ended = True
                 peer.heard_at = -1_000_000
                 peer.silence = SILENT_MS  # silent until its next message
             if event == "up" and not peer.linked:

@@ -94,7 +94,9 @@ class GroupService(CoordinatorService[GroupShard]):
         self._refresh_catalog()
         requester = Requester(to)
         if isinstance(request, GroupHeartbeat):
-            request.max_wait = min(request.max_wait, self._settings.wait_max)
+            # A member's own count of its session runs on while nodes pause, so then only the next tick is awaited.
+            wait_max = 1 if self._quorum.allowance else self._settings.wait_max
+            request.max_wait = min(request.max_wait, wait_max)
         if isinstance(request, CommitOffsets | FetchOffsets) and not offsets.are_topics_known(request, self._catalog):
             self._handle_when_caught_up(to, request, now, wall)
         else:

@@ -255,7 +255,7 @@ class ReplicatedState:
         """Refuses the answers that can no longer be committed, and those that have waited for too long."""
         while self._delayed:
             error = self.append_error()
-            if error is None and self._delayed[0].deadline <= now:
+            if error is None and self._delayed[0].deadline + self._partition.allowance() <= now:
                 error = RequestTimedOut(f"the replicas of {self._partition.name} did not answer in time")
             if error is None:
                 return

@@ -106,6 +106,14 @@ class Readiness:
         is_alive = leader == self._settings.node or leader in self._peers.alive()
         return leader if is_alive else None
 
+    def controller_for_clients(self) -> str | None:
+        """Returns the controller that clients are told of.
+
+        A client takes the cluster for rolled back if a node keeps calling itself the controller with old metadata. So
+        a deposed controller must stop that after an election timeout, however long its allowance lets it lead.
+        """
+        return None if self._quorum.leads_by_allowance else self.live_controller()
+
     def is_alive(self, node: str, now: int) -> bool:
         """Whether clients are told that a node is up.
 
@@ -118,7 +126,8 @@ class Readiness:
         peer = self._peers.by_name.get(node)
         if peer is None or (peer.linked and peer.silence < SILENT_MS) or self.live_controller() is None:
             return True
-        return min(now - self.controller_changed_at, peer.silence - SILENT_MS) > 2 * self._settings.session_timeout
+        session_timeout = self._settings.session_timeout + self._peers.allowance
+        return min(now - self.controller_changed_at, peer.silence - SILENT_MS) > 2 * session_timeout
 
     def _waiting_for_controller(self, waited: int) -> str:
         """Why there is no controller, as far as this node knows."""

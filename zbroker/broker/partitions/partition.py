@@ -163,6 +163,7 @@ class Partition:
         ingest_meter: the records and bytes taken in as a leader.
         cluster_clock: how long the cluster has been running, which says how old records are.
         clock: monotonic µs, where the time that is passed along is too coarse.
+        allowance: returns the ms that a wait for other nodes is longer at present.
         watermarks: where the committed records ended some time ago.
         recent_keys: the keys at the log's end; None until a conditional write has asked for them.
         version: of the partition's metadata, as they were last applied here.
@@ -193,6 +194,7 @@ class Partition:
         memory_quota: MemoryQuota,
         cluster_clock: ClusterClock,
         clock: Callable[[], int],
+        allowance: Callable[[], int],
         on_woken: Callable[[Partition], None],
         when_caught_up: Callable[[OnConfirmed, int], None],
     ) -> None:
@@ -208,6 +210,7 @@ class Partition:
         self.cluster_clock = cluster_clock
         self._when_caught_up = when_caught_up
         self.clock = clock
+        self.allowance = allowance
         self.watermarks = WatermarkHistory()
         self.recent_keys: RecentKeys | None = None
         self.settings = settings
@@ -656,7 +659,7 @@ class Partition:
         if self.transaction_purgatory.waiting:
             silent = NotReady("the transaction's coordinator did not answer in the time asked; try again")
             self.transaction_purgatory.refuse(silent, now)
-        self._linearizable_reads.on_tick(leader, now)
+        self._linearizable_reads.on_tick(leader, now, self.allowance())
 
     def wake(self, now: int) -> None:
         """Something happens. To a partition at rest it happens as if it had been told the time until now."""

@@ -234,7 +234,7 @@ class ReplicaManager:
             send=self.bundler.send_append, answer=self.bundler.send_reply,
             catch_up_throttles=self._catch_up_throttle, report=self._report, memory_quota=self.memory_quota,
             cluster_clock=self._quorum.cluster_clock, clock=self._clock, on_woken=self._scheduler.wake,
-            when_caught_up=self._controller_channel.when_caught_up,
+            when_caught_up=self._controller_channel.when_caught_up, allowance=lambda: self._quorum.allowance,
         )  # fmt: skip
         if topic.name in (GROUPS_TOPIC, QUEUES_TOPIC, TRANSACTIONS_TOPIC):
             self._attach(partition)
@@ -360,6 +360,7 @@ class ReplicaManager:
         self.fetch_quota.on_tick()
         self.floors.on_tick(now)
         for throttle in self._catch_up_throttles.values():
+            throttle.allowance = self._quorum.allowance
             throttle.wake_waiting()
         for partition in self._scheduler.due_for_tick(now):
             before = partition.state

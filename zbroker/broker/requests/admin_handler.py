@@ -241,7 +241,7 @@ class AdminHandler:
         racks = state.racks()
         reply = messages.MetadataReply(
             cluster_id=state.cluster_id or "", cluster_name=state.cluster_name, origin=state.origin,
-            metadata_offset=self._quorum.version, controller=self._readiness.live_controller(), topics=topics,
+            metadata_offset=self._quorum.version, controller=self._readiness.controller_for_clients(), topics=topics,
             nodes=[
                 _describe_node(state, node, racks[name], alive=self._readiness.is_alive(name, now))
                 for name, node in state.nodes.items()

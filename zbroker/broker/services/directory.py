@@ -24,6 +24,7 @@ from zbroker.protocol.peer_messages import DeclaredService, ServiceGrant, Servic
 REPEAT_MS = 1000
 """How often an unchanged report or grant is sent again."""
 LEASE_MS = 10_000
+"""How long a grant holds, besides the allowance. It ends a second copy; it does not prevent one."""
 SETTLE_MS = 60_000
 """How long a node is available before it takes services from other nodes."""
 HICCUP_MS = 1500
@@ -103,6 +104,9 @@ class ServiceDirectory:
         self._stopped_since: dict[str, int] = {}
         self._started_at: int | None = None
         self._hand_over_at: int | None = None
+        self._granted: Collection[str] = ()
+        self._granted_at = 0
+        self._lease_allowance = 0
 
     # Messages ---
 
@@ -111,8 +115,19 @@ class ServiceDirectory:
         if isinstance(message, ServiceReport):
             self._reports[sender] = message
             self._incarnations[sender] = incarnation
-        elif sender == self._quorum.leader and self.host is not None:
-            self.host.grant(message.services, now + LEASE_MS)
+        elif sender == self._quorum.leader:
+            self._granted = message.services
+            self._granted_at = now
+            self._set_lease()
+
+    def _set_lease(self) -> None:
+        self._lease_allowance = self._peers.allowance
+        if self.host is not None:
+            self.host.grant(self._granted, self._lease_end)
+
+    @property
+    def _lease_end(self) -> int:
+        return self._granted_at + LEASE_MS + self._lease_allowance
 
     def on_tick(self, now: int) -> None:
         """Sends this node's report and the controller's grants, if they have changed or are due."""
@@ -121,6 +136,8 @@ class ServiceDirectory:
         if self.host is None:
             return
         node = self._settings.node
+        if self._granted and now < self._lease_end and self._lease_allowance != self._peers.allowance:
+            self._set_lease()  # the next grant may be two pauses away
         own = self.host.report()
         if not (own.services or self._reports):
             return
@@ -170,7 +187,7 @@ class ServiceDirectory:
         """Returns the nodes that are up, or have only just fallen silent."""
         for node in self._reports:
             if self._is_up(node):
-                self._present_until[node] = now + HICCUP_MS
+                self._present_until[node] = now + HICCUP_MS + self._peers.allowance
             elif self._quorum.cluster_state.fenced.get(node) != "silent":
                 self._present_until.pop(node, None)
         return sorted(node for node, until in self._present_until.items() if now < until)

@@ -100,6 +100,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         first_release: nodes that still run the first release.
         limit_reached: another system limit that keeps a log from being written; empty if there is none.
         disk_stalled: whether writes do not finish.
+        busy_nodes: the nodes that it has lately seen pause again and again, perhaps itself.
         disk_free: free bytes on the disk; None if that is not known.
         disk_full_in: ms until the disk is full at the present rate; None if it is not filling up.
         disk_used: bytes of records on the disk; only known while the disk fills up.
@@ -126,6 +127,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     first_release: list[str] = []
     limit_reached: str = ""
     disk_stalled: bool = False
+    busy_nodes: list[str] = []
     disk_free: int | None = None
     disk_full_in: int | None = None
     disk_used: int = 0
@@ -246,6 +248,16 @@ def disk_stalled(facts: NodeFacts) -> Iterator[Problem]:
         yield Problem(
             facts.node,
             f"the disk of {facts.node} does not answer: nothing can be written there, and others lead what they can",
+        )
+
+
+def node_busy(facts: NodeFacts) -> Iterator[Problem]:
+    """Yields the nodes for which the timeouts have grown."""
+    for node in facts.busy_nodes:
+        yield Problem(
+            node,
+            f"{node} keeps pausing, so timeouts have grown, and a fail-over takes longer; check its machine's load, "
+            "memory and network",
         )
 
 

@@ -10,6 +10,7 @@ follower  silence for the election timeout                 prospect  asks for pr
 follower  the leader's port refuses connects               prospect  asks for pre-votes, at once or after a short pause
 prospect  a majority of pre-votes                          candidate begins an epoch, votes for itself, asks for votes
 prospect  no majority in time                              prospect  asks again, after a random pause
+prospect  a better prospect asks, while nodes are busy     follower  gives way, so that the votes are not split
 candidate a majority of votes                              leader    leads the epoch
 candidate no majority in time                              prospect  asks for pre-votes
 any       an append of the present epoch                   follower  follows the sender
@@ -23,6 +24,9 @@ offset). While a voter hears from a leader, it gives neither votes nor pre-votes
 the leader cannot depose it. There are two exceptions. A voter whose connect to the leader's port was refused may vote
 at once, because the leader's process has ended. And all voters may vote for a candidate that the leader itself has
 asked to stand. After an unclean stop, a voter's `RestartCheck` has to allow each vote, also the vote for itself.
+
+**Slow voters.** Every wait for a leader or for votes is longer by the `allowance`. And after three epochs in a row
+without a leader, each doubles the timeout, up to `BACKOFF_MAX` times: votes may take longer than one timeout.
 
 **Voters** may change at any time (`set_voters`). A voter gives its vote to any candidate, even to one that is not a
 voter as far as it knows, because the candidate's log may be newer. The candidate knows whose votes count (Ongaro's
@@ -53,6 +57,8 @@ FIRST_ELECTION_MS = 50
 """The election timeout of the first voter in a cluster that never had a leader."""
 PRE_VOTE_RETRY_MS = 15
 """The pause between pre-votes once the leader's process has ended. Other voters may notice the end a moment later."""
+BACKOFF_MAX = 8
+"""How many times as long the election timeout gets while elections fail."""
 
 
 MAX_PLAUSIBLE_EPOCH = 2**30
@@ -97,6 +103,7 @@ class Election:
         state: see the module.
         voters: the names of the voters.
         on_change: called after every change of epoch, leader or state.
+        allowance: ms that this voter waits longer at present, because nodes are busy.
         restart_check: set after an unclean stop, for as long as this voter does not rely on its own log.
         may_lack_records: that check has ended without the other voters, and this voter has not led since.
     """
@@ -131,6 +138,9 @@ class Election:
         self.on_change = on_change
         self.restart_check: RestartCheck | None = None
         self.may_lack_records = False
+        self.allowance = 0
+        self._leaderless_epochs = 0
+        self._pre_votes_since = now
         self._vote_state = vote_state
         self._saved_vote_state = vote_state
         self._saving = False
@@ -152,7 +162,10 @@ class Election:
     @property
     def due(self) -> int | None:
         """When to call `on_tick`, monotonic ms."""
-        return None if self.state == "leader" or not self._may_lead else self._election_at
+        if self.state == "leader" or not self._may_lead:
+            return None
+        is_hurried = self.state == "prospect" or self.leader in self._refusing_nodes or len(self.voters) == 1
+        return self._election_at if is_hurried else self._election_at + self.allowance
 
     def set_voters(self, voters: Sequence[str], *, may_lead: bool, may_vote: bool, now: int) -> None:
         """Sets the voters.
@@ -185,6 +198,8 @@ class Election:
         if self.restart_check is not None:
             self.restart_check.on_vote_request(sender, request, self.voters, now)
         if request.pre_vote:
+            if sender == self.leader and request.epoch > self._vote_state.epoch and self.allowance:
+                self.leader = None  # it has stepped down, and is not merely slow
             willing = (
                 request.epoch > self._vote_state.epoch
                 and not self._is_leader_protected()
@@ -192,6 +207,8 @@ class Election:
             )
             epoch = request.epoch if willing else self._vote_state.epoch
             self._io.send(sender, VoteReply(epoch=epoch, granted=willing, pre_vote=True))
+            if willing and self.allowance:
+                self._give_way(sender, request)
             return
         protected = self._is_leader_protected() and not request.leadership_transfer
         if protected and request.epoch > self._vote_state.epoch:
@@ -248,6 +265,7 @@ class Election:
             return False
         self._leader_heard_at = now
         self._refusing_nodes.discard(sender)
+        self._leaderless_epochs = 0
         self._election_at = now + self._random_timeout()
         if epoch > self._vote_state.epoch:
             self._step_down(VoteState(epoch), sender)
@@ -289,7 +307,7 @@ class Election:
         self._now = now
         if self._vote_state != self._saved_vote_state and not self._saving:
             self._save_vote_state()  # the disk was full
-        if self.restart_check is not None and self.restart_check.is_overdue(now):
+        if self.restart_check is not None and self.restart_check.is_overdue(now - self.allowance):
             self.restart_check = None
             self.may_lack_records = True
         due = self.due
@@ -302,7 +320,7 @@ class Election:
         if self.state == "leader":
             self.state = "follower"
             self.leader = None
-            self._election_at = now + self._random_timeout()
+            self._election_at = now + self._random_timeout() - self.allowance  # there is no leader to wait for
             self.on_change()
 
     def on_saved(self, vote_state: VoteState) -> None:
@@ -325,16 +343,29 @@ class Election:
 
     def _start_pre_vote(self) -> None:
         """Asks all voters for pre-votes."""
+        if self.state != "prospect" or self._now >= self._pre_votes_since + self.allowance:
+            self._votes_granted = {self.node}  # not at each repetition, since busy voters answer at different times
+            self._pre_votes_since = self._now
         self.state = "prospect"
         known_gone = self.leader in self._refusing_nodes
         if not known_gone:
             self.leader = None
-        self._votes_granted = {self.node}
         self._election_at = self._now + (PRE_VOTE_RETRY_MS if known_gone else self._random_timeout() // 2)
-        if is_majority(self._votes_granted, self.voters):
+        if is_majority([self.node], self.voters):
             self._become_candidate()
             return
         self._send_vote_requests(self._vote_state.epoch + 1, pre=True)
+
+    def _give_way(self, other: str, request: VoteRequest) -> None:
+        """Leaves the election to a prospect with a longer log, or with an equal log and an earlier name.
+
+        Random timeouts do not keep voters apart whose messages wait for seconds.
+        """
+        is_better = (request.last_epoch, request.log_end) > self._io.log_position() or other < self.node
+        if is_better and self.state == "prospect":
+            self.state = "follower"
+            self.leader = None
+            self._election_at = self._now + self._random_timeout()
 
     def _become_candidate(self, *, by_transfer: bool = False) -> None:
         """Begins a new epoch with a vote for itself. The requests for votes wait until this is on disk."""
@@ -358,6 +389,7 @@ class Election:
             self.state = "leader"
             self.leader = self.node
             self._refusing_nodes.clear()
+            self._leaderless_epochs = 0
             self.restart_check = None
             self.on_change()
 
@@ -383,7 +415,7 @@ class Election:
             return True
         if self._now < self._protects_until and self.leader is None and not self._refusing_nodes:
             return True  # this voter may have answered a leader just before its restart
-        heard = self._now - self._leader_heard_at < self._settings.timeout
+        heard = self._now - self._leader_heard_at < self._settings.timeout + self.allowance
         return heard and self.leader is not None and self.leader not in self._refusing_nodes
 
     def _is_log_up_to_date(self, request: VoteRequest) -> bool:
@@ -405,6 +437,8 @@ class Election:
         self.on_change()
 
     def _set_vote_state(self, vote_state: VoteState) -> None:
+        if vote_state.epoch > self._vote_state.epoch and self.leader is None:
+            self._leaderless_epochs += 1
         self._vote_state = vote_state
         if not self._saving:
             self._save_vote_state()
@@ -423,4 +457,6 @@ class Election:
     def _random_timeout(self) -> int:
         if self._vote_state.epoch < 0 and self.voters[:1] == [self.node]:
             return FIRST_ELECTION_MS  # the cluster never had a leader, so there is none to wait for
-        return self._settings.timeout + int(self._settings.timeout * self._io.random() / 2)
+        doublings = max(0, self._leaderless_epochs - 2)
+        timeout = self._settings.timeout * min(1 << doublings, BACKOFF_MAX)
+        return timeout + int(timeout * self._io.random() / 2)

@@ -79,6 +79,7 @@ class NodeMetrics(msgspec.Struct, frozen=True):
     transactions: int = 0
     oldest_transaction: int = 0
     services: tuple[ServiceCopy, ...] = ()
+    allowance: int = 0
 
     @property
     def healthy(self) -> bool:
@@ -106,6 +107,10 @@ NODE_METRICS: dict[str, tuple[str, Callable[[NodeMetrics], float | None]]] = {
     ),
     "resident_memory_bytes": ("memory of the node's process", lambda _: resident_bytes()),
     "controller": ("1 while the node is the controller", lambda node: node.controller),
+    "timeout_allowance_seconds": (
+        "how much longer the node waits for others, because nodes have paused",
+        lambda node: node.allowance / 1000,
+    ),
     "controller_epoch": ("epoch of the controller's election", lambda node: node.epoch),
     "metadata_applied": ("offset up to which the metadata log is applied", lambda node: node.metadata_applied),
     "leaderless_partitions": ("partitions of the cluster without a leader", lambda node: node.leaderless),
@@ -242,6 +247,7 @@ def collect(broker: Broker, sockets: ZmqListener, links: ZmqPeerTransport) -> No
         metadata_applied=broker.quorum.applied_offset,
         peers={name: peer.linked for name, peer in sorted(broker.peers.by_name.items())},
         disk_full=own_findings.disk_full, refuses=bool(own_findings.limit_reached), stalled=broker.disk_stalls.seconds,
+        allowance=broker.pauses.allowance,
         disk_free=own_findings.disk_free, disk_full_in=own_findings.disk_full_in,
         leaderless=sum(state.leader is None for topic in metadata.topics.values() for state in topic.partitions),
         nodes_down=sum(not metadata.is_up(node) for node in metadata.nodes),

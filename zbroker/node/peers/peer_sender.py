@@ -17,8 +17,8 @@ import zmq
 
 from zbroker._util.dns import is_numeric
 from zbroker._util.zmq_calls import MORE, NOBLOCK, send
+from zbroker.broker.cluster.pauses import ALLOWANCE_MAX_MS
 from zbroker.broker.interfaces import KEY_ADVICE
-from zbroker.node.listeners.zap import HANDSHAKE_MS
 from zbroker.node.listeners.zeromq import COPY_MAX
 from zbroker.node.peers.failure_detector import FailureDetector, PeerEvent, Probe
 from zbroker.node.peers.peer_address import PeerAddress
@@ -37,8 +37,12 @@ QUEUE_MAX = 1000
 RECONNECT_MS, RECONNECT_MAX_MS = 20, 200
 CONNECT_TIMEOUT_MS = 1000
 """How long a TCP connect may take. Without this limit, the system would retry ever more slowly, for minutes."""
-HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS, HEARTBEAT_TTL_MS = 1000, 3000, 10_000
-"""ZMTP's heartbeats: they close connections to and from machines that vanished without closing them."""
+UNACKNOWLEDGED_MS = 3000
+"""How long TCP waits for a machine that may have vanished. A busy machine's kernel answers while its node does not."""
+HANDSHAKE_MS = 10_000 + ALLOWANCE_MAX_MS
+"""How long a peer's process has for a handshake. libzmq cannot change a connection's limits when nodes become busy."""
+HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS, HEARTBEAT_TTL_MS = 1000, 3000 + ALLOWANCE_MAX_MS, 10_000 + ALLOWANCE_MAX_MS
+"""ZMTP's heartbeats: they give TCP something to acknowledge, and close the dead connections that it does not notice."""
 RESOLVE_MS = 2000
 """How often the peer's name is resolved while the peer is not linked."""
 
@@ -118,7 +122,7 @@ class PeerSender:
         if chosen != self.address:
             self.set_address(chosen)
 
-    def send(self, lane: Lane, frames: Sequence[Buffer]) -> bool:
+    def send(self, lane: Lane, frames: Sequence[Buffer], allowance: int = 0) -> bool:
         """Sends a message, whose frames must not change afterwards. Returns False if the lane has no room for it."""
         push = self._pushes[lane]
         last = len(frames) - 1
@@ -131,16 +135,16 @@ class PeerSender:
                     push.send(_received_frame(frame) or frame, flags, copy=False)
             except zmq.Again:
                 if number == 0:
-                    self._on_stuck(lane)
+                    self._on_stuck(lane, STUCK_S + allowance / 1000)
                     return False
                 # The connection was lost within the message. libzmq drops the rest, but must be given all frames.
         if self._stuck_since:
             self._stuck_since.pop(lane, None)
         return True
 
-    def _on_stuck(self, lane: Lane) -> None:
+    def _on_stuck(self, lane: Lane, limit_s: float) -> None:
         now = time.monotonic()
-        if self._key is not None and self._connected_host and now > self._stuck_since.setdefault(lane, now) + STUCK_S:
+        if self._key is not None and self._connected_host and now > self._stuck_since.setdefault(lane, now) + limit_s:
             self._connect(self._connected_host)
 
     def close(self, linger_ms: int) -> None:
@@ -331,6 +335,11 @@ def _open_push(context: zmq.Context[zmq.Socket[bytes]]) -> zmq.Socket[bytes]:
     push.set(zmq.RECONNECT_IVL, RECONNECT_MS)
     push.set(zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS)
     push.set(zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS)
+    push.set(zmq.TCP_MAXRT, UNACKNOWLEDGED_MS)
+    # A handshake has no heartbeats, and the peer's machine may vanish during it.
+    push.set(zmq.TCP_KEEPALIVE, 1)
+    push.set(zmq.TCP_KEEPALIVE_IDLE, 2)
+    push.set(zmq.TCP_KEEPALIVE_INTVL, 1)
     push.set(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
     push.set(zmq.HEARTBEAT_IVL, HEARTBEAT_MS)
     push.set(zmq.HEARTBEAT_TIMEOUT, HEARTBEAT_TIMEOUT_MS)

@@ -21,9 +21,9 @@ from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll
 from zbroker.node.limits import descriptors
 from zbroker.node.listeners import bind_address
 from zbroker.node.listeners.acceptor import attach
-from zbroker.node.listeners.zap import HANDSHAKE_MS, PEERS
+from zbroker.node.listeners.zap import PEERS
 from zbroker.node.listeners.zeromq import SMALL_FRAME
-from zbroker.node.peers.peer_sender import LANES, PORT_OFFSETS, Lane, PeerSender
+from zbroker.node.peers.peer_sender import HANDSHAKE_MS, LANES, PORT_OFFSETS, Lane, PeerSender
 from zbroker.node.peers.resolver import Resolver
 from zbroker.protocol.batch import FLUSH_MARK_AT, MAGIC, Buffer, crc32c
 from zbroker.protocol.frames import Frame
@@ -45,6 +45,7 @@ class ZmqPeerTransport:
     and calls `receive` for each lane that is readable.
 
     Attributes:
+        allowance: the broker's allowance for busy nodes, ms.
         counters: how much was dropped, by reason.
         due: when to call `on_tick`, monotonic ms; None if nothing is due.
         pulls: the socket that receives each lane's messages; `reopen` replaces them.
@@ -74,6 +75,7 @@ class ZmqPeerTransport:
         Raises:
             AddressInUse: one of the ports is taken, or the address does not belong to this machine.
         """
+        self.allowance = 0
         self.counters: Counter[str] = Counter()
         self.due: int | None = None
         self.to_poll: set[zmq.Socket[bytes]] = set()
@@ -177,7 +179,7 @@ class ZmqPeerTransport:
         peer = self._peers.get(node)
         if self._key is not None:
             frames = [*frames, _checksum(frames)]
-        if peer is None or not peer.send(lane, frames):
+        if peer is None or not peer.send(lane, frames, self.allowance):
             self.counters[f"{lane}_messages_dropped"] += 1
 
     def receive(self, lane: Literal["control", "data"], limit: int, until_ns: float = inf) -> Iterator[list[Frame]]:
