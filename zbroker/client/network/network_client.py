@@ -16,6 +16,8 @@ cancelled                     `on_complete` is not called
 **A slow link is not a dead one.** A request may wait behind large batches, and its answer behind other answers. So its
 timeout counts from the last progress of its connection (`link_progress`). That ends when the node answers a request
 that was sent after the first deadline: the link has then carried all that was ahead, and the answer is really missing.
+
+**Nor is a slow node.** A node that keeps answering late gets more time for each request (`slow_nodes`).
 """
 
 from __future__ import annotations
@@ -29,6 +31,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from zbroker.client.network.node_features import has_feature, too_old
+from zbroker.client.network.slow_nodes import SlowNodes
 from zbroker.errors import InternalError, RequestTimedOut, ServersUnreachable, ZBrokerError
 from zbroker.protocol.frames import body_crc, encode, from_error_reply
 from zbroker.protocol.messages import ErrorReply, Hello, HelloReply, Message, Produce, ProduceIf, Reply, RestoreRecords
@@ -63,7 +66,7 @@ class InFlightRequest(msgspec.Struct, eq=False):
 
     @property
     def is_late(self) -> bool:
-        """Whether its first deadline has passed, and it still waits because the link is slow."""
+        """Whether its first deadline has passed, and it still waits because the link or the node is slow."""
         return self.last_id_when_due > 0
 
 
@@ -131,6 +134,7 @@ class NetworkClient:
         """Asked, with the time, when a request to a node is overdue."""
         self._answered_ids: dict[Address, int] = {}
         """The id of each node's last answer."""
+        self._slow_nodes = SlowNodes()
         self._deadlines: list[tuple[float, int]] = []
         self.disconnects = 0
         """How many connections were lost after a node had answered. Only then can it have an old disk image."""
@@ -201,6 +205,7 @@ class NetworkClient:
 
     def on_reply(self, address: Address, reply: Reply, body: Body, now: float) -> None:
         """A reply arrived. It is dropped if its request was cancelled or has failed."""
+        self._slow_nodes.on_heard(address, now)
         if isinstance(reply, HelloReply) and reply.id == 0:
             self.connected[address] = reply
             self.hellos[address] = reply
@@ -233,6 +238,7 @@ class NetworkClient:
 
     def on_disconnect(self, address: Address, reason: str, now: float) -> None:
         """The connection to a node is lost: its requests fail."""
+        self._slow_nodes.forget(address)
         self.first_asked_at.pop(address, None)
         self._count_disconnect(address)
         self._fail_requests(address, lambda: ServersUnreachable(f"{address}: {reason}", outcome_unknown=True), now)
@@ -283,11 +289,16 @@ class NetworkClient:
         return progress.sent_at if unanswered_bytes >= SLOW_UPLOAD_MIN else progress.received_at
 
     def _extend(self, request: InFlightRequest, moved_at: float, now: float) -> bool:
-        """Gives an overdue request a new deadline if its link is only slow. Returns whether it did."""
+        """Gives an overdue request a new deadline if its link or its node is only slow. Returns whether it did."""
+        allowance = 0.0 if request.is_late else self._slow_nodes.allowance(request.address, now)
         request.last_id_when_due = request.last_id_when_due or self._last_id
         is_overtaken = self._answered_ids.get(request.address, 0) > request.last_id_when_due
         deadline = moved_at + max(request.timeout, SLOW_LINK_PAUSE)
         if is_overtaken or deadline <= now:
+            self._slow_nodes.on_overdue(request.address, now)
+            deadline = now
+        deadline = max(deadline, now + allowance)
+        if deadline <= now:
             return False
         request.deadline = deadline
         heappush(self._deadlines, (deadline, request.id))
