@@ -1,6 +1,7 @@
 """Where `one_of` services run, on clusters in simulated time whose processes are only names."""
 
 import pytest
+from simulation.busy_machines import starve
 
 from zbroker.broker.services.directory import LEASE_MS, SETTLE_MS, STAND_IN_MS
 from zbroker.protocol.messages import DrainNode
@@ -173,3 +174,12 @@ def test_a_node_that_waits_for_its_services_leads_nothing(plant):
         plant.cluster.run(0.1)
         partitions = plant.cluster.machines["n1"].broker.metadata.topic_by_name("t").partitions
         assert "n2" not in [one.leader for one in partitions]
+
+
+def test_services_stay_where_they_are_while_all_machines_are_busy(plant):
+    before = plant.running()
+    for machine in plant.cluster.up:
+        starve(machine, pause=8, seconds=60)
+    plant.run_without_overlap(70)
+    assert plant.running() == before
+    assert [host.starts for host in plant.hosts.values()] == [1, 1, 1]
