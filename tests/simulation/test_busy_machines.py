@@ -124,6 +124,15 @@ def test_one_fail_over_after_another_is_as_fast_as_the_first(fault, limit):
         assert allowances(scenario) == {0}
 
 
+def test_a_change_of_the_controller_is_no_pause():
+    scenario = Scenario()
+    for _ in range(8):
+        controller = scenario.controller
+        controller.broker.quorum.transfer_leadership(controller.process.now)
+        scenario.cluster.run(1)
+        assert allowances(scenario) == {0}
+
+
 def test_a_controller_without_a_majority_soon_stops_naming_itself_to_clients():
     scenario = Scenario()
     starve_all(scenario, pause=3, seconds=10)

@@ -289,13 +289,6 @@ class MetadataQuorum:
         if self.replica.leader_and_isr is not None:
             self._apply_leadership()
 
-    def set_allowance(self, allowance: int) -> None:
-        """Sets how many ms longer this node waits for the others."""
-        self.allowance = allowance
-        self._throttle.allowance = allowance
-        if self.voter.election is not None:
-            self.voter.election.allowance = allowance
-
     def set_disk_usable(self, *, usable: bool, now: int) -> None:
         """Notes whether this node's disk works. If not, the node cannot save votes, and another voter should lead.
 
@@ -544,6 +537,8 @@ class MetadataQuorum:
             return
         if self.state == "leading":
             self.cluster_clock.advance(now)
+        election.allowance = self.allowance
+        self._throttle.allowance = self.allowance
         election.on_tick(now)
         leader = self.replica.leader
         if leader is not None and now - self._heartbeat_at >= HEARTBEAT_MS:
@@ -610,7 +605,6 @@ class MetadataQuorum:
             self._fail(error)
             return
         self.state = "following"
-        election.allowance = self.allowance
         self._read_at_start = log.end_offset
         self.cluster_clock.continue_from(self.cluster_state.run_time, self._now)
         self._update_voters()

@@ -55,41 +55,44 @@ class Pauses:
         self._counted: list[_Pause] = []
         self._latest: dict[str, _Pause] = {}
         self._ran_at = 0
-        self._heard: dict[str, tuple[int, int, bool]] = {}
-        """For each peer's last message: the incarnation, the time, and whether the two nodes exchanged heartbeats."""
+        self._heard: dict[str, tuple[int, int]] = {}
+        """The incarnation and the time of each peer's last message."""
+        self._heartbeat_at: dict[str, int] = {}
 
     @property
     def busy_nodes(self) -> list[str]:
         """Returns the nodes that have lately paused several times in a row."""
         return sorted({pause.node for pause in self._counted if pause.is_of_busy_node})
 
-    def on_tick(self, now: int) -> None:
+    def on_tick(self, controller: str | None, now: int) -> None:
         """Notices a pause of this node, and lets the allowance shrink."""
         self._on_running(now)
+        if controller not in (None, self._settings.node):  # no other node owes this one a heartbeat
+            self._heartbeat_at = {peer: at for peer, at in self._heartbeat_at.items() if peer == controller}
         if self._counted:
             self._update_allowance(now)
 
-    def on_heard(self, peer: str, incarnation: int, controller: str | None, now: int) -> None:
-        """Notices whether a peer's message ends a pause.
-
-        Args:
-            controller: the leader of the metadata, as this node knew it before the message.
-        """
+    def on_heard(self, peer: str, incarnation: int, now: int) -> None:
+        """Notices whether a peer's message ends a pause."""
         self._on_running(now)
         node = self._settings.node
-        has_heartbeats = controller in (node, peer)
-        known, heard_at, had_heartbeats = self._heard.get(peer, (None, now, False))
-        self._heard[peer] = (incarnation, now, has_heartbeats)
+        known, heard_at = self._heard.get(peer, (None, now))
+        self._heard[peer] = (incarnation, now)
         silence = now - heard_at
         if silence <= self._shortest or incarnation != known:
             return
-        if not (had_heartbeats and (has_heartbeats or controller is None)):
+        had_heartbeats = peer in self._heartbeat_at and heard_at - self._heartbeat_at[peer] <= self._shortest
+        if not had_heartbeats:
             silence -= LINKED_HANDSHAKE_MS  # two followers may exchange nothing but handshakes
         own = self._latest.get(node)
         if own is not None and own.ended_at > heard_at:
             silence -= own.length
         if silence > self._shortest:
             self._add(peer, silence, heard_at, now)
+
+    def on_heartbeat(self, peer: str, now: int) -> None:
+        """Notes a heartbeat of the metadata's leader, or the answer to one. The next is then due in a moment."""
+        self._heartbeat_at[peer] = now
 
     def _on_running(self, now: int) -> None:
         if now - self._ran_at > self._shortest and self._heard:
