@@ -46,6 +46,7 @@ class FollowerProgress(msgspec.Struct):
         acked_high_watermark, acked_log_start: the newest that it acknowledged to know.
         acked_read_round: the newest read round that it confirmed.
         sent_at, heard_at: when something was last sent, and last heard; ms, monotonic.
+        began_at: when the session began.
         asked_at: when the first thing was sent since it was last heard: heartbeats do not hide that none is answered.
         has_answered: it was heard at all, in this start.
         reply_timeout: how long it may leave something unanswered, ms: twice what its last answer took.
@@ -75,6 +76,7 @@ class FollowerProgress(msgspec.Struct):
     acked_log_start: int = 0
     acked_read_round: int = 0
     sent_at: int = 0
+    began_at: int = 0
     asked_at: int = 0
     heard_at: int = 0
     has_answered: bool = False

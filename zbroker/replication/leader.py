@@ -28,6 +28,9 @@ any        a new incarnation               probing    a new session, from the st
 any        a probe below the log start     waiting    metadata only: `needs_snapshot` is set; `resume` once it is there
 ========== =============================== ========== =================================================================
 
+While nodes are busy, silence ends a session only after the allowance. Until then the leader asks again in the same
+session, since a new one would make the answers on their way stale.
+
 The high watermark moves to the offset that every member of ISR and pending ISR has (or a majority of the voters), as
 the topic's `fsync` counts; not before each of them has acknowledged the beginning of this epoch, not while the ISR is
 smaller than `min_insync`, and never back. A voted leader exposes it only beyond the beginning of its own epoch, so
@@ -318,9 +321,12 @@ class Leader:
                     self._begin_session(follower, follower.next_offset)
             elif follower.state == "probing":
                 if now - follower.sent_at >= follower.reply_timeout:
-                    self._begin_session(follower, follower.next_offset)
+                    self._probe_again(follower)
             elif silent >= follower.reply_timeout and follower.is_unanswered(epoch, self.epoch_start, flushed=flushed):
-                self._begin_session(follower, follower.written)
+                if silent >= follower.reply_timeout + follower.throttle.allowance:
+                    self._begin_session(follower, follower.written)
+                elif now - follower.sent_at >= follower.reply_timeout:
+                    self._send_append(follower, [], follower.next_offset)
             elif (
                 follower.acked_high_watermark < min(self.high_watermark, follower.next_offset)
                 or follower.acked_log_start < self._log_start
@@ -364,7 +370,7 @@ class Leader:
             elif (
                 follower.state != "streaming" and not follower.needs_snapshot and now - follower.sent_at >= REMINDER_MS
             ):
-                self._begin_session(follower, follower.next_offset)
+                self._probe_again(follower)
 
     def announce(self, now: int) -> None:
         """Tells every follower the high watermark at once, where it is news."""
@@ -423,7 +429,15 @@ class Leader:
     def _begin_session(self, follower: FollowerProgress, base: int) -> None:
         """Ends what was on with a follower, and asks whether the logs agree below an offset."""
         follower.begin_session()
+        follower.began_at = self._now
         self._probe(follower, base)
+
+    def _probe_again(self, follower: FollowerProgress) -> None:
+        """Repeats a probe: in a new session, unless a busy follower may still answer in this one."""
+        if follower.state == "probing" and self._now - follower.began_at < follower.throttle.allowance:
+            self._probe(follower, follower.next_offset)
+        else:
+            self._begin_session(follower, follower.next_offset)
 
     def resume(self, node: str, offset: int, now: int) -> None:
         """A follower has everything below an offset, by other ways than its log."""
@@ -648,13 +662,13 @@ class Leader:
         lag_max = self.settings.max_lag_ms
         if follower.state != "streaming" and now - follower.throttle.heard_at < lag_max:
             lag_max *= EPOCH_START_FACTOR  # it answers for other partitions, and comes to this one
-        return now - follower.caught_up_at > lag_max
+        return now - follower.caught_up_at > lag_max + follower.throttle.allowance
 
     def _keeps_up(self, follower: FollowerProgress, now: int) -> bool:
         """Whether a follower lags so little that it would stay in the ISR, with room to spare."""
         if self.high_watermark < 0 or follower.state != "streaming" or not follower.has_caught_up:
             return False
-        return now - follower.caught_up_at <= self.settings.max_lag_ms // 2
+        return now - follower.caught_up_at <= (self.settings.max_lag_ms + follower.throttle.allowance) // 2
 
     def _may_join(self, follower: FollowerProgress) -> bool:
         """In this epoch, and with everything that is committed (KIP-966, KIP-320).

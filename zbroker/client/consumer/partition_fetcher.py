@@ -446,7 +446,7 @@ class PartitionFetcher:
             context.late_starts.add(start)
             log.warning(
                 'the leader of %s/%d has started after this consumer, so "latest" is offset %d, and any records that '
-                "the topic got between the two starts are skipped; a group or a start time avoids that",
+                "the topic got between the two starts are skipped; committed offsets or a start time avoid that",
                 *self.tp,
                 reply.offset,
             )
