@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 from support import needs
+from support.seeds import mark_repeated_seeds
 from support.transitions import check_transitions
 
 from zbroker.testing.nodes import NodeProcess, running_node, set_test_key
@@ -64,6 +65,11 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_itemcollected(item: pytest.Item) -> None:
     if isinstance(item, pytest.Function):
         needs.mark(item)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    mark_repeated_seeds(items)
 
 
 @pytest.hookimpl(wrapper=True)

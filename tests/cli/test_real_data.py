@@ -59,6 +59,7 @@ def test_a_package_index_comes_back_byte_for_byte(node: NodeProcess, records: li
     assert sorted(values.removesuffix(b"\0").split(b"\0")) == sorted(value for _, value in records)
 
 
+@pytest.mark.long
 def test_and_with_the_node_killed_five_times_meanwhile(node: NodeProcess, records: list[tuple[bytes, bytes]]) -> None:
     run(node, "topic", "create", "packages", "--partitions", "4")
     producing = subprocess.Popen(

@@ -127,6 +127,7 @@ def test_all_power_is_lost_and_one_disk_is_damaged(plant):
     plant.check(Event.POWER_CUT)
 
 
+@pytest.mark.long
 def test_the_nodes_are_destroyed_and_restored(plant):
     plant.open()
     plant.zbroker("backup", plant.folder / "saved")
@@ -148,6 +149,7 @@ def test_the_nodes_are_destroyed_and_restored(plant):
     plant.check(Event.RESTORE)
 
 
+@pytest.mark.long
 def test_one_machine_comes_back_from_last_weeks_image(plant):
     plant.open()
     node = plant.nodes[0]
@@ -171,6 +173,7 @@ def test_one_machine_comes_back_from_last_weeks_image(plant):
 
 
 @pytest.mark.parametrize("nodes", [1])
+@pytest.mark.long
 def test_a_whole_site_of_one_node_comes_back_from_an_image(plant):
     plant.open()
     (node,) = plant.nodes
@@ -186,6 +189,7 @@ def test_a_whole_site_of_one_node_comes_back_from_an_image(plant):
     plant.check(Event.SITE_IMAGE)
 
 
+@pytest.mark.long
 def test_each_topic_is_deleted_and_created_again(plant):
     plant.open()
     for part in plant.parts:
@@ -197,6 +201,7 @@ def test_each_topic_is_deleted_and_created_again(plant):
     plant.check(Event.NEW_TOPIC)
 
 
+@pytest.mark.long
 def test_each_topic_gets_more_partitions(plant):
     plant.open()
     plant.partitions = 4
@@ -208,6 +213,7 @@ def test_each_topic_gets_more_partitions(plant):
 
 
 @pytest.mark.parametrize(("days", "event"), [(10, Event.AWAY_10_DAYS), (60, Event.AWAY_60_DAYS)], ids=["10", "60"])
+@pytest.mark.long
 def test_the_parts_are_away_for_days(plant, days, event):
     calendar = plant.folder / "days"
     calendar.write_text("0")
@@ -224,6 +230,7 @@ def test_the_parts_are_away_for_days(plant, days, event):
     plant.check(event)
 
 
+@pytest.mark.long
 def test_all_machines_boot_in_1970(plant):
     plant.open()
     cut_power(plant)
@@ -234,6 +241,7 @@ def test_all_machines_boot_in_1970(plant):
     plant.check(Event.CLOCKS_AT_1970)
 
 
+@pytest.mark.long
 def test_each_part_has_a_link_of_one_megabit(plant):
     links = plant.slow_down_links(1_000_000)
     plant.open()
@@ -244,6 +252,7 @@ def test_each_part_has_a_link_of_one_megabit(plant):
     assert [part.name for part, link in links.items() if link.up.carried + link.down.carried < count * size] == []
 
 
+@pytest.mark.long
 def test_nodes_and_then_parts_are_upgraded_from_the_last_release(plant, tmp_path_factory):
     plant.run_code_in(Release(FOURTH, tmp_path_factory.mktemp(FOURTH)).folder)
     plant.open()

@@ -16,7 +16,7 @@ BEGIN = 1_767_225_600_000
 
 @pytest.mark.parametrize(
     ("commit", "version"),
-    [(SECOND, "0_1"), (THIRD, "0_4"), pytest.param(FOURTH, "0_4_and_later", marks=pytest.mark.soak)],
+    [(SECOND, "0_1"), (THIRD, "0_4"), pytest.param(FOURTH, "0_4_and_later", marks=pytest.mark.long)],
 )
 def test_an_app_goes_on_with_the_same_results(install, commit, version, node, tmp_path):
     old, rng = install(commit), random.Random(0)

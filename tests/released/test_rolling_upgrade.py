@@ -152,6 +152,7 @@ def test_nodes_are_upgraded_one_by_one_and_go_back_again(cluster, old, load, joi
     assert journals.missing([member.journal()], cluster.admin.offsets("load")) == []
 
 
+@pytest.mark.long
 def test_a_mixed_cluster_survives_snapshots_fail_overs_and_rebalances(cluster, old, load, join):
     members = [join("first")]
 

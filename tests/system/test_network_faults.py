@@ -163,6 +163,7 @@ def test_records_are_taken_while_messages_are_lost_in_one_direction(lan: Lan, cl
 
 
 @pytest.mark.timed
+@pytest.mark.long
 def test_a_slow_and_lossy_network(lan: Lan, cluster: LanCluster) -> None:
     """50 ms of delay each way and 5 % of loss at every node: slower, and nothing else."""
     topic = topic_led_by_controller(cluster, False)

@@ -102,6 +102,7 @@ def test_a_killed_node_is_replaced_and_comes_back(cluster: ClusterProcesses, rol
         assert work.not_acknowledged() == []
 
 
+@pytest.mark.long
 def test_kills_that_chase_the_leader(cluster: ClusterProcesses) -> None:
     topic = create(cluster, "t", partitions=2)
     with working(cluster.servers, topic, producers=3, partitions=2) as work:
