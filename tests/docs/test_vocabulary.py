@@ -127,10 +127,16 @@ def literals(*patterns: str) -> set[str]:
     return {value for value in constants if isinstance(value, str) and value.replace(".", "_").isidentifier()}
 
 
+def sets_details(function: ast.expr) -> bool:
+    if isinstance(function, ast.Attribute):
+        return function.attr == "update" and getattr(function.value, "attr", "") == "details"
+    return isinstance(function, ast.Name) and function.id in vars(errors)
+
+
 def details() -> set[str]:
-    """The keys of errors' `details`, which are the keywords with which errors are made."""
+    """The keys of errors' `details`, which are the keywords with which errors are made or updated."""
     calls = (node for node in trees("zbroker/**/*.py") if isinstance(node, ast.Call))
-    made = (call for call in calls if isinstance(call.func, ast.Name) and call.func.id in vars(errors))
+    made = (call for call in calls if sets_details(call.func))
     return {keyword.arg for call in made for keyword in call.keywords}
 
 

@@ -16,6 +16,7 @@ pack = msgspec.msgpack.encode
 
 def test_the_stored_format_stays_as_it_is():
     world = World(order="key")
+    world.first_serial = 0
     world.produce(b"0", b"1", key=b"k")
     world["a"].take(2, reject=world["a"].take(), error="bad", client_id="mail")
     latest = {tuple(msgspec.msgpack.decode(key)): msgspec.msgpack.decode(value) for _, key, value, _ in world.written}

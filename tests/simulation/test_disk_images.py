@@ -19,6 +19,18 @@ def test_clients_run_through_a_restore(seed):
     ImageRun(seed).run()
 
 
+def test_a_controller_that_was_slow_once_is_still_asked_for_its_epochs():
+    site = Site()
+    consumer = site.consumer()
+    site.catch_up(consumer)
+    metadata = consumer.metadata
+    metadata.failures[metadata.nodes[metadata.controller]] = "slow to answer"
+    consumer.fetcher.partitions["t", 0].merger.on_high_watermark(900, 0)
+    site.write(site.producer(), 1)
+    site.catch_up(consumer)
+    assert metadata.rollbacks == 1
+
+
 def test_a_producer_id_that_is_handed_out_again_is_noticed(monkeypatch):
     monkeypatch.setattr(producer_ids, "producer_id", lambda number, _random: number)
 

@@ -103,7 +103,7 @@ def _is_next_in_sequence(
             _check_not_open(partition, header.producer_id)
     except ZBrokerError as error:
         if isinstance(error, OutOfOrderSequence | UnknownProducer):
-            error.details["epochs"] = partition.log.epochs.entries[-EPOCHS_TOLD:]
+            error.details.update(epochs=partition.log.epochs.entries[-EPOCHS_TOLD:])
         # To a producer it means that an earlier batch is not there, and it may send that once more.
         partition.refuse_as_leader(partial(intake.request_channel.reply, to), error)
         return False

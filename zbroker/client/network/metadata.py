@@ -325,9 +325,11 @@ class MetadataCache:
             self._older_since = None
         elif len(reply.nodes) == 1:
             self._on_rollback()
-        elif sender is not None and sender == self.nodes.get(reply.controller or ""):
-            # Any other node may just not have heard of the new leader yet.
-            self._on_older_controller(now)
+        elif (controller := self.nodes.get(reply.controller or "")) is not None:
+            if sender == controller:
+                self._on_older_controller(now)
+            else:  # this node may just be behind, so the controller has to be asked, even if it has failed before
+                self.failures.pop(controller, None)
 
     def _has_older_epochs(self, reply: messages.MetadataReply) -> bool:
         """Whether a reply has a lower leader epoch for a partition than this cache has."""
