@@ -20,6 +20,9 @@ from zbroker.testing.nodes import wait_for
 
 pytestmark = [*test_events.pytestmark, pytest.mark.soak]
 
+# Services end with their nodes, so they cannot run through this event.
+del test_all_nodes_come_back_from_images_under_running_parts  # noqa: F821
+
 SHELL = 'exec "$@" >>output 2>>log'
 """A part's results and warnings are read from its files."""
 MAY_REPORT_ERRORS = "^"

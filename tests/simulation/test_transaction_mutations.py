@@ -238,6 +238,7 @@ def call_an_unknown_outcome_an_abort(patch: Patch) -> None:
 
 def commit_with_a_batch_under_way(patch: Patch) -> None:
     def step(real: Any, self: TransactionManager, now: float, *, is_flushed: bool, **more: Any) -> Any:
+        more["partitions"] = min(more["partitions"], 1)  # or the coordinator would notice the missing partition
         return real(self, now, is_flushed=is_flushed or bool(self.current and self.current.wants_commit), **more)
 
     wrap(patch, TransactionManager, "step", step)

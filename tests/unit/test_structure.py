@@ -20,6 +20,7 @@ MAX_METHODS = 40
 LARGE_CLASSES = {
     "zbroker.broker.partitions.partition.Partition": "all that one partition does on a node, in any role",
     "zbroker.client.admin.admin.Admin": "the public list of an administrator's calls, each of which runs one operation",
+    "zbroker.client.consumer.partition_fetcher.PartitionFetcher": "the one state machine that reads a partition",
     "zbroker.client.consumer.subscription.SubscriptionState": "the positions that a consumer's two threads share",
     "zbroker.log.log.Log": "the one way to a partition's segments, epochs and producers, which change together",
     "zbroker.replication.leader.Leader": "the one state machine that moves the high watermark",
