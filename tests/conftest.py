@@ -7,6 +7,7 @@ import logging
 import signal
 import tempfile
 from collections.abc import Generator, Iterator
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
@@ -65,6 +66,9 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_itemcollected(item: pytest.Item) -> None:
     if isinstance(item, pytest.Function):
         needs.mark(item)
+        cases = item.get_closest_marker("long_cases")
+        if cases and any(fnmatchcase(item.callspec.id, pattern) for pattern in cases.args):
+            item.add_marker("long")
 
 
 @pytest.hookimpl(tryfirst=True)

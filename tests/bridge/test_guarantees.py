@@ -342,6 +342,7 @@ def test_each_record_is_one_row_whatever_is_killed_or_frozen(total, seconds, clu
 @pytest.mark.keyless("the nodes of a LanCluster are two clusters here")
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("outage", [2, pytest.param(60, marks=pytest.mark.soak)])
+@pytest.mark.long
 def test_an_edge_node_that_was_cut_off_delivers_every_record_once(outage, name, bridge, shared_node, tmp_path):
     if reason := why_not():
         pytest.skip(reason)

@@ -40,6 +40,7 @@ def leave_session_of_version_0_4(broker, cluster_id, topic, topic_filter):
 
 
 @pytest.mark.parametrize("has_other_topic", [False, True])
+@pytest.mark.long_cases("False")
 def test_sessions_outlast_a_restore_and_an_upgrade(has_other_topic, bridge, tmp_path):
     with Mosquitto(tmp_path) as broker:
         with running_node(tmp_path / "old") as old, Admin(old.servers) as admin:

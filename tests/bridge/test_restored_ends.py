@@ -131,6 +131,7 @@ def test_after_an_old_image_a_copy_finds_its_place_and_a_table_asks(new, site, s
 
 
 @pytest.mark.parametrize("event", ["restore", "boot_image"])
+@pytest.mark.long_cases("boot_image")
 def test_bridges_run_through_the_loss_of_their_source(event, site, sinks, bridge):
     sinks.record(0, 5)
     site.back_up()
@@ -150,6 +151,7 @@ def test_bridges_run_through_the_loss_of_their_source(event, site, sinks, bridge
 
 
 @pytest.mark.parametrize("epochs", ["follow the clock", "repeat", "go back"])
+@pytest.mark.long_cases("follow the clock", "go back")
 def test_bridges_that_an_image_still_has_as_members_skip_nothing(epochs, request, tmp_path, monkeypatch, bridge):
     if epochs != "follow the clock":
         without_clock(tmp_path, monkeypatch)
@@ -177,6 +179,7 @@ def test_bridges_that_an_image_still_has_as_members_skip_nothing(epochs, request
 
 @pytest.mark.parametrize("is_quiet", [False, True])
 @pytest.mark.parametrize("event", ["restore", "boot_image"])
+@pytest.mark.long_cases("restore-False", "boot_image-True")
 def test_a_copy_runs_through_the_loss_of_its_sink(event, is_quiet, site, servers, topic, bridge, run):
     command = (f"topic:{topic}", f"topic:{topic}", "--group", topic, "--to-servers", site.servers)
     fill(servers, topic, numbers(0, 5))
@@ -267,6 +270,7 @@ def test_a_copy_notices_the_loss_of_a_sink_that_others_have_filled_again(site, s
 
 
 @pytest.mark.parametrize("event", ["restore", "boot_image"])
+@pytest.mark.long_cases("restore")
 def test_sockets_get_each_new_record_and_no_old_record(event, request, tmp_path, monkeypatch, name, bridge, program):
     without_clock(tmp_path, monkeypatch)
     site = request.getfixturevalue("site")

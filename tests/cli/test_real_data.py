@@ -51,6 +51,7 @@ def check_all_came_back(node: NodeProcess, records: list[tuple[bytes, bytes]]) -
     assert came == went
 
 
+@pytest.mark.long
 def test_a_package_index_comes_back_byte_for_byte(node: NodeProcess, records: list[tuple[bytes, bytes]]) -> None:
     run(node, "topic", "create", "packages", "--partitions", "4")
     run(node, "produce", "packages", "--null", "--key-separator", r"\t", stdin=as_input(records))

@@ -198,6 +198,7 @@ def sessions(text: str) -> list[tuple[str, str]]:
 
 
 # In one test, in the order of the pages: a session may build on the one before it, as for a reader.
+@pytest.mark.long_cases("fresh")
 def test_every_block_of_the_documentation_runs_as_written(clone: Clone) -> None:
     ran = 0
     for block in blocks():

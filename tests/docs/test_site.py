@@ -88,6 +88,7 @@ def check_nothing_is_loaded_from_elsewhere(site: Path) -> None:
 
 
 # One test, because each of pytest's workers would build the site for a shared fixture.
+@pytest.mark.long
 def test_the_site_builds_strictly_and_its_reference_is_complete(tmp_path: Path) -> None:
     if find_spec("mkdocs") is None:
         missing("the extra `docs`")

@@ -236,6 +236,7 @@ def test_javascript_says_what_is_wrong(script: str, javascript: Path, shared: No
 
 
 @pytest.mark.parametrize("compression", CODECS)
+@pytest.mark.long_cases("none", "lz4")
 def test_both_languages_share_a_topic(
     compression: Any, javascript: Path, shared: NodeProcess, client: RawClient
 ) -> None:

@@ -49,6 +49,7 @@ def seen(servers: str) -> list[tuple[bytes | None, bytes | None]]:
 
 
 @pytest.mark.processes
+@pytest.mark.long
 def test_the_benchmark_with_few_records() -> None:
     command = [
         sys.executable, "-m", "bench.probes.compaction", "--records", "60000", "--keys", "500",

@@ -146,6 +146,7 @@ def test_an_honest_bomb_stops_at_the_limit() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 20_260, None])
+@pytest.mark.long_cases("20260", "None")
 def test_fuzz(seed: int | None) -> None:
     """A few seconds of hostile frames, in a process of limited memory; the failure says how to replay."""
     pytest.importorskip("resource")

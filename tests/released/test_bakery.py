@@ -61,6 +61,7 @@ def test_schemas_keep_their_encodings_and_modes(servers):
         assert misfit.offset == 0
 
 
+@pytest.mark.long_cases("backup")
 def test_an_archive_is_queried_and_continued(servers, tmp_path):
     def rows():
         statement = "select n, typeof(n), celsius, epoch_ms(_timestamp), _offset, _generation from ovens order by n"

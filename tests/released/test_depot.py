@@ -115,6 +115,7 @@ def run_bridge(servers, ends):
     return done.stderr
 
 
+@pytest.mark.long_cases("f7217dc-data", "183117b-backup")
 def test_a_sql_sink_goes_on_at_its_stored_position(servers, admin, tmp_path):
     admin.delete_offsets("archive", "readings")  # the database has the position that counts
     assert "warning" not in run_bridge(servers, depot.sql_sink(tmp_path))
@@ -122,6 +123,7 @@ def test_a_sql_sink_goes_on_at_its_stored_position(servers, admin, tmp_path):
 
 
 @pytest.mark.parametrize("commit", [THIRD, pytest.param(FOURTH, marks=pytest.mark.long)])
+@pytest.mark.long_cases("data-*")
 def test_the_release_and_this_version_take_turns_at_the_same_sinks(commit, servers, install, tmp_path):
     for ends in (depot.sql_sink(tmp_path), depot.COPY):
         run_bridge(servers, ends)
@@ -138,6 +140,7 @@ def test_the_release_and_this_version_take_turns_at_the_same_sinks(commit, serve
     assert sorted(values(servers, "central")) == sorted(values(servers, "readings"))
 
 
+@pytest.mark.long_cases("f7217dc-data", "183117b-backup")
 def test_a_copy_goes_on_behind_the_last_copied_record(servers, admin):
     admin.delete_offsets("uplink", "readings")  # the headers of the copies have the position that counts
     assert "warning" not in run_bridge(servers, depot.COPY)

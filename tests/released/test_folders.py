@@ -23,6 +23,7 @@ def newest_of_each_key(rows):
         for case in ("1-stopped", "1-killed", "3-stopped", "3-killed")
     ],
 )
+@pytest.mark.long_cases("*-3-stopped")
 def test_a_folder_opens_whole_and_goes_on(tmp_path, commit, case):
     folder = unpack(commit, case, tmp_path)
     expected = json.loads((folder / "contents.json").read_text())

@@ -18,6 +18,7 @@ BEGIN = 1_767_225_600_000
     ("commit", "version"),
     [(SECOND, "0_1"), (THIRD, "0_4"), pytest.param(FOURTH, "0_4_and_later", marks=pytest.mark.long)],
 )
+@pytest.mark.long_cases("450fbdc-*")
 def test_an_app_goes_on_with_the_same_results(install, commit, version, node, tmp_path):
     old, rng = install(commit), random.Random(0)
     same, raised, whole = (f"{version}-{name}" for name in ("same", "raised", "whole"))

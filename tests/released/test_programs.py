@@ -108,6 +108,7 @@ def printing(command, file, **options):
             process.kill()
 
 
+@pytest.mark.long_cases("450fbdc", "f7217dc", "183117b")
 def test_live_readers_go_on_through_a_change_of_leaders(release, cluster, tmp_path):
     name, folder = f"live-{release.commit}", release.folder / "examples/node"
     if subprocess.run([need("npm"), "ci"], cwd=folder, capture_output=True).returncode:

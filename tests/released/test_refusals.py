@@ -42,6 +42,7 @@ def counts(servers):
 
 
 @pytest.mark.parametrize("commit", [SECOND, THIRD])
+@pytest.mark.long_cases("450fbdc")
 def test_an_older_worker_refuses_an_upgraded_app(install, commit, servers, tmp_path):
     def run_old(state, *options):
         install(commit).python(count_parts.__file__, servers, tmp_path / state, *options)

@@ -47,6 +47,7 @@ def run(arguments):
     return done.stderr
 
 
+@pytest.mark.long_cases("postgres")
 def test_later_rows_fill_the_same_columns(servers, url, install):
     arguments = bridge(servers, url, "History")
     reading = {"deviceId": "plug", "n": 1, "celsius": 0.5, "open": True, "door": {"a": [1]}}
@@ -62,6 +63,7 @@ def test_later_rows_fill_the_same_columns(servers, url, install):
     assert query(url, 'select _key, _offset from "History" order by _timestamp') == [("oven", 0), ("oven", 1)]
 
 
+@pytest.mark.long_cases("postgres")
 def test_upsert_resets_the_releases_columns_and_keeps_later_ones(servers, url, install):
     arguments = bridge(servers, url, "Latest", "--upsert")
     fill(servers, "readings", as_json(*[{"n": 1, "alarm": "hot"}] * 3), [b"a", b"b", b"c"])

@@ -14,7 +14,7 @@ from zbroker.testing.nodes import running_node
 _names = itertools.count()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def shared_node(tmp_path_factory):
     with running_node(tmp_path_factory.mktemp("node"), topics={"fsync": "never"}, kafka={}) as node:
         yield node

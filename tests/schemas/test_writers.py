@@ -42,6 +42,7 @@ def connected(kind, address):
 
 @pytest.mark.slow
 @pytest.mark.tools
+@pytest.mark.long
 def test_the_producer_and_the_bridges_store_the_others_once_and_in_order_while_leaders_die(tmp_path):
     names = ("python", "pull", "mqtt", "copy")
     with contextlib.ExitStack() as stack:

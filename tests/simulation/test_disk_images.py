@@ -15,6 +15,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("seed", seeds(40))
+@pytest.mark.long_cases("[1-3]")
 def test_clients_run_through_a_restore(seed):
     ImageRun(seed).run()
 

@@ -158,6 +158,7 @@ def compare(seed: int, profile: str, nodes: int | None = None, seconds: float | 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "of_the_leader"), [(1, {"commit_ahead"}), (3, set())])
+@pytest.mark.long_cases("1-*")
 def test_fast_and_usual_paths_agree(nodes: int, of_the_leader: set[str]) -> None:
     taken = compare(0, "dark", nodes, seconds=3)
     assert taken.keys() >= {"write_now", "send", "_is_calm", "take_next_batch", "collect_only_batch", *of_the_leader}

@@ -19,12 +19,12 @@ from zbroker.testing.simulator.cluster import SimulatedCluster
 
 SEEDS = 2
 """Of each profile: whoever changes what is decided here runs hundreds, by the command above."""
+MARKS = {"mixed": ()} | dict.fromkeys(["damage", "unreadable", "dark", "lying"], pytest.mark.slow)
+"""The profiles that CI runs."""
 
 
 @pytest.mark.parametrize("seed", seeds(SEEDS, first=1000))
-@pytest.mark.parametrize(
-    "profile", [pytest.param(name, marks=[] if name == "mixed" else [pytest.mark.slow]) for name in PROFILES]
-)
+@pytest.mark.parametrize("profile", [pytest.param(name, marks=MARKS.get(name, pytest.mark.long)) for name in PROFILES])
 def test_a_cluster_keeps_its_promises_whatever_happens(profile: str, seed: int, pytestconfig: pytest.Config) -> None:
     result = simulate(seed, profile)
     again = f"PYTHONPATH=tests python -m simulation --profile {profile} --replay {seed}"
@@ -41,6 +41,7 @@ def test_a_cluster_with_keys_serves_a_user_with_few_rights() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_every_check_is_made_and_every_outcome_is_met() -> None:
     """A check that never runs finds nothing."""
     checks: dict[str, int] = {}
@@ -91,6 +92,7 @@ for seed, profile in ((1, "storm"), (3, "churn")):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_seed_is_the_same_run_under_any_hash_seed() -> None:
     found = set()
     for hash_seed in ("0", "4242"):

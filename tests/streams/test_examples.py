@@ -50,6 +50,7 @@ def test_orders_are_settled() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("partitions", "late_share"), [(1, 0.0), (1, 0.1), (7, 0.1)])
+@pytest.mark.long_cases("1-0.0", "7-*")
 def test_nexmark_gives_the_rows_of_a_plain_model(partitions: int, late_share: float) -> None:
     topics = nexmark_model.generate(400)
     test = example("nexmark").simulate(partitions=partitions)

@@ -95,6 +95,7 @@ def test_a_random_pipeline_gives_the_rows_of_plain_python(seeds, shape, live, mo
 @pytest.mark.parametrize("shape", ["chain", "uploads"])
 @pytest.mark.parametrize("live", [True, False], ids=["live", "backlog"])
 @pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 250), marks=pytest.mark.soak)], ids=["few", "many"])
+@pytest.mark.long_cases("few-live-*")
 def test_each_step_of_a_random_chain_gives_the_rows_of_plain_python(seeds, shape, live, monkeypatch):
     for seed in seeds:
         with finished(Chain, seed, shape, live, monkeypatch) as (chain, test, report):

@@ -88,6 +88,7 @@ def judge(lan: Lan, cluster: LanCluster, work: Workload) -> None:
 
 @pytest.mark.parametrize("controls", [False, True], ids=["leader", "leader-and-controller"])
 @pytest.mark.timed
+@pytest.mark.long_cases("leader")
 def test_an_isolated_leader_is_replaced(lan: Lan, cluster: LanCluster, controls: bool) -> None:
     topic = topic_led_by_controller(cluster, controls)
     leader = cluster.leader_of(topic)
@@ -102,6 +103,7 @@ def test_an_isolated_leader_is_replaced(lan: Lan, cluster: LanCluster, controls:
 
 
 @pytest.mark.timed
+@pytest.mark.long
 def test_an_isolated_controller_is_replaced(lan: Lan, cluster: LanCluster) -> None:
     topic = topic_led_by_controller(cluster, False)
     controller = cluster.controller()
@@ -131,6 +133,7 @@ def test_a_leader_in_the_minority_half_acknowledges_nothing(lan: Lan, cluster: L
 
 
 @pytest.mark.timed
+@pytest.mark.long
 def test_a_follower_that_does_not_hear_the_controller_does_not_depose_it(lan: Lan, cluster: LanCluster) -> None:
     """The controller and one follower are cut off from each other: the follower does not depose it again and again."""
     topic = topic_led_by_controller(cluster, True)
@@ -147,6 +150,7 @@ def test_a_follower_that_does_not_hear_the_controller_does_not_depose_it(lan: La
 
 
 @pytest.mark.parametrize("deaf", ["leader", "follower"])
+@pytest.mark.long_cases("follower")
 def test_records_are_taken_while_messages_are_lost_in_one_direction(lan: Lan, cluster: LanCluster, deaf: str) -> None:
     """What the leader sends to others is lost, or what they send to it; clients hear everybody."""
     topic = topic_led_by_controller(cluster, False)

@@ -83,6 +83,7 @@ def judge(cluster: ClusterProcesses, work: Workload) -> None:
 
 @pytest.mark.parametrize("role", ROLES)
 @pytest.mark.timed
+@pytest.mark.long_cases("leader", "controller", "follower")
 def test_a_killed_node_is_replaced_and_comes_back(cluster: ClusterProcesses, role: str) -> None:
     leads, controls = ROLES[role]
     topic = topic_led_by_controller(cluster, leads and controls)
@@ -135,6 +136,7 @@ def test_the_leader_and_then_its_successor_are_killed(cluster: ClusterProcesses)
         assert work.not_acknowledged() == []
 
 
+@pytest.mark.long
 def test_all_nodes_are_killed_at_the_same_instant(cluster: ClusterProcesses) -> None:
     topic = create(cluster, "t", partitions=2)
     with working(cluster.servers, topic, partitions=2) as work:
@@ -172,6 +174,7 @@ def test_a_leader_and_controller_frozen_for_less_than_a_session_stays(tmp_path: 
 
 @pytest.mark.parametrize("controls", [True, False], ids=["and-controller", "only"])
 @pytest.mark.timed
+@pytest.mark.long_cases("only")
 def test_a_leader_frozen_for_longer_than_a_session_is_replaced(cluster: ClusterProcesses, controls: bool) -> None:
     """And once it goes on, it neither acknowledges nor serves what it may not."""
     topic = topic_led_by_controller(cluster, controls)

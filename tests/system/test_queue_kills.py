@@ -257,6 +257,7 @@ def work_through(plant: Plant, faults: list[Callable[[int], None]], jobs: int) -
     check(plant)
 
 
+@pytest.mark.long
 def test_only_the_failures_of_workers_repeat_jobs(plant: Plant) -> None:
     work_through(plant, [plant.freeze_worker, plant.kill_worker, plant.kill_coordinator, plant.freeze_leader], 1500)
 

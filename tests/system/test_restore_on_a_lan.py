@@ -114,6 +114,7 @@ def plant(tmp_path, monkeypatch):
         yield made
 
 
+@pytest.mark.long
 def test_a_plant_is_backed_up_under_load_destroyed_and_restored_and_all_goes_on(plant):
     plant.zbroker("cluster init plant " + " ".join(f"--node {name}={plant.lan.addresses[name]}" for name in MACHINES))
     plant.set_up_machines()

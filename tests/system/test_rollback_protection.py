@@ -369,6 +369,7 @@ def test_new_producers_are_not_taken_for_those_that_the_lost_voters_knew() -> No
 @pytest.mark.parametrize("away", [3, 200], ids=["briefly", "for-minutes"])
 @pytest.mark.parametrize("how", ["running", "killed"])
 @pytest.mark.slow
+@pytest.mark.long_cases("running-briefly", "killed-for-minutes")
 def test_nodes_that_know_more_than_the_voter_that_is_left_follow_it(how: str, away: float) -> None:
     """What they have applied is not what the cluster goes on with; their records count, though."""
     outlived = Outlived()

@@ -83,6 +83,7 @@ def next_offsets(first: dict[int, int], found: list[Record]) -> dict[int, int]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("slow", [False, True], ids=["quick application", "slow application"])
+@pytest.mark.long_cases("quick application")
 def test_in_the_middle_of_a_full_speed_run_with_a_socket_that_drops(node: NodeProcess, slow: bool) -> None:
     create(node, fsync="never")
     records = 600_000

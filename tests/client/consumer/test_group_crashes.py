@@ -169,6 +169,7 @@ def scene(tmp_path: Path) -> Iterator[Scene]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
+@pytest.mark.long
 def test_a_group_survives_what_its_members_and_its_coordinator_do_not(scene: Scene) -> None:
     stays, stopped, killed, frozen = (scene.add() for _ in range(4))
     scene.wait_for_members(4)
@@ -207,6 +208,7 @@ def test_a_group_survives_what_its_members_and_its_coordinator_do_not(scene: Sce
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
+@pytest.mark.long
 def test_static_members_that_are_restarted_one_by_one_keep_their_partitions(scene: Scene) -> None:
     running = [scene.add(instance=f"i{number}", session_timeout=10) for number in range(3)]
     scene.wait_for_members(3)

@@ -127,6 +127,7 @@ def test_a_value_that_is_no_lock_is_never_overwritten(value):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (2, 3, 4))])
+@pytest.mark.long_cases("[2-4]")
 def test_holders_never_overlap_and_numbers_rise_through_faults(seed):
     scenario = Scenario(seed, cleanup="compact")
     cluster = scenario.cluster

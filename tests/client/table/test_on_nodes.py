@@ -165,6 +165,7 @@ def test_a_watch_waits_for_a_node_that_is_down(node, caplog):
 
 
 @pytest.mark.processes
+@pytest.mark.long
 def test_a_counter_of_several_threads_and_clients_is_exact_though_the_leader_is_killed(tmp_path):
     done = []
 

@@ -63,6 +63,7 @@ def check(keyed: Keyed, end: int) -> None:
 @pytest.mark.parametrize("power", [True, False])
 @pytest.mark.parametrize("crash_after", range(1, operations() + 1))
 @pytest.mark.slow
+@pytest.mark.long_cases("*-False")
 def test_a_crash_at_any_step_leaves_a_whole_log(crash_after: int, power: bool) -> None:
     for seed in range(6 if power else 1):
         keyed = written(seed)
@@ -86,6 +87,7 @@ def test_a_crash_at_any_step_leaves_a_whole_log(crash_after: int, power: bool) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("crash_after", range(1, operations() + 1, 3))
+@pytest.mark.long_cases("*[1-8]")
 def test_a_crash_of_the_opening_after_the_crash(crash_after: int) -> None:
     for second in range(1, 40):
         keyed = written(second)

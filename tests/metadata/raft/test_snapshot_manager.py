@@ -183,6 +183,7 @@ def test_parts_of_another_transfer_are_not_mixed() -> None:
 
 @pytest.mark.parametrize("power", [False, True])
 @pytest.mark.slow
+@pytest.mark.long_cases("False")
 def test_an_installation_that_is_interrupted_at_any_step(power: bool) -> None:
     step = 0
     while True:
