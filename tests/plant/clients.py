@@ -8,7 +8,7 @@ from typing import ClassVar
 
 from gateway.kafka_clients import rdkafka
 from plant.outcomes import GOES_ON, Event, Outcome, Promise, Round
-from plant.part import LOSES_UNSAVED, PROGRAMS, ZBROKER, Part, Reader, Relay, Writer, number_in
+from plant.part import PROGRAMS, ZBROKER, Part, Reader, Relay, Writer, number_in
 
 CLIENTS = PROGRAMS / "clients.py"
 
@@ -146,6 +146,13 @@ class Worker(Reader):
         return not (queue.incomplete or queue.waiting or queue.leased or queue.delayed)
 
 
+TABLE_GOES_BACK = Outcome(
+    "The watch warns, and reports the older values and the lost keys as changes.",
+    lost=(Round.UNSAVED,),
+    says="may have older values",
+)
+
+
 class Watch(Reader):
     """Each message is a key of the table. The results are the keys that the watch takes the table to have."""
 
@@ -154,13 +161,15 @@ class Watch(Reader):
     promise = Promise.EXACTLY_ONCE
     keeps_order = False
     outcomes: ClassVar = {
-        Event.RESTORE: LOSES_UNSAVED,
-        Event.SITE_IMAGE: LOSES_UNSAVED,
-        Event.ALL_IMAGES: LOSES_UNSAVED,
+        Event.RESTORE: TABLE_GOES_BACK,
+        Event.SITE_IMAGE: TABLE_GOES_BACK,
+        Event.ALL_IMAGES: TABLE_GOES_BACK,
         Event.POWER_CUT: FINDS_NO_NODE,
         Event.CLOCKS_AT_1970: FINDS_NO_NODE,
         Event.AWAY_60_DAYS: GOES_ON,
-        Event.NEW_TOPIC: Outcome("The watch reports the old keys as deleted.", lost=(Round.BEFORE,)),
+        Event.NEW_TOPIC: Outcome(
+            "The watch reports the old keys as deleted.", lost=(Round.BEFORE,), says="may have older values"
+        ),
         Event.MORE_PARTITIONS: Outcome(
             "A table must have exactly one partition. Create the topic again with one partition.",
             lost=(Round.BEFORE, Round.MEANWHILE),

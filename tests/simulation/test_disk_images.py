@@ -48,7 +48,7 @@ def test_producer_ids_are_exact_in_javascript_and_above_those_of_older_versions(
     assert producer_ids.producer_id(2**62 - 1, 2**128 - 1) == 2**53 - 1
 
 
-def sleep_through_a_restore(site, on_restore=lambda: None, start="earliest"):
+def sleep_through_a_restore(site, on_restore=lambda: None, start="earliest", before_waking=lambda: None):
     """Returns a consumer that has read up to offset 7. The images end at 2, and the new records at 10."""
     site.write(site.producer(), 2)
     site.stop()
@@ -57,6 +57,7 @@ def sleep_through_a_restore(site, on_restore=lambda: None, start="earliest"):
     site.write(site.producer(), 5)
     consumer = site.consumer(start)
     site.catch_up(consumer)
+    site.cluster.run(0.1)
     site.disconnect(consumer)
     site.put_back(images)
     on_restore()
@@ -64,6 +65,7 @@ def sleep_through_a_restore(site, on_restore=lambda: None, start="earliest"):
     for days in range(10, 50):  # so that the metadata's version shows nothing
         site.admin.call(messages.AlterTopic(name="t", settings={"retention": f"{days}d"}))
     site.write(site.producer(), 8)
+    before_waking()
     site.cluster.heal()
     site.catch_up(consumer)
     return consumer
@@ -96,6 +98,19 @@ def test_a_consumer_is_told_and_gets_the_new_records_with_any_clock(nodes, clock
 def test_a_consumer_from_a_forgotten_epoch_goes_back_to_the_first_new_record(nodes, start, restart_in_epoch):
     restart_in_epoch(900)
     consumer = sleep_through_a_restore(Site(nodes=nodes), lambda: restart_in_epoch(300), start)
+    assert changed_offsets(consumer) == [(2, 7), (2, 7)]
+
+
+@pytest.mark.parametrize("last_epoch", [600, 1200])
+def test_a_consumer_that_began_after_the_image_sleeps_through_a_further_restart(last_epoch, restart_in_epoch):
+    def restart():
+        site.stop()
+        restart_in_epoch(last_epoch)
+        site.start()
+
+    restart_in_epoch(900)
+    site = Site(nodes=1)
+    consumer = sleep_through_a_restore(site, lambda: restart_in_epoch(300), "latest", restart)
     assert changed_offsets(consumer) == [(2, 7), (2, 7)]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from simulation.disk_images import PARTITIONS, Member, Site, logged
 
-from zbroker.broker.health import proven_losses
+from zbroker.broker.health import health_monitor
 from zbroker.protocol import messages
 from zbroker.testing.simulator.queue_workers import SimulatedWorker
 
@@ -60,10 +60,10 @@ def test_a_committed_offset_proves_the_loss_and_its_group_gets_the_new_records(s
     losses = site.losses()
     assert sorted(losses) == ["t/0", "t/1"]
     assert "offsets from 2 to 4" in losses["t/0"]
-    assert "readers" in losses["t/0"]
+    assert "beyond offset 2" in losses["t/0"]
     assert member.values == {value for (_, offset), value in site.stored().items() if offset >= 2}
 
-    monkeypatch.setattr(proven_losses, "LOSS_SHOWN_MS", 1000)
+    monkeypatch.setattr(health_monitor, "LOSS_SHOWN_MS", 1000)
     assert site.losses() == {}
 
 
@@ -79,6 +79,19 @@ def test_a_queue_proves_the_loss(site):
     site.cluster.run_until(lambda: len(worker.attempts) == 6 * PARTITIONS, 20)
     site.lose()
     assert "offsets from 2 to 5" in site.losses()["t/0"]
+
+
+def test_a_consumer_without_a_group_proves_the_loss_and_a_restart_keeps_the_finding(site):
+    consumer = site.consumer()
+    site.catch_up(consumer)
+    site.lose()
+    losses = site.losses()
+    assert "offsets from 2 to 5" in losses["t/0"]
+    consumer.stop()
+    for machine in site.machines:
+        machine.kill()
+    site.start()
+    assert site.losses() == losses
 
 
 def test_a_running_producer_warns_once_and_goes_on(site, caplog):

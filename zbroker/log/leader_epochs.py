@@ -66,6 +66,11 @@ class LeaderEpochs:
             return []
         return [entry for entry in self.entries if first <= entry[1] <= last]
 
+    def of_records(self, first: int, behind: int) -> list[tuple[int, int]]:
+        """Returns the epochs of the offsets from `first` to below `behind`, each with the first such offset."""
+        starts = [(epoch, max(start, first)) for epoch, start in self.entries if start < behind]
+        return [entry for entry, following in pairwise([*starts, (-1, behind)]) if entry[1] < following[1]]
+
     def end_of(self, epoch: int, log_end: int) -> tuple[int, int]:
         """The largest known epoch up to the given one, and the offset at which it ends.
 

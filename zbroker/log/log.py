@@ -114,7 +114,7 @@ class Log:
         last_epoch: newest leader epoch, -1 where there is none.
         segments: the segments that have a file, in order. `size`: their bytes.
         damaged: ranges of offsets that are known to be unreadable, [first, next).
-        lost: the offsets that this log has last skipped because its leader had lost them.
+        lost: the last offsets whose records this log was found to have lost.
         pending_bytes: bytes that are appended and not written yet.
         full: the last write failed for a full disk or another limit. The log takes nothing until a probe finds room.
         limit_error: the error for that limit, or for the one that keeps the log from being opened.

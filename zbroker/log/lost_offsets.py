@@ -1,7 +1,8 @@
-"""The file `lost-offsets`: the offsets that a log has skipped because its leader had lost them.
+"""The file `lost-offsets`: the offsets whose records a log is known to have lost.
 
-These offsets are before the log's start, where they look deleted. Only this file tells the difference, so it is saved
-before the log is begun anew. Releases up to 0.6.0 ignore it.
+A follower skips the offsets that its leader has lost. They are then before the log's start, where they look deleted.
+Only this file tells the difference, so it is saved before the log is begun anew. A leader learns of a lost end from a
+reader that had read it, and saves the file with its next checkpoint. Releases up to 0.6.0 ignore the file.
 """
 
 from __future__ import annotations
@@ -12,14 +13,32 @@ from zbroker.log import durable_file, file_names
 from zbroker.log.storage import Files
 
 MAGIC = b"ZBLO"
+LOSS_SHOWN_MS = 24 * 3_600_000
+"""How long `records_lost` lasts. Nothing is left to repair, so only time can end it."""
 
 
 class LostOffsets(msgspec.Struct, array_like=True, frozen=True):
-    """The offsets from `first` to below `behind`, and the cluster's run time (ms) at which their loss was found."""
+    """The offsets from `first` to below `behind`, and the cluster's run time (ms) at which their loss was found.
+
+    Attributes:
+        is_reused: new records get these offsets again.
+    """
 
     first: int
     behind: int
     found_at: int
+    is_reused: bool = False
+
+
+def with_lost_end(known: LostOffsets | None, first: int, behind: int, run_time: int) -> LostOffsets:
+    """Returns what is known once a reader has proved a loss. Readers of one loss have come to different offsets."""
+    if known is None or not known.is_reused or run_time - known.found_at >= LOSS_SHOWN_MS:
+        return LostOffsets(first, behind, run_time, is_reused=True)
+    if known.first <= first and behind <= known.behind:
+        return known
+    if first <= known.behind and known.first <= behind:
+        return LostOffsets(min(first, known.first), max(behind, known.behind), run_time, is_reused=True)
+    return LostOffsets(first, behind, run_time, is_reused=True)
 
 
 _decode = msgspec.msgpack.Decoder(LostOffsets).decode

@@ -185,6 +185,7 @@ class Maintenance(StorageRequest):
         trim: for closing: (base offset, size) of the last segment, if its file has unused space.
         creates_folder: the log has no files yet.
         adds_entry: the log is added to the `inventory` once the checkpoint is saved.
+        lost: a loss that is not on disk yet.
     """
 
     purpose: Purpose
@@ -205,6 +206,7 @@ class Maintenance(StorageRequest):
     creates_folder: bool = False
     adds_entry: bool = False
     first_snapshot: SnapshotSource | None = None
+    lost: LostOffsets | None = None
 
     def run(self, files: Files) -> bool:
         """Returns whether the checkpoint is saved. If a full disk keeps it from being saved, no segment is deleted.
@@ -232,6 +234,9 @@ class Maintenance(StorageRequest):
             return False
         for base in self.deleted_segments:
             durable_file.remove(files, file_names.path(self.owner, base, file_names.INDEX))
+        if self.lost is not None:
+            with contextlib.suppress(*os_errors.LIMIT_ERRORS):  # a full disk must still delete segments
+                lost_offsets.save(files, self.owner, self.lost)
         try:
             self._save(files, self.checkpoint)
         except os_errors.LIMIT_ERRORS:

@@ -412,6 +412,7 @@ class Fetch(Message, tag_field="op", tag="fetch"):
     isolation: Annotated[
         Isolation, Meta(description="uncommitted: with the records of open and aborted transactions")
     ] = "committed"
+    with_epochs: Annotated[bool, Meta(description="asks for `epochs` in the reply")] = False
 
 
 class FetchReply(Message, tag_field="op", tag="fetch"):
@@ -436,6 +437,9 @@ class FetchReply(Message, tag_field="op", tag="fetch"):
     compacted_below: Annotated[
         int, Meta(description="each record that compaction has removed was replaced by a record below this offset")
     ] = 0
+    epochs: Annotated[
+        list[tuple[int, int]], Meta(description="the last leader epochs before `offset`, each with its first offset")
+    ] = []
 
 
 class ListOffsets(Message, tag_field="op", tag="list_offsets"):

@@ -8,7 +8,7 @@ import pytest
 from support.patience import PATIENCE
 from support.sites import running_site, without_clock
 
-from zbroker import Admin, KeyValueTable
+from zbroker import Admin, Conflict, KeyValueTable
 from zbroker.testing.nodes import wait_for
 
 
@@ -66,7 +66,7 @@ def test_a_watch_waits_for_its_deleted_topic(site, seen, caplog):
 
 
 @pytest.mark.parametrize("event", ["restore", "boot_image"])
-def test_a_watch_and_a_reader_see_only_the_differences_after_a_loss(event, site, table, seen):
+def test_a_watch_and_a_reader_see_only_the_differences_after_a_loss(event, site, table, seen, caplog):
     put(site, "kept")
     site.back_up()
     site.take_image()
@@ -78,3 +78,19 @@ def test_a_watch_and_a_reader_see_only_the_differences_after_a_loss(event, site,
     wait_for(lambda: "new" in seen, PATIENCE)
     assert seen == ["kept", "lost", "-lost", "new"]
     assert list(table.items()) == [b"kept", b"new"]
+    wait_for(lambda: "may have older values" in caplog.text, PATIENCE)
+
+
+def test_a_revision_from_before_a_loss_conflicts_until_the_key_is_read_again(site, table):
+    site.take_image()
+    table.put("read", "old")
+    table.put("unread", "old")
+    revisions = {record.key: record.offset for record in table.records()}
+    site.boot_image()
+    assert table.get("another") is None
+    put(site, "read", "unread")
+    with pytest.raises(Conflict):
+        table.put("unread", "mine", expected=revisions[b"unread"])
+    assert table.get("read").offset == revisions[b"read"]
+    table.put("read", "mine", expected=revisions[b"read"])
+    assert table.items() == {b"read": b"mine", b"unread": b"on"}

@@ -4,7 +4,7 @@ An offset with a leader epoch proves that the log had a record of that epoch bef
 records only when its leader epoch changes, so the leader is asked whenever the topic's metadata change. An offset that
 was committed without an epoch gets the epoch from the leader's answer.
 
-Never moves an offset. The losses become findings through `ProvenLosses`.
+Never moves an offset. A leader that answers `Diverged` reports the loss itself.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
 from zbroker.broker.coordinator.group_shard import GroupShard
-from zbroker.broker.health.proven_losses import ProvenLosses
 from zbroker.broker.interfaces import Response
 from zbroker.errors import Diverged, OffsetOutOfRange
 from zbroker.groups.records import OffsetKey, OffsetValue
@@ -40,10 +39,9 @@ class _Question(NamedTuple):
 class OffsetAudit:
     """The offsets that this node coordinates and has yet to compare."""
 
-    def __init__(self, metadata: Callable[[], ClusterState], ask_leader: AskLeader, losses: ProvenLosses) -> None:
+    def __init__(self, metadata: Callable[[], ClusterState], ask_leader: AskLeader) -> None:
         self._metadata = metadata
         self._ask_leader = ask_leader
-        self._losses = losses
         self._questions: dict[OffsetKey, _Question] = {}
 
     def add(self, shard: GroupShard, key: OffsetKey, value: OffsetValue) -> None:
@@ -89,8 +87,6 @@ class OffsetAudit:
         if not isinstance(answer, FetchReply | Diverged | OffsetOutOfRange):
             return
         del self._questions[key]
-        if isinstance(answer, Diverged):
-            self._losses.add(key.topic_id, key.partition, answer.details["end"], value.offset, now, group=key.group)
-        elif isinstance(answer, FetchReply) and value.leader_epoch < 0 and value.offset <= answer.high_watermark:
+        if isinstance(answer, FetchReply) and value.leader_epoch < 0 and value.offset <= answer.high_watermark:
             # The answer may have passed over blanks into a later epoch. That epoch also ends behind the offset.
             question.shard.add_epoch(key, value, answer.last_fetched_epoch, now, wall)

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from zbroker.broker.coordinator.service import CoordinatorService, Requester
-from zbroker.broker.health.proven_losses import ProvenLosses
 from zbroker.broker.interfaces import BrokerSettings, ReportEvent, RequestContext
 from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.partitions.replica_manager import ReplicaManager
@@ -42,14 +41,12 @@ class QueueService(CoordinatorService["QueueShard"]):
         *,
         request_channel: RequestChannel,
         ask_leader: AskLeader,
-        losses: ProvenLosses,
         random: Callable[[], float],
         report: ReportEvent,
     ) -> None:
         super().__init__(settings, quorum, replica_manager, request_channel, topic=QUEUES_TOPIC, kind="queue")
         self.busy: dict[Any, QueueShard] = {}
         self._ask_leader, self._random, self._report = ask_leader, random, report
-        self._losses = losses
         self._wall_offset = 0
         self._declared: dict[str, QueueState] = {}
         self._touched: set[str] = set()
@@ -62,7 +59,6 @@ class QueueService(CoordinatorService["QueueShard"]):
             partition, node=self._settings.node, metadata=lambda: self._quorum.cluster_state, busy=self.busy,
             wall=lambda now: now + self._wall_offset, respond=self._respond, park=self._park,
             on_loaded=self.complete_lookups, ask_leader=self._ask_leader, random=self._random, report=self._report,
-            losses=self._losses,
         )  # fmt: skip
 
     # Requests ---

@@ -12,10 +12,9 @@ from typing import Any
 
 from zbroker.broker.coordinator.replicated_state import Decisions, ReplicatedState
 from zbroker.broker.coordinator.service import Requester
-from zbroker.broker.health.proven_losses import ProvenLosses
 from zbroker.broker.interfaces import ReportEvent, Response
 from zbroker.broker.partitions.partition import Partition
-from zbroker.errors import Diverged, ZBrokerError
+from zbroker.errors import ZBrokerError
 from zbroker.groups.records import partition_of
 from zbroker.metadata.health.queue_report import QueueReport
 from zbroker.metadata.records import QueueState
@@ -54,7 +53,6 @@ class QueueShard:
         park: Callable[[Requester], None],
         on_loaded: Callable[[int], None],
         ask_leader: AskLeader,
-        losses: ProvenLosses,
         random: Callable[[], float],
         report: ReportEvent,
     ) -> None:
@@ -73,7 +71,6 @@ class QueueShard:
         self._park, self._on_loaded, self._ask_leader = park, on_loaded, ask_leader
         self._random, self._report = random, report
         self._declared: dict[str, QueueState] = {}
-        self._losses = losses
         self._first_serial = 0
         self._is_asking = False
         self._committed = self._committed_at = 0
@@ -120,8 +117,6 @@ class QueueShard:
         if self.coordinators.get(queue.ledger.queue_id) is not queue:
             return
         self._begin(queue, now)
-        if isinstance(answer, Diverged) and isinstance(fetch := read.request, Fetch):
-            self._losses.add(fetch.topic_id or "", fetch.partition, answer.details["end"], fetch.offset, now)
         queue.reader.on_answer(read, answer, data)
         if self._is_asking or queue in self._busy:  # many answers in a row are followed by one slice
             self._busy[queue] = self

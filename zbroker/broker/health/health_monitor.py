@@ -15,13 +15,13 @@ from zbroker.broker.cluster.peer_connections import PeerConnections
 from zbroker.broker.health.disk_space import DiskSpace
 from zbroker.broker.health.disk_stalls import DiskStallDetector
 from zbroker.broker.health.limit_usage import LimitUsage
-from zbroker.broker.health.proven_losses import LOSS_SHOWN_MS, ProvenLosses
 from zbroker.broker.health.readiness import Readiness
 from zbroker.broker.health.schema_violations import SchemaViolations
 from zbroker.broker.interfaces import BrokerSettings, PeerTransport, ReportEvent
 from zbroker.broker.partitions.replica_manager import ReplicaManager
 from zbroker.errors import DiskFull, LimitReached
 from zbroker.log.damage import merge_ranges
+from zbroker.log.lost_offsets import LOSS_SHOWN_MS
 from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS, run_checks
 from zbroker.metadata.health.cluster_checks import ClusterFacts
 from zbroker.metadata.health.fault_tolerance import FaultTolerance, fault_tolerance
@@ -82,7 +82,6 @@ class HealthMonitor:
         self.transaction_shards: Callable[[], Iterable[TransactionShard]] = tuple
         self.limit_usage = LimitUsage(settings.session_timeout)
         self.schema_violations = SchemaViolations()
-        self.losses = ProvenLosses()
         self._settings = settings
         self._quorum = quorum
         self._peers = peers
@@ -211,7 +210,9 @@ class HealthMonitor:
         for partition in self._replica_manager:
             lost = partition.log.lost
             if lost is not None and run_time - lost.found_at < LOSS_SHOWN_MS:
-                yield DamagedPartition(partition.topic, partition.number, lost.first, lost.behind)
+                yield DamagedPartition(
+                    partition.topic, partition.number, lost.first, lost.behind, is_reused=lost.is_reused
+                )
 
     def _unfinished_transactions(self, now: int) -> Iterator[UnfinishedTransaction]:
         topics = self._quorum.cluster_state.topics
@@ -234,7 +235,6 @@ class HealthMonitor:
         self.facts.queues, self.facts.held_partitions = list(floors.reports()), floors.held_partitions()
         self.facts.damaged = sorted(self._damaged_partitions())
         self.facts.lost = sorted(self._lost_partitions())
-        self.facts.lost_ends = self.losses.reports(self._quorum.cluster_state, now)
         self.facts.transactions = list(self._unfinished_transactions(now))
         self.facts.used_limits = self.limit_usage.nearly_used_up(self._quorum.cluster_state, now)
         self.facts.schema_violations = self.schema_violations.reports(self._quorum.cluster_state, now)

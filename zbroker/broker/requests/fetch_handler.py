@@ -16,10 +16,12 @@ from zbroker.broker.partitions.watermark_history import PastWatermark
 from zbroker.broker.quotas import FetchQuota
 from zbroker.errors import DataDamaged, Diverged, NotReady, OffsetOutOfRange, StaleEpoch, ZBrokerError
 from zbroker.log.events import OffsetFound, ReadDone
+from zbroker.log.lost_offsets import with_lost_end
 from zbroker.protocol.batch import Buffer, iter_batches
 from zbroker.protocol.markers import is_blank
 from zbroker.protocol.messages import Fetch, FetchReply, Isolation, ListOffsets, ListOffsetsReply, PartitionStats
 
+EARLIER_EPOCHS_MAX = 32
 STATS_MS = 500
 """How long stats wait for the leadership to be confirmed; without that they leave the partition out."""
 
@@ -84,6 +86,8 @@ class PendingFetch:
             may_be_lost = offset > log.end_offset or 0 <= partition.lost_from < offset
             if isinstance(error, Diverged) and log.producers.transactions and not may_be_lost:
                 self._pass_blanks(max(error.details["end"], log.start_offset), error)
+            elif isinstance(error, Diverged):
+                partition.respond_as_leader(self._respond, partial(self._refuse_diverged, error))
             else:
                 partition.refuse_as_leader(self._respond, error)
             return False
@@ -99,7 +103,16 @@ class PendingFetch:
         end = min(self._request.offset - 1, partition.watermarks.opened_end)
         end = max(end, partition.log.start_offset)
         sentence = f"{stale}: the cluster has forgotten that epoch, as after a start from old disk images"
-        self._respond(Diverged(sentence, epoch=partition.log.epoch_at(end - 1), end=end))
+        self._refuse_diverged(Diverged(sentence, epoch=partition.log.epoch_at(end - 1), end=end))
+
+    def _refuse_diverged(self, error: Diverged) -> None:
+        """Records that the log has lost what this reader has read, and tells the reader."""
+        partition, request = self._partition, self._request
+        if request.topic_id is not None:  # a reader that goes by the name may have read an earlier topic
+            first = min(error.details["end"], request.offset - 1)
+            lost = with_lost_end(partition.log.lost, first, request.offset, partition.cluster_clock.run_time)
+            partition.log.checkpointer.record_loss(lost)
+        self._respond(error)
 
     def _pass_blanks(self, offset: int, diverged: Diverged) -> None:
         """Serves the fetch if there are only blanks from an offset up to its own, and otherwise refuses it.
@@ -113,7 +126,7 @@ class PendingFetch:
             if not isinstance(response, FetchReply):
                 self._respond(response)
             elif not all(is_blank(one) or one.base_offset >= request.offset for _, one in iter_batches(body or b"")):
-                partition.refuse_as_leader(self._respond, diverged)
+                partition.respond_as_leader(self._respond, partial(self._refuse_diverged, diverged))
             elif response.next_offset <= offset:
                 self._respond(NotReady(f"offset {offset} of {partition.name} cannot be read yet; try again"))
             else:
@@ -172,6 +185,8 @@ class PendingFetch:
         if log.producers.transactions:
             _set_stable_end(partition, reply)
         reply.compacted_below = min(log.cleaner.state.compacted_below, reply.high_watermark)
+        if self._request.with_epochs:
+            reply.epochs = log.epochs.of_records(log.start_offset, self._request.offset)[-EARLIER_EPOCHS_MAX:]
         self._respond(reply, chunk)
 
 

@@ -73,6 +73,11 @@ class FetchMerger:
         """Whether the position was compared with the current leader's log, so that its pushes follow what was read."""
         return self.validated_epoch >= self.leader_epoch
 
+    @property
+    def lacks_earlier_epochs(self) -> bool:
+        """Whether the next fetch should ask for them. Another history may part from this one before the start."""
+        return self.validated_epoch < 0 < self.position and len(self._epoch_starts) == 1
+
     def is_stale(self, leader_epoch: int) -> bool:
         """Whether a reply or a push is of a leader older than one heard of."""
         return 0 <= leader_epoch < self.leader_epoch
@@ -84,6 +89,10 @@ class FetchMerger:
             CorruptBatch: the chunk was damaged; what came before the damage is lost to this call.
         """
         batches = list(iter_batches(chunk))
+        if reply.epochs and self.lacks_earlier_epochs:
+            (oldest, first), *later = reply.epochs
+            self._epoch_starts = [(oldest, first + 1), *later]  # as if reading had started behind that record
+            self.position_epoch = self._epoch_starts[-1][0]
         self.on_high_watermark(reply.leader_epoch, reply.high_watermark)
         self.validated_epoch = max(
             self.validated_epoch, reply.leader_epoch if reply.leader_epoch >= 0 else self.leader_epoch

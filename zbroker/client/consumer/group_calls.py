@@ -20,7 +20,15 @@ from zbroker.client.consumer.transaction_input import Claim, Positions, Transact
 from zbroker.client.network.connection import Connection
 from zbroker.client.records import Record, TopicPartition
 from zbroker.client.waiter import Waiter
-from zbroker.errors import InvalidRequest, NotOwned, TransactionAborted, UnknownGroup, ZBrokerError, clone_error
+from zbroker.errors import (
+    Diverged,
+    InvalidRequest,
+    NotOwned,
+    TransactionAborted,
+    UnknownGroup,
+    ZBrokerError,
+    clone_error,
+)
 
 THREAD_CHECK_INTERVAL = 0.25
 """Seconds after which it is looked whether the client's thread, which owes an answer, still runs."""
@@ -179,6 +187,15 @@ class GroupCalls:
                 f"a position is (topic, partition): offset from 0 on, not {key!r}: {offset!r}",
             )  # fmt: skip
             tp = TopicPartition(*key)
+            if skipped := self._subscription.skipped_by_commit(tp, offset):
+                raise Diverged(
+                    f"the log of {tp.topic}/{tp.partition} was rewritten, so this commit would skip the new records "
+                    f"at offsets {skipped.start} to {offset - 1}; drop the records from before, and poll again",
+                    topic=tp.topic,
+                    partition=tp.partition,
+                    first=skipped.start,
+                    next=offset,
+                )
             found[tp] = self._subscription.with_epoch(tp, offset)
         return found
 

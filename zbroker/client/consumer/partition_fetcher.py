@@ -484,6 +484,7 @@ class PartitionFetcher:
             topic=self.tp.topic, topic_id=self.topic_id, partition=self.tp.partition,
             offset=max(merger.position, 0), last_fetched_epoch=merger.position_epoch,
             max_bytes=settings.fetch_bytes, max_wait=int(wait * 1000), isolation=settings.isolation,
+            with_epochs=merger.lacks_earlier_epochs,
         )  # fmt: skip
         self.request = self._context.network.send(
             address, request, self._on_fetch, now=now, timeout=settings.request_timeout + wait

@@ -91,6 +91,8 @@ class TopicPartitionState(msgspec.Struct, eq=False):
     """Positions with no record between them: the last ones that it went through."""
     uncommitted: RecordOffsets | None = None
     """Records that were taken in hand, and that no commit is known to cover. Only if the application commits."""
+    diverged_from: int = 0
+    """The furthest position from which the consumer went back because the log had diverged."""
     reread_below: int = 0
     """The application may still hold withdrawn records of lower offsets."""
     reread: dict[int, int] = {}
@@ -584,9 +586,11 @@ class SubscriptionState:
     def go_back(self, tp: TopicPartition, position: OffsetAndEpoch) -> None:
         """Sets the position at which a diverged log is read again. No offset behind it counts as processed."""
         with self._lock:
-            self.set_position(tp, position.offset)
             partition = self.get(tp)
             if partition is not None:
+                if partition.position is not None:
+                    partition.diverged_from = max(partition.diverged_from, partition.position.offset)
+                self.set_position(tp, position.offset)
                 partition.position = position
                 if partition.processed is not None and partition.processed.offset >= position.offset:
                     partition.processed = position
@@ -685,6 +689,15 @@ class SubscriptionState:
             if position is None or offset > position.offset:
                 return OffsetAndEpoch(offset)
             return OffsetAndEpoch(offset, position.epoch)
+
+    def skipped_by_commit(self, tp: TopicPartition, offset: int) -> range:
+        """Returns the unread offsets that a commit would skip if it is for records from before a divergence."""
+        with self._lock:
+            partition = self.get(tp)
+            if partition is None or offset > partition.diverged_from:
+                return range(0)
+            position = self._position(partition)
+            return range(0) if position is None else range(position.offset, offset)
 
     def to_commit(self, *, in_hand: bool) -> dict[TopicPartition, OffsetAndEpoch]:
         """What `commit()` covers: how far each partition was handed out.

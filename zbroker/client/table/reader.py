@@ -16,9 +16,18 @@ from zbroker.client.admin.fetching import fetch_batches
 from zbroker.client.admin.operations import Kind, Operation, ask, find_topic
 from zbroker.client.batch_records import records_of
 from zbroker.client.held_back import open_transaction
+from zbroker.client.logger import log
 from zbroker.client.positions import Absence, Position, Verdict, digest_of, judge
 from zbroker.client.records import Record, TopicPartition
-from zbroker.errors import Diverged, InvalidRequest, OffsetOutOfRange, RequestTimedOut, TopicChanged, UnknownTopic
+from zbroker.errors import (
+    Diverged,
+    InvalidRequest,
+    OffsetOutOfRange,
+    RequestTimedOut,
+    TopicChanged,
+    UnknownTopic,
+    ZBrokerError,
+)
 from zbroker.protocol import messages
 from zbroker.security.rights import Right
 
@@ -53,6 +62,11 @@ class Copy(msgspec.Struct):
     compaction: tuple[int, int] | None = None
     records: dict[bytes, Record] = {}
 
+    def may_reuse_revision(self, old: Record) -> bool:
+        """Returns whether a record of an earlier copy shares its revision with another record, now or later."""
+        found = self.records.get(old.key)
+        return old.offset >= self.position or (found is not None and found.offset == old.offset and found != old)
+
 
 class TableReader:
     """Reads the keys with a prefix. One operation runs at a time, and may be given up at any point.
@@ -74,6 +88,12 @@ class TableReader:
         self.partition = TopicPartition(name, 0)
         self.topic = messages.Topic(name=name)
         self.copy = Copy()
+        self.outdated: dict[bytes, Record] = {}
+        """Records of earlier copies whose revision another record of the key has, or may get.
+
+        A caller may still have such a revision. Whoever gives the caller a newer revision removes the key.
+        """
+        self._is_outdated_sorted_out = True
         self.answers = 0
         """How many requests the leader has served."""
         self._prefix = prefix
@@ -102,12 +122,36 @@ class TableReader:
                 f"table under another name, as in {create('NAME')}"
             )
         if topic.topic_id != self.copy.topic_id:
-            self.copy = Copy(topic.topic_id)
+            self._replace_copy(Copy(topic.topic_id))
+        if self.topic.topic_id not in ("", topic.topic_id):
+            log.warning("table %r was created again or restored, so its keys may have older values, or none", name)
         self.topic, self._checked_at = topic, self.clock()
 
     def start_over(self) -> None:
         """Forgets the records, and what is known of the topic."""
-        self._checked_at, self.copy = -inf, Copy()
+        self._checked_at = -inf
+        self._replace_copy(Copy())
+
+    def _replace_copy(self, copy: Copy) -> None:
+        self.outdated = self.copy.records | self.outdated
+        self._is_outdated_sorted_out = False
+        self.copy = copy
+
+    def _on_caught_up(self) -> None:
+        """Forgets the outdated records whose revisions cannot be mistaken."""
+        if not self._is_outdated_sorted_out:
+            self.outdated = {key: old for key, old in self.outdated.items() if self.copy.may_reuse_revision(old)}
+            self._is_outdated_sorted_out = True
+
+    def _on_history_changed(self, error: ZBrokerError) -> None:
+        # Only a lost end is named in the details. Compaction and deletions lose no write.
+        end = error.details.get("end")
+        if end is not None and (isinstance(error, Diverged) or end < self.copy.position):
+            log.warning(
+                "table %r has lost writes, as after an old disk image, so its keys may have older values, or none",
+                self.topic.name,
+            )
+        self.start_over()
 
     def catch_up(self, end: int = -1) -> Operation[None]:
         """Reads up to the end that the leader confirms, behind open transactions, for as long as there is progress.
@@ -133,6 +177,7 @@ class TableReader:
                     yield from self._fetch(waits=before < end)
                     end = max(end, copy.complete_at)
                     if copy.position >= end:
+                        self._on_caught_up()
                         return
                     if copy.position > before:
                         deadline = self.clock() + self.timeout
@@ -141,8 +186,8 @@ class TableReader:
                     elif self.clock() >= deadline:
                         cause = open_transaction(*self.partition, before)
                         raise RequestTimedOut(f"table {self.topic.name!r} waits for {cause}", outcome_unknown=False)
-            except HISTORY_CHANGED:
-                self.start_over()
+            except HISTORY_CHANGED as error:
+                self._on_history_changed(error)
             end = -1
         raise RequestTimedOut(f"table {self.topic.name!r} could not be read up to its end", outcome_unknown=False)
 
@@ -152,8 +197,8 @@ class TableReader:
         if self.copy is self._reported:
             try:
                 return (yield from self._fetch(waits=True))
-            except HISTORY_CHANGED:
-                self.start_over()
+            except HISTORY_CHANGED as error:
+                self._on_history_changed(error)
         yield from self.catch_up()
         old, new = self._reported.records if self._reported else {}, self.copy.records
         self._reported = self.copy
@@ -216,9 +261,14 @@ class TableReader:
         last = self.copy.last
         while (disconnects := self._disconnects()) != self._verified_disconnects:
             if last is not None:
-                _, records = yield from self._read(last.offset - 1, max_bytes=1)
-                found: Record | Absence = records[0] if records and records[0].offset < last.offset else "empty"
-                if judge(found, last.follows, compacts=True) is not Verdict.SAME:  # starting over is always right
+                reply, records = yield from self._read(last.offset - 1, max_bytes=1)
+                found: Record | Absence = "unwritten" if reply.next_offset < last.offset else "empty"
+                if records and records[0].offset < last.offset:
+                    found = records[0]
+                verdict = judge(found, last.follows, compacts=True)
+                if verdict is Verdict.DIFFERENT:
+                    raise Diverged("the last record that was read is replaced", end=last.offset - 1)
+                if verdict is not Verdict.SAME:  # starting over is always right
                     raise Diverged("the last record that was read is gone")
             self._verified_disconnects = disconnects
 

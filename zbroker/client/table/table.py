@@ -83,6 +83,7 @@ class KeyValueTable(BaseAdmin):
         wanted = _as_bytes(key, "key")
         with self._turn():
             self._read(self._reader.catch_up)
+            self._reader.outdated.pop(wanted, None)
             return self._reader.copy.records.get(wanted)
 
     def records(self, prefix: bytes | str = b"") -> list[Record]:
@@ -91,7 +92,10 @@ class KeyValueTable(BaseAdmin):
         with self._turn():
             self._read(self._reader.catch_up)
             records = self._reader.copy.records
-            return [records[key] for key in sorted(key for key in records if key.startswith(wanted))]
+            keys = sorted(key for key in records if key.startswith(wanted))
+            for key in keys:
+                self._reader.outdated.pop(key, None)
+            return [records[key] for key in keys]
 
     def items(self, prefix: bytes | str = b"") -> dict[bytes, bytes]:
         """Returns `{key: value}` for the keys that begin with `prefix`."""

@@ -48,7 +48,6 @@ class TableWriter:
     def write(self, key: bytes, value: bytes | None, expected: int | None) -> Operation[int]:
         """Appends a record if the key has the expected revision, or in any case for None. Returns its offset."""
         reader, end, deadline = self._reader, -1, None
-        seen = reader.copy.records.get(key)
         while deadline is None or reader.clock() < deadline:
             yield from reader.check_topic("write")
             if self.sequence is None:
@@ -57,6 +56,7 @@ class TableWriter:
                 yield from reader.catch_up(end)
                 found = reader.copy.records.get(key)
                 revision = ABSENT if found is None else found.offset
+                seen = reader.outdated.pop(key, None)
                 # In a log that has replaced another, the same offset has another record.
                 if revision != expected or (seen is not None and seen.offset == expected and seen != found):
                     raise _conflict(reader.topic.name, key, revision, expected)
@@ -108,6 +108,7 @@ class TableWriter:
         except Conflict:
             self.sequence = sequence  # no attempt was appended, and none can be
             raise
+        reader.outdated.pop(key, None)
         self.sequence = sequence + 1
         self.append_time = reply.append_time
         return reply.base_offset

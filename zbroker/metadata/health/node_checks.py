@@ -37,16 +37,7 @@ class DamagedPartition(NamedTuple):
     first: int
     behind: int
     is_folder_lost: bool = False
-
-
-class LostEnd(msgspec.Struct):
-    """A partition that has lost the records from `first` to below `behind`, and the groups that had read them."""
-
-    topic: str
-    number: int
-    first: int
-    behind: int
-    groups: list[str]
+    is_reused: bool = False
 
 
 class OtherClusterNode(NamedTuple):
@@ -117,7 +108,6 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         set_aside: the folders with records that the node has set aside, each with the name of its topic.
         damaged: the partitions that it leads although records are damaged.
         lost: the partitions in which it has lately skipped records that the leader lacked too.
-        lost_ends: the partitions that lack records which its groups or queues have read.
         is_exposed: other machines can reach the node, and its file has neither a key nor `open: true`.
         queues: those that the node coordinates.
         held_partitions: those that it leads, and that queues keep beyond their retention.
@@ -145,7 +135,6 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     set_aside: dict[str, str] = {}
     damaged: list[DamagedPartition] = []
     lost: list[DamagedPartition] = []
-    lost_ends: list[LostEnd] = []
     is_exposed: bool = False
     queues: list[QueueReport] = []
     held_partitions: list[HeldPartition] = []
@@ -315,29 +304,18 @@ def state_damaged(facts: NodeFacts) -> Iterator[Problem]:
 
 def records_lost(facts: NodeFacts) -> Iterator[Problem]:
     """Logs lack records that were read, or were begun anew behind records that their leaders had lost."""
-    for end in facts.lost_ends[:NAMES_SHOWN]:
-        yield Problem(f"{end.topic}/{end.number}", _describe_lost_end(end))
     for each in facts.lost[:NAMES_SHOWN]:
+        consequence = f"They are skipped like deleted records. {_describe_reuse(each)}"
+        if each.is_reused:
+            consequence = (
+                "New records get these offsets again. zbroker's consumers and queues go back by themselves; reset "
+                f"each group of Kafka's consumers that is beyond offset {each.first} to that offset."
+            )
         yield Problem(
             f"{each.topic}/{each.number}",
             f"partition {each.number} of {each.topic} has lost records: at least the offsets from {each.first} to "
-            f"{each.behind - 1}. They are skipped like deleted records. {_describe_reuse(each)} Check the disks, and "
-            "see docs/recovery.md. The finding ends after a day",
+            f"{each.behind - 1}. {consequence} Check the disks, and see docs/recovery.md. The finding ends after a day",
         )
-
-
-def _describe_lost_end(lost: LostEnd) -> str:
-    readers = "A queue had read them, and goes back by itself."
-    if lost.groups:
-        readers = (
-            f"These groups had read them: {', '.join(lost.groups[:NAMES_SHOWN])}. zbroker's consumers go back by "
-            f"themselves; reset a group of Kafka's consumers to offset {lost.first}."
-        )
-    return (
-        f"partition {lost.number} of {lost.topic} has lost records: at least the offsets from {lost.first} to "
-        f"{lost.behind - 1}, which new records get again. {readers} Check the disks, and see docs/recovery.md. The "
-        "finding ends after a day"
-    )
 
 
 def _describe_reuse(lost: DamagedPartition) -> str:
