@@ -29,6 +29,7 @@ def killer(cluster: ClusterProcesses, calls: int) -> partition_copier.Progress:
     return progress
 
 
+@pytest.mark.long
 def test_leaders_die_while_records_are_saved_and_restored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(partition_copier, "CHUNK", 2000)
     monkeypatch.setattr(restore_job, "PIECE", 2000)

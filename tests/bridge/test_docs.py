@@ -92,6 +92,7 @@ def test_an_unchanged_publisher_is_replayed_to_an_unchanged_subscriber(servers, 
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("window", ["1s", pytest.param("1m", marks=pytest.mark.soak)])
+@pytest.mark.long
 def test_a_sensors_messages_become_averages_in_postgresql(window, node, postgres, tmp_path):
     need("psql")
     need("mosquitto_pub")

@@ -209,6 +209,7 @@ def test_req_delivers_at_least_once(cluster, admin, topic, bridge, program):
 
 
 @pytest.mark.parametrize("kind", ["push", "pub"])
+@pytest.mark.long_cases("push")
 def test_push_and_pub_wait_for_a_slow_reader(kind, cluster, admin, topic, bridge, program):
     address, padding = tcp(), bytes(10_000)
     command = (f"topic:{topic}", f"{kind}:{address}", "--group", topic, "--from", "earliest", "--hwm", "10")

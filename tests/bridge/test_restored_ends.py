@@ -108,6 +108,7 @@ def test_sinks_go_on_exactly_over_restores_of_older_and_newer_backups(site, sink
 
 
 @pytest.mark.parametrize("new", [2, 8])
+@pytest.mark.long_cases("2")
 def test_after_an_old_image_a_copy_finds_its_place_and_a_table_asks(new, site, sinks, catch_up, run):
     sinks.record(0, 5)
     site.take_image()

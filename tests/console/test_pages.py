@@ -79,6 +79,7 @@ LOOKS = [(1360, "light"), (1360, "dark"), (360, "light"), (360, "dark")]
 @pytest.mark.parametrize(
     ("width", "scheme"), [(None, None), *(pytest.param(*look, marks=pytest.mark.soak) for look in LOOKS)]
 )
+@pytest.mark.long
 def test_a_walk_through_the_data(person, lab, plant, width, scheme):
     (console, keys), page = plant, person.page
 

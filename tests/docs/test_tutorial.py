@@ -151,6 +151,7 @@ class Reader:
 @pytest.mark.tools
 @pytest.mark.keyless("a reader has no key")
 @pytest.mark.timeout(600)
+@pytest.mark.long
 def test_the_tutorial_runs_to_its_end(tmp_path: Path) -> None:
     need("curl")
     with contextlib.closing(Reader(tmp_path)) as reader:

@@ -32,6 +32,7 @@ def start(cluster: ClusterProcesses, results: Path) -> subprocess.Popen[str]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
+@pytest.mark.long
 def test_every_record_is_counted_once_whatever_dies(tmp_path: Path) -> None:
     results = tmp_path / "totals.sqlite"
     workers: list[subprocess.Popen[str]] = []

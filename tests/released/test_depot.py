@@ -122,8 +122,8 @@ def test_a_sql_sink_goes_on_at_its_stored_position(servers, admin, tmp_path):
     assert query(f"sqlite:///{tmp_path}/depot.db", "select n from readings order by n") == [(n,) for n in range(8)]
 
 
-@pytest.mark.parametrize("commit", [THIRD, pytest.param(FOURTH, marks=pytest.mark.long)])
-@pytest.mark.long_cases("data-*")
+@pytest.mark.parametrize("commit", [THIRD, FOURTH])
+@pytest.mark.long
 def test_the_release_and_this_version_take_turns_at_the_same_sinks(commit, servers, install, tmp_path):
     for ends in (depot.sql_sink(tmp_path), depot.COPY):
         run_bridge(servers, ends)

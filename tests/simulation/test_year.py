@@ -58,6 +58,7 @@ def growth(first: Month, later: Month) -> dict[str, tuple[int, int]]:
     "months",
     [pytest.param(3, marks=pytest.mark.slow, id="a quarter"), pytest.param(13, marks=pytest.mark.soak, id="a year")],
 )
+@pytest.mark.long
 def test_a_plant_does_not_grow(months: int, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, limit in LIMITS.items():
         monkeypatch.setattr(name, limit)

@@ -38,6 +38,7 @@ def soak(*arguments: Any) -> Any:
 
 
 @pytest.mark.parametrize("keys", [4000, soak(1_000_000)])
+@pytest.mark.long
 def test_workers_join_while_others_restore(deployment: Deployment, keys: int) -> None:
     """quix-streams #1146"""
     deployment.create("in", "out", partitions=4)

@@ -288,6 +288,7 @@ def test_a_voter_that_has_caught_up_since_its_restart_votes_at_once():
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_real_nodes_report_a_loss_until_its_records_are_removed(tmp_path):
     with ClusterProcesses(tmp_path, session_timeout="3s") as cluster:
         cluster.admin.create_topic("sales", partitions=1, replicas=2, min_insync=1)

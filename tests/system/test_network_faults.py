@@ -117,6 +117,7 @@ def test_an_isolated_controller_is_replaced(lan: Lan, cluster: LanCluster) -> No
         judge(lan, cluster, work)
 
 
+@pytest.mark.long
 def test_a_leader_in_the_minority_half_acknowledges_nothing(lan: Lan, cluster: LanCluster) -> None:
     """The leader is alone with one client: it acknowledges nothing there, while the other half goes on."""
     topic = topic_led_by_controller(cluster, True)

@@ -89,7 +89,7 @@ def values(cluster: ClusterProcesses) -> list[bytes | None]:
 
 
 @pytest.mark.parametrize(("nodes", "torn"), [(1, 1), (3, 2), (3, 3)])
-@pytest.mark.long_cases("3-2")
+@pytest.mark.long_cases("3-*")
 def test_metadata_logs_that_end_in_a_torn_write(tmp_path: Path, nodes: int, torn: int) -> None:
     """The nodes start, and have every topic that there was."""
     with running(tmp_path, nodes) as cluster:
@@ -104,6 +104,7 @@ def test_metadata_logs_that_end_in_a_torn_write(tmp_path: Path, nodes: int, torn
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.long_cases("3")
 def test_replicas_that_end_in_the_same_torn_write(tmp_path: Path, nodes: int) -> None:
     """What was acknowledged can be read, and a producer that lived on has each of its records there once."""
     with running(tmp_path, nodes) as cluster:

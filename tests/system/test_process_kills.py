@@ -152,6 +152,7 @@ def test_all_nodes_are_killed_at_the_same_instant(cluster: ClusterProcesses) -> 
         assert work.not_acknowledged() == []
 
 
+@pytest.mark.long
 def test_a_leader_and_controller_frozen_for_less_than_a_session_stays(tmp_path: Path) -> None:
     """With a long session, so that a busy machine does not end it."""
     with ClusterProcesses(tmp_path, session_timeout="5s") as cluster:
