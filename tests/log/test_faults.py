@@ -20,6 +20,7 @@ from zbroker.log import (
     file_names,
 )
 from zbroker.log.storage import Files, StorageRequest, execute
+from zbroker.log.torn_writes import without_flush_mark
 from zbroker.protocol.batch import HEADER_SIZE, read_header
 from zbroker.testing.simulator.disk import PowerLost
 
@@ -678,16 +679,15 @@ def test_what_recovery_read_from_the_cache_is_flushed_before_it_counts(simulated
         assert world.read_all() == (world.kept(), [])
 
 
-def test_bad_blocks_are_damage_and_not_the_end(simulated: World) -> None:
+def test_bad_blocks_are_not_the_end(simulated: World) -> None:
     world = simulated
     world.open(msgspec.structs.replace(SMALL, segment_size=1 << 20))
     world.fill(8, size=9000)
     world.disk.make_unreadable(world.segment(0), 20_000, 10)
-    found, damaged = world.read_all()
-    assert len(found) >= 6
-    assert damaged
-    assert found[-1] == world.appended[-1][1]
-    world.crash()
+    reads = [world.read(offset, 700) for offset in range(8)]
+    assert [(each.base_offset, each.error.code) for each in reads if each.error] == [(2, "limit_reached")]
+    assert without_flush_mark(reads[-1].chunk) == world.appended[-1][1]
+    world.crash(msgspec.structs.replace(world.settings, is_replicated=True))
     assert world.log.end_offset == 8
 
 
@@ -715,3 +715,16 @@ def test_whatever_a_request_raises_completes_it(world: World) -> None:
     done = execute(world.files, Wrong(owner="t/0", lane="write"))
     assert isinstance(done.error, StorageFailed)
     assert "Wrong of t/0 failed: ValueError('a mistake')" in str(done.error)
+
+
+@pytest.mark.parametrize("following", [0, 1])
+@pytest.mark.parametrize("is_torn", [False, True])
+def test_a_flipped_bit_beside_zeros_is_damage_unless_an_unwritten_sector_explains_it(simulated, is_torn, following):
+    world = simulated
+    world.open(msgspec.structs.replace(SMALL, segment_size=1 << 20, fsync="never"))
+    world.rng.randbytes = lambda _: b"start" + bytes(1100) + b"@" + bytes(1100) + b"end"
+    world.fill(1 + following)
+    path = world.segment(0)
+    world.flip(path, world.content(path).index(b"@" + bytes(1100) if is_torn else b"start"))
+    world.crash()
+    assert (world.log.end_offset, world.log.damaged) == ((0, []) if is_torn else (1 + following, [(0, 1)]))

@@ -1,24 +1,30 @@
-"""A read error is neither a torn write nor, until it lasts, damage."""
+"""A read error is neither a torn write nor a loss of records."""
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import itertools
+import json
 
 import pytest
+from click.testing import CliRunner
 from log.cleaner.keyed_log import Keyed
-from log.world import FOLDER, SMALL, World
+from log.world import FOLDER, REPLICATED, SMALL, World
 from msgspec.structs import replace
-from simulation.kept_bytes_invariants import batches_below, batches_in
+from simulation.kept_bytes_invariants import TrueFiles, batches_below, batches_in
 
+from zbroker.cli.commands.log import show
+from zbroker.errors import LimitReached
 from zbroker.log import AppendFailed, CompactionDone, Log, LogClosed, ReadDone, file_names, set_aside
 from zbroker.log.events import ReadDelayed
+from zbroker.log.read_retries import FORGET_MS, RECHECK_MS, RECOVERY_TRIES
 from zbroker.testing.simulator.disk import PowerLost
 
 
-def filled(count=25):
+def filled(count=25, settings=SMALL):
     world = World(None)
-    world.open()
+    world.open(settings)
     for number in range(count):
         world.fill(1, producer=(1, 0, number), time=number)
     return world
@@ -92,7 +98,7 @@ def test_a_read_that_waits_is_answered_when_the_log_closes():
 @pytest.mark.parametrize("after_failed_flush", [False, True])
 def test_an_end_that_stays_unreadable_is_set_aside_with_its_true_bytes(after_failed_flush):
     for operations in itertools.count(1):
-        world = filled()
+        world = filled(settings=REPLICATED)
         before = batches_in(world.disk, FOLDER)
         if after_failed_flush:
             world.write(world.path(file_names.FSYNC_FAILED), b"")
@@ -118,13 +124,14 @@ def test_a_follower_sets_aside_what_it_cannot_read():
 
 
 def test_damage_ends_at_the_next_start_if_the_disk_reads_again():
-    world = filled()
+    world = filled(settings=REPLICATED)
     producers = world.log.producers.snapshot(25, 25)
     fail_segments(world)
-    assert world.read_all()[0] == []
+    assert all(isinstance(world.read(offset).error, LimitReached) for offset in range(25))
     world.close()
     world.open()
     assert world.log.damaged == [(0, 25)]
+    assert isinstance(world.read(0).error, LimitReached)
     world.close()
     world.disk.fails_read = None
     world.open()
@@ -146,9 +153,12 @@ def test_compaction_waits_out_an_error_or_leaves_the_segment_alone(simulated, la
     if not lasts:
         simulated.disk.fails_read = None
     assert isinstance(keyed.compact()[-1], CompactionDone)
-    assert bool(keyed.log.damaged) == lasts
+    assert bool(keyed.log.read_retries.unreadable) == lasts
+    assert not keyed.log.damaged
     if lasts:
         assert simulated.content(unreadable) == before
+    simulated.disk.fails_read = None
+    simulated.tick(RECHECK_MS)
     keyed.check()
 
 
@@ -164,3 +174,88 @@ def test_retention_does_not_take_unread_records_to_be_as_old_as_those_before_the
     world.log.retention.delete_old_segments(12, 5500)
     world.run()
     assert world.log.start_offset == 0
+
+
+@pytest.mark.parametrize("settings", [SMALL, REPLICATED])
+def test_readers_wait_out_a_long_error_and_only_replication_sees_damage(settings):
+    world = filled(settings=settings)
+    fail_segments(world)
+    for _ in range(3):
+        assert world.read(3).error.retriable
+        assert "fails to read" in str(world.log.limit_error)
+        assert bool(world.log.damaged) == settings.is_replicated
+        world.tick(100_000)
+    assert world.find(13).error.retriable
+    world.disk.fails_read = None
+    assert world.read_all() == (world.kept(), [])
+    assert not world.log.damaged
+    assert world.log.limit_error is None
+
+
+def test_damage_behind_a_read_error_is_found_once_the_disk_reads():
+    world = filled()
+    world.flip(world.segment(0), 150)
+    fail_segments(world)
+    assert world.read(0).error.retriable
+    world.disk.fails_read = None
+    world.tick(RECHECK_MS)
+    assert world.read_all() == (world.kept(1), [(0, 1)])
+    world.tick(FORGET_MS)
+    assert world.log.damaged == [(0, 1)]
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_the_report_ends_for_records_that_are_deleted_or_no_longer_asked_for(is_deleted):
+    world = filled()
+    fail_segments(world)
+    world.read(0)
+    if is_deleted:
+        delete(world)
+    world.tick(100 if is_deleted else FORGET_MS)
+    assert world.log.limit_error is None
+
+
+@pytest.mark.parametrize("is_clean", [False, True])
+@pytest.mark.parametrize(
+    ("call", "suffix"), [("read", ""), ("read", ".log"), ("read", "checkpoint"), ("size", ".log"), ("list", "")]
+)
+def test_the_only_copy_stays_closed_until_its_disk_reads(monkeypatch, call, suffix, is_clean):
+    world = filled()
+    delete(world)
+    world.fill(2)
+    if is_clean:
+        world.close()
+    working = getattr(world.disk, call)
+
+    def failing(path, *arguments):
+        if path.endswith(suffix):
+            raise OSError(errno.EIO, "as told", path)
+        return working(path, *arguments)
+
+    monkeypatch.setattr(world.disk, call, failing)
+    world.log = Log(FOLDER, SMALL, world.storage)
+    world.log.open()
+    for _ in range(RECOVERY_TRIES + 5):
+        world.now += 1000
+        world.log.on_tick(world.now)
+        world.storage.run_all()
+    assert world.log.state == "opening"
+    assert "fails to read" in str(world.log.limit_error)
+    monkeypatch.undo()
+    world.run()
+    assert world.read_all() == (world.kept(12), [])
+    assert not world.disk.list(set_aside.FOLDER)
+
+
+def test_what_is_set_aside_shows_each_missing_record_once(tmp_path):
+    world = filled(40, replace(REPLICATED, segment_size=1 << 20))
+    world.disk.make_unreadable(world.segment(0), 8300, 1)
+    world.log.set_aside("token", 5, 3)
+    world.run()
+    for folder in world.disk.list(set_aside.FOLDER):
+        (tmp_path / folder).mkdir()
+        for name in world.disk.list(f"{set_aside.FOLDER}/{folder}"):
+            content = TrueFiles(world.disk).read(f"{set_aside.FOLDER}/{folder}/{name}", 0, 1 << 20)
+            (tmp_path / folder / name).write_bytes(content)
+    lines = CliRunner().invoke(show, [str(tmp_path), "--records", "--json"]).output.splitlines()
+    assert [record["offset"] for line in lines for record in json.loads(line)["records"] or ()] == list(range(5, 40))

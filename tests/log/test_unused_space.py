@@ -207,7 +207,7 @@ def test_a_bad_block_does_not_pass_for_unused_space(simulated):
     world.fill(25)
     world.disk.make_unreadable(world.segment(0), PAGE, PAGE)
     assert not verify_folder(world.files, FOLDER).intact
-    assert world.crash().torn_bytes > PAGE
+    assert world.crash(msgspec.structs.replace(LARGE, is_replicated=True)).torn_bytes > PAGE
 
 
 def test_the_last_batch_is_believed_before_a_batch_within_a_damaged_record(world):

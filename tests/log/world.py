@@ -11,6 +11,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from zbroker.errors import DataDamaged
 from zbroker.log import (
     AppendFailed,
@@ -35,6 +37,7 @@ from zbroker.testing.simulator.disk import SimulatedDisk, SimulatedStorage
 
 FOLDER = "topics/t/0"
 SMALL = LogSettings(segment_size=2130, index_interval=300, segment_age=None, retention=None)
+REPLICATED = replace(SMALL, is_replicated=True)
 
 
 class Inline:
@@ -93,6 +96,7 @@ class World:
         """Everything that is under way, to its end; what the log said since the last time."""
         self.storage.run_all()
         while self.log.read_retries.waiting:
+            assert self.log.read_retries.waiting[0].failed_reads < 200, "the log waits for its disk"
             self.now += 1000
             self.log.on_tick(self.now)
             self.storage.run_all()

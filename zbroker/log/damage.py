@@ -29,6 +29,18 @@ def merge_ranges(ranges: Iterable[tuple[int, int]], start: int = 0, end: int = 1
     return merged
 
 
+def subtract_ranges(ranges: Iterable[tuple[int, int]], others: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Returns the parts of the ranges that are in none of the others.
+
+    >>> subtract_ranges([(0, 9)], [(2, 4), (8, 12)])
+    [(0, 2), (4, 8)]
+    """
+    left = merge_ranges(ranges)
+    for first, behind in others:
+        left = merge_ranges(left, end=first) + merge_ranges(left, start=behind)
+    return left
+
+
 def damaged_error(first: int, behind: int) -> DataDamaged:
     """The error for a range of offsets that cannot be read."""
     return DataDamaged(

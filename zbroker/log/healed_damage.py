@@ -9,24 +9,27 @@ from zbroker.log.segment import DamagedRange, ScanCursor, Segment, scan
 from zbroker.log.storage import Files, ReadFailed
 
 
-def forget(files: Files, folder: str, checkpoint: Checkpoint) -> None:
+def forget(files: Files, folder: str, checkpoint: Checkpoint, unreadable: set[str]) -> None:
     """Removes the ranges whose segments are whole from a checkpoint in memory.
 
     Indexes and producer snapshots may have been made without these batches. They are deleted, and so are rebuilt.
+
+    Args:
+        unreadable: gets the paths of the segments that the disk still fails to read.
     """
     for first, behind in list(checkpoint.damaged):
         segments = checkpoint.restore_segments()
         segments = [each for each in segments if each.base_offset < behind and first < each.end_offset]
         if not segments or first < segments[0].base_offset:
             continue
-        if all(_is_whole(files, folder, segment) for segment in segments):
+        if all(_is_whole(files, folder, segment, unreadable) for segment in segments):
             _remove_derived_files(files, folder, segments, first)
             checkpoint.damaged.remove((first, behind))
             checkpoint.producer_snapshot = UNSAVED
             checkpoint.clean = False
 
 
-def _is_whole(files: Files, folder: str, segment: Segment) -> bool:
+def _is_whole(files: Files, folder: str, segment: Segment, unreadable: set[str]) -> bool:
     path = file_names.path(folder, segment.base_offset, file_names.LOG)
     if files.size(path) < segment.size:
         return False
@@ -35,6 +38,7 @@ def _is_whole(files: Files, folder: str, segment: Segment) -> bool:
         if any(isinstance(found, DamagedRange) for found in scan(files, path, 0, segment.size, bounds, payloads=True)):
             return False
     except ReadFailed:
+        unreadable.add(path)
         return False
     return bounds.offset == segment.end_offset
 

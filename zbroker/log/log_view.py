@@ -18,6 +18,21 @@ from zbroker.log.storage import StorageRequest
 LogState = Literal["closed", "opening", "open", "closing", "failed"]
 
 
+class ReadRetriesView(Protocol):
+    """What the other parts use of `ReadRetries`, which documents it."""
+
+    unreadable: list[tuple[int, int]]
+
+    def on_unreadable(self, ranges: Sequence[tuple[int, int]], cause: str) -> ZBrokerError:
+        """Notes offsets that the disk fails to read, and returns the error for their readers."""
+
+    def on_read(self, offset: int) -> None:
+        """Notes that the disk has delivered the bytes at an offset."""
+
+    def refusal_at(self, offset: int) -> ZBrokerError | None:
+        """Returns the error for a read that is not worth a try."""
+
+
 class LogView(Protocol):
     """What the parts use of `Log`, which documents it."""
 
@@ -34,6 +49,10 @@ class LogView(Protocol):
     size: int
     full: bool
     limit_error: ZBrokerError | None
+
+    @property
+    def read_retries(self) -> ReadRetriesView:
+        """What waits for the disk to read again."""
 
     @property
     def first_offset(self) -> int:

@@ -67,7 +67,7 @@ def is_limit(error: OSError) -> bool:
 
 def is_read_error(error: OSError) -> bool:
     """Returns whether the error of a read means that the disk has failed to deliver a file that exists."""
-    return not is_limit(error) and not isinstance(error, FileNotFoundError | IsADirectoryError)
+    return not is_limit(error) and not isinstance(error, FileNotFoundError | IsADirectoryError | NotADirectoryError)
 
 
 def may_be_partial(error: OSError) -> bool:

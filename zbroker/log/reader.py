@@ -10,8 +10,8 @@ from bisect import bisect_right
 from collections.abc import Callable
 from typing import Any
 
-from zbroker.errors import DataDamaged, NotReady, OffsetOutOfRange, StorageFailed, ZBrokerError
-from zbroker.log.damage import damaged_error, damaged_error_at, merge_ranges
+from zbroker.errors import DataDamaged, LimitReached, NotReady, OffsetOutOfRange, StorageFailed, ZBrokerError
+from zbroker.log.damage import damaged_error, merge_ranges
 from zbroker.log.events import LogEvent, OffsetFound, ReadDone
 from zbroker.log.log_view import LogView, not_open_error
 from zbroker.log.read_requests import FindFirstBatches, FindOffset, Read, ReadResult, SegmentView
@@ -134,7 +134,7 @@ class LogReader:
             return not_open_error(log.state)
         if not first <= offset <= log.end_offset:
             return self._out_of_range(offset)
-        return damaged_error_at(offset, log.damaged) if log.damaged else None
+        return log.read_retries.refusal_at(offset) if log.damaged or log.read_retries.unreadable else None
 
     def _locate(self, offset: int) -> SegmentView:
         segment = self._log.segments[max(self._find_segment(offset), 0)]
@@ -151,21 +151,33 @@ class LogReader:
     def _on_read_done(self, completion: Completion, request: Read) -> LogEvent:
         found: ReadResult | None = completion.result
         error = self._interpret_error(completion.error, request.offset, request.generation)
+        if self._log.read_retries.unreadable and _has_read_its_offset(completion, request):
+            self._log.read_retries.on_read(request.offset)
         if isinstance(error, DataDamaged):
-            found_range = (error.details["first"], error.details["next"])
-            self._log.damaged = merge_ranges([*self._log.damaged, found_range])
+            error = self._note_damage(request, error, [(error.details["first"], error.details["next"])])
         if error is None and found is not None and found.undecided is not None:
             error = self._interpret_error(found.undecided, request.offset, request.generation)
             if request.segments is not self._log.segments or self._blocked_range[1]:
                 error = NotReady("segments were replaced while they were read; read them again")
             elif isinstance(error, DataDamaged):  # the batch itself is whole, and followers have to copy it
-                self._log.damaged = merge_ranges([*self._log.damaged, *found.damaged])
+                error = self._note_damage(request, error, list(found.damaged))
         if error is not None or found is None:
             return ReadDone(request.token, request.offset, request.offset, b"", error)
         assert request.place is not None or not found.chunk
+        if request.skipped_error:
+            found.index = None  # it may lack the markers in the bad blocks
         if request.place is not None:
             self._remember(request.place.base_offset, found)
         return ReadDone(request.token, found.base_offset, found.next_offset, found.chunk)
+
+    def _note_damage(self, request: Read, error: DataDamaged, ranges: list[tuple[int, int]]) -> ZBrokerError:
+        """Notes the ranges in which a read has found no valid batch, and returns the error for the reader."""
+        log = self._log
+        if request.skipped_error:
+            ranges = ranges or [(error.details["first"], error.details["next"])]
+            return log.read_retries.on_unreadable(ranges, request.skipped_error)
+        log.damaged = merge_ranges([*log.damaged, *ranges])
+        return error
 
     def _interpret_error(
         self, error: OSError | ZBrokerError | None, offset: int, generation: int
@@ -249,6 +261,8 @@ class LogReader:
         error = self._interpret_error(completion.error, request.start, request.generation)
         if isinstance(error, OffsetOutOfRange | DataDamaged):
             error = NotReady("segments were removed while they were searched; search again")
+        if error is None and request.skipped_error:
+            error = LimitReached(request.skipped_error)  # the record may be in the bad blocks
         if error is not None:
             return OffsetFound(request.token, request.limit, -1, error)
         return OffsetFound(request.token, max(offset, self._log.start_offset), timestamp)
@@ -276,6 +290,13 @@ class LogReader:
         if found is not None and request.generation == self._generation and request.start == start:
             for producer, hold in request.holds.items():
                 self._log.producers.move_hold(producer, hold, found.get(producer, request.remembered[producer]))
+
+
+def _has_read_its_offset(completion: Completion, request: Read) -> bool:
+    """Returns whether the disk has delivered the first batch of a read, intact or not."""
+    if isinstance(completion.error, DataDamaged):
+        return request.refusal is None and not request.skipped_error
+    return completion.result is not None and bool(completion.result.chunk)
 
 
 def _overlap(one: tuple[int, int], other: tuple[int, int]) -> bool:

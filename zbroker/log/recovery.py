@@ -14,6 +14,8 @@ checkpoint's recovery point, or below the log's entry in `flushed_ends`, is dama
 Nothing is truncated without a copy. What looks like a torn write goes to `cut_off`. What the disk has failed to read,
 or what no crash explains, may have been acknowledged, and goes to `set_aside`.
 
+The only copy of a log stays closed while the disk fails to read a file that cannot be rebuilt.
+
 Unused space (`unused_space`) is neither a torn write nor damage, and is trimmed.
 """
 
@@ -57,8 +59,8 @@ from zbroker.log.producer_state import ProducerSnapshot, ProducerStates
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, read_leniently, scan, valid_header_at
 from zbroker.log.segment_copies import SegmentPart, whole_segment
 from zbroker.log.settings import LogSettings
-from zbroker.log.storage import Files, watch_reads
-from zbroker.log.torn_writes import ScanStart, flushed_below_hole, has_unwritten_blocks
+from zbroker.log.storage import Files, read_failed, watch_lookups, watch_reads
+from zbroker.log.torn_writes import ScanStart, flushed_below_hole, has_unwritten_blocks, looks_torn
 from zbroker.protocol.batch import HEADER_SIZE, BatchHeader
 
 
@@ -120,23 +122,35 @@ class _ScannedSegment(msgspec.Struct):
         return max(self.valid_size, self.unused_from)
 
 
-def recover(files: Files, folder: str, settings: LogSettings, *, is_lazy: bool = False) -> RecoveredLog:
+def recover(
+    files: Files, folder: str, settings: LogSettings, *, is_lazy: bool = False, is_only_copy: bool = False
+) -> RecoveredLog:
     """Recovers the log in a folder, or creates it.
 
     Args:
         is_lazy: a new log is not created on disk.
+        is_only_copy: no other replica can replace what the disk fails to read.
 
     Raises:
         DiskFull, LimitReached: another try may succeed.
         UnsupportedVersion: a newer version of zbroker wrote it; nothing has been changed.
         StorageFailed: a flush failed.
+        ReadFailed: the disk failed to read; another try may succeed.
     """
+    files = watch_lookups(files, optional=flushed_ends.NAME)
+    if is_only_copy:
+        files = watch_reads(files, _wait_unless_derived)
     is_listed = inventory.is_listed(files, folder)
     if is_lazy and not is_listed and not files.list(folder):
         return RecoveredLog(LeaderEpochs(), ProducerStates(settings.producer_expiry), in_use=False, has_files=False)
     found = _Recovery(files, folder, settings).run(is_listed=is_listed)
     found.is_listed = is_listed
     return found
+
+
+def _wait_unless_derived(path: str, error: OSError) -> None:
+    if path.endswith((file_names.LOG, file_names.CHECKPOINT, file_names.CLEANER_STATE)):
+        raise read_failed(path, error) from error
 
 
 class _Recovery:
@@ -156,7 +170,7 @@ class _Recovery:
         """Everything below this offset had been on disk."""
         if self.checkpoint is not None:
             self.recorded_end = flushed_ends.flushed_below(files, folder, self.checkpoint)
-            healed_damage.forget(files, folder, self.checkpoint)
+            healed_damage.forget(self.files, folder, self.checkpoint, unreadable)
         self.listing = files.list(folder)
         self.leader_epochs, self.epochs_known = self._load_epochs()
         self.bases = file_names.offsets(self.listing, file_names.LOG)
@@ -191,6 +205,9 @@ class _Recovery:
             self._remove_deleted_segments()
         state.producers.written_offset = state.end_offset
         self._restore_cleaner_state()
+        if self.unreadable and state.damaged:
+            for segment in state.segments:
+                segment.was_unreadable = self._path(segment.base_offset) in self.unreadable
         return state
 
     # Compaction ---
@@ -545,7 +562,7 @@ class _Recovery:
         return (
             gap.next_offset is not None
             and not self._was_flushed(bounds, gap.next_offset, behind)
-            and has_unwritten_blocks(self.files, path, gap.position, gap.until)
+            and looks_torn(self.files, path, gap.position, gap.until)
         )
 
     def _damaged_last_batch(self, gap: DamagedRange, path: str, bounds: ScanCursor) -> BatchHeader | None:
@@ -556,7 +573,7 @@ class _Recovery:
         header = valid_header_at(head, 0, bounds, exact=True)
         if header is None or gap.position + header.size > gap.until:
             return None
-        torn = has_unwritten_blocks(self.files, path, gap.position, gap.position + header.size)
+        torn = looks_torn(self.files, path, gap.position, gap.position + header.size)
         return None if torn else header
 
     def _was_flushed(self, bounds: ScanCursor, following: int, behind: list[ScanStart]) -> bool:

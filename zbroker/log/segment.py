@@ -50,6 +50,7 @@ class Segment(msgspec.Struct, eq=False):
         indexed_size: how many bytes of the segment the index on disk covers.
         filled_size: the size up to which the log has asked for unused space. A full disk may have left less.
         marked_size: the segment's size before the last write that followed a flush.
+        was_unreadable: recovery has met a read error here, so records that count as damaged may be intact.
     """
 
     base_offset: int
@@ -62,6 +63,7 @@ class Segment(msgspec.Struct, eq=False):
     indexed_size: int = 0
     filled_size: int = 0
     marked_size: int = 0
+    was_unreadable: bool = False
 
     def plan_fill(self, write_size: int) -> int:
         """Returns the size to which the first write after a flush fills the file with zeros, or 0 for no filling.

@@ -6,13 +6,14 @@ touch it. `zbroker log show` reads it. No node reads or deletes it: it is a find
 
 from __future__ import annotations
 
+import re
 from itertools import count
 from typing import Any, ClassVar
 
 from zbroker.log import durable_file, file_names, os_errors
 from zbroker.log.segment import Segment
 from zbroker.log.segment_copies import SegmentPart, copy_part, flush_names, log_name, parts_beyond, write_copy
-from zbroker.log.storage import DiskEvidence, Files, StorageRequest, watch_reads
+from zbroker.log.storage import DiskEvidence, Files, ReadFailed, StorageRequest, watch_reads
 
 FOLDER = "set-aside"
 
@@ -58,23 +59,41 @@ def new_folder(files: Files, log_folder: str, reason: str) -> str:
     return next(folder for folder in folders if not files.list(folder))
 
 
+class _BadBlock(ReadFailed):
+    """Ends a copy at a read error that has lasted. Any other `ReadFailed` ends the whole request."""
+
+
+def _end_copy(path: str, error: OSError) -> None:
+    raise _BadBlock(path) from error
+
+
 def keep(files: Files, part: SegmentPart, folder: str) -> None:
-    """Copies a part to a folder. If the disk fails to read some of it, the segment's own file is set aside too."""
-    moved = False
-
-    def keep_original(path: str, _: OSError) -> None:
-        nonlocal moved
-        if not moved:
-            moved = True
-            rewrite(files, path, files.size(path), keeps_original=True)
-
-    copy_part(watch_reads(files, keep_original), part, folder)
+    """Copies a part to a folder. If the disk fails to read some of it, the segment's own file is set aside instead."""
+    try:
+        copy_part(watch_reads(files, _end_copy), part, folder)
+    except _BadBlock:
+        if not files.list(folder):
+            files.remove_empty_folder(folder)
+        rewrite(files, part.path, files.size(part.path), first_missing=part.base_offset)
 
 
-def rewrite(files: Files, path: str, size: int, *, keeps_original: bool = False) -> None:
+def first_missing_offset(folder: str) -> int:
+    """Returns the offset below which the records in a folder have stayed in their log, by the folder's name.
+
+    >>> first_missing_offset("set-aside/c0ffee-2-unreadable-from-40-1"), first_missing_offset("topics/c0ffee/2")
+    (40, 0)
+    """
+    found = re.search(r"-unreadable-from-(\d+)-\d+$", folder)
+    return int(found[1]) if found else 0
+
+
+def rewrite(files: Files, path: str, size: int, *, first_missing: int | None = None) -> None:
     """Replaces a segment's file by a flushed copy of its first bytes.
 
     Bad blocks cannot be copied, and may be readable later. So a file that has any is moved here, and is not deleted.
+
+    Args:
+        first_missing: the log is about to lose its records from this offset on, so the file is moved here in any case.
     """
     log_folder, _, name = path.rpartition("/")
     temporary = path + file_names.TEMPORARY
@@ -82,8 +101,9 @@ def rewrite(files: Files, path: str, size: int, *, keeps_original: bool = False)
     watched = watch_reads(files, lambda _, error: errors.append(error))
     write_copy(watched, SegmentPart(path, 0, 0, size), temporary)
     durable_file.flush(files, log_folder, temporary)
-    if errors or keeps_original:
-        folder = new_folder(files, log_folder, "unreadable")
+    if errors or first_missing is not None:
+        reason = "unreadable" if first_missing is None else f"unreadable-from-{first_missing}"
+        folder = new_folder(files, log_folder, reason)
         files.make_folder(folder)
         flush_names(files, folder)
         files.rename(path, f"{folder}/{name}")

@@ -18,13 +18,15 @@ metadata   every request of the metadata log, which never waits for other logs' 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Literal, Protocol, cast
+from typing import Any, Literal, Protocol, TypeVar, cast
 
 import msgspec
 
 from zbroker.errors import LimitReached, StorageFailed, ZBrokerError
 from zbroker.log import file_names, os_errors
 from zbroker.protocol.batch import Buffer
+
+_Result = TypeVar("_Result")
 
 Lane = Literal["write", "flush", "read", "compaction", "metadata"]
 DiskEvidence = Literal["flushes", "writes", "work", "nothing"]
@@ -108,6 +110,40 @@ class _WatchedFiles:
         return getattr(self._files, name)
 
 
+class _WatchedLookups:
+    def __init__(self, files: Files, optional: str) -> None:
+        self._files = files
+        self._optional = optional
+
+    def list(self, folder: str) -> list[str]:
+        return self._look_up(self._files.list, folder)
+
+    def size(self, path: str) -> int:
+        return self._look_up(self._files.size, path)
+
+    def _look_up(self, call: Callable[[str], _Result], path: str) -> _Result:
+        try:
+            return call(path)
+        except OSError as error:
+            if os_errors.is_read_error(error) and path != self._optional:
+                raise read_failed(path, error) from error
+            raise
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._files, name)
+
+
+def watch_lookups(files: Files, *, optional: str) -> Files:
+    """Returns the same files, which raise `ReadFailed` if the disk fails to read a folder or an inode.
+
+    Only a request that can be repeated from any point may use them.
+
+    Args:
+        optional: the path of a file whose errors the caller handles.
+    """
+    return cast("Files", _WatchedLookups(files, optional))
+
+
 def watch_reads(files: Files, on_error: Callable[[str, OSError], None]) -> Files:
     """Returns the same files, which call `on_error` with the path before they raise a read error."""
     return cast("Files", _WatchedFiles(files, on_error))
@@ -120,10 +156,15 @@ def without_bad_blocks(files: Files) -> Files:
 
 def _end_request(path: str, error: OSError) -> None:
     if not path.endswith(file_names.INDEX):  # an index is rebuilt, and nothing is lost with it
-        raise ReadFailed(
-            f"the disk fails to read {path} ({error.strerror}); the file may be intact, so keep it, and check the disk "
-            "with `dmesg`"
-        ) from error
+        raise read_failed(path, error) from error
+
+
+def read_failed(path: str, error: OSError) -> ReadFailed:
+    """Returns the exception for a read error, with the advice for the operator."""
+    return ReadFailed(
+        f"the disk fails to read {path} ({error.strerror}); the file may be intact, so keep it, and check the disk "
+        "with `dmesg`. If the error stays, see docs/recovery.md"
+    )
 
 
 class StorageRequest(msgspec.Struct, eq=False, kw_only=True):
@@ -132,14 +173,21 @@ class StorageRequest(msgspec.Struct, eq=False, kw_only=True):
     Attributes:
         owner: the folder of the log that submits it, which gets the completion.
         lane: see the module.
-        accepts_bad_blocks: what the disk fails to read counts as damaged. Otherwise a read error ends the request.
+        accepts_bad_blocks: the request skips what the disk fails to read. Otherwise a read error ends the request.
         failed_reads: how often that has happened (`read_retries`).
+        skipped_error: describes the last read error that it has skipped. If there is one, no damage is proven.
     """
 
     owner: str
     lane: Lane
     accepts_bad_blocks: bool = False
     failed_reads: int = 0
+    skipped_error: str = ""
+
+    def note_skipped(self, path: str, error: OSError) -> None:
+        """Notes a read error that does not end the request."""
+        if not path.endswith(file_names.INDEX):
+            self.skipped_error = str(read_failed(path, error))
 
     @property
     def may_run_inline(self) -> bool:
@@ -197,8 +245,7 @@ class Storage(Protocol):
 
 def execute(files: Files, request: StorageRequest) -> Completion:
     """Runs a request. Whatever goes wrong becomes the completion's error: the log waits for a completion."""
-    if not request.accepts_bad_blocks:
-        files = without_bad_blocks(files)
+    files = watch_reads(files, request.note_skipped) if request.accepts_bad_blocks else without_bad_blocks(files)
     try:
         return Completion(request, request.run(files))
     except ReadFailed as error:

@@ -21,9 +21,9 @@ from collections.abc import Iterable
 from itertools import pairwise
 
 from zbroker.log import file_names
-from zbroker.log.segment import CHUNK, DamagedRange, ScanCursor, scan_file
+from zbroker.log.segment import CHUNK, DamagedRange, ScanCursor, read_leniently, scan_file, valid_header_at
 from zbroker.log.storage import Files
-from zbroker.protocol.batch import FLUSH_MARK_AT, HEADER_SIZE, STAMP_AT, BatchHeader, Buffer, crc32c
+from zbroker.protocol.batch import CRC_AT, FLUSH_MARK_AT, HEADER_SIZE, STAMP_AT, BatchHeader, Buffer, crc32c
 
 SECTOR = 512
 """Bytes that every disk writes together or not at all."""
@@ -90,6 +90,35 @@ def flushed_below_hole(files: Files, folder: str, places: Iterable[ScanStart], b
             if not isinstance(found, DamagedRange):
                 flushed = max(flushed, flushed_below(folder, found[1]))
     return flushed
+
+
+def looks_torn(files: Files, path: str, position: int, until: int) -> bool:
+    """Returns whether a hole has unwritten blocks, and is not a batch with zeros of its own and one flipped bit."""
+    if not has_unwritten_blocks(files, path, position, until):
+        return False
+    header = valid_header_at(read_leniently(files, path, position, HEADER_SIZE), 0, ScanCursor(0), exact=False)
+    if header is None or position + header.size != until:
+        return True
+    batch = read_leniently(files, path, position, header.size)
+    flipped = _find_flipped_bit(batch, header)
+    if flipped is None:
+        return True
+    # An unwritten sector differs by one bit, too, if it was to have only one bit set.
+    sector = flipped - (position + flipped) % SECTOR
+    return not any(batch[max(sector, 0) : sector + SECTOR])
+
+
+def _find_flipped_bit(batch: bytes, header: BatchHeader) -> int | None:
+    """Returns the position of the payload's byte in which one flipped bit explains the wrong CRC, or None."""
+    # A CRC is linear: if the difference is run backwards to the wrong byte, what remains is the bits that are wrong.
+    difference = crc32c(batch[HEADER_SIZE:], crc32c(batch[:CRC_AT])) ^ header.crc
+    steps = {byte: crc32c(bytes([byte])) ^ crc32c(bytes(1)) for byte in range(256)}
+    steps_back = {step >> 24: (step << 8) | byte for byte, step in steps.items()}
+    for position in reversed(range(HEADER_SIZE, len(batch))):
+        difference = (difference << 8) ^ steps_back[difference >> 24]
+        if difference < 256 and difference.bit_count() == 1:
+            return position
+    return None
 
 
 def has_unwritten_blocks(files: Files, path: str, position: int, until: int) -> bool:

@@ -52,12 +52,13 @@ class Recover(StorageRequest):
 
     settings: LogSettings
     is_lazy: bool = False
+    is_only_copy: bool = False
 
     disk_evidence: ClassVar[DiskEvidence] = "work"
 
     def run(self, files: Files) -> RecoveredLog:
         """Returns the log after recovery."""
-        return recover(files, self.owner, self.settings, is_lazy=self.is_lazy)
+        return recover(files, self.owner, self.settings, is_lazy=self.is_lazy, is_only_copy=self.is_only_copy)
 
 
 class Write(StorageRequest):

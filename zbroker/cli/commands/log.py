@@ -167,11 +167,14 @@ def _read_records(
     from zbroker.client.records import Record
     from zbroker.formats.record_json import record_to_json
     from zbroker.log.segment import DamagedRange
+    from zbroker.log.set_aside import first_missing_offset
     from zbroker.protocol.batch import decode_records
     from zbroker.protocol.markers import plain_header
 
     if isinstance(found, DamagedRange) or found.header.is_marker:
         return []
+    if found.header.next_offset <= first_missing_offset(folder.folder):
+        return "its records are not shown, because they have stayed in the log"
     if outcome not in ("", "committed"):
         return "its records are not shown, because they are not committed"
     header = plain_header(found.header)

@@ -75,7 +75,9 @@ class Cleaner:
         self._mapped_to = state.first_dirty_offset
         self._retry_at = 0
         self._accepts_bad_blocks = False
-        """A read error has ended the last compaction. If the next one meets it again, it is damage."""
+        """A read error has ended the last compaction. If the next one meets it again, it skips the segment."""
+        self._skipped_error = ""
+        """A read error that this compaction has skipped."""
         self._is_checkpoint_stale = state.swap is not None
 
     def on_log_emptied(self, state: CleanerState) -> None:
@@ -209,6 +211,7 @@ class Cleaner:
             compaction.ready = None
         if isinstance(error, StorageFailed):
             return self._log.fail(error)
+        self._skipped_error = completion.request.skipped_error or self._skipped_error
         if completion.is_read_error:
             self._accepts_bad_blocks = True
         if error is not None:
@@ -224,7 +227,10 @@ class Cleaner:
 
     def _finish(self, stats: CompactionStats) -> None:
         self._accepts_bad_blocks = bool(stats.damaged)
-        self._log.damaged = merge_ranges([*self._log.damaged, *stats.damaged])
+        if stats.damaged and self._skipped_error:
+            self._log.read_retries.on_unreadable(stats.damaged, self._skipped_error)
+        else:
+            self._log.damaged = merge_ranges([*self._log.damaged, *stats.damaged])
         self._mapped_to = max(self._mapped_to, stats.mapped_to)
         self._done_event = CompactionDone(
             stats.first_dirty_offset, stats.bytes_read, stats.bytes_written, stats.removed_records,
@@ -248,6 +254,7 @@ class Cleaner:
         return event if completion.error is None else None
 
     def _end(self) -> None:
+        self._skipped_error = ""
         self._compaction = None
         self._aborting = False
 

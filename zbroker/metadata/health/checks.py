@@ -106,7 +106,7 @@ NODE_CHECKS = (
     Check("other_cluster", True, "a node was in another cluster before", foreign_nodes),
     Check("never_there", True, "a node of the file was never in the cluster", never_there),
     Check(WRONG_ADDRESS, False, "a file has another node's address for a node", wrong_address),
-    Check("limit_reached", True, "a system limit or a read error keeps a node from writing", limit_reached),
+    Check("limit_reached", True, "a system limit keeps a node from writing, or its disk fails to read", limit_reached),
     Check("disk_stalled", True, "a node's disk does not answer", disk_stalled),
     Check("records_set_aside", True, "a node has kept what may be the only copy of records", records_set_aside),
     Check("node_busy", False, "a node keeps pausing, so timeouts have grown", node_busy),

@@ -249,9 +249,9 @@ def never_there(facts: NodeFacts) -> Iterator[Problem]:
 
 
 def limit_reached(facts: NodeFacts) -> Iterator[Problem]:
-    """A limit of the operating system keeps the node from writing, although the disk is not full."""
+    """A limit of the operating system keeps the node from writing, or its disk fails to read."""
     if facts.limit_reached:
-        yield Problem(facts.node, f"{facts.node} cannot write all that it is sent: {facts.limit_reached}")
+        yield Problem(facts.node, f"{facts.node} cannot serve all requests: {facts.limit_reached}")
 
 
 def disk_stalled(facts: NodeFacts) -> Iterator[Problem]:
@@ -308,8 +308,8 @@ def state_damaged(facts: NodeFacts) -> Iterator[Problem]:
     for each in [each for each in facts.damaged if is_internal(each.topic)][:NAMES_SHOWN]:
         yield Problem(
             f"{each.topic}/{each.number}",
-            f"{_describe_damage(facts.node, each)} The node continues without these records, so committed offsets, "
-            "finished jobs or transactions may be missing",
+            f"{_describe_damage(facts.node, each)} Otherwise the node continues without these records, so committed "
+            "offsets, finished jobs or transactions may be missing",
         )
 
 
@@ -350,7 +350,8 @@ def _describe_reuse(lost: DamagedPartition) -> str:
 def _describe_damage(node: str, damaged: DamagedPartition) -> str:
     return (
         f"partition {damaged.number} of {damaged.topic} has damaged records between offsets {damaged.first} and "
-        f"{damaged.behind - 1} on {node}. Check that node's disk. If another replica is down, start it."
+        f"{damaged.behind - 1} on {node}. Check that node's disk. If another replica is down, start it. If the "
+        "disk has had read errors, the records may be intact: restart the node once the disk reads again."
     )
 
 
