@@ -36,3 +36,16 @@ def test_others_lead_while_a_node_cannot_open_its_log():
     scenario.cluster.run_until(lambda: "fails to read" in machine.broker.health.facts.limit_reached, 5, "a finding")
     scenario.heal()
     assert len(scenario.values()) == 2
+
+
+def test_no_replica_gives_up_its_log_while_no_other_leads(monkeypatch):
+    monkeypatch.setattr("zbroker.log.read_retries.RECOVERY_TRIES", 2)
+    scenario = Scenario()
+    scenario.takes()
+    for machine in scenario.cluster.machines.values():
+        machine.kill()
+        machine.disk.fails_read = lambda path: path.startswith("topics/")
+        machine.start()
+    scenario.cluster.run(8)
+    scenario.heal()
+    assert len(scenario.values()) == 1

@@ -158,6 +158,7 @@ class Replica:
     def open(self, now: int) -> None:
         """Reads the log; the role is taken up once it is open."""
         self._now = now
+        self.log.read_retries.awaits_leader = True
         self.log.open()
 
     def close(self) -> None:
@@ -329,6 +330,7 @@ class Replica:
         status: Status = "stale" if stale else "not_ready"
         if not stale and self.state == "opening" and self.log.limit_error is not None:
             status = "full"  # it may last long, and must not delay the replicas that are in sync
+            self.log.read_retries.awaits_leader = False
         answer = AppendEntriesReply(
             topic_id=message.topic_id, partition=message.partition, epoch=message.epoch,
             session=message.session, status=status, log_epoch=self.epoch,
