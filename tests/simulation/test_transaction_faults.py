@@ -295,6 +295,22 @@ def test_a_commit_waits_for_a_batch_whose_leader_is_out_of_reach() -> None:
     scene.cluster.run_until(lambda: app.current.is_committed, 5, "it is committed")
 
 
+@pytest.mark.parametrize("all_nodes", [False, True])
+def test_an_open_transaction_commits_after_a_power_loss(all_nodes: bool) -> None:
+    scene = TransactionScenario(fsync="never")
+    app = scene.app(CoreApp)
+    scene.write(app)
+    scene.cluster.run(0.3)
+    for machine in scene.cluster.up if all_nodes else [scene.leader]:
+        machine.lose_power()
+    scene.cluster.heal()
+    scene.cluster.run(3)
+    app.start(app.end(commit=True))
+    scene.cluster.run_until(lambda: app.current.is_committed, 20, "it is committed")
+    scene.settle()
+    assert scene.read() == app.current.values[:1]
+
+
 # Offsets ---
 
 

@@ -36,7 +36,12 @@ class BrokerPartition:
         header = validate_batch(bytes(body), max_length=self.batch_max)
         duplicate = self.table.check(header)
         if duplicate is not None:
-            return messages.ProduceReply(base_offset=duplicate.base_offset, duplicate=True, durability="flushed")
+            return messages.ProduceReply(
+                base_offset=duplicate.base_offset,
+                leader_epoch=duplicate.leader_epoch,
+                duplicate=True,
+                durability="flushed",
+            )
         base = len(self.values)
         batch = bytearray(body)
         stamp(batch, base_offset=base, append_time=base, run_time=base, leader_epoch=self.epoch)
@@ -47,7 +52,7 @@ class BrokerPartition:
             assert record is not None
             self.keys.append(record[1])
             self.values.append(record[2])
-        return messages.ProduceReply(base_offset=base, durability="flushed", append_time=base)
+        return messages.ProduceReply(base_offset=base, durability="flushed", append_time=base, leader_epoch=self.epoch)
 
 
 class SenderHarness:
@@ -66,6 +71,7 @@ class SenderHarness:
         self.random = random.Random(seed)
         self.partitions = [BrokerPartition(batch_max) for _ in range(partitions)]
         self.topic_id = TOPIC_ID
+        self.ancestors: tuple[messages.Ancestor, ...] = ()
         self.exists = known
         self.leader: str | None = "n1"
         self.fate: Callable[[Any], Any] = lambda _request: "ok"
@@ -208,7 +214,7 @@ class SenderHarness:
         topic = messages.Topic(name=TOPIC, error="unknown_topic")
         if self.exists:
             topic = messages.Topic(
-                name=TOPIC, topic_id=self.topic_id,
+                name=TOPIC, topic_id=self.topic_id, ancestors=self.ancestors,
                 partitions=[
                     messages.Partition(partition=n, leader=self.leader, leader_epoch=p.epoch)
                     for n, p in enumerate(self.partitions)

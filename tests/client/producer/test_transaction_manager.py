@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
+
 import pytest
 from client.producer.sender_harness import NODE, SenderHarness
 
@@ -86,6 +88,55 @@ def test_each_transaction_has_a_new_epoch_and_no_commit_waits_for_the_linger():
     assert [(one.producer_epoch, one.base_sequence) for one in headers] == [(0, 0), (1, 0), (2, 0)]
     assert {(request.transaction, request.adds) for request, _ in harness.sent} == {("id", True)}
     assert harness.now < 101
+
+
+def write_and_copy(harness, later):
+    """Writes three batches to t/0. Returns the partition as it was before the last `later` batches, in a new epoch."""
+    copies = [deepcopy(harness.partitions[0])]
+    for value in b"a", b"b", b"c":
+        harness.send(value, partition=0)
+        assert harness.wait(lambda: not harness.accumulator.incomplete)
+        copies.append(deepcopy(harness.partitions[0]))
+    copy = copies[3 - later]
+    copy.epoch += 1
+    return copy
+
+
+@pytest.mark.parametrize("sign", ["connection", "epoch", "connection and a lost answer"])
+@pytest.mark.parametrize("lost", [0, 1, 2, 3])
+def test_a_transaction_commits_after_a_restart_only_with_all_its_batches(lost, sign):
+    harness = Harness()
+    transaction = harness.begin()
+    harness.partitions[0] = write_and_copy(harness, lost)
+    if sign == "epoch":
+        harness.metadata.update(harness._metadata(), harness.now)
+    else:
+        harness.lose_connection()
+        harness.meet(messages.Produce, "ok" if sign == "connection" else "deaf")
+    assert harness.commit(transaction) == ("aborted" if lost else "committed")
+    assert harness.coordinator.find("id").marker.commit == (not lost)
+    if lost:
+        assert transaction.error.details["reason"] == "records_lost"
+    else:
+        harness.check()
+    assert harness.commit(harness.begin(b"next")) == "committed"
+
+
+@pytest.mark.parametrize(
+    ("fate", "lost", "outcome"), [("lost", 2, "unknown"), ("lost", 0, "committed"), ("deaf", 0, "committed")]
+)
+def test_an_unanswered_commit_is_repeated_only_if_no_batch_is_lost(fate, lost, outcome):
+    harness = Harness()
+    transaction = harness.begin()
+    copy = write_and_copy(harness, lost)
+    harness.meet(messages.EndTransaction, fate)
+    transaction.commit()
+    assert not harness.wait(lambda: transaction.done, 0.5)
+    harness.partitions[0] = copy
+    harness.lose_connection()
+    assert harness.wait(lambda: transaction.done)
+    assert transaction.outcome == outcome
+    assert harness.coordinator.find("id").marker.commit == (not lost)
 
 
 def test_an_empty_transaction_asks_nobody():

@@ -25,7 +25,10 @@ from zbroker.client.producer.sender import Sender, SenderContext, SenderSettings
 from zbroker.client.producer.transaction_manager import TransactionManager, abort_reason
 from zbroker.client.records import TopicPartition
 from zbroker.errors import ClientClosed, KeyRefused, TransactionAborted, UnknownPartition, ZBrokerError, clone_error
+from zbroker.protocol.messages import ProduceReply
 
+FORGOTTEN_MAX = 1000
+"""For how many partitions of deleted topics the last acknowledgement is kept."""
 SUSPENSION_MAX = 86_400.0
 """Longest stop of the process, in seconds, that does not count against `delivery_timeout`. Partitions forget a producer
 after days (`LogSettings.producer_expiry`) and would then append a repeated batch twice, so records expire before."""
@@ -52,6 +55,8 @@ class ProducerLoop(LoopHandler):
         self._awaiting_partitions: dict[str, deque[ProducerBatch]] = {}
         self._first_epoch = 0
         """The epoch of a new `Sender`: above that of every forgotten one, whose sequences a log may still know."""
+        self._forgotten: dict[TopicPartition, tuple[str, ProduceReply]] = {}
+        """The topic id and last acknowledgement of forgotten senders, to compare with a topic that is restored."""
         self._seen_updates = -1
         self._next_partition = int(random() * (1 << 16))
         self._failure_reporter = FailureReporter(lambda by: accumulator.wake(by))
@@ -230,7 +235,12 @@ class ProducerLoop(LoopHandler):
             return  # a gapless sender has to notice a new topic of its name, and a transaction's senders end with it
         for topic, partition in list(self.queues):
             if topic in unknown:
-                self._first_epoch = max(self._first_epoch, self.queues.pop((topic, partition)).epoch + 1)
+                queue = self.queues.pop((topic, partition))
+                self._first_epoch = max(self._first_epoch, queue.epoch + 1)
+                if queue.last_acknowledged is not None:
+                    self._forgotten[queue.tp] = (queue.topic_id, queue.last_acknowledged)
+        while len(self._forgotten) > FORGOTTEN_MAX:
+            del self._forgotten[next(iter(self._forgotten))]
 
     def _assign_partitions(self, unknown: dict[str, ZBrokerError], now: float) -> float | None:
         """Ends the wait of batches whose topic is known by now, or does not exist, and of those whose time is up."""
@@ -262,6 +272,8 @@ class ProducerLoop(LoopHandler):
         if queue is None:
             queue = self.queues[tp] = Sender(tp, view.topic_id, self._context)
             queue.epoch = self._first_epoch
+            if tp in self._forgotten:
+                queue.topic_id, queue.last_acknowledged = self._forgotten.pop(tp)
         queue.add(batch)
         self._active[queue] = None
 

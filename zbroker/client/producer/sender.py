@@ -53,6 +53,7 @@ from typing import Literal
 
 import msgspec
 
+from zbroker.client.lineage import Lineage
 from zbroker.client.logger import log
 from zbroker.client.network.backoff import RetryBackoff, is_leadership_change
 from zbroker.client.network.metadata import LeaderAndEpoch, MetadataCache
@@ -193,6 +194,7 @@ class Sender:
         self.unacked: deque[ProducerBatch] = deque()
         """Batches that were sent and have no outcome yet, by sequence."""
         self.epoch = 0
+        self.last_acknowledged: messages.ProduceReply | None = None
         self._context = context
         self._requests: dict[ProducerBatch, InFlightRequest] = {}
         """The requests in flight, by their unacknowledged batch."""
@@ -206,7 +208,8 @@ class Sender:
         self._next_send_order = 0
         self._last_count = 0
         """The records in the batch that was sent last."""
-        self._last_acknowledged: messages.ProduceReply | None = None
+        self._acknowledged_end = 0
+        """The offset behind the batch of `last_acknowledged`."""
         self._sequence_gap = False
         self._out_of_order_count = 0
         self._leader: LeaderAndEpoch | None = None
@@ -255,7 +258,8 @@ class Sender:
         if view is not None and view.topic_id != self.topic_id:
             # The topic was created again. What was sent to the old one is gone, and the new one has no sequences yet.
             self._restart_sequences()
-            self._last_acknowledged = None
+            self._warn_if_not_restored(view.topic_id)
+            self.last_acknowledged = None
             self.topic_id = view.topic_id
             self._retry_at = 0.0
         leader = metadata.leader(*self.tp)
@@ -434,7 +438,12 @@ class Sender:
             self._context.stalled.remove(self.tp)
         self._out_of_order_count = 0
         if isinstance(reply, messages.ProduceReply):
-            self._last_acknowledged = reply
+            if reply.base_offset < self._acknowledged_end:
+                self._warn_if_offsets_went_back(reply)
+            self.last_acknowledged = reply
+            self._acknowledged_end = reply.base_offset + batch.count
+            if self._context.transactions is not None:
+                self._context.transactions.last_batches.add(self.tp, batch, reply, self._new_request)
             batch.base_offset = reply.base_offset
             batch.durability = reply.durability
             view = self._context.metadata.topics.get(self.tp.topic)
@@ -481,18 +490,39 @@ class Sender:
 
     def _warn_if_lost(self, epoch_starts: list[tuple[int, int]]) -> None:
         """Warns if the offset of the last acknowledged batch belongs to another leader epoch by now."""
-        last = self._last_acknowledged
+        last = self.last_acknowledged
         if last is None:
             return
         epochs = [epoch for epoch, start in epoch_starts if start <= last.base_offset]
         if epochs and epochs[-1] != last.leader_epoch:
-            self._last_acknowledged = None
-            log.warning(
-                "%s/%d has lost acknowledged records, at least the batch at offset %d; they are not sent again. A "
-                "disk has lost writes or was put back to an image: see `zbroker cluster status`",
-                *self.tp,
-                last.base_offset,
-            )
+            self._warn_of_loss(last, "A disk has lost writes or was put back to an image: see `zbroker cluster status`")
+
+    def _warn_if_offsets_went_back(self, reply: messages.ProduceReply) -> None:
+        """Warns if a new leader has used an acknowledged offset again. Without sequences, nothing else shows a loss."""
+        last = self.last_acknowledged
+        if last is not None and last.leader_epoch != reply.leader_epoch and not self._context.settings.idempotent:
+            self._warn_of_loss(last, 'Its leader has failed, which only acks="all" survives, or an image was put back')
+
+    def _warn_if_not_restored(self, new_topic_id: str) -> None:
+        """Warns if the topic was restored from a backup that lacks the last acknowledged batch."""
+        last = self.last_acknowledged
+        metadata = self._context.metadata.last_reply
+        if last is None or metadata is None:
+            return
+        for topic in metadata.topics:
+            if topic.topic_id == new_topic_id:
+                lineage = Lineage(topic, self.tp.partition)
+                if lineage.is_restored and last.base_offset >= lineage.shared_ends.get(self.topic_id, 0):
+                    self._warn_of_loss(last, "The topic was restored from an older backup")
+
+    def _warn_of_loss(self, lost: messages.ProduceReply, cause: str) -> None:
+        self.last_acknowledged = None
+        log.warning(
+            "%s/%d has lost acknowledged records, at least the batch at offset %d; they are not sent again. %s",
+            *self.tp,
+            lost.base_offset,
+            cause,
+        )
 
     def _retry(self, error: ZBrokerError, now: float) -> None:
         metadata = self._context.metadata

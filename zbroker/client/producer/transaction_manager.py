@@ -10,6 +10,8 @@ the first step                                the id is registered, which fences
 a batch fails, the application aborts, or the the batches that are left fail, and the abort is sent. No commit will ever
 producer closes before the commit             be sent, so the outcome is known at once
 the application commits                       once every batch is in the log, the commit is sent until it is answered
+a connection is lost, or a leader changes     the commit's next attempt waits for `last_batches`. A lost batch counts as
+                                              a refusal of the commit
 an end is confirmed                           the next transaction opens, with the epoch of the answer
 an end is refused                             the id is registered again, with the old epoch: a successor stays
 a commit is refused, or the thread ends,      the outcome is unknown for good, unless the coordinator says that it has
@@ -29,7 +31,15 @@ from zbroker.client.network.coordinator_locator import CoordinatorLocator
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import NetworkClient, ReplyOrError
 from zbroker.client.network.routed_request import RoutedRequest
-from zbroker.errors import Forbidden, ProducerFenced, TransactionAborted, UnknownTransaction, ZBrokerError
+from zbroker.client.producer.last_batches import LastBatches
+from zbroker.errors import (
+    Forbidden,
+    OutOfOrderSequence,
+    ProducerFenced,
+    TransactionAborted,
+    UnknownTransaction,
+    ZBrokerError,
+)
 from zbroker.protocol import messages
 from zbroker.protocol.batch import NO_PRODUCER
 
@@ -96,6 +106,7 @@ class TransactionManager:
         self.listeners: set[Callable[[], None]] = set()
         """Called when a transaction may have opened or ended."""
         self.on_end: Callable[[], None] = lambda: None
+        self.last_batches = LastBatches(network, metadata, random, attempt_timeout)
         self._timeout = max(1, round(transaction_timeout * 1000))
         self._attempt_timeout = attempt_timeout
         self.hurry = hurry
@@ -145,7 +156,9 @@ class TransactionManager:
     def trouble(self) -> str:
         """Why the coordinator has not answered yet; empty if nothing is known to be wrong."""
         request = self._request
-        return "" if request is None else str(request.last_error or self._locator.last_error or "")
+        if request is None:
+            return ""
+        return self.last_batches.trouble or str(request.last_error or self._locator.last_error or "")
 
     # The client's thread ---
 
@@ -170,6 +183,11 @@ class TransactionManager:
                 current.answer = None if current.error else "committed"
                 self._pop()
                 self.hurry()
+        if self._request is not None and current is not None and current.is_sent and current.outcome is None:
+            if self.last_batches.loss:
+                self._give_up_commit(self._request, now)
+            elif (due := self.last_batches.check(now)) is not None or self.last_batches.checks:
+                return due
         if self._request is None and not (self._is_registered or self.fenced) and (self.line or not self._has_tried):
             self._has_tried = True
             message = messages.InitProducerId(
@@ -197,6 +215,14 @@ class TransactionManager:
             message, self._locator, self._network, RetryBackoff(self._random), on_answer, now=now,
             attempt_timeout=self._attempt_timeout,
         )  # fmt: skip
+
+    def _give_up_commit(self, request: RoutedRequest, now: float) -> None:
+        """Stops committing a transaction that has lost a batch. Registering again aborts it, if it is still open."""
+        loss = self.last_batches.loss
+        if request.outcome_unknown or request.last_error is not None:  # an earlier attempt may have committed it
+            request.fail(OutOfOrderSequence(loss), now)
+        else:
+            request.fail(TransactionAborted(loss, reason="records_lost"), now)
 
     def _on_ended(self, outcome: ReplyOrError, _now: float) -> None:
         current, request, self._request = self.line[0], self._request, None
@@ -236,5 +262,6 @@ class TransactionManager:
 
     def _pop(self) -> None:
         self.on_end()
+        self.last_batches.clear()
         self.line.popleft().done = True
         self.notify()
