@@ -13,9 +13,11 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 from support import needs
+from support.patience import PATIENCE
 from support.seeds import mark_repeated_seeds
 from support.transitions import check_transitions
 
+from zbroker.client.logger import log
 from zbroker.testing.nodes import NodeProcess, running_node, set_test_key
 
 # Tests run side by side on small machines: how long one example takes says nothing there.
@@ -87,6 +89,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
         if item.get_closest_marker("keyless"):
             patch.delenv("ZBROKER_TEST_KEY", raising=False)
             patch.delenv("ZBROKER_KEY", raising=False)
+        log.flush(PATIENCE)  # or the lines of an earlier test's clients could count as this test's
         return (yield)
 
 

@@ -162,7 +162,7 @@ class Watch(Reader):
     keeps_order = False
     outcomes: ClassVar = {
         Event.RESTORE: TABLE_GOES_BACK,
-        Event.SITE_IMAGE: TABLE_GOES_BACK,
+        Event.SITE_IMAGE: LOSES_UNSAVED,
         Event.ALL_IMAGES: TABLE_GOES_BACK,
         Event.POWER_CUT: FINDS_NO_NODE,
         Event.CLOCKS_AT_1970: FINDS_NO_NODE,

@@ -182,6 +182,11 @@ LOSES_UNSAVED = Outcome(
     "The part continues, but records that are newer than the backup or the disk image are lost.",
     lost=(Round.UNSAVED,),
 )
+REPORTS_LOST_WRITES = Outcome(
+    "The part reports that records which are newer than the backup or the disk images are lost, and continues.",
+    lost=(Round.UNSAVED,),
+    says="has lost acknowledged records",
+)
 EXPIRED = "the offsets of group .* have expired.*`zbroker group reset"
 
 
@@ -189,13 +194,9 @@ class Writer(Part):
     """A part whose results are in its topic."""
 
     outcomes: ClassVar = {
-        Event.RESTORE: LOSES_UNSAVED,
+        Event.RESTORE: REPORTS_LOST_WRITES,
         Event.SITE_IMAGE: LOSES_UNSAVED,
-        Event.ALL_IMAGES: Outcome(
-            "The part reports that records which are newer than the disk images are lost, and continues.",
-            lost=(Round.UNSAVED,),
-            says="has lost acknowledged records",
-        ),
+        Event.ALL_IMAGES: REPORTS_LOST_WRITES,
         Event.NEW_TOPIC: Outcome(
             "The old topic's records are deleted with that topic. The part writes to the new topic.",
             lost=(Round.BEFORE,),

@@ -79,6 +79,10 @@ class Site(Scenario):
             assert self.cluster.now < deadline
             self.cluster.run(0.1)
 
+    def reports_loss(self):
+        self.cluster.run(2)
+        return any(each.code == "records_lost" for each in self.leader.broker.health.findings())
+
     def stored(self):
         topic = self.coordinator.broker.metadata.topic_by_name("__transactions")
         return self.coordinator.broker.partitions[topic.topic_id][partition_of(self.name, len(topic.partitions))]
@@ -276,6 +280,7 @@ def test_what_stays_open_is_ended_as_a_coordinator_knows_it(lost, monkeypatch):
     site.cluster.run(2 * SWEEP_MS / 1000 + 1)
     is_open = site.leader.broker.partitions[site.topic_id][0].last_stable_offset == 0
     assert (is_open, site.offsets()) == (lost == "nothing", ([1] * (lost == "marker"), lost == "nothing"))
+    assert site.reports_loss() == (lost == "record")
     if not is_open:
         assert site.values() == [b"a"] * (lost == "marker")
 
@@ -309,6 +314,7 @@ def test_a_later_commit_does_not_commit_the_transaction_whose_marker_was_lost():
     site.becomes_idle()
     assert any(f"transaction_lost producer_id={site.id} " in line for line in site.cluster.trace.lines)
     assert site.values() == []
+    assert site.reports_loss()
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ from zbroker.broker.coordinator.transaction_service import TransactionService
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.broker.partitions.replica_manager import ReplicaManager
 from zbroker.broker.requests.transaction_markers import TransactionMarkers
+from zbroker.broker.requests.transactional_produce import record_lost_transaction
 from zbroker.errors import ZBrokerError
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.protocol.peer_messages import GROUP, FindOutcomes, Marker, Unfinished
@@ -100,4 +101,6 @@ class TransactionSweep:
                     continue
                 marker = Marker(producer_id, epoch, False, each.decision)
                 self._report("transaction_lost", producer_id=producer_id, place=still_open[each])
+                if target[1] != GROUP and (partition := self._replica_manager.find(*target)) is not None:
+                    record_lost_transaction(partition, producer_id)
             self._markers.write(marker, [target], lambda _: None, now)
