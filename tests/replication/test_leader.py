@@ -27,6 +27,7 @@ class StubLog:
         self.first_offset = self.start_offset = 0
         self.end_offset = self.written_offset = self.flushed_offset = end
         self.last_epoch = self.epochs.last_epoch
+        self.damaged: list[tuple[int, int]] = []
         self.reader = self
         self.reads: list[tuple[Any, int]] = []
         self.cleaner = SimpleNamespace(state=CleanerState())

@@ -9,10 +9,12 @@ from system.test_lying_disks import LossIsExpected, kept_by, lose_power
 
 from zbroker.broker.partitions.partition import partition_folder
 from zbroker.errors import DataDamaged
-from zbroker.log import file_names
+from zbroker.log import file_names, kept_tails
 from zbroker.log.flushed_ends import FlushedEnd, SaveFlushedEnds
+from zbroker.log.segment import ScanCursor, scan_file
 from zbroker.metadata.controller import log_comparison
 from zbroker.protocol.messages import DeleteRecords, Fetch, FetchReply
+from zbroker.replication import follower
 
 BATCHES = 6
 PER_BATCH = 20
@@ -173,3 +175,59 @@ def test_damage_that_no_replica_can_mend_is_a_finding_until_it_is_deleted():
     assert finding.command == f"zbroker topic delete-records t --partition 0 --before {behind}"
     site.delete_before(behind)
     site.cluster.run_until(lambda: not site.findings("records_damaged"), 5, "the finding ends")
+
+
+def damage_batches(site, numbers):
+    """Flips a bit in one batch of each replica, beginning with the leader."""
+    for machine, number in zip([site.harmed, *site.healthy], numbers, strict=True):
+        machine.disk_logs.of(site.folder).is_damaged_on_purpose = True
+        ends = [
+            (path, position + header.size)
+            for base in file_names.offsets(machine.disk.list(site.folder), file_names.LOG)
+            for path in [file_names.path(site.folder, base, file_names.LOG)]
+            for position, header in scan_file(machine.disk, path, 0, ScanCursor(base), payloads=False)
+        ]
+        path, end = ends[number]
+        machine.disk.flip_bits(path, end - 1)
+
+
+def fetch(site, offset):
+    site.cluster.run_until(lambda: site.end() > 0, 30, "a leader")
+    found = site.ask(site.leader.name, Fetch(topic="t", topic_id=site.topic_id, offset=offset))
+    site.cluster.run_until(lambda: found, 5, "an answer")
+    return found[0]
+
+
+def has_kept_tail(site, machine):
+    return bool(file_names.offsets(machine.disk.list(site.folder), kept_tails.SUFFIX))
+
+
+@pytest.mark.parametrize(("numbers", "min_insync"), [((1, 4), 1), ((1, 4), 2), ((1, 3, 5), 2), ((2, 2, 6), 2)])
+def test_replicas_with_different_damage_repair_each_other(numbers, min_insync):
+    site = Site(replicas=len(numbers), min_insync=min_insync)
+    values = site.values()
+    damage_batches(site, numbers)
+    for offset in range(1, len(values), PER_BATCH):
+        while not isinstance(answer := fetch(site, offset), FetchReply):
+            assert not isinstance(answer, DataDamaged)
+            site.cluster.run(0.1)
+    site.cluster.run_until(lambda: not any(has_kept_tail(site, each) for each in site.cluster.up), 10, "no tails")
+    site.cluster.run_until(site.in_sync, 10, "all in sync")
+    assert site.values() == values
+    assert not any(map(kept_by, site.cluster.up))
+    site.takes()
+
+
+def test_a_kept_tail_survives_a_restart_and_is_set_aside_if_the_leader_cannot_deliver(monkeypatch):
+    monkeypatch.setattr(follower, "STALLS_MAX", 3)
+    site = Site(replicas=2, min_insync=1)
+    damage_batches(site, (1, 1))
+    last = used_bytes(site.harmed.disk, site.segments()[-1])
+    fetch(site, 1)
+    site.cluster.run_until(lambda: site.harmed.disk_logs.of(site.folder).written == 1, 10, "the truncation")
+    site.harmed.kill()
+    assert not kept_by(site.harmed)
+    site.harmed.start()
+    site.cluster.run_until(lambda: kept_by(site.harmed), 15, "the tail is set aside")
+    assert kept_by(site.harmed).endswith(last)
+    assert not has_kept_tail(site, site.harmed)

@@ -23,6 +23,7 @@ LARGE_CLASSES = {
     "zbroker.client.consumer.partition_fetcher.PartitionFetcher": "the one state machine that reads a partition",
     "zbroker.client.consumer.subscription.SubscriptionState": "the positions that a consumer's two threads share",
     "zbroker.log.log.Log": "the one way to a partition's segments, epochs and producers, which change together",
+    "zbroker.replication.follower.Follower": "the one state machine that makes a log agree with its leader's",
     "zbroker.replication.leader.Leader": "the one state machine that moves the high watermark",
 }
 

@@ -52,6 +52,7 @@ from zbroker.log.events import (
     LogTruncated,
     ReadDelayed,
 )
+from zbroker.log.kept_tails import KeepTail, KeptTails, ReadTails, RecoverWithTails, ReleaseTails
 from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.log_view import LogState
 from zbroker.log.lost_offsets import LostOffsets
@@ -73,7 +74,6 @@ from zbroker.log.write_requests import (
     Maintenance,
     ProbeDisk,
     Purpose,
-    Recover,
     SaveCleanerState,
     Truncate,
     TruncateFully,
@@ -82,7 +82,7 @@ from zbroker.log.write_requests import (
 )
 from zbroker.protocol.batch import HEADER_SIZE, TRANSACTIONAL, BatchHeader, Buffer
 
-Truncation = Truncate | TruncateFully | SaveCleanerState | SetAside
+Truncation = Truncate | TruncateFully | SaveCleanerState | SetAside | KeepTail | ReadTails
 """The requests that run while nothing is appended, and end in `LogTruncated`."""
 
 TRANSITIONS: dict[LogState, tuple[LogState, ...]] = {
@@ -135,6 +135,7 @@ class Log:
         self.full = False
         self.limit_error: ZBrokerError | None = None
         self.tail = LogTail()
+        self.kept_tails = KeptTails()
         view: Log = weakref.proxy(self)  # without a reference cycle, the log of a deleted partition is freed at once
         self.checkpointer = Checkpointer(view)
         self.reader = LogReader(view)
@@ -163,7 +164,8 @@ class Log:
         self._recover()
 
     def _recover(self) -> None:
-        self.submit(Recover(owner=self.folder, lane="write", settings=self.settings, is_lazy=self.checkpointer.is_lazy))
+        is_lazy = self.checkpointer.is_lazy
+        self.submit(RecoverWithTails(owner=self.folder, lane="write", settings=self.settings, is_lazy=is_lazy))
 
     def make_lazy(self) -> None:
         """Leaves a new log's files to its first write, and puts a log that has files into the `inventory`.
@@ -729,6 +731,10 @@ class Log:
             return self.fail(error)
         if error is None and isinstance(request, SaveCleanerState):
             self.cleaner.state = request.state
+        elif error is None and isinstance(request, KeepTail):
+            self.kept_tails.ends = sorted({*self.kept_tails.ends, request.end})
+        elif error is None and isinstance(request, ReadTails):
+            self.kept_tails.batches = completion.result
         elif error is None and not isinstance(request, SetAside):
             result: TruncationResult = completion.result
             waiting = list(self.tail.writes)
@@ -756,6 +762,51 @@ class Log:
     def is_truncating(self) -> bool:
         """Whether a truncation, or a move of the log start offset, waits or is under way."""
         return self._truncation is not None or bool(self.retention.moves)
+
+    # Kept tails ---
+
+    def keep_tail(self, token: Any, offset: int, end: int) -> None:
+        """Makes a kept tail of the batches between two offsets. Ends in `LogTruncated`, as `set_aside` does."""
+
+        def make_request() -> KeepTail:
+            segments = self._segments_beyond(offset)
+            return KeepTail(owner=self.folder, lane="write", token=token, offset=offset, end=end, segments=segments)
+
+        self._truncate_once_still(make_request, discards=False)
+
+    def read_tails(self, token: Any, limit: int) -> None:
+        """Reads kept batches that continue the log in its last epoch. Ends in `LogTruncated`, as `set_aside` does."""
+        request = ReadTails(
+            owner=self.folder, lane="write", token=token, ends=self.kept_tails.ends, offset=self.end_offset,
+            limit=limit, epoch=self.last_epoch,
+        )  # fmt: skip
+        self._truncate_once_still(lambda: request, discards=False)
+
+    def release_tails(self, below_epoch: int) -> None:
+        """Takes the next step to `ReleaseTails`. The caller repeats the call until no kept tail is left."""
+        if self.state != "open" or self._maintenance is not None or self.is_truncating or self._now < self._retry_at:
+            return
+        if self.flushed_offset < min(self.end_offset, self.kept_tails.ends[-1]):
+            self.checkpointer.is_flush_due = True
+            self.proceed()
+            return
+        self._maintain(
+            ReleaseTails(
+                owner=self.folder, lane="flush", ends=self.kept_tails.ends, lost=self.lost, below_epoch=below_epoch,
+                offsets=range(self.start_offset, self.end_offset), epochs=LeaderEpochs(list(self.epochs.entries)),
+            )
+        )  # fmt: skip
+
+    def _on_tails_released(self, completion: Completion) -> LogEvent | None:
+        self._maintenance = None
+        if completion.error is None:
+            self.kept_tails.ends = []
+        elif isinstance(completion.error, LIMIT_ERRORS):
+            self._retry_at = self._now + PROBE_INTERVAL_MS
+        else:
+            return self.fail(completion.error)
+        self.proceed()
+        return None
 
     # Offsets and epochs ---
 
@@ -821,8 +872,11 @@ class Log:
             event = self._on_maintained(completion, request)
         elif isinstance(request, FindFirstBatches):
             self.reader.on_first_batches_found(request, completion.result)
-        elif isinstance(request, Recover):
+        elif isinstance(request, RecoverWithTails):
+            self.kept_tails.ends = request.ends
             event = self._on_recovered(completion)
+        elif isinstance(request, ReleaseTails):
+            event = self._on_tails_released(completion)
         elif isinstance(request, ProbeDisk):
             self._maintenance = None
             if completion.error is not None:

@@ -15,6 +15,8 @@ idle        the probe disagrees                      idle        `behind` or `di
 idle        the log knows a newer epoch              idle        `stale`
 idle        it would discard what the leader may     truncating  a copy is set aside, fsynced; the probe is looked at
             have lost                                            again
+idle        it would discard records behind damage   truncating  they become a kept tail; the probe is looked at again
+idle        the last session delivered nothing       truncating  the log is continued from its kept tails
 idle        it would discard what is committed       idle        `full_resync`, unless that is allowed
 idle        tombstones are gone that it never had,   truncating  the log is begun anew where the leader's begins, if
             or what is compacted would be cut                    that is allowed; else `full_resync`
@@ -50,9 +52,13 @@ from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply, St
 from zbroker.replication.catch_up_throttle import SendAppendEntriesReply
 
 State = Literal["idle", "truncating", "following"]
+Work = Literal["changing", "setting_aside", "keeping", "reading"]
+"""What the log does in the state `truncating`: it changes, sets records aside, keeps a tail, or reads kept tails."""
 
 MAX_IN_FLIGHT_BYTES = 8 << 20
 """Bytes of batches that a leader may have on their way to one follower's disk."""
+STALLS_MAX = 30
+"""Sessions in a row without a new batch, after which kept tails are set aside. A leader tries once a second."""
 
 
 class Follower:
@@ -103,7 +109,13 @@ class Follower:
         """What the leader lacks is set aside, or is known to need no copy."""
         self._missing_from: int | None = None
         """What the leader lacked when this follower asked for its whole log."""
-        self._is_setting_aside = False
+        self._work: Work = "changing"
+        self._set_aside_from = 1 << 62
+        self._has_kept_tail = False
+        self._accepted_at = -1
+        """Where the log ended when the last probe was accepted."""
+        self._stalls = 0
+        self._leader_high_watermark = -1
         self._session = -1
         self._has_agreed = False
         self._durable_epoch = -1
@@ -160,15 +172,9 @@ class Follower:
             self._move_start()
             self._answer("full")
         elif damaged_at >= 0:
-            if not message.full_resync:
-                self._answer("full_resync", end=damaged_at)
-            elif self._must_set_aside(message):
-                self._set_aside(message)
-            elif damaged_at < max(first, log.start_offset):
-                # There is nothing whole to cut it down to: all of it is copied, from where the leader's log begins.
-                self._request_full_resync(message)
-            else:
-                self._discard(message, damaged_at)
+            self._discard_damage(message, damaged_at)
+        elif log.kept_tails.ends and self._has_agreed and base == end == self._accepted_at:
+            self._on_stall(message)
         elif self._has_agreed and not (message.at_log_start and base > end):
             # A log that agreed in this epoch is the leader's, only shorter: nothing of it is discarded again.
             self._agree(message)
@@ -186,6 +192,61 @@ class Follower:
             self._answer("full_resync", end=base)
         else:
             self._discard(message, base)
+
+    def _discard_damage(self, message: AppendEntries, damaged_at: int) -> None:
+        """Takes the next step to a log that ends before its damage."""
+        log = self.log
+        if not message.full_resync:
+            self._answer("full_resync", end=damaged_at)
+        elif self._must_set_aside(message):
+            self._set_aside(message)
+        elif not self._has_kept_tail and log.settings.lane != "metadata":
+            is_cut = damaged_at >= max(log.start_offset, log.cleaner.state.compacted_below)
+            is_cut = is_cut and damaged_at >= message.tombstones_removed_below
+            self._wait_for_log(message, "keeping")
+            log.keep_tail(self, damaged_at if is_cut else log.first_offset, min(log.end_offset, self._set_aside_from))
+        elif damaged_at < max(log.first_offset, log.start_offset):
+            # There is nothing whole to cut it down to: all of it is copied, from where the leader's log begins.
+            self._request_full_resync(message)
+        else:
+            self._discard(message, damaged_at)
+
+    def _on_stall(self, message: AppendEntries) -> None:
+        """Looks in the kept tails for the batches that the last session has not delivered.
+
+        Batches with the same offset and epoch are equal, so the leader's epoch table tells which batches it has.
+        """
+        log = self.log
+        end = log.end_offset
+        self._stalls += 1
+        self._accepted_at = -1
+        if end < message.compacted_below:  # a kept batch could bring back a deleted key
+            self._agree(message)
+            return
+        # A probe that names no later epoch vouches only for the next batch.
+        limit = 1 << 62 if log.last_epoch == self.epoch else end + 1
+        limit = min((start for _, start in message.epoch_starts if start > end), default=limit)
+        self._wait_for_log(message, "reading")
+        log.read_tails(self, limit)
+
+    def _append_kept_batches(self) -> None:
+        log = self.log
+        for batch, header in log.kept_tails.batches:
+            if not log.full and self._continues(header):
+                log.append(batch, header)
+                self._stalls = 0
+        log.kept_tails.batches = []
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether neither the leader nor a kept tail delivers the next batch."""
+        return self._stalls >= STALLS_MAX and self.log.end_offset == self._accepted_at
+
+    @property
+    def has_all_committed(self) -> bool:
+        """Whether the log has every record that this leader, or an earlier leader, has committed."""
+        is_in_epoch = self.state == "following" and self._durable_epoch >= self.epoch
+        return is_in_epoch and 0 <= self._leader_high_watermark <= self.log.end_offset
 
     def _first_missing(self, message: AppendEntries) -> int:
         """Returns the first offset of this log that a probe shows the leader to lack, without having deleted it."""
@@ -215,8 +276,7 @@ class Follower:
         return offset < self.log.end_offset and self._may_be_acknowledged(offset)
 
     def _set_aside(self, message: AppendEntries) -> None:
-        self._is_setting_aside = True
-        self._wait_for_log(message)
+        self._wait_for_log(message, "setting_aside")
         self.log.set_aside(self, self._first_missing(message), self.epoch)
 
     def _first_damaged(self) -> int:
@@ -292,10 +352,14 @@ class Follower:
 
     def _expect_truncation(self, message: AppendEntries, base: int) -> None:
         self._has_agreed = False
+        self._has_kept_tail = False
+        self._accepted_at = -1
+        self._stalls = 0
         self.high_watermark = min(self.high_watermark, base)
         self._wait_for_log(message)
 
-    def _wait_for_log(self, message: AppendEntries) -> None:
+    def _wait_for_log(self, message: AppendEntries, work: Work = "changing") -> None:
+        self._work = work
         self._probe = message
         self.state = "truncating"
 
@@ -327,6 +391,11 @@ class Follower:
     def _accept(self, message: AppendEntries) -> None:
         self.state = "following"
         self._has_agreed = True
+        self._has_kept_tail = False
+        self._set_aside_from = 1 << 62
+        if 0 <= self._accepted_at < self.log.end_offset:
+            self._stalls = 0
+        self._accepted_at = self.log.end_offset
         self._begin_epochs(message.epoch_starts)
         self._make_epoch_durable()
         self._update_watermarks(message)
@@ -430,6 +499,7 @@ class Follower:
         """What a leader whose log agrees says of high watermark and log start."""
         log = self.log
         self.high_watermark = max(self.high_watermark, min(message.high_watermark, log.end_offset))
+        self._leader_high_watermark = message.high_watermark
         self._log_start = message.log_start
         if self._log_start > log.start_offset:
             self._move_start()
@@ -445,7 +515,7 @@ class Follower:
     # Events ---
 
     def on_truncated(self, event: LogTruncated) -> None:
-        """The log was truncated, in part or fully, or has set records aside before that."""
+        """The log was truncated, in part or fully, or has done other `Work`."""
         assert self.state == "truncating"
         self.state = "idle"
         probe, self._probe = self._probe, None
@@ -453,12 +523,17 @@ class Follower:
         assert probe is not None
         if later is not None:
             self._begin_session(later)
-        was_setting_aside = self._is_setting_aside
-        self._is_setting_aside = False
         if event.error is not None:
             self._answer("full")
-        elif was_setting_aside:
+        elif self._work == "keeping":
+            self._has_kept_tail = True
+            self._on_probe(later or probe)
+        elif self._work == "reading":
+            self._append_kept_batches()
+            self._on_probe(later or probe)
+        elif self._work == "setting_aside":
             self._may_discard = True
+            self._set_aside_from = self._first_missing(probe)
             self._on_probe(later or probe)
         elif later is not None:
             self._on_probe(later)

@@ -542,6 +542,8 @@ class Leader:
         log, settings, base = self.log, self.settings, follower.next_offset
         compacted = log.cleaner.state
         is_within_epoch = self.epoch_start < base <= log.end_offset
+        # By the later epochs, a follower knows which batches of its kept tails can replace damaged ones.
+        until = log.end_offset if probe and log.damaged else following
         message = AppendEntries(
             topic_id=settings.topic_id, partition=settings.partition, epoch=self.epoch,
             session=follower.session, base_offset=base, probe=probe,
@@ -551,7 +553,7 @@ class Leader:
             high_watermark=self.high_watermark, metadata_offset=self._metadata_offset,
             log_start=self._log_start,
             compacted_below=compacted.compacted_below, tombstones_removed_below=compacted.tombstones_removed_below,
-            epoch_starts=[] if is_within_epoch else log.epochs.between(base, following), sent_bytes=follower.sent_bytes,
+            epoch_starts=[] if is_within_epoch else log.epochs.between(base, until), sent_bytes=follower.sent_bytes,
             read_round=self._read_round,
         )  # fmt: skip
         follower.next_offset = following

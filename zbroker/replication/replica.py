@@ -32,6 +32,7 @@ from typing import Literal
 
 import msgspec
 
+from zbroker.errors import DataDamaged, NotReady
 from zbroker.log.events import (
     AppendFailed,
     EpochBegun,
@@ -43,6 +44,7 @@ from zbroker.log.events import (
     LogTruncated,
     ReadDone,
 )
+from zbroker.log.kept_tails import ALL_EPOCHS
 from zbroker.log.log import Log
 from zbroker.log.storage import Completion
 from zbroker.protocol.frames import Frame
@@ -52,6 +54,9 @@ from zbroker.replication.follower import Follower
 from zbroker.replication.leader import CatchUpRead, Leader, LeaderSettings
 
 State = Literal["opening", "idle", "beginning", "leading", "following", "closing", "closed", "failed"]
+
+REJOIN_WAIT_MS = 10_000
+"""How long a leader lets readers of damaged records wait for a replica that is up, but not in sync."""
 
 
 class LeaderAndIsr(msgspec.Struct, frozen=True, kw_only=True):
@@ -113,6 +118,7 @@ class Replica:
         self.is_overruled = False
         self.run_time_at: Callable[[int], int] = lambda now: now
         self._resigned_for: list[tuple[int, int]] = []
+        self._rejoin_deadline: int | None = None
         self._high_watermark = 0
         self._recovered_below = 0
         """The records below this offset are from before the node's start."""
@@ -266,6 +272,28 @@ class Replica:
             return set()
         return {node for node in leader_and_isr.isr if node != self.settings.node and node in leader_and_isr.replicas}
 
+    def _delay_damage(self, event: ReadDone) -> None:
+        """Lets a reader try again, and not skip records, while a replica that may have them is catching up."""
+        leader = self.leader
+        if leader is None or self.settings.by_majority or leader.followers.keys() <= set(leader.isr):
+            return
+        if self._rejoin_deadline is None:
+            self._rejoin_deadline = self._now + REJOIN_WAIT_MS
+        if self._now < self._rejoin_deadline:
+            event.error = NotReady("the records are damaged here, and another replica is catching up; try again")
+
+    def _release_tails(self) -> None:
+        """Releases the kept tails once the log has everything that it will get."""
+        appointed = self.leader_and_isr
+        follower = self.follower
+        if appointed is None or self.is_damaged:
+            return
+        if self.leader is not None or (follower is not None and follower.has_all_committed):
+            may_lack_any = appointed.unclean or self.is_overruled
+            self.log.release_tails(ALL_EPOCHS if may_lack_any else appointed.unverified_epoch)
+        elif follower is not None and follower.is_stuck:
+            self.log.release_tails(ALL_EPOCHS)
+
     def _resign(self) -> None:
         self.has_resigned = True
         self._resigned_for = list(self.log.damaged)
@@ -282,6 +310,7 @@ class Replica:
         leader_and_isr = self.leader_and_isr
         assert leader_and_isr is not None
         self.state = "leading"
+        self._rejoin_deadline = None
         self.leader = Leader(
             self.log, self.settings, epoch=leader_and_isr.epoch, isr=leader_and_isr.isr,
             metadata_offset=leader_and_isr.metadata_offset, known_high_watermark=self._high_watermark, send=self._send,
@@ -364,6 +393,8 @@ class Replica:
                 if self.leader is not None:
                     self.leader.on_catch_up_read(event, now)
                 event = None
+            case ReadDone(error=DataDamaged()):
+                self._delay_damage(event)
             case LogClosed():
                 if self.state == "closing":
                     self.state = "closed"
@@ -386,7 +417,7 @@ class Replica:
     @property
     def is_idle(self) -> bool:
         """Whether `on_tick` has nothing to do until something else happens, or the log has something `due`."""
-        if self.has_resigned or not self.log.is_idle:
+        if self.has_resigned or self.log.kept_tails.ends or not self.log.is_idle:
             return False
         return self.leader is None or self.leader.is_idle
 
@@ -395,6 +426,8 @@ class Replica:
         self._now = now
         if self.log.state in ("opening", "open"):
             self.log.on_tick(now)
+        if self.log.kept_tails.ends:
+            self._release_tails()
         if self.leader is not None and self.should_resign():
             self._end_role()
             self.state = "idle"

@@ -1,0 +1,163 @@
+"""Keeps what a damaged replica truncates, until its log has these records again.
+
+The leader may have damage that nobody has found yet, so a *kept tail* may have the only intact copy of a record. It is
+a folder `END.kept` of segment files in the log's folder, and answers for the offsets below END. The follower reads from
+it what the leader does not deliver. In the end the tail is deleted, or moved to `set_aside`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, ClassVar
+
+import msgspec
+
+from zbroker.log import file_names, os_errors, set_aside
+from zbroker.log.leader_epochs import LeaderEpochs
+from zbroker.log.lost_offsets import LostOffsets
+from zbroker.log.recovery import RecoveredLog
+from zbroker.log.segment import DamagedRange, ScanCursor, Segment, read_leniently, scan_file
+from zbroker.log.segment_copies import copy_part, flush_names, parts_beyond
+from zbroker.log.storage import DiskEvidence, Files, StorageRequest
+from zbroker.log.write_requests import Recover
+from zbroker.protocol.batch import BatchHeader, Buffer, payload_intact
+
+SUFFIX = ".kept"
+READ_BYTES = 4 << 20
+ALL_EPOCHS = 1 << 62
+
+
+class RecoverWithTails(Recover):
+    """Recovers a log, and sets `ends` to the end offsets of its kept tails."""
+
+    ends: list[int] = msgspec.field(default_factory=list)
+
+    def run(self, files: Files) -> RecoveredLog:
+        """Returns the log after recovery."""
+        self.ends = file_names.offsets(files.list(self.owner), SUFFIX)
+        return super().run(files)
+
+
+class KeepTail(StorageRequest):
+    """Copies the batches from an offset on to the tail with this end, and flushes them. The log does not change."""
+
+    token: Any
+    offset: int
+    end: int
+    segments: list[Segment]
+
+    disk_evidence: ClassVar[DiskEvidence] = "work"
+
+    def run(self, files: Files) -> None:
+        """Raises `DiskFull` or `LimitReached` if there is no room for the copy."""
+        folder = file_names.path(self.owner, self.end, SUFFIX)
+        with os_errors.raising_limits(folder):
+            is_new = not files.list(folder)
+            try:
+                self._copy(files, folder)
+            except OSError:
+                if is_new:
+                    files.remove_folder(folder)  # half a copy would keep the disk full
+                raise
+
+    def _copy(self, files: Files, folder: str) -> None:
+        for part in parts_beyond(files, self.owner, self.segments, self.offset):
+            if files.size(file_names.path(folder, part.base_offset, file_names.LOG)) < part.size:
+                copy_part(files, part, folder)
+            else:  # a crash interrupted the truncation that followed an earlier copy
+                flush_names(files, folder)
+
+
+class ReadTails(StorageRequest):
+    """Reads intact batches of one epoch that continue a log at `offset`, and begin below `limit`."""
+
+    token: Any
+    ends: list[int]
+    offset: int
+    limit: int
+    epoch: int
+
+    disk_evidence: ClassVar[DiskEvidence] = "work"
+
+    def run(self, files: Files) -> list[tuple[Buffer, BatchHeader]]:
+        """Returns the batches with their headers."""
+        batches: list[tuple[Buffer, BatchHeader]] = []
+        offset = self.offset
+        size = 0
+        with os_errors.raising_limits(self.owner):
+            for end in self.ends:
+                for path, position, header in _iter_headers(files, self.owner, end):
+                    if offset >= self.limit or size >= READ_BYTES:
+                        return batches
+                    if header.base_offset != offset or header.leader_epoch != self.epoch or header.is_compacted:
+                        continue
+                    data = read_leniently(files, path, position, header.size)
+                    if payload_intact(data, 0, header):
+                        batches.append((data, header))
+                        offset = header.next_offset
+                        size += header.size
+        return batches
+
+
+class ReleaseTails(StorageRequest):
+    """Sets the tails aside that may have acknowledged records which the log lacks, and deletes the other tails.
+
+    Attributes:
+        offsets: the offsets that the log has.
+        epochs: the log's epoch table.
+        lost: the offsets before the log's start that were not deleted.
+        below_epoch: a missing batch of this or a later epoch is known not to have been committed.
+    """
+
+    ends: list[int]
+    offsets: range
+    epochs: LeaderEpochs
+    lost: LostOffsets | None
+    below_epoch: int
+
+    disk_evidence: ClassVar[DiskEvidence] = "work"
+
+    def run(self, files: Files) -> None:
+        """Raises `DiskFull` or `LimitReached` if it has to be repeated."""
+        with os_errors.raising_limits(self.owner):
+            for end in self.ends:
+                folder = file_names.path(self.owner, end, SUFFIX)
+                if any(self._is_missing(header) for _, _, header in _iter_headers(files, self.owner, end)):
+                    target = set_aside.new_folder(files, self.owner, "damaged")
+                    files.make_folder(set_aside.FOLDER)
+                    files.flush_folder("")
+                    files.rename(folder, target)
+                    files.flush_folder(set_aside.FOLDER)
+                else:
+                    files.remove_folder(folder)
+            files.flush_folder(self.owner)
+
+    def _is_missing(self, header: BatchHeader) -> bool:
+        last = header.next_offset - 1
+        if last < self.offsets.start:
+            return self.lost is not None and self.lost.first <= last < self.lost.behind
+        is_in_log = last in self.offsets and self.epochs.epoch_at(last) == header.leader_epoch
+        return not is_in_log and header.leader_epoch < self.below_epoch
+
+
+def _iter_headers(files: Files, log_folder: str, end: int) -> Iterator[tuple[str, int, BatchHeader]]:
+    """Yields the path, position and header of each batch that a tail answers for."""
+    folder = file_names.path(log_folder, end, SUFFIX)
+    for base in file_names.offsets(files.list(folder), file_names.LOG):
+        path = file_names.path(folder, base, file_names.LOG)
+        for found in scan_file(files, path, 0, ScanCursor(base), payloads=False):
+            if not isinstance(found, DamagedRange) and found[1].base_offset < end:
+                yield path, *found
+
+
+class KeptTails:
+    """What a log knows of its kept tails.
+
+    Attributes:
+        ends: the end offset of each tail, in order.
+        batches: the result of the last `ReadTails`, until the follower takes it.
+    """
+
+    def __init__(self) -> None:
+        self.ends: list[int] = []
+        self.batches: list[tuple[Buffer, BatchHeader]] = []
