@@ -7,6 +7,9 @@ An entry counts only with the checkpoint whose id it has. A truncation below the
 first, so nothing ever has to be removed from the file. An entry that is damaged, unreadable or missing leaves what the
 checkpoint says.
 
+An entry is written after its checkpoint is on disk. So a partition whose checkpoint is older than its entry has been
+put back to an old copy, and the entry counts then too.
+
 Layout, little-endian: one slot of 64 bytes for each log, so that no slot lies in two sectors. A slot has the log's
 folder in 44 bytes, filled up with zeros; i64 checkpoint id; i64 offset; u32 CRC-32C of the 60 bytes before it.
 """
@@ -41,24 +44,39 @@ class FlushedEnd(NamedTuple):
     offset: int
 
 
+def checkpoint_ids(incarnation: int) -> Iterator[int]:
+    """Returns the ids for the checkpoints of one run of a node. They are negative, and a later id is lower.
+
+    The ids of earlier releases are positive, and have no order.
+    """
+    # A real node's incarnations lie far apart. Those that only count starts need room between them.
+    first = incarnation if incarnation >> 31 else incarnation << 31
+    return count(-first - 1, -1)
+
+
 def flushed_below(files: Files, folder: str, checkpoint: Checkpoint) -> int:
     """Returns the offset below which a log is known to have been on disk, by its checkpoint and by its entry."""
-    if checkpoint.clean or not checkpoint.id:
+    # The metadata log has its own protection against old copies, and no node starts with damage in it.
+    is_ordered = checkpoint.id < 0 and bool(file_names.parent(folder))
+    if not is_ordered and (checkpoint.clean or not checkpoint.id):
         return checkpoint.recovery_point
-    entry = _find(files, _encode(FlushedEnd(folder, checkpoint.id, 0))[: _FOLDER_SIZE + 8])
+    entry = _find(files, folder)
     if entry is None:
+        return checkpoint.recovery_point
+    is_old_copy = is_ordered and entry.checkpoint_id < checkpoint.id
+    if entry.checkpoint_id != checkpoint.id and not is_old_copy:
         return checkpoint.recovery_point
     return max(checkpoint.recovery_point, entry.offset)
 
 
 def last_known_end(files: Files, folder: str) -> int:
     """Returns the offset in a log's entry, whichever checkpoint it belongs to; 0 if the log has no entry."""
-    entry = _find(files, _encode(FlushedEnd(folder, 0, 0))[:_FOLDER_SIZE])
+    entry = _find(files, folder)
     return 0 if entry is None else entry.offset
 
 
-def _find(files: Files, prefix: bytes) -> FlushedEnd | None:
-    """Returns the entry that begins with these bytes."""
+def _find(files: Files, folder: str) -> FlushedEnd | None:
+    """Returns a log's entry."""
     try:
         data = _read(files)
     except OSError as error:
@@ -66,8 +84,13 @@ def _find(files: Files, prefix: bytes) -> FlushedEnd | None:
             raise
         return None  # all logs share the file, and none needs it to open
     # Thousands of logs are opened together, so each searches for its slot and does not decode the others.
+    prefix = _encode(FlushedEnd(folder, 0, 0))[:_FOLDER_SIZE]
     position = data.find(prefix)
-    return None if position < 0 else _decode(data, position)
+    while position >= 0:
+        if (entry := _decode(data, position)) is not None:
+            return entry
+        position = data.find(prefix, position + 1)  # the log has taken another slot for a damaged one
+    return None
 
 
 class SaveFlushedEnds(StorageRequest):
