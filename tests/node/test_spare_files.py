@@ -11,7 +11,8 @@ import sys
 import pytest
 
 from zbroker import Admin, Consumer, Producer
-from zbroker.log import durable_file
+from zbroker.log import durable_file, file_names, set_aside
+from zbroker.log.segment_copies import SegmentPart
 from zbroker.node.disk import spare_files
 from zbroker.node.disk.data_folder import DataFolder
 from zbroker.node.disk.files import RealFiles
@@ -32,7 +33,7 @@ def files(tmp_path, monkeypatch):
         return write(fd, buffers, position)
 
     with contextlib.closing(DataFolder(tmp_path, "a")) as folder:
-        folder.fill_spares()
+        folder.fill_spares([200] * 8)
     monkeypatch.setattr(os, "pwritev", write_within_blocks)
     monkeypatch.setattr(os, "pwrite", lambda fd, data, position: write_within_blocks(fd, [data], position))
     folder = DataFolder(tmp_path, "a")
@@ -54,6 +55,25 @@ def test_the_metadata_log_grows_and_records_do_not(files):
     assert files.read("metadata/0.log", 0, 1 << 20) == b"x" * 500_000
     with pytest.raises(OSError, match="No space"):
         files.write("0.log", 0, [b"x"])
+
+
+def test_each_log_can_save_a_snapshot_of_many_producers(files):
+    for log in [*range(8)] * 2:
+        files.make_folder(f"topics/t/{log}")
+        durable_file.save(files, f"topics/t/{log}", file_names.name(200, file_names.PRODUCER_SNAPSHOT), b"x" * 30_000)
+
+
+def test_a_small_tail_is_set_aside(files, tmp_path, monkeypatch):
+    def refuse(*_, **__):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    tail = b"x" * 70_000
+    (tmp_path / "0.log").write_bytes(tail)
+    folder = set_aside.new_folder(files, "topics/t/0", "start")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "makedirs", refuse)
+        set_aside.keep(files, SegmentPart("0.log", 0, 0, len(tail)), folder)
+    assert files.read(file_names.path(folder, 0, file_names.LOG), 0, 1 << 20) == tail
 
 
 def test_a_spare_that_a_crash_has_left_in_use_is_not_overwritten(files, tmp_path):
@@ -96,7 +116,7 @@ def test_a_node_restarts_and_deletes_records_on_a_disk_that_root_has_filled(tmp_
         with Producer(node.servers) as producer:
             for number in range(2 * partitions):
                 producer.send("t", os.urandom(500_000), None, number % partitions).result(30)
-        spares = sum(spare_files.COUNTS.values()) + partitions
+        spares = sum(spare_files.COUNTS.values()) + len(spare_files.FOLDERS) + partitions
         wait_for(lambda: len(os.listdir(node.data / spare_files.NAME)) >= spares, 30, "a spare for each log")
         for end in (node.kill, node.stop) * 2:
             subprocess.run(FILL, user=65534, cwd=ext4, capture_output=True, check=False)

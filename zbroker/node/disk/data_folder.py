@@ -10,6 +10,7 @@ import contextlib
 import fcntl
 import os
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from random import SystemRandom
 
@@ -85,13 +86,13 @@ class DataFolder:
             os.close(self._lock)
             raise
 
-    def fill_spares(self) -> None:
+    def fill_spares(self, producers: Sequence[int] = ()) -> None:
         """Makes the spare files that are missing, unless the disk lacks room even for the reserve."""
         if self.reserve.missing:
             self.reserve.fill()
         if not self.reserve.missing:
             logs = RealFiles(self.path).list(inventory.FOLDER)
-            self.reserve.spares.fill(len(logs))
+            self.reserve.spares.fill(len(logs), producers)
 
     def exists(self) -> bool:
         """Whether the folder is still at its path. Somebody may remove or move it while the node runs."""

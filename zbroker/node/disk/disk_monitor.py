@@ -24,12 +24,14 @@ class DiskMonitor:
     Attributes:
         free: bytes that this user may still write to the disk; None until that is known.
         set_aside: the names of the folders with records that were set aside.
+        producers: how many producers each log remembers. The node sets it, and the spare files are sized by it.
         error: set once the folder is gone; the node must stop.
     """
 
     def __init__(self, folder: DataFolder) -> None:
         self.free: int | None = None
         self.set_aside: list[str] = []
+        self.producers: list[int] = []
         self.error: DataFolderError | None = None
         self._folder = folder
         self._stopped = threading.Event()
@@ -52,7 +54,7 @@ class DiskMonitor:
             self.free = disk.f_bavail * disk.f_frsize
             copies = Path(self._folder.path, set_aside.FOLDER).glob(f"*/*{file_names.LOG}")
             self.set_aside = sorted({copy.parent.name for copy in copies})
-            self._folder.fill_spares()
+            self._folder.fill_spares(self.producers)
         else:
             self.error = DataFolderError(
                 f"the data folder {self._folder.path} was removed or moved while the node ran, and what is written now "

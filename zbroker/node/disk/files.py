@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from zbroker._util.flush import flush
-from zbroker.log import cut_off, file_names
+from zbroker.log import cut_off, file_names, kept_tails, set_aside
 from zbroker.metadata.bootstrap import FOLDER as METADATA_FOLDER
 from zbroker.node.disk.disk_reserve import FULL, DiskReserve
 from zbroker.node.limits import descriptors
@@ -109,7 +109,7 @@ class RealFiles:
         try:
             reserve.run(lambda: self._write(path, position, buffers), keep)
         except OSError as error:
-            if error.errno not in FULL or not buffers or path.endswith(_WITHOUT_SPARES):
+            if error.errno not in FULL or not buffers or not _may_use_spares(path):
                 raise
             file = Path(self._path(path))
             data = b"".join(buffers)
@@ -170,7 +170,13 @@ class RealFiles:
 
     def make_folder(self, folder: str) -> None:
         """Creates a folder and its parent folders."""
-        os.makedirs(self._path(folder), exist_ok=True)
+        try:
+            os.makedirs(self._path(folder), exist_ok=True)
+        except OSError as error:
+            if error.errno not in FULL or self._reserve is None or not folder.startswith(set_aside.FOLDER):
+                raise
+            if not self._reserve.spares.make_folder(Path(self._path(folder))):
+                raise
 
     def remove_empty_folder(self, folder: str) -> None:
         """Removes a folder, and fails if anything is in it."""
@@ -260,9 +266,14 @@ def _groups(buffers: Sequence[Buffer]) -> list[Sequence[Buffer]]:
 
 def _may_use_reserve(path: str) -> bool:
     """Whether a write to this file may use the disk reserve: not new records, cut tails or the probe for space."""
-    if path.endswith(file_names.PROBE) or path.startswith(f"{cut_off.FOLDER}/"):
+    if path.endswith(file_names.PROBE) or path.startswith(f"{cut_off.FOLDER}/") or f"{kept_tails.SUFFIX}/" in path:
         return False
     return not path.endswith(file_names.LOG) or path.startswith(f"{METADATA_FOLDER}/")
+
+
+def _may_use_spares(path: str) -> bool:
+    """Returns whether a file may take a spare. A copy for `set_aside` may, since its log stays closed without it."""
+    return path.startswith(f"{set_aside.FOLDER}/") or not path.endswith(_WITHOUT_SPARES)
 
 
 def _write_whole(fd: int, position: int, buffers: Sequence[Buffer]) -> int:

@@ -15,17 +15,25 @@ import os
 import sys
 import threading
 from collections import Counter
+from collections.abc import Sequence
 from pathlib import Path
 
 from zbroker._util.flush import flush, flush_folder
+from zbroker.log import file_names
 
 NAME = "spares"
 SMALL = 4 << 10
-MEDIUM = 64 << 10
+MEDIUM = 128 << 10
+"""Room for the last batches of a segment, together with its unused space."""
 LARGE = 1280 << 10
 """Room for a whole segment of the metadata log."""
 COUNTS = {SMALL: 16, MEDIUM: 4, LARGE: 2}
 """How many spares there are of each capacity. Each log adds a small one, for the producer snapshot of a restart."""
+PRODUCER_BYTES = 256
+"""Room for one producer in a snapshot."""
+SNAPSHOT_MAX = 1 << 20
+FOLDERS = [f"folder-{number}" for number in range(5)]
+"""Empty folders, for records that are set aside: a new folder needs a block too."""
 
 _KEEP_SIZE = 1
 
@@ -36,7 +44,7 @@ class SpareFiles:
     def __init__(self, data_folder: Path) -> None:
         self._folder = data_folder / NAME
         self._lock = threading.Lock()
-        self._filled_for = -1
+        self._filled_for: Counter[int] = Counter()
         self._lent = 0
 
     @property
@@ -44,19 +52,25 @@ class SpareFiles:
         """Whether spares have been taken, and have not been replaced yet."""
         return self._lent > 0
 
-    def fill(self, logs: int) -> None:
-        """Makes the spares that are missing for so many logs, as far as the disk has room."""
+    def fill(self, logs: int, producers: Sequence[int] = ()) -> None:
+        """Makes the spares that are missing for so many logs, as far as the disk has room.
+
+        Args:
+            producers: how many producers each log remembers.
+        """
+        wanted = _wanted_capacities(logs, producers)
         with self._lock, contextlib.suppress(OSError):
-            if logs <= self._filled_for and not self._lent:
+            if wanted <= self._filled_for and not self._lent:
                 return
             self._folder.mkdir(exist_ok=True)
-            missing = Counter(COUNTS)
-            missing[SMALL] += logs
+            for name in FOLDERS:
+                (self._folder / name).mkdir(exist_ok=True)
+            missing = wanted.copy()
             for capacity, _ in self._list():
-                missing[max((each for each in COUNTS if each <= capacity), default=SMALL)] -= 1
+                missing[max((each for each in wanted if each <= capacity), default=SMALL)] -= 1
             for capacity in missing.elements():
                 _allocate(self._new_path(), capacity)
-            self._filled_for = logs
+            self._filled_for = wanted
             self._lent = 0
 
     def write(self, path: Path, position: int, data: bytes, *, may_be_large: bool, will_grow: bool) -> bool:
@@ -79,11 +93,24 @@ class SpareFiles:
             flush_folder(path.parent)
         return True
 
+    def make_folder(self, path: Path) -> bool:
+        """Creates a folder and its parent folders from spares. Returns False if too few are left."""
+        with self._lock:
+            missing = [folder for folder in (path, *path.parents) if not folder.exists()]
+            spares = [self._folder / name for name in FOLDERS if (self._folder / name).exists()]
+            if len(spares) < len(missing):
+                return False
+            self._filled_for = Counter()
+            for spare, folder in zip(spares, reversed(missing), strict=False):
+                spare.rename(folder)
+        return True
+
     def replace(self, old: Path, new: Path) -> None:
         """Renames a file. If that replaces a small file, the latter becomes a spare."""
+        size_max = SNAPSHOT_MAX if new.name.endswith(file_names.PRODUCER_SNAPSHOT) else MEDIUM
         with self._lock:
             with contextlib.suppress(OSError):
-                if self._lent > 0 and new.stat().st_size <= MEDIUM:
+                if self._lent > 0 and new.stat().st_size <= size_max:
                     os.link(new, self._new_path())
                     self._lent -= 1
             old.rename(new)
@@ -93,6 +120,8 @@ class SpareFiles:
         """Returns the spares with their capacities, the smallest first, and removes those that are of no use."""
         spares = []
         for path in self._folder.glob("*"):
+            if path.name in FOLDERS:
+                continue
             status = path.stat()
             capacity = status.st_blocks * 512
             # A copy of the folder lacks the blocks. After a crash in `replace`, a spare may still be in use.
@@ -104,6 +133,18 @@ class SpareFiles:
 
     def _new_path(self) -> Path:
         return self._folder / os.urandom(6).hex()
+
+
+def _wanted_capacities(logs: int, producers: Sequence[int]) -> Counter[int]:
+    """Returns how many spares there should be of each capacity."""
+    wanted = Counter(COUNTS)
+    wanted[SMALL] += logs
+    sizes = [min(count * PRODUCER_BYTES, SNAPSHOT_MAX) for count in producers if count * PRODUCER_BYTES > SMALL]
+    capacities = [1 << (size - 1).bit_length() for size in sizes]  # so a growing log rarely needs a new spare
+    wanted.update(capacities)
+    if capacities:
+        wanted[max(capacities)] += 1  # a snapshot exists twice while it is replaced
+    return wanted
 
 
 def _overwrite(path: Path, content: bytearray) -> None:
