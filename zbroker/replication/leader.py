@@ -664,13 +664,20 @@ class Leader:
         lag_max = self.settings.max_lag_ms
         if follower.state != "streaming" and now - follower.throttle.heard_at < lag_max:
             lag_max *= EPOCH_START_FACTOR  # it answers for other partitions, and comes to this one
-        return now - follower.caught_up_at > lag_max + follower.throttle.allowance
+        return now - follower.caught_up_at > lag_max + self._lag_allowance(follower)
+
+    def _lag_allowance(self, follower: FollowerProgress) -> int:
+        """Returns how much longer a follower may lag, ms: no longer if enough healthy replicas can go on without it."""
+        others = len(self.isr) - (follower.node in self.isr)
+        if follower.throttle.pauses_alone and others >= self.settings.min_insync:
+            return 0
+        return follower.throttle.allowance
 
     def _keeps_up(self, follower: FollowerProgress, now: int) -> bool:
         """Whether a follower lags so little that it would stay in the ISR, with room to spare."""
         if self.high_watermark < 0 or follower.state != "streaming" or not follower.has_caught_up:
             return False
-        return now - follower.caught_up_at <= (self.settings.max_lag_ms + follower.throttle.allowance) // 2
+        return now - follower.caught_up_at <= (self.settings.max_lag_ms + self._lag_allowance(follower)) // 2
 
     def _may_join(self, follower: FollowerProgress) -> bool:
         """In this epoch, and with everything that is committed (KIP-966, KIP-320).

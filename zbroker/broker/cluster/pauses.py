@@ -46,10 +46,12 @@ class Pauses:
 
     Attributes:
         allowance: ms; 0 in a healthy cluster.
+        only_paused: the node whose pauses alone cause the allowance; None if no node or several nodes have paused.
     """
 
     def __init__(self, settings: BrokerSettings) -> None:
         self.allowance = 0
+        self.only_paused: str | None = None
         self._settings = settings
         self._shortest = settings.election_timeout
         self._counted: list[_Pause] = []
@@ -112,6 +114,8 @@ class Pauses:
         self._counted = [pause for pause in self._counted if now < self._counts_until(pause)]
         longest = max((pause.length for pause in self._counted), default=0)
         self.allowance = min(PAUSE_FACTOR * longest, ALLOWANCE_MAX_MS)
+        nodes = {pause.node for pause in self._counted}
+        self.only_paused = nodes.pop() if len(nodes) == 1 else None
 
     def _counts_until(self, pause: _Pause) -> int:
         return pause.ended_at + (BUSY_MS if pause.is_of_busy_node else self._settings.election_timeout)

@@ -109,6 +109,7 @@ class PeerConnections:
         lacks_first_voters: this disk does not know the initial voters.
         is_open: messages are sent and accepted.
         allowance: ms that every wait for a peer is longer at present; see `pauses`.
+        only_paused: the node whose pauses alone cause the allowance, if there is such a node.
         dropped: what was dropped, by reason.
         findings: what this node finds wrong with itself, for the others to know.
         topic_count: how many the cluster has, -1 before that is known; for nodes of other clusters to know.
@@ -130,6 +131,7 @@ class PeerConnections:
         """
         self.is_open = False
         self.allowance = 0
+        self.only_paused: str | None = None
         self.cluster = ""
         self.lacks_first_voters = True
         self.dropped: Counter[str] = Counter()

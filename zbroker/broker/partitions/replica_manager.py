@@ -359,7 +359,8 @@ class ReplicaManager:
         eligible = [node for node in metadata.nodes if metadata.is_up(node)]
         self.fetch_quota.on_tick()
         self.floors.on_tick(now)
-        for throttle in self._catch_up_throttles.values():
+        for node, throttle in self._catch_up_throttles.items():
+            throttle.pauses_alone = node == self._peers.only_paused
             throttle.allowance = self._quorum.allowance
             throttle.wake_waiting()
         for partition in self._scheduler.due_for_tick(now):
