@@ -164,6 +164,14 @@ def test_a_node_that_clients_do_not_reach_is_said_with_both_its_addresses() -> N
     assert table(text, "node")["node1"][1] == "lab.example.org:5550 (node1:5550)"
 
 
+def test_the_address_of_a_busy_node_is_not_blamed(cluster: ScriptedCluster) -> None:
+    cluster.hidden = {"node2"}
+    cluster.findings = [Finding("node_busy", "node2", "node2 keeps pausing")]
+    text = run(cluster, "cluster", "status").stdout
+    assert "node2 is up, but did not answer" in text
+    assert "correct its address" not in text
+
+
 def test_a_node_that_clients_do_not_reach_is_a_fault(cluster: ScriptedCluster) -> None:
     cluster.hidden = {"node2"}
     result = run(cluster, "cluster", "status")

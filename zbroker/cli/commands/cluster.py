@@ -190,10 +190,14 @@ def unreachable_nodes(found: ClusterDescription) -> list[str]:
     """
     if any(finding.code == "no_controller" for finding in found.findings):
         return []
+    busy = {finding.subject for finding in found.findings if finding.code == "node_busy"}
+    advice = (
+        "clients that cannot reach it there cannot use the partitions that it leads; unless its machine is overloaded, "
+        "correct its address in the cluster's configuration, or set `advertised` for it"
+    )
     return [
-        f"{node.name} is up, but did not answer this command at {node.host}:{node.port}: clients that cannot reach it "
-        "there cannot use the partitions that it leads; correct its address in the cluster's configuration, or set "
-        "`advertised` for it"
+        f"{node.name} is up, but did not answer this command at {node.host}:{node.port}: "
+        + ("it keeps pausing" if node.name in busy else advice)
         for node in found.nodes
         if node.alive and node.software is None
     ]
