@@ -101,6 +101,26 @@ def test_a_lost_first_segment_is_damage_after_a_minute(fsync):
     assert (node.log.end_offset, node.log.damaged) == (4, [(0, 4)])
 
 
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_what_an_old_copy_of_the_folder_lacks_is_damage(is_closed):
+    node = Node()
+    node.fill(5)
+    node.checkpoint()
+    if is_closed:
+        node.close()
+    old = {name: node.files.read(f"{FOLDER}/{name}", 0, 1 << 20) for name in node.files.list(FOLDER)}
+    node.crash()
+    node.checkpoint()
+    node.fill(5)
+    node.wait_a_minute()
+    for name in node.files.list(FOLDER):
+        node.files.remove(f"{FOLDER}/{name}")
+    for name, data in old.items():
+        node.files.write(f"{FOLDER}/{name}", 0, [data])
+    node.crash()
+    assert (node.log.end_offset, node.log.damaged) == (10, [(5, 10)])
+
+
 def test_the_end_is_recorded_again_after_a_crash():
     node = node_with_recorded_end()
     node.crash()

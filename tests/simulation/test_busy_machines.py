@@ -68,6 +68,15 @@ def test_busy_nodes_replace_a_dead_controller_in_one_election(fault, seed):
     assert scenario.controller.broker.quorum.replica.epoch == epoch + 1
 
 
+def test_records_do_not_wait_for_the_pauses_of_a_single_follower():
+    scenario = Scenario()
+    producer = ready_producer(scenario)
+    follower = next(each for each in scenario.followers if each is not scenario.controller)
+    starve(follower, pause=9, seconds=50, runs=0.5)
+    scenario.cluster.run(25)
+    assert longest_wait(scenario, producer, 20) < 3
+
+
 def test_a_busy_leader_still_answers_what_its_followers_must_confirm():
     scenario = Scenario()
     scenario.takes()

@@ -13,9 +13,8 @@ Logs with `fsync: never` take no part. Never reads a clock or opens a file.
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import count
 
-from zbroker.log.flushed_ends import FlushedEnd, SaveFlushedEnds
+from zbroker.log.flushed_ends import FlushedEnd, SaveFlushedEnds, checkpoint_ids
 from zbroker.log.log import Log
 from zbroker.log.storage import Completion, Storage
 
@@ -37,7 +36,7 @@ class CheckpointScheduler:
     def __init__(self, storage: Storage, incarnation: int, interval: int = ROUND_MS) -> None:
         self._storage = storage
         self._interval = interval
-        self._checkpoint_ids = count((incarnation % (1 << 31) << 32) + 1)
+        self._checkpoint_ids = checkpoint_ids(incarnation)
         self._logs: dict[Log, Callable[[], int] | None] = {}
         self._flushing: dict[Log, int] = {}
         """The logs whose ends are still to be saved, each with the offset up to which it has to be flushed first."""

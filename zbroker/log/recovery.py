@@ -330,6 +330,7 @@ class _Recovery:
         return (
             known is not None
             and known.clean
+            and self.recorded_end <= known.recovery_point
             and not self.fsync_failed
             and [row.base_offset for row in known.segments] == self.bases
             and all(row.size == self.sizes[row.base_offset] for row in known.segments)

@@ -230,6 +230,7 @@ class _MetricsCache:
             self._free_space_at = now + FREE_SPACE_S
             self._broker.disk_space.record(self._disk_monitor.free, monotonic_ms())
             self._broker.health.on_set_aside(self._disk_monitor.set_aside)
+            self._disk_monitor.producers = [len(each.log.producers) for each in self._broker.replica_manager]
         if self._is_requested or self._metrics.state != self._broker.state:
             self._refresh()
 

@@ -53,6 +53,7 @@ LEAVE_TIMEOUT = 3.0
 """Seconds that leaving may take for a member whose application makes no call."""
 PENDING_WARNING = 5.0
 """Seconds after which the log says why assigned partitions are not read yet."""
+SESSION_WARNING_INTERVAL = 60.0
 
 
 class ConsumerCoordinator:
@@ -78,6 +79,7 @@ class ConsumerCoordinator:
         self.membership.on_left = self._on_left
         self.committer = OffsetCommitter(self.membership, self.locator, fetcher.network, random)
         self.is_session_restored = False
+        self._next_session_warning = -inf
         """Whether what was held back may be handed out again."""
         fetcher.context.on_start_found = self._on_start_found
         self._random = random
@@ -193,6 +195,13 @@ class ConsumerCoordinator:
         subscription.session_deadline = self.membership.session_deadline if is_member else -inf
         if now >= subscription.session_deadline:
             subscription.interrupted = True
+            if is_member and now >= self._next_session_warning:
+                self._next_session_warning = now + SESSION_WARNING_INTERVAL
+                log.warning(
+                    "this member of group %s gets no records, because no heartbeat was answered within its "
+                    "session_timeout; if the nodes are busy, raise session_timeout",
+                    self.settings.group,
+                )
         elif before <= now:
             self.is_session_restored = True
 

@@ -269,7 +269,7 @@ def node_busy(facts: NodeFacts) -> Iterator[Problem]:
         yield Problem(
             node,
             f"{node} keeps pausing, so timeouts have grown, and a fail-over takes longer; check its machine's load, "
-            "memory and network",
+            "memory and network. A group may stand still unless its consumers' `session_timeout` is five pauses long",
         )
 
 
@@ -281,7 +281,7 @@ def records_set_aside(facts: NodeFacts) -> Iterator[Problem]:
         yield Problem(
             facts.node,
             f"acknowledged records of {', '.join(names[:NAMES_SHOWN])}{more} may be lost: {facts.node} had records "
-            "that it could not read at its start, or that another node lacked when it became leader. Check the disks. "
+            "that it could not read at its start, or that a leader lacked or could not read. Check the disks. "
             f"The records are in the folder {set_aside.FOLDER} in the data folder of {facts.node}. Save what you need, "
             "and then remove that folder",
             f"zbroker log show DATA/{set_aside.FOLDER} --records",
