@@ -8,7 +8,7 @@ from typing import ClassVar
 
 from gateway.kafka_clients import rdkafka
 from plant.outcomes import GOES_ON, Event, Outcome, Promise, Round
-from plant.part import PROGRAMS, ZBROKER, Part, Reader, Relay, Writer, number_in
+from plant.part import LOSES_UNSAVED, PROGRAMS, ZBROKER, Part, Reader, Relay, Writer, number_in
 
 CLIENTS = PROGRAMS / "clients.py"
 
@@ -149,7 +149,7 @@ class Worker(Reader):
 TABLE_GOES_BACK = Outcome(
     "The watch warns, and reports the older values and the lost keys as changes.",
     lost=(Round.UNSAVED,),
-    says="may have older values",
+    says="table .watch. .* may have older values",
 )
 
 
@@ -168,7 +168,9 @@ class Watch(Reader):
         Event.CLOCKS_AT_1970: FINDS_NO_NODE,
         Event.AWAY_60_DAYS: GOES_ON,
         Event.NEW_TOPIC: Outcome(
-            "The watch reports the old keys as deleted.", lost=(Round.BEFORE,), says="may have older values"
+            "The watch reports the old keys as deleted.",
+            lost=(Round.BEFORE,),
+            says="table .watch. .* may have older values",
         ),
         Event.MORE_PARTITIONS: Outcome(
             "A table must have exactly one partition. Create the topic again with one partition.",

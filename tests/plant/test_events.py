@@ -101,6 +101,7 @@ def let_days_pass(plant, calendar, days):
     wait_for(lambda: "week" not in [group.name for group in admin.groups()], PATIENCE, "a group to expire")
 
 
+@pytest.mark.long
 def test_all_power_is_lost_and_one_disk_is_damaged(plant):
     plant.open()
 
@@ -167,7 +168,6 @@ def test_the_nodes_are_destroyed_and_restored(plant):
     plant.check(Event.RESTORE)
 
 
-@pytest.mark.long
 def test_one_machine_comes_back_from_last_weeks_image(plant):
     plant.open()
     node = plant.nodes[0]

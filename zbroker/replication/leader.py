@@ -542,6 +542,8 @@ class Leader:
         log, settings, base = self.log, self.settings, follower.next_offset
         compacted = log.cleaner.state
         is_within_epoch = self.epoch_start < base <= log.end_offset
+        # By the later epochs, a follower knows which batches of its kept tails can replace damaged ones.
+        until = log.end_offset if probe and log.damaged else following
         message = AppendEntries(
             topic_id=settings.topic_id, partition=settings.partition, epoch=self.epoch,
             session=follower.session, base_offset=base, probe=probe,
@@ -551,7 +553,7 @@ class Leader:
             high_watermark=self.high_watermark, metadata_offset=self._metadata_offset,
             log_start=self._log_start,
             compacted_below=compacted.compacted_below, tombstones_removed_below=compacted.tombstones_removed_below,
-            epoch_starts=[] if is_within_epoch else log.epochs.between(base, following), sent_bytes=follower.sent_bytes,
+            epoch_starts=[] if is_within_epoch else log.epochs.between(base, until), sent_bytes=follower.sent_bytes,
             read_round=self._read_round,
         )  # fmt: skip
         follower.next_offset = following
@@ -662,13 +664,20 @@ class Leader:
         lag_max = self.settings.max_lag_ms
         if follower.state != "streaming" and now - follower.throttle.heard_at < lag_max:
             lag_max *= EPOCH_START_FACTOR  # it answers for other partitions, and comes to this one
-        return now - follower.caught_up_at > lag_max + follower.throttle.allowance
+        return now - follower.caught_up_at > lag_max + self._lag_allowance(follower)
+
+    def _lag_allowance(self, follower: FollowerProgress) -> int:
+        """Returns how much longer a follower may lag, ms: no longer if enough healthy replicas can go on without it."""
+        others = len(self.isr) - (follower.node in self.isr)
+        if follower.throttle.pauses_alone and others >= self.settings.min_insync:
+            return 0
+        return follower.throttle.allowance
 
     def _keeps_up(self, follower: FollowerProgress, now: int) -> bool:
         """Whether a follower lags so little that it would stay in the ISR, with room to spare."""
         if self.high_watermark < 0 or follower.state != "streaming" or not follower.has_caught_up:
             return False
-        return now - follower.caught_up_at <= (self.settings.max_lag_ms + follower.throttle.allowance) // 2
+        return now - follower.caught_up_at <= (self.settings.max_lag_ms + self._lag_allowance(follower)) // 2
 
     def _may_join(self, follower: FollowerProgress) -> bool:
         """In this epoch, and with everything that is committed (KIP-966, KIP-320).
