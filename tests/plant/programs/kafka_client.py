@@ -7,7 +7,7 @@ import sys
 import threading
 import time
 
-from confluent_kafka import Consumer, KafkaException, Producer
+from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
 
 
 def exit_on_failure(error, _message):
@@ -49,4 +49,7 @@ def main(topic, settings):
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], json.loads(sys.argv[2]))
+    try:
+        main(sys.argv[1], json.loads(sys.argv[2]))
+    except KafkaError as fatal:  # the library raises a fatal error, and does not pass it to `error_cb`
+        sys.exit(str(fatal))
