@@ -18,7 +18,7 @@ from backup.cluster_content import content, ends, positions, records
 from zbroker import Admin, Consumer, Producer
 from zbroker.backup import backup, backup_folder, partition_copier, restore, restore_job
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.errors import BackupError, TopicExists, UnknownTopic
+from zbroker.errors import BackupError, LimitReached, TopicExists, UnknownTopic
 from zbroker.testing.nodes import NodeProcess, running_node, wait_for
 
 pytestmark = pytest.mark.slow
@@ -536,3 +536,21 @@ def test_a_dry_run_checks_the_folder_though_no_server_answers(source: NodeProces
     assert nobody in report.refused
     next(saved.rglob("*.log")).unlink()
     assert len(restore(nobody, saved, dry_run=True, timeout=0.1).damaged) == 1
+
+
+def test_the_records_behind_a_bad_block_are_saved(source, saved, monkeypatch):
+    create(source, "sales")
+    with Producer(source.servers) as producer:
+        for _ in range(3):
+            producer.send("sales", b"sold").result(30)
+    read = BatchClient.read
+
+    def fail_at_the_start(client, topic, partition, offset, *rest, **options):
+        if offset == 0:
+            raise LimitReached("the disk fails to read", unreadable=[0, 1])
+        return read(client, topic, partition, offset, *rest, **options)
+
+    monkeypatch.setattr(BatchClient, "read", fail_at_the_start)
+    report = backup(source.servers, saved)
+    assert report.new_records == 2
+    assert "offsets 0 to 0 of sales/0 were not saved" in report.problems[0]

@@ -259,3 +259,11 @@ def test_what_is_set_aside_shows_each_missing_record_once(tmp_path):
             (tmp_path / folder / name).write_bytes(content)
     lines = CliRunner().invoke(show, [str(tmp_path), "--records", "--json"]).output.splitlines()
     assert [record["offset"] for line in lines for record in json.loads(line)["records"] or ()] == list(range(5, 40))
+
+
+def test_the_report_leaves_out_the_records_between_two_bad_blocks():
+    world = filled()
+    world.log.read_retries.on_unreadable([(3, 4)], "as told")
+    error = world.log.read_retries.on_unreadable([(20, 22)], "as told")
+    assert error.details["unreadable"] == [20, 22]
+    assert "offsets 3 to 3, 20 to 21:" in str(world.log.limit_error)

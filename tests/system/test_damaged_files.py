@@ -9,7 +9,7 @@ from system.test_lying_disks import LossIsExpected, kept_by, lose_power
 
 from zbroker.broker.partitions.partition import partition_folder
 from zbroker.errors import DataDamaged
-from zbroker.log import file_names, kept_tails
+from zbroker.log import file_names
 from zbroker.log.flushed_ends import FlushedEnd, SaveFlushedEnds
 from zbroker.log.segment import ScanCursor, scan_file
 from zbroker.metadata.controller import log_comparison
@@ -199,7 +199,7 @@ def fetch(site, offset):
 
 
 def has_kept_tail(site, machine):
-    return bool(file_names.offsets(machine.disk.list(site.folder), kept_tails.SUFFIX))
+    return bool(file_names.offsets(machine.disk.list(site.folder), file_names.KEPT_TAIL))
 
 
 @pytest.mark.parametrize(("numbers", "min_insync"), [((1, 4), 1), ((1, 4), 2), ((1, 3, 5), 2), ((2, 2, 6), 2)])

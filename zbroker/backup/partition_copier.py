@@ -27,7 +27,7 @@ from zbroker.backup.backup_folder import BackupFolder
 from zbroker.backup.manifest import Manifest, SavedPartition, SavedTopic
 from zbroker.client.admin.batch_client import BatchClient, FetchedBatches
 from zbroker.client.held_back import open_transaction
-from zbroker.errors import DataDamaged, Diverged, NotReady, OffsetOutOfRange
+from zbroker.errors import DataDamaged, Diverged, LimitReached, NotReady, OffsetOutOfRange
 from zbroker.protocol import messages
 from zbroker.protocol.batch import read_header
 from zbroker.protocol.chunks import offset_behind
@@ -199,6 +199,15 @@ class PartitionCopier:
             if (following := offset_behind(error, offset)) is None:
                 raise
             self._report.problems.append(f"offsets {offset} to {following - 1} of {name} were not saved: {error}")
+        except LimitReached as error:
+            # The disk has failed to read for the whole timeout. It may be dying, so the later records are saved.
+            first, following = error.details.get("unreadable", (0, 0))
+            if not first <= offset < following:
+                raise
+            self._report.problems.append(
+                f"offsets {offset} to {following - 1} of {name} were not saved: {error}. If the disk reads them "
+                "again, back up to a new folder"
+            )
         copy.end_offset, copy.epoch = following, -1
         return None
 

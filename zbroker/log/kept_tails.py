@@ -10,32 +10,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, ClassVar
 
-import msgspec
-
 from zbroker.log import file_names, os_errors, set_aside
 from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.lost_offsets import LostOffsets
-from zbroker.log.recovery import RecoveredLog
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, read_leniently, scan_file
 from zbroker.log.segment_copies import copy_part, flush_names, parts_beyond
 from zbroker.log.storage import DiskEvidence, Files, StorageRequest
-from zbroker.log.write_requests import Recover
 from zbroker.protocol.batch import BatchHeader, Buffer, payload_intact
 
-SUFFIX = ".kept"
 READ_BYTES = 4 << 20
 ALL_EPOCHS = 1 << 62
-
-
-class RecoverWithTails(Recover):
-    """Recovers a log, and sets `ends` to the end offsets of its kept tails."""
-
-    ends: list[int] = msgspec.field(default_factory=list)
-
-    def run(self, files: Files) -> RecoveredLog:
-        """Returns the log after recovery."""
-        self.ends = file_names.offsets(files.list(self.owner), SUFFIX)
-        return super().run(files)
 
 
 class KeepTail(StorageRequest):
@@ -50,7 +34,7 @@ class KeepTail(StorageRequest):
 
     def run(self, files: Files) -> None:
         """Raises `DiskFull` or `LimitReached` if there is no room for the copy."""
-        folder = file_names.path(self.owner, self.end, SUFFIX)
+        folder = file_names.path(self.owner, self.end, file_names.KEPT_TAIL)
         with os_errors.raising_limits(folder):
             is_new = not files.list(folder)
             try:
@@ -121,7 +105,7 @@ class ReleaseTails(StorageRequest):
         """Raises `DiskFull` or `LimitReached` if it has to be repeated."""
         with os_errors.raising_limits(self.owner):
             for end in self.ends:
-                folder = file_names.path(self.owner, end, SUFFIX)
+                folder = file_names.path(self.owner, end, file_names.KEPT_TAIL)
                 if any(self._is_missing(header) for _, _, header in _iter_headers(files, self.owner, end)):
                     target = set_aside.new_folder(files, self.owner, "damaged")
                     files.make_folder(set_aside.FOLDER)
@@ -142,7 +126,7 @@ class ReleaseTails(StorageRequest):
 
 def _iter_headers(files: Files, log_folder: str, end: int) -> Iterator[tuple[str, int, BatchHeader]]:
     """Yields the path, position and header of each batch that a tail answers for."""
-    folder = file_names.path(log_folder, end, SUFFIX)
+    folder = file_names.path(log_folder, end, file_names.KEPT_TAIL)
     for base in file_names.offsets(files.list(folder), file_names.LOG):
         path = file_names.path(folder, base, file_names.LOG)
         for found in scan_file(files, path, 0, ScanCursor(base), payloads=False):

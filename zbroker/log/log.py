@@ -52,7 +52,7 @@ from zbroker.log.events import (
     LogTruncated,
     ReadDelayed,
 )
-from zbroker.log.kept_tails import KeepTail, KeptTails, ReadTails, RecoverWithTails, ReleaseTails
+from zbroker.log.kept_tails import KeepTail, KeptTails, ReadTails, ReleaseTails
 from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.log_view import LogState
 from zbroker.log.lost_offsets import LostOffsets
@@ -74,6 +74,7 @@ from zbroker.log.write_requests import (
     Maintenance,
     ProbeDisk,
     Purpose,
+    Recover,
     SaveCleanerState,
     Truncate,
     TruncateFully,
@@ -139,7 +140,7 @@ class Log:
         view: Log = weakref.proxy(self)  # without a reference cycle, the log of a deleted partition is freed at once
         self.checkpointer = Checkpointer(view)
         self.reader = LogReader(view)
-        self.read_retries = ReadRetries(view)
+        self.read_retries = ReadRetries(view, lambda: view._now)
         self.retention = Retention(view, self.tail, self.reader)
         self.cleaner = Cleaner(view, self.reader, self.checkpointer)
         self._storage = storage
@@ -164,8 +165,7 @@ class Log:
         self._recover()
 
     def _recover(self) -> None:
-        is_lazy = self.checkpointer.is_lazy
-        self.submit(RecoverWithTails(owner=self.folder, lane="write", settings=self.settings, is_lazy=is_lazy))
+        self.submit(Recover(owner=self.folder, lane="write", settings=self.settings, is_lazy=self.checkpointer.is_lazy))
 
     def make_lazy(self) -> None:
         """Leaves a new log's files to its first write, and puts a log that has files into the `inventory`.
@@ -217,6 +217,7 @@ class Log:
         self.producers.expiry = self.settings.producer_expiry
         self.damaged = found.damaged
         self.lost = found.lost
+        self.kept_tails.ends = found.kept_tail_ends
         self.start_offset = found.start_offset
         self._take_over(found)
         self._epochs_unsaved = not (self.epochs.entries and found.epochs_saved)
@@ -872,8 +873,7 @@ class Log:
             event = self._on_maintained(completion, request)
         elif isinstance(request, FindFirstBatches):
             self.reader.on_first_batches_found(request, completion.result)
-        elif isinstance(request, RecoverWithTails):
-            self.kept_tails.ends = request.ends
+        elif isinstance(request, Recover):
             event = self._on_recovered(completion)
         elif isinstance(request, ReleaseTails):
             event = self._on_tails_released(completion)

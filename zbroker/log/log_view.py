@@ -10,6 +10,7 @@ from typing import Literal, Protocol
 
 from zbroker.errors import NotReady, StorageFailed, ZBrokerError
 from zbroker.log.events import LogFailed
+from zbroker.log.lost_offsets import LostOffsets
 from zbroker.log.producer_state import ProducerStates
 from zbroker.log.segment import Segment
 from zbroker.log.settings import LogSettings
@@ -47,6 +48,7 @@ class LogView(Protocol):
     written_offset: int
     written_run_time: int
     size: int
+    lost: LostOffsets | None
     full: bool
     limit_error: ZBrokerError | None
 

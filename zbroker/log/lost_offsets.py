@@ -31,14 +31,16 @@ class LostOffsets(msgspec.Struct, array_like=True, frozen=True):
 
 
 def with_lost_end(known: LostOffsets | None, first: int, behind: int, run_time: int) -> LostOffsets:
-    """Returns what is known once a reader has proved a loss. Readers of one loss have come to different offsets."""
+    """Returns the offsets that span a newly proved loss and the other losses of the last day.
+
+    >>> with_lost_end(LostOffsets(2, 5, 0, is_reused=True), 8, 9, 1000)
+    LostOffsets(first=2, behind=9, found_at=1000, is_reused=True)
+    """
     if known is None or not known.is_reused or run_time - known.found_at >= LOSS_SHOWN_MS:
         return LostOffsets(first, behind, run_time, is_reused=True)
     if known.first <= first and behind <= known.behind:
         return known
-    if first <= known.behind and known.first <= behind:
-        return LostOffsets(min(first, known.first), max(behind, known.behind), run_time, is_reused=True)
-    return LostOffsets(first, behind, run_time, is_reused=True)
+    return LostOffsets(min(first, known.first), max(behind, known.behind), run_time, is_reused=True)
 
 
 _decode = msgspec.msgpack.Decoder(LostOffsets).decode

@@ -10,7 +10,7 @@ skip records for good. Only replication sees these records as damaged, because i
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from zbroker.errors import LimitReached, ZBrokerError
 from zbroker.log.cleaner.compaction import CompactionSlice
@@ -28,6 +28,7 @@ BAD_BLOCKS_MS = 60_000
 """For how long other requests then do not wait. Each read near a bad block fails, and clients would time out."""
 RECHECK_MS = 3000
 """For how long unreadable records are not tried again. Each try scans their segment."""
+RANGES_SHOWN = 5
 FORGET_MS = 150_000
 """When unreadable records are forgotten if nobody tries them again. A compaction is repeated sooner."""
 
@@ -41,13 +42,13 @@ class ReadRetries:
         awaits_leader: no other replica is known to lead, so recovery treats a replicated log as the only copy.
     """
 
-    def __init__(self, log: LogView) -> None:
+    def __init__(self, log: LogView, clock: Callable[[], int]) -> None:
         self._log = log
         self.waiting: list[StorageRequest] = []
         self.unreadable: list[tuple[int, int]] = []
         self.awaits_leader = False
         self._cause = ""
-        self._now = 0
+        self._clock = clock
         self._failed_at = 0
         self._due = 0
         self._has_bad_blocks_until = 0
@@ -55,7 +56,6 @@ class ReadRetries:
 
     def retry(self, request: StorageRequest, now: int) -> bool:
         """Takes a request that has met a read error. Returns False if its caller gets the error instead."""
-        self._now = now
         if self._is_closed:
             return False
         if isinstance(request, CompactionSlice):
@@ -76,7 +76,6 @@ class ReadRetries:
 
     def on_tick(self, now: int) -> None:
         """Repeats the requests if that is due."""
-        self._now = now
         if self.unreadable:
             self._forget(self.unreadable if now - self._failed_at >= FORGET_MS else self._replaced_or_deleted())
         if self.waiting and now >= self._due:
@@ -102,7 +101,7 @@ class ReadRetries:
         if log.settings.is_replicated:
             log.damaged = merge_ranges([*log.damaged, *ranges])
         self._cause = cause
-        self._failed_at = self._now
+        self._failed_at = self._clock()
         self._report()
         return _unreadable_error(ranges, cause)
 
@@ -113,7 +112,7 @@ class ReadRetries:
     def refusal_at(self, offset: int) -> ZBrokerError | None:
         """Returns the error for a read that is not worth a try, because its offset is damaged or has just failed."""
         if ranges := self._ranges_at(offset):
-            return _unreadable_error(ranges, self._cause) if self._now - self._failed_at < RECHECK_MS else None
+            return _unreadable_error(ranges, self._cause) if self._clock() - self._failed_at < RECHECK_MS else None
         damage = damaged_error_at(offset, subtract_ranges(self._log.damaged, self.unreadable))
         if damage is None:
             return None
@@ -145,4 +144,7 @@ class ReadRetries:
 
 
 def _unreadable_error(ranges: Sequence[tuple[int, int]], cause: str) -> LimitReached:
-    return LimitReached(f"readers wait for records between offsets {ranges[0][0]} and {ranges[-1][1] - 1}: {cause}")
+    offsets = ", ".join(f"{first} to {behind - 1}" for first, behind in ranges[:RANGES_SHOWN])
+    more = " and more" if len(ranges) > RANGES_SHOWN else ""
+    sentence = f"readers wait for the records at offsets {offsets}{more}: {cause}"
+    return LimitReached(sentence, unreadable=list(ranges[0]))

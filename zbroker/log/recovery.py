@@ -101,6 +101,7 @@ class RecoveredLog(msgspec.Struct):
     has_files: bool = True
     is_listed: bool = False
     lost: LostOffsets | None = None
+    kept_tail_ends: list[int] = []
 
 
 class _ScannedSegment(msgspec.Struct):
@@ -184,6 +185,7 @@ class _Recovery:
 
     def run(self, *, is_listed: bool) -> RecoveredLog:
         state = self.state
+        state.kept_tail_ends = file_names.offsets(self.listing, file_names.KEPT_TAIL)
         if file_names.LOST_OFFSETS in self.listing:
             state.lost = lost_offsets.load(self.files, self.folder)
         if is_listed and self.checkpoint is None and not self.bases:

@@ -36,3 +36,5 @@ def test_a_commit_of_a_lost_record_skips_no_new_record(tmp_path):
             (new,) = consumer.poll(PATIENCE)
             consumer.commit(new)
             assert (new.value, consumer.committed()) == (b"new", {("t", 0): 2})
+            consumer.seek("t", 0, 0)
+            consumer.commit(new)

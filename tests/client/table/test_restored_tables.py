@@ -86,11 +86,13 @@ def test_a_revision_from_before_a_loss_conflicts_until_the_key_is_read_again(sit
     table.put("read", "old")
     table.put("unread", "old")
     revisions = {record.key: record.offset for record in table.records()}
+    revisions[b"written"] = table.put("written", "old")
     site.boot_image()
     assert table.get("another") is None
-    put(site, "read", "unread")
-    with pytest.raises(Conflict):
-        table.put("unread", "mine", expected=revisions[b"unread"])
+    put(site, "read", "unread", "written")
+    for key in [b"unread", b"written"] * 2:
+        with pytest.raises(Conflict, match="get the key again"):
+            table.put(key, "mine", expected=revisions[key])
     assert table.get("read").offset == revisions[b"read"]
     table.put("read", "mine", expected=revisions[b"read"])
-    assert table.items() == {b"read": b"mine", b"unread": b"on"}
+    assert table.items() == {b"read": b"mine", b"unread": b"on", b"written": b"on"}

@@ -444,12 +444,12 @@ def find_logs(path: Path) -> list[LogFolder]:
 
 
 def _partition_folders(path: Path) -> Iterator[Path]:
-    from zbroker.log import cut_off, kept_tails
+    from zbroker.log import cut_off, file_names
 
     for folder, inner, names in os.walk(path):
         if cut_off.FOLDER in inner:
             inner.remove(cut_off.FOLDER)  # its torn writes say nothing about the logs
-        inner[:] = [name for name in inner if not name.endswith(kept_tails.SUFFIX)]
+        inner[:] = [name for name in inner if not name.endswith(file_names.KEPT_TAIL)]
         inner.sort(key=lambda name: (not name.isdigit(), int(name) if name.isdigit() else 0, name))
         if "checkpoint" in names or "epochs" in names or any(map(_is_segment, names)):
             yield Path(folder)

@@ -623,6 +623,8 @@ class SubscriptionState:
             partition.fetch_position = FetchPosition(
                 start, paused=partition.fetch_position.paused, from_seek=not rewinds, sought_at=now
             )
+            if partition.position is not None and partition.position.offset >= partition.diverged_from:
+                partition.diverged_from = 0
             partition.handed_out &= not rewinds
             partition.position_exists = False
             partition.sought_from = partition.position or partition.sought_from

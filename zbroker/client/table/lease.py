@@ -121,6 +121,7 @@ class Lease:
     def _look(self) -> Operation[tuple[Record | None, LockValue | None]]:
         """Returns the key's record, and its value if that is a lock's."""
         yield from self._reader.catch_up()
+        self._reader.revisions.on_read(self._key)
         record = self._reader.copy.records.get(self._key)
         if record is None:
             return None, None

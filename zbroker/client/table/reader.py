@@ -19,6 +19,7 @@ from zbroker.client.held_back import open_transaction
 from zbroker.client.logger import log
 from zbroker.client.positions import Absence, Position, Verdict, digest_of, judge
 from zbroker.client.records import Record, TopicPartition
+from zbroker.client.table.revisions import GivenRevisions
 from zbroker.errors import (
     Diverged,
     InvalidRequest,
@@ -62,11 +63,6 @@ class Copy(msgspec.Struct):
     compaction: tuple[int, int] | None = None
     records: dict[bytes, Record] = {}
 
-    def may_reuse_revision(self, old: Record) -> bool:
-        """Returns whether a record of an earlier copy shares its revision with another record, now or later."""
-        found = self.records.get(old.key)
-        return old.offset >= self.position or (found is not None and found.offset == old.offset and found != old)
-
 
 class TableReader:
     """Reads the keys with a prefix. One operation runs at a time, and may be given up at any point.
@@ -88,12 +84,7 @@ class TableReader:
         self.partition = TopicPartition(name, 0)
         self.topic = messages.Topic(name=name)
         self.copy = Copy()
-        self.outdated: dict[bytes, Record] = {}
-        """Records of earlier copies whose revision another record of the key has, or may get.
-
-        A caller may still have such a revision. Whoever gives the caller a newer revision removes the key.
-        """
-        self._is_outdated_sorted_out = True
+        self.revisions = GivenRevisions()
         self.answers = 0
         """How many requests the leader has served."""
         self._prefix = prefix
@@ -133,15 +124,8 @@ class TableReader:
         self._replace_copy(Copy())
 
     def _replace_copy(self, copy: Copy) -> None:
-        self.outdated = self.copy.records | self.outdated
-        self._is_outdated_sorted_out = False
+        self.revisions.on_copy_dropped(self.copy.records)
         self.copy = copy
-
-    def _on_caught_up(self) -> None:
-        """Forgets the outdated records whose revisions cannot be mistaken."""
-        if not self._is_outdated_sorted_out:
-            self.outdated = {key: old for key, old in self.outdated.items() if self.copy.may_reuse_revision(old)}
-            self._is_outdated_sorted_out = True
 
     def _on_history_changed(self, error: ZBrokerError) -> None:
         # Only a lost end is named in the details. Compaction and deletions lose no write.
@@ -177,7 +161,7 @@ class TableReader:
                     yield from self._fetch(waits=before < end)
                     end = max(end, copy.complete_at)
                     if copy.position >= end:
-                        self._on_caught_up()
+                        self.revisions.on_caught_up(copy.records, copy.position)
                         return
                     if copy.position > before:
                         deadline = self.clock() + self.timeout

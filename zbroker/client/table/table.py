@@ -83,7 +83,7 @@ class KeyValueTable(BaseAdmin):
         wanted = _as_bytes(key, "key")
         with self._turn():
             self._read(self._reader.catch_up)
-            self._reader.outdated.pop(wanted, None)
+            self._reader.revisions.on_read(wanted)
             return self._reader.copy.records.get(wanted)
 
     def records(self, prefix: bytes | str = b"") -> list[Record]:
@@ -94,7 +94,7 @@ class KeyValueTable(BaseAdmin):
             records = self._reader.copy.records
             keys = sorted(key for key in records if key.startswith(wanted))
             for key in keys:
-                self._reader.outdated.pop(key, None)
+                self._reader.revisions.on_read(key)
             return [records[key] for key in keys]
 
     def items(self, prefix: bytes | str = b"") -> dict[bytes, bytes]:

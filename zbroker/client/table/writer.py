@@ -56,9 +56,7 @@ class TableWriter:
                 yield from reader.catch_up(end)
                 found = reader.copy.records.get(key)
                 revision = ABSENT if found is None else found.offset
-                seen = reader.outdated.pop(key, None)
-                # In a log that has replaced another, the same offset has another record.
-                if revision != expected or (seen is not None and seen.offset == expected and seen != found):
+                if revision != expected or reader.revisions.is_reused(found):
                     raise _conflict(reader.topic.name, key, revision, expected)
             deadline, end = deadline or reader.clock() + reader.timeout, -1
             try:
@@ -108,7 +106,7 @@ class TableWriter:
         except Conflict:
             self.sequence = sequence  # no attempt was appended, and none can be
             raise
-        reader.outdated.pop(key, None)
+        reader.revisions.on_written(key, value, reply.base_offset)
         self.sequence = sequence + 1
         self.append_time = reply.append_time
         return reply.base_offset
@@ -119,6 +117,8 @@ def _conflict(table: str, key: bytes, revision: int, expected: int) -> Conflict:
         found = f"has no value, expected revision {expected}"
     elif expected == ABSENT:
         found = f"has a value already, at revision {revision}"
+    elif revision == expected:
+        found = f"has changed since revision {expected}, which a lost write had; get the key again"
     else:
         found = f"has changed since revision {expected}, and is at revision {revision}"
     name = key[:200].decode(errors="backslashreplace")

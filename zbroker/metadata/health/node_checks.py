@@ -305,16 +305,17 @@ def state_damaged(facts: NodeFacts) -> Iterator[Problem]:
 def records_lost(facts: NodeFacts) -> Iterator[Problem]:
     """Logs lack records that were read, or were begun anew behind records that their leaders had lost."""
     for each in facts.lost[:NAMES_SHOWN]:
-        consequence = f"They are skipped like deleted records. {_describe_reuse(each)}"
+        offsets = f"the offsets from {each.first} to {each.behind - 1}"
+        detail = f"at least {offsets}. They are skipped like deleted records. {_describe_reuse(each)}"
         if each.is_reused:
-            consequence = (
-                "New records get these offsets again. zbroker's consumers and queues go back by themselves; reset "
-                f"each group of Kafka's consumers that is beyond offset {each.first} to that offset."
+            detail = (
+                f"among {offsets}, which new records get again. zbroker's consumers and queues go back by themselves; "
+                f"reset each group of Kafka's consumers that is beyond offset {each.first} to that offset."
             )
         yield Problem(
             f"{each.topic}/{each.number}",
-            f"partition {each.number} of {each.topic} has lost records: at least the offsets from {each.first} to "
-            f"{each.behind - 1}. {consequence} Check the disks, and see docs/recovery.md. The finding ends after a day",
+            f"partition {each.number} of {each.topic} has lost records: {detail} Check the disks, and see "
+            "docs/recovery.md. The finding ends after a day",
         )
 
 

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from zbroker._util.flush import flush
-from zbroker.log import cut_off, file_names, kept_tails, set_aside
+from zbroker.log import cut_off, file_names, set_aside
 from zbroker.metadata.bootstrap import FOLDER as METADATA_FOLDER
 from zbroker.node.disk.disk_reserve import FULL, DiskReserve
 from zbroker.node.limits import descriptors
@@ -266,7 +266,7 @@ def _groups(buffers: Sequence[Buffer]) -> list[Sequence[Buffer]]:
 
 def _may_use_reserve(path: str) -> bool:
     """Whether a write to this file may use the disk reserve: not new records, cut tails or the probe for space."""
-    if path.endswith(file_names.PROBE) or path.startswith(f"{cut_off.FOLDER}/") or f"{kept_tails.SUFFIX}/" in path:
+    if path.endswith(file_names.PROBE) or path.startswith(f"{cut_off.FOLDER}/") or f"{file_names.KEPT_TAIL}/" in path:
         return False
     return not path.endswith(file_names.LOG) or path.startswith(f"{METADATA_FOLDER}/")
 
