@@ -187,6 +187,7 @@ def test_readers_wait_out_a_long_error_and_only_replication_sees_damage(settings
         world.tick(100_000)
     assert world.find(13).error.retriable
     world.disk.fails_read = None
+    world.tick(RECHECK_MS)
     assert world.read_all() == (world.kept(), [])
     assert not world.log.damaged
     assert world.log.limit_error is None
@@ -267,3 +268,13 @@ def test_the_report_leaves_out_the_records_between_two_bad_blocks():
     error = world.log.read_retries.on_unreadable([(20, 22)], "as told")
     assert error.details["unreadable"] == [20, 22]
     assert "offsets 3 to 3, 20 to 21:" in str(world.log.limit_error)
+
+
+def test_a_search_by_time_reports_a_bad_block_until_its_records_are_deleted():
+    world = filled(40, replace(SMALL, segment_size=1 << 20))
+    world.disk.make_unreadable(world.segment(0), 10, 1)
+    world.log.reader.find_offset_by_time("token", 0, 40)
+    assert world.run()[-1].error.retriable
+    assert "fails to read" in str(world.log.limit_error)
+    delete(world)
+    assert world.find(0).offset == 12

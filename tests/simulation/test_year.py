@@ -20,6 +20,7 @@ LIMITS = {
     "zbroker.broker.partitions.watermark_history.NEW_MARKS_MIN": 2,
     "zbroker.client.consumer.fetch_merger.MAX_EPOCH_STARTS": 4,
     "zbroker.client.consumer.fetcher.GONE_TOPICS_KEPT": 30.0,  # the simulated seconds of a week's shifts
+    "zbroker.client.producer.producer_loop.FORGOTTEN_MAX": 5,
     "zbroker.groups.expiry.EXPIRED_MAX": 2,
     "zbroker.log.cut_off.TAILS_MAX": 1,
     "zbroker.log.producer_state.ProducerStates.ROLLBACK_MAX": 4,

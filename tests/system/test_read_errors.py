@@ -49,3 +49,14 @@ def test_no_replica_gives_up_its_log_while_no_other_leads(monkeypatch):
     scenario.cluster.run(8)
     scenario.heal()
     assert len(scenario.values()) == 1
+
+
+def test_unreadable_records_are_not_reported_as_damaged():
+    scenario = Scenario()
+    scenario.takes()
+    broker = scenario.leader.broker
+    (partition,) = (each for each in broker.replica_manager if each.topic == "t")
+    partition.log.read_retries.on_unreadable([(0, 1)], "as told")
+    broker.health.on_second(partition.now, "")
+    assert partition.log.damaged
+    assert not broker.health.facts.damaged

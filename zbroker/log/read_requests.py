@@ -13,7 +13,7 @@ import msgspec
 
 from zbroker.errors import DataDamaged, InvalidRecord, UnsupportedAttribute, ZBrokerError
 from zbroker.log import file_names
-from zbroker.log.damage import damaged_error
+from zbroker.log.damage import damaged_error, merge_ranges
 from zbroker.log.derived_state import build_index, iter_headers, load_or_build_index
 from zbroker.log.index import Index
 from zbroker.log.outcomes import Outcomes
@@ -222,7 +222,11 @@ def _read_up_to(files: Files, path: str, place: SegmentView, position: int, leng
 
 
 class FindOffset(StorageRequest):
-    """Looks for the first record at or after a time (`LogReader.find_offset_by_time`)."""
+    """Looks for the first record at or after a time (`LogReader.find_offset_by_time`).
+
+    Attributes:
+        passed: the ranges of offsets from `start` on in which the search has found no valid batch.
+    """
 
     token: Any
     places: list[SegmentView]
@@ -233,6 +237,7 @@ class FindOffset(StorageRequest):
     generation: int
     isolation: Isolation | None
     segments: list[Segment]
+    passed: list[tuple[int, int]] = msgspec.field(default_factory=list)
 
     def run(self, files: Files) -> tuple[int, int]:
         """(offset, timestamp), or (limit, -1)."""
@@ -257,8 +262,11 @@ class FindOffset(StorageRequest):
         bounds = ScanCursor(offset, limit=place.end_offset)
         for found in scan(files, path, position, place.size, bounds, payloads=False):
             if isinstance(found, DamagedRange):
+                behind = place.end_offset if found.next_offset is None else found.next_offset
+                self.passed += merge_ranges([(offset, behind)], self.start)
                 continue
             at, header = found
+            offset = header.next_offset
             if header.base_offset >= self.limit:
                 return self.limit, -1
             if header.visible_max_timestamp >= self.timestamp and header.next_offset > self.start:
@@ -272,9 +280,12 @@ class FindOffset(StorageRequest):
         return None
 
     def _in_batch(self, data: bytes, header: BatchHeader) -> tuple[int, int] | None:
-        if header.is_control or not payload_intact(data, 0, header):
+        if header.is_control:
             return None
         begin = max(header.base_offset, self.start)
+        if not payload_intact(data, 0, header):
+            self.passed.append((begin, header.next_offset))
+            return None
         stamped = bool(header.stamp_attributes & APPEND_TIME)
         if stamped and not header.is_compacted:
             return begin, header.append_time

@@ -10,7 +10,7 @@ from bisect import bisect_right
 from collections.abc import Callable
 from typing import Any
 
-from zbroker.errors import DataDamaged, LimitReached, NotReady, OffsetOutOfRange, StorageFailed, ZBrokerError
+from zbroker.errors import DataDamaged, NotReady, OffsetOutOfRange, StorageFailed, ZBrokerError
 from zbroker.log.damage import damaged_error, merge_ranges
 from zbroker.log.events import LogEvent, OffsetFound, ReadDone
 from zbroker.log.log_view import LogView, not_open_error
@@ -261,8 +261,8 @@ class LogReader:
         error = self._interpret_error(completion.error, request.start, request.generation)
         if isinstance(error, OffsetOutOfRange | DataDamaged):
             error = NotReady("segments were removed while they were searched; search again")
-        if error is None and request.skipped_error:
-            error = LimitReached(request.skipped_error)  # the record may be in the bad blocks
+        if error is None and request.skipped_error and request.passed:  # the record may be in the bad blocks
+            error = self._log.read_retries.on_unreadable(request.passed, request.skipped_error)
         if error is not None:
             return OffsetFound(request.token, request.limit, -1, error)
         return OffsetFound(request.token, max(offset, self._log.start_offset), timestamp)

@@ -20,7 +20,7 @@ from zbroker.broker.health.schema_violations import SchemaViolations
 from zbroker.broker.interfaces import BrokerSettings, PeerTransport, ReportEvent
 from zbroker.broker.partitions.replica_manager import ReplicaManager
 from zbroker.errors import DiskFull, LimitReached
-from zbroker.log.damage import merge_ranges
+from zbroker.log.damage import merge_ranges, subtract_ranges
 from zbroker.log.lost_offsets import LOSS_SHOWN_MS
 from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS, run_checks
 from zbroker.metadata.health.cluster_checks import ClusterFacts
@@ -198,7 +198,10 @@ class HealthMonitor:
     def _damaged_partitions(self) -> Iterator[DamagedPartition]:
         for partition in self._replica_manager:
             log = partition.log
-            if log.damaged and partition.leads and (ranges := merge_ranges(log.damaged, log.start_offset)):
+            if not log.damaged or not partition.leads:
+                continue
+            # Unreadable records may be intact, so `limit_reached` reports them, and offers no deletion.
+            if ranges := merge_ranges(subtract_ranges(log.damaged, log.read_retries.unreadable), log.start_offset):
                 topic = self._quorum.cluster_state.topics.get(partition.topic_id)
                 if topic is not None:
                     # A log that has lost only segments still knows their epochs.
