@@ -18,7 +18,7 @@ from zbroker.cli.commands.log import show
 from zbroker.errors import LimitReached
 from zbroker.log import AppendFailed, CompactionDone, Log, LogClosed, ReadDone, file_names, set_aside
 from zbroker.log.events import ReadDelayed
-from zbroker.log.read_retries import FORGET_MS, RECHECK_MS, RECOVERY_TRIES
+from zbroker.log.read_retries import RECHECK_MS, RECOVERY_TRIES
 from zbroker.testing.simulator.disk import PowerLost
 
 
@@ -201,19 +201,19 @@ def test_damage_behind_a_read_error_is_found_once_the_disk_reads():
     world.disk.fails_read = None
     world.tick(RECHECK_MS)
     assert world.read_all() == (world.kept(1), [(0, 1)])
-    world.tick(FORGET_MS)
+    world.tick(150_000)
     assert world.log.damaged == [(0, 1)]
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
-def test_the_report_ends_for_records_that_are_deleted_or_no_longer_asked_for(is_deleted):
+def test_the_report_outlasts_the_readers_and_ends_with_the_records(is_deleted):
     world = filled()
     fail_segments(world)
     world.read(0)
     if is_deleted:
         delete(world)
-    world.tick(100 if is_deleted else FORGET_MS)
-    assert world.log.limit_error is None
+    world.tick(150_000)
+    assert (world.log.limit_error is None) == is_deleted
 
 
 @pytest.mark.parametrize("is_clean", [False, True])
@@ -273,8 +273,7 @@ def test_the_report_leaves_out_the_records_between_two_bad_blocks():
 def test_a_search_by_time_reports_a_bad_block_until_its_records_are_deleted():
     world = filled(40, replace(SMALL, segment_size=1 << 20))
     world.disk.make_unreadable(world.segment(0), 10, 1)
-    world.log.reader.find_offset_by_time("token", 0, 40)
-    assert world.run()[-1].error.retriable
+    assert world.find(0).error.retriable
     assert "fails to read" in str(world.log.limit_error)
     delete(world)
     assert world.find(0).offset == 12

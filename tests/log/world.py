@@ -211,7 +211,7 @@ class World:
 
     def find(self, timestamp: int) -> OffsetFound:
         self.log.reader.find_offset_by_time("token", timestamp, self.log.written_offset)
-        (event,) = self.run()
+        (event,) = (event for event in self.run() if not isinstance(event, ReadDelayed))
         assert isinstance(event, OffsetFound)
         return event
 

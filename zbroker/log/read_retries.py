@@ -29,8 +29,6 @@ BAD_BLOCKS_MS = 60_000
 RECHECK_MS = 3000
 """For how long unreadable records are not tried again. Each try scans their segment."""
 RANGES_SHOWN = 5
-FORGET_MS = 150_000
-"""When unreadable records are forgotten if nobody tries them again. A compaction is repeated sooner."""
 
 
 class ReadRetries:
@@ -77,7 +75,7 @@ class ReadRetries:
     def on_tick(self, now: int) -> None:
         """Repeats the requests if that is due."""
         if self.unreadable:
-            self._forget(self.unreadable if now - self._failed_at >= FORGET_MS else self._replaced_or_deleted())
+            self._forget(self._replaced_or_deleted())
         if self.waiting and now >= self._due:
             self._submit_all()
 

@@ -225,3 +225,13 @@ def test_an_old_node_is_named_and_gets_nothing_of_a_transaction():
     assert (harness.sent, harness.ends) == ([], [])
     harness.features = messages.FEATURES
     assert harness.commit(harness.begin(b"b")) == "committed"
+
+
+def test_a_commit_does_not_wait_for_a_deleted_topic():
+    harness = Harness()
+    transaction = harness.begin()
+    write_and_copy(harness, 0)
+    harness.exists = False
+    harness.metadata._apply(harness._metadata(), None, harness.now)
+    harness.lose_connection()
+    assert harness.commit(transaction) == "committed"

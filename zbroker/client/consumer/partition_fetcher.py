@@ -715,6 +715,8 @@ class PartitionFetcher:
         metadata, leader = self._context.metadata, self.leader
         if isinstance(error, TopicRestoring) and not isinstance(self.last_error, TopicRestoring):
             log.warning("%s; waiting for that", error)
+        if "unreadable" in error.details and (self.last_error is None or self.last_error.details != error.details):
+            log.warning("%s/%d: %s", *self.tp, error)
         self.last_error = error
         self.retry_at = now + self.retries.after(error)
         self.last_push_at = None

@@ -8,7 +8,7 @@ A log loses batches only with a restart or a new leader. So nothing is sent whil
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 
 import msgspec
@@ -95,6 +95,13 @@ class LastBatches:
             if request.state == "done":  # its topic is gone, and another partition may wait for its turn
                 due = now
         return due
+
+    def forget_topics(self, topics: Container[str]) -> None:
+        """Forgets the batches of deleted topics, for which no leader will answer."""
+        for tp in [tp for tp in self._batches if tp.topic in topics]:
+            del self._batches[tp]
+            if tp in self.checks:
+                self.checks.pop(tp).cancel()
 
     def clear(self) -> None:
         """Forgets the transaction."""

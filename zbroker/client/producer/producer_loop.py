@@ -231,6 +231,8 @@ class ProducerLoop(LoopHandler):
         """Forgets topics that do not exist. Their batches have failed, and the next `send` asks for them again."""
         for topic in unknown:
             self.metadata.untrack(topic)
+        if self.transactions is not None:
+            self.transactions.last_batches.forget_topics(unknown)
         if self._context.settings.gapless or self.transactions is not None:
             return  # a gapless sender has to notice a new topic of its name, and a transaction's senders end with it
         for topic, partition in list(self.queues):
