@@ -275,5 +275,6 @@ def test_a_search_by_time_reports_a_bad_block_until_its_records_are_deleted():
     world.disk.make_unreadable(world.segment(0), 10, 1)
     assert world.find(0).error.retriable
     assert "fails to read" in str(world.log.limit_error)
-    delete(world)
-    assert world.find(0).offset == 12
+    world.log.retention.delete_before("token", 30)
+    world.run()
+    assert world.find(0).offset == 30

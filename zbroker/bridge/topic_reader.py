@@ -410,7 +410,7 @@ class TopicReader:
             if news:
                 self._consumer.commit(news, timeout)
         except ZBrokerError as error:
-            if not error.retriable and not isinstance(error, NotOwned | MemberFenced):
+            if not error.retriable and not isinstance(error, NotOwned | MemberFenced | Diverged):
                 raise
             return False
         self._committed |= news

@@ -114,7 +114,7 @@ class AlarmReader(TopicReader):
         try:
             if changed:
                 consumer.commit(changed, RETRY_S)
-        except (MemberFenced, NotOwned):
+        except (Diverged, MemberFenced, NotOwned):
             self._forget_positions()
             return
         except ZBrokerError as error:

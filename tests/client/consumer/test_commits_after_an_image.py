@@ -1,12 +1,15 @@
-"""A program that still has records from before an old disk image was put back."""
+"""A program that still has records from before their log was replaced."""
 
 from __future__ import annotations
+
+from itertools import islice
 
 import pytest
 from support.patience import PATIENCE
 from support.sites import running_site
 
 from zbroker import Admin, Consumer, Diverged, Producer
+from zbroker.testing.nodes import wait_for
 
 
 def send(site, *values):
@@ -38,3 +41,18 @@ def test_a_commit_of_a_lost_record_skips_no_new_record(tmp_path):
             assert (new.value, consumer.committed()) == (b"new", {("t", 0): 2})
             consumer.seek("t", 0, 0)
             consumer.commit(new)
+
+
+def test_a_commit_of_a_record_of_an_earlier_topic_skips_no_new_record(node):
+    with Admin(node.servers, PATIENCE) as admin:
+        admin.create_topic("t")
+        send(node, "first", "second")
+        with Consumer(node.servers, "t", group="g", start="earliest", auto_commit=False) as consumer:
+            _, stale = islice(consumer, 2)
+            admin.delete_topic("t")
+            wait_for(lambda: not consumer.poll(0.05) and not consumer.position(), PATIENCE)
+            admin.create_topic("t")
+            send(node, "new")
+            assert consumer.poll(PATIENCE)
+            with pytest.raises(Diverged):
+                consumer.commit(stale)

@@ -156,6 +156,7 @@ class Fetcher:
         """
         partition = self.subscription.get(tp)
         assert partition is not None
+        self.subscription.set_topic_id(tp, topic_id)
         self.ended = False
         if self.context.unreached is not None:
             self.context.unreached.add(tp)
@@ -259,6 +260,7 @@ class Fetcher:
             if fetcher.topic_id != view.topic_id:
                 self._partitions_by_id.pop((fetcher.topic_id, number), None)
                 self._partitions_by_id[(view.topic_id, number)] = fetcher
+                self.subscription.set_topic_id(tp, view.topic_id)
                 fetcher.on_topic_recreated(view.topic_id)
         if view.name not in self._reported_errors:
             self._check_partitions_exist(view)

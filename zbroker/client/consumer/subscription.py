@@ -73,6 +73,7 @@ class TopicPartitionState(msgspec.Struct, eq=False):
     """One partition, for as long as it is assigned."""
 
     stage: Literal["assigned", "revoked", "released"] = "assigned"
+    topic_id: str = ""
     fetch_position: FetchPosition = msgspec.field(default_factory=FetchPosition)
     position: OffsetAndEpoch | None = None
     """The offset that is handed out next, but for a batch in hand, which knows that better. None: not known yet."""
@@ -92,7 +93,7 @@ class TopicPartitionState(msgspec.Struct, eq=False):
     uncommitted: RecordOffsets | None = None
     """Records that were taken in hand, and that no commit is known to cover. Only if the application commits."""
     diverged_from: int = 0
-    """The furthest position from which the consumer went back because the log had diverged."""
+    """The furthest position from which the consumer went back because the log had diverged, or was replaced."""
     reread_below: int = 0
     """The application may still hold withdrawn records of lower offsets."""
     reread: dict[int, int] = {}
@@ -234,6 +235,7 @@ class SubscriptionState:
         """Whether partitions keep the offsets of their uncommitted records. Set before the first assignment."""
         self.withdrawn_below: dict[TopicPartition, int] = {}
         """By partition, the end of the uncommitted records that a seek or a rebalance may have taken back."""
+        self._withdrawn_topic_ids: dict[TopicPartition, str] = {}
         self.batch: BatchInHand | None = None
         """The batch in hand, or what is left of it."""
         self.in_hand: dict[TopicPartition, OffsetAndEpoch] = {}
@@ -351,9 +353,21 @@ class SubscriptionState:
     def forget_withdrawn(self, topics: Container[str]) -> None:
         """Forgets which records were taken back in topics that were deleted long ago."""
         with self._lock:
-            for notes in (self.withdrawn_below, self._unsettled):
+            for notes in (self.withdrawn_below, self._withdrawn_topic_ids, self._unsettled):
                 for tp in [tp for tp in notes if tp.topic in topics]:
                     del notes[tp]
+
+    def set_topic_id(self, tp: TopicPartition, topic_id: str) -> None:
+        """Notes which topic is read. The application may still have records of an earlier topic of that name."""
+        with self._lock:
+            partition = self.get(tp)
+            if partition is None:
+                return
+            if partition.topic_id not in ("", topic_id):
+                self._note_withdrawn(tp, partition)
+            partition.topic_id = topic_id
+            if self._withdrawn_topic_ids.get(tp, topic_id) != topic_id:
+                partition.diverged_from = self.withdrawn_below[tp]
 
     def set_start(self, tp: TopicPartition, position: OffsetAndEpoch) -> None:
         """Where a partition without a committed offset begins: everything before counts as processed."""
@@ -400,6 +414,8 @@ class SubscriptionState:
         if partition.uncommitted is not None:
             self.withdrawn_below[tp] = max(self.withdrawn_below.get(tp, 0), partition.uncommitted.end)
             partition.reread_below = self.withdrawn_below[tp]
+            if partition.handed_out:
+                self._withdrawn_topic_ids[tp] = partition.topic_id
 
     def gaps_to_commit(self, committed: Mapping[TopicPartition, int]) -> dict[TopicPartition, OffsetAndEpoch]:
         """Returns the positions that have passed only offsets without records since the committed offset."""
