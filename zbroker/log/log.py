@@ -135,6 +135,7 @@ class Log:
         self.size = self.pending_bytes = 0
         self.full = False
         self.limit_error: ZBrokerError | None = None
+        self._now: int = 0
         self.tail = LogTail()
         self.kept_tails = KeptTails()
         view: Log = weakref.proxy(self)  # without a reference cycle, the log of a deleted partition is freed at once
@@ -144,7 +145,7 @@ class Log:
         self.retention = Retention(view, self.tail, self.reader)
         self.cleaner = Cleaner(view, self.reader, self.checkpointer)
         self._storage = storage
-        self._now = self._probed_at = self._retry_at = 0
+        self._probed_at = self._retry_at = 0
         self._reopen_at: int | None = None
         self._close_requested = False
         self._refused_size = 0
