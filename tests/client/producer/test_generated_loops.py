@@ -97,9 +97,10 @@ class Loop:
     def block(self, records, topic):
         """Returns whether the program is told that the block is committed."""
         self.has_named_records = True
+        tx = self.producer.transaction(self.consumer, records)
         with contextlib.ExitStack() as stack:
             try:
-                with self.producer.transaction(self.consumer, records) as tx:
+                with tx:
                     self.may_fail()
                     for record in records:
                         tx.send(topic, record.value)
@@ -108,7 +109,7 @@ class Loop:
                         stack.enter_context(patch.object(tx._shared, "settle", side_effect=WaitTimedOut("impatient")))
             except (ConnectionError, TransactionAborted, WaitTimedOut) as error:
                 self.group.seen[type(error).__name__] += 1
-                return False
+                return tx.outcome == "committed"  # the answer may arrive just as the wait ends
         return True
 
     def commit(self):
