@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from simulation.disk_images import PARTITIONS, Member, Site, logged
 
-from zbroker.broker.health import health_monitor
+from zbroker.log import lost_offsets
 from zbroker.protocol import messages
 from zbroker.testing.simulator.queue_workers import SimulatedWorker
 
@@ -63,7 +63,7 @@ def test_a_committed_offset_proves_the_loss_and_its_group_gets_the_new_records(s
     assert "beyond offset 2" in losses["t/0"]
     assert member.values == {value for (_, offset), value in site.stored().items() if offset >= 2}
 
-    monkeypatch.setattr(health_monitor, "LOSS_SHOWN_MS", 1000)
+    monkeypatch.setattr(lost_offsets, "LOSS_SHOWN_MS", 1000)
     assert site.losses() == {}
 
 

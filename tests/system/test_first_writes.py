@@ -11,11 +11,10 @@ from simulation.scenario import Scenario
 from system.test_lying_disks import LossIsExpected, lose_power
 
 from zbroker import Consumer, Producer
-from zbroker.broker.health import health_monitor
 from zbroker.broker.partitions.partition import TOPICS_FOLDER, partition_folder
 from zbroker.cli.commands.log import show, verify
 from zbroker.errors import DataDamaged
-from zbroker.log import inventory
+from zbroker.log import inventory, lost_offsets
 from zbroker.protocol.features import FEATURE_LEVEL, LAZY_FILES_LEVEL
 from zbroker.protocol.messages import FinishUpgrade, ReassignPartitions
 from zbroker.testing.nodes import ClusterProcesses, wait_for
@@ -111,7 +110,7 @@ def test_a_folder_that_all_replicas_have_lost_stays_a_finding_after_a_change_of_
     cluster.run(10)
     scenario.takes()
     assert losses(scenario) == ["t/0"]
-    monkeypatch.setattr(health_monitor, "LOSS_SHOWN_MS", 20_000)
+    monkeypatch.setattr(lost_offsets, "LOSS_SHOWN_MS", 20_000)
     cluster.run(3)
     assert losses(scenario) == ["t/0"]
     cluster.run(12)

@@ -7,9 +7,9 @@ from simulation.scenario import Scenario
 from system.test_first_writes import losses, move
 from system.test_lying_disks import LossIsExpected, lose_power
 
-from zbroker.broker.health import health_monitor
 from zbroker.broker.partitions.partition import partition_folder
 from zbroker.errors import Diverged
+from zbroker.log import lost_offsets
 from zbroker.protocol.messages import ChangeVoters, DeleteRecords
 from zbroker.testing.simulator.group_members import GroupDeliveries, SimulatedMember
 
@@ -76,7 +76,7 @@ def test_the_finding_outlasts_restarts(nodes, code):
 
 
 def test_the_finding_ends_by_the_run_time_since_the_loss(monkeypatch):
-    monkeypatch.setattr(health_monitor, "LOSS_SHOWN_MS", 30_000)
+    monkeypatch.setattr(lost_offsets, "LOSS_SHOWN_MS", 30_000)
     scenario = with_records()
     lose_everywhere(scenario)
     stop_all(scenario)

@@ -17,6 +17,19 @@ def ancestors_of(topic: Topic) -> tuple[Ancestor, ...]:
     return topic.ancestors
 
 
+def shared_ends(ancestors: tuple[Ancestor, ...], partition: int) -> dict[str, int]:
+    """Returns the offset below which a partition has each ancestor's records, by topic id and the oldest first."""
+    newest_first = {}
+    end = NO_END
+    for ancestor in reversed(ancestors):
+        if partition < len(ancestor.end_offsets):
+            end = min(end, ancestor.end_offsets[partition])
+        elif ancestor.end_offsets:  # the partition was added later
+            end = 0
+        newest_first[ancestor.topic_id] = end
+    return dict(reversed(newest_first.items()))
+
+
 class Lineage:
     """Which offsets of a partition came from which topic.
 
@@ -31,15 +44,7 @@ class Lineage:
 
     def __init__(self, topic: Topic, partition: int) -> None:
         self._topic_id = topic.topic_id
-        newest_first = {topic.topic_id: NO_END}
-        end = NO_END
-        for ancestor in reversed(ancestors_of(topic)):
-            if partition < len(ancestor.end_offsets):
-                end = min(end, ancestor.end_offsets[partition])
-            elif ancestor.end_offsets:  # the partition was added later
-                end = 0
-            newest_first[ancestor.topic_id] = end
-        self.shared_ends = dict(reversed(newest_first.items()))
+        self.shared_ends = shared_ends(ancestors_of(topic), partition) | {topic.topic_id: NO_END}
         self._known_ends = [(topic_id, end) for topic_id, end in self.shared_ends.items() if end != NO_END]
 
     @property

@@ -20,7 +20,7 @@ from zbroker.log.derived_state import SnapshotSource
 from zbroker.log.index import Index
 from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.log_view import LogView
-from zbroker.log.lost_offsets import LostOffsets
+from zbroker.log.lost_offsets import LostOffsets, with_loss
 from zbroker.log.producer_state import ProducerSnapshot
 from zbroker.log.recovery import RecoveredLog
 from zbroker.log.segment import Segment
@@ -66,7 +66,7 @@ class Checkpointer:
 
     def __init__(self, log: LogView) -> None:
         self._log = log
-        self._unsaved_loss: LostOffsets | None = None
+        self._has_unsaved_loss = False
         self.is_due = self.defers_flush = self.is_marked_in_use = False
         self.is_flush_due = False
         self.ids: Iterator[int] = repeat(0)
@@ -239,10 +239,12 @@ class Checkpointer:
             flush=list(self._unflushed.items()), flush_folder=self.has_unflushed_names, creations=self._files_created,
         )  # fmt: skip
 
-    def record_loss(self, lost: LostOffsets) -> None:
+    def record_loss(self, new: LostOffsets) -> None:
         """Notes a loss in the log, and has it saved with a checkpoint."""
+        lost = with_loss(self._log.lost, new)
         if lost != self._log.lost:
-            self._log.lost = self._unsaved_loss = lost
+            self._log.lost = lost
+            self._has_unsaved_loss = True
             self._log.request_checkpoint()
 
     def add_checkpoint(self, request: Maintenance, start_offset: int, now: int) -> None:
@@ -251,7 +253,7 @@ class Checkpointer:
         segments = [segment for segment in log.segments if segment.base_offset not in request.deleted_segments]
         request.creates_folder = not self.has_files
         request.adds_entry = self.lacks_entry
-        request.lost = self._unsaved_loss
+        request.lost = log.lost if self._has_unsaved_loss else None
         request.snapshots = list(self._unsaved_snapshots)
         changes, newest = log.producers.changes, self._snapshot
         if changes != self._snapshot_changes:
@@ -302,8 +304,8 @@ class Checkpointer:
 
     def on_checkpoint_saved(self, request: Maintenance) -> None:
         """The request's checkpoint is on disk now."""
-        if request.lost is self._unsaved_loss:
-            self._unsaved_loss = None
+        if request.is_loss_saved and request.lost is self._log.lost:
+            self._has_unsaved_loss = False
         checkpoint = request.checkpoint
         assert checkpoint is not None
         self.is_marked_in_use, self._recorded_offset = True, checkpoint.recovery_point

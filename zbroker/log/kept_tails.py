@@ -14,7 +14,7 @@ from zbroker.log import file_names, os_errors, set_aside
 from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.lost_offsets import LostOffsets
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, read_leniently, scan_file
-from zbroker.log.segment_copies import copy_part, flush_names, parts_beyond
+from zbroker.log.segment_copies import copy_part, parts_beyond, uncopied_parts
 from zbroker.log.storage import DiskEvidence, Files, StorageRequest
 from zbroker.protocol.batch import BatchHeader, Buffer, payload_intact
 
@@ -38,18 +38,13 @@ class KeepTail(StorageRequest):
         with os_errors.raising_limits(folder):
             is_new = not files.list(folder)
             try:
-                self._copy(files, folder)
+                parts = parts_beyond(files, self.owner, self.segments, self.offset)
+                for part in uncopied_parts(files, parts, folder):
+                    copy_part(files, part, folder)
             except OSError:
                 if is_new:
                     files.remove_folder(folder)  # half a copy would keep the disk full
                 raise
-
-    def _copy(self, files: Files, folder: str) -> None:
-        for part in parts_beyond(files, self.owner, self.segments, self.offset):
-            if files.size(file_names.path(folder, part.base_offset, file_names.LOG)) < part.size:
-                copy_part(files, part, folder)
-            else:  # a crash interrupted the truncation that followed an earlier copy
-                flush_names(files, folder)
 
 
 class ReadTails(StorageRequest):
@@ -119,7 +114,7 @@ class ReleaseTails(StorageRequest):
     def _is_missing(self, header: BatchHeader) -> bool:
         last = header.next_offset - 1
         if last < self.offsets.start:
-            return self.lost is not None and self.lost.first <= last < self.lost.behind
+            return self.lost is not None and any(loss.first <= last < loss.behind for loss in self.lost.unpack())
         is_in_log = last in self.offsets and self.epochs.epoch_at(last) == header.leader_epoch
         return not is_in_log and header.leader_epoch < self.below_epoch
 

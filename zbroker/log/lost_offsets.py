@@ -15,6 +15,7 @@ from zbroker.log.storage import Files
 MAGIC = b"ZBLO"
 LOSS_SHOWN_MS = 24 * 3_600_000
 """How long `records_lost` lasts. Nothing is left to repair, so only time can end it."""
+EARLIER_MAX = 8
 
 
 class LostOffsets(msgspec.Struct, array_like=True, frozen=True):
@@ -22,25 +23,43 @@ class LostOffsets(msgspec.Struct, array_like=True, frozen=True):
 
     Attributes:
         is_reused: new records get these offsets again.
+        earlier: the log's other losses that were still reported when this loss was found.
     """
 
     first: int
     behind: int
     found_at: int
     is_reused: bool = False
+    earlier: tuple[LostOffsets, ...] = ()
+
+    def unpack(self) -> list[LostOffsets]:
+        """Returns the earlier losses and this loss, each by itself."""
+        return [*self.earlier, msgspec.structs.replace(self, earlier=())]
 
 
-def with_lost_end(known: LostOffsets | None, first: int, behind: int, run_time: int) -> LostOffsets:
-    """Returns the offsets that span a newly proved loss and the other losses of the last day.
+def recent_losses(known: LostOffsets | None, run_time: int) -> list[LostOffsets]:
+    """Returns the losses that are still reported, the oldest first."""
+    losses = known.unpack() if known else []
+    return [loss for loss in losses if run_time - loss.found_at < LOSS_SHOWN_MS]
 
-    >>> with_lost_end(LostOffsets(2, 5, 0, is_reused=True), 8, 9, 1000)
-    LostOffsets(first=2, behind=9, found_at=1000, is_reused=True)
+
+def with_loss(known: LostOffsets | None, new: LostOffsets) -> LostOffsets:
+    """Returns a log's losses with a new loss. Lost ends become one range, since each reader proves another part.
+
+    >>> with_loss(LostOffsets(2, 5, 0, is_reused=True), LostOffsets(8, 9, 1000, is_reused=True))
+    LostOffsets(first=2, behind=9, found_at=1000, is_reused=True, earlier=())
     """
-    if known is None or not known.is_reused or run_time - known.found_at >= LOSS_SHOWN_MS:
-        return LostOffsets(first, behind, run_time, is_reused=True)
-    if known.first <= first and behind <= known.behind:
-        return known
-    return LostOffsets(min(first, known.first), max(behind, known.behind), run_time, is_reused=True)
+    first, behind = new.first, new.behind
+    others = []
+    for loss in recent_losses(known, new.found_at):
+        if known and loss.is_reused == new.is_reused and loss.first <= first and behind <= loss.behind:
+            return known
+        if loss.is_reused and new.is_reused:
+            first = min(first, loss.first)
+            behind = max(behind, loss.behind)
+        else:
+            others.append(loss)
+    return LostOffsets(first, behind, new.found_at, new.is_reused, tuple(others[:EARLIER_MAX]))
 
 
 _decode = msgspec.msgpack.Decoder(LostOffsets).decode

@@ -35,6 +35,16 @@ def parts_beyond(files: Files, folder: str, segments: list[Segment], offset: int
     return [part for part in parts if part is not None]
 
 
+def uncopied_parts(files: Files, parts: list[SegmentPart], folder: str) -> list[SegmentPart]:
+    """Returns the parts that a folder lacks, and flushes the names of the parts that it has from before a crash."""
+    missing = [
+        part for part in parts if files.size(file_names.path(folder, part.base_offset, file_names.LOG)) < part.size
+    ]
+    if len(missing) < len(parts):
+        flush_names(files, folder)
+    return missing
+
+
 def _part_beyond(files: Files, whole: SegmentPart, offset: int) -> SegmentPart | None:
     for found in scan(files, whole.path, 0, whole.end, ScanCursor(whole.base_offset), payloads=False):
         if isinstance(found, DamagedRange):

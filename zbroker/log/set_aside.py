@@ -12,7 +12,15 @@ from typing import Any, ClassVar
 
 from zbroker.log import durable_file, file_names, os_errors
 from zbroker.log.segment import Segment
-from zbroker.log.segment_copies import SegmentPart, copy_part, flush_names, log_name, parts_beyond, write_copy
+from zbroker.log.segment_copies import (
+    SegmentPart,
+    copy_part,
+    flush_names,
+    log_name,
+    parts_beyond,
+    uncopied_parts,
+    write_copy,
+)
 from zbroker.log.storage import DiskEvidence, Files, ReadFailed, StorageRequest, watch_reads
 
 FOLDER = "set-aside"
@@ -46,11 +54,9 @@ class SetAside(StorageRequest):
         """Raises `DiskFull` or `LimitReached` if there is no room for the copy."""
         folder = f"{FOLDER}/{folder_name(self.owner, self.epoch)}"
         with os_errors.raising_limits(folder):
-            for part in parts_beyond(files, self.owner, self.segments, self.offset):
-                if files.size(file_names.path(folder, part.base_offset, file_names.LOG)) < part.size:
-                    keep(files, part, folder)
-                else:  # a crash interrupted the truncation that followed an earlier copy
-                    flush_names(files, folder)
+            parts = parts_beyond(files, self.owner, self.segments, self.offset)
+            for part in uncopied_parts(files, parts, folder):
+                keep(files, part, folder)
 
 
 def new_folder(files: Files, log_folder: str, reason: str) -> str:

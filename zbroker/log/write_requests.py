@@ -208,6 +208,7 @@ class Maintenance(StorageRequest):
     adds_entry: bool = False
     first_snapshot: SnapshotSource | None = None
     lost: LostOffsets | None = None
+    is_loss_saved: bool = False
 
     def run(self, files: Files) -> bool:
         """Returns whether the checkpoint is saved. If a full disk keeps it from being saved, no segment is deleted.
@@ -238,6 +239,7 @@ class Maintenance(StorageRequest):
         if self.lost is not None:
             with contextlib.suppress(*os_errors.LIMIT_ERRORS):  # a full disk must still delete segments
                 lost_offsets.save(files, self.owner, self.lost)
+                self.is_loss_saved = True
         try:
             self._save(files, self.checkpoint)
         except os_errors.LIMIT_ERRORS:

@@ -45,7 +45,7 @@ from zbroker.errors import ZBrokerError
 from zbroker.log.cleaner.state import CleanerState
 from zbroker.log.events import AppendFailed, EpochBegun, LogStartMoved, LogTruncated
 from zbroker.log.log import Log
-from zbroker.log.lost_offsets import LostOffsets
+from zbroker.log.lost_offsets import LostOffsets, with_loss
 from zbroker.protocol.batch import BatchHeader, Buffer, are_as_stamped, split_batches
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply, Status
@@ -332,7 +332,7 @@ class Follower:
         lost = None
         if self._skips_lost_offsets(message):
             # These offsets look deleted from now on, and so they will to the leader once it follows this log.
-            lost = LostOffsets(message.log_start, message.base_offset, self._run_time())
+            lost = with_loss(self.log.lost, LostOffsets(message.log_start, message.base_offset, self._run_time()))
         keep_from = self._first_missing(message) if self._missing_from is None else self._missing_from
         self._missing_from = None
         self._expect_truncation(message, message.base_offset)

@@ -9,6 +9,7 @@ from support.patience import PATIENCE
 from support.sites import running_site
 
 from zbroker import Admin, Consumer, Diverged, Producer
+from zbroker.backup import backup, restore
 from zbroker.testing.nodes import wait_for
 
 
@@ -56,3 +57,21 @@ def test_a_commit_of_a_record_of_an_earlier_topic_skips_no_new_record(node):
             assert consumer.poll(PATIENCE)
             with pytest.raises(Diverged):
                 consumer.commit(stale)
+
+
+def test_a_record_from_before_a_restore_can_be_committed_if_the_backup_has_it(node, tmp_path):
+    with Admin(node.servers, PATIENCE) as admin:
+        admin.create_topic("t")
+        send(node, "first", "saved")
+        backup(node.servers, tmp_path / "backup")
+        send(node, "lost")
+        with Consumer(node.servers, "t", group="g", start="earliest", auto_commit=False) as consumer:
+            _, saved, lost = islice(consumer, 3)
+            admin.delete_topic("t")
+            wait_for(lambda: not consumer.poll(0.05) and not consumer.position(), PATIENCE)
+            restore(node.servers, tmp_path / "backup")
+            assert [record.value for record in consumer.poll(PATIENCE, 1)] == [b"first"]
+            with pytest.raises(Diverged):
+                consumer.commit(lost)
+            consumer.commit(saved)
+            assert consumer.committed() == {("t", 0): 2}

@@ -21,7 +21,7 @@ from zbroker.broker.interfaces import BrokerSettings, PeerTransport, ReportEvent
 from zbroker.broker.partitions.replica_manager import ReplicaManager
 from zbroker.errors import DiskFull, LimitReached
 from zbroker.log.damage import merge_ranges, subtract_ranges
-from zbroker.log.lost_offsets import LOSS_SHOWN_MS
+from zbroker.log.lost_offsets import recent_losses
 from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS, run_checks
 from zbroker.metadata.health.cluster_checks import ClusterFacts
 from zbroker.metadata.health.fault_tolerance import FaultTolerance, fault_tolerance
@@ -211,8 +211,7 @@ class HealthMonitor:
     def _lost_partitions(self) -> Iterator[DamagedPartition]:
         run_time = self._quorum.cluster_clock.run_time
         for partition in self._replica_manager:
-            lost = partition.log.lost
-            if lost is not None and run_time - lost.found_at < LOSS_SHOWN_MS:
+            for lost in recent_losses(partition.log.lost, run_time):
                 yield DamagedPartition(
                     partition.topic, partition.number, lost.first, lost.behind, is_reused=lost.is_reused
                 )

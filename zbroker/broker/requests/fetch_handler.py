@@ -16,7 +16,7 @@ from zbroker.broker.partitions.watermark_history import PastWatermark
 from zbroker.broker.quotas import FetchQuota
 from zbroker.errors import DataDamaged, Diverged, NotReady, OffsetOutOfRange, StaleEpoch, ZBrokerError
 from zbroker.log.events import OffsetFound, ReadDone
-from zbroker.log.lost_offsets import with_lost_end
+from zbroker.log.lost_offsets import LostOffsets
 from zbroker.protocol.batch import Buffer, iter_batches
 from zbroker.protocol.markers import is_blank
 from zbroker.protocol.messages import Fetch, FetchReply, Isolation, ListOffsets, ListOffsetsReply, PartitionStats
@@ -110,7 +110,7 @@ class PendingFetch:
         partition, request = self._partition, self._request
         if request.topic_id is not None:  # a reader that goes by the name may have read an earlier topic
             first = min(error.details["end"], request.offset - 1)
-            lost = with_lost_end(partition.log.lost, first, request.offset, partition.cluster_clock.run_time)
+            lost = LostOffsets(first, request.offset, partition.cluster_clock.run_time, is_reused=True)
             partition.log.checkpointer.record_loss(lost)
         self._respond(error)
 

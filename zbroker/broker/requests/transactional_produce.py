@@ -15,7 +15,7 @@ from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.partitions.purgatory import HeldBatch
 from zbroker.broker.requests.produce_handler import check_room
 from zbroker.errors import InvalidRequest, TransactionBusy, ZBrokerError
-from zbroker.log.lost_offsets import LOSS_SHOWN_MS, LostOffsets
+from zbroker.log.lost_offsets import LostOffsets
 from zbroker.log.os_errors import full_error
 from zbroker.protocol.batch import TRANSACTIONAL, BatchHeader, Buffer, read_header, stamped, validate_batch
 from zbroker.protocol.frames import Frame
@@ -104,11 +104,8 @@ def append_marker(partition: Partition, marker: Marker, on_done: OnMarked, now: 
 def record_lost_transaction(partition: Partition, producer_id: int) -> None:
     """Raises the finding `records_lost` for an open transaction that is aborted because its outcome is lost."""
     log = partition.log
-    run_time = partition.cluster_clock.run_time
-    # A log keeps one loss, and the advice for an earlier loss may still be needed.
-    if log.lost is None or run_time - log.lost.found_at >= LOSS_SHOWN_MS:
-        first = log.producers.transactions[producer_id].first_offset
-        log.checkpointer.record_loss(LostOffsets(first, first + 1, run_time))
+    first = log.producers.transactions[producer_id].first_offset
+    log.checkpointer.record_loss(LostOffsets(first, first + 1, partition.cluster_clock.run_time))
 
 
 def describe_producers(partition: Partition, only_open: bool, respond: Respond) -> None:

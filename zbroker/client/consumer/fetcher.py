@@ -33,6 +33,7 @@ from zbroker.client.consumer.first_poll_ends import FirstPollEnds
 from zbroker.client.consumer.partition_fetcher import FetchContext, PartitionFetcher
 from zbroker.client.consumer.prefetch_buffer import CompletedFetch, PrefetchBuffer
 from zbroker.client.consumer.subscription import SubscriptionState
+from zbroker.client.lineage import shared_ends
 from zbroker.client.network.metadata import MetadataCache, TopicView
 from zbroker.client.network.network_client import Body, NetworkClient
 from zbroker.client.records import TopicPartition
@@ -156,7 +157,7 @@ class Fetcher:
         """
         partition = self.subscription.get(tp)
         assert partition is not None
-        self.subscription.set_topic_id(tp, topic_id)
+        self._set_topic_id(tp, topic_id)
         self.ended = False
         if self.context.unreached is not None:
             self.context.unreached.add(tp)
@@ -166,6 +167,11 @@ class Fetcher:
         )  # fmt: skip
         fetcher.first_poll_end = self._first_poll_ends.answer(topic_id, tp.partition)
         self.partitions[tp] = self._partitions_by_id[(topic_id, tp.partition)] = fetcher
+
+    def _set_topic_id(self, tp: TopicPartition, topic_id: str) -> None:
+        view = self._metadata.topics.get(tp.topic)
+        ancestors = view.ancestors if view is not None and view.topic_id == topic_id else ()
+        self.subscription.set_topic_id(tp, topic_id, shared_ends(ancestors, tp.partition))
 
     def close(self, tp: TopicPartition) -> None:
         """Reads a partition no more."""
@@ -260,7 +266,7 @@ class Fetcher:
             if fetcher.topic_id != view.topic_id:
                 self._partitions_by_id.pop((fetcher.topic_id, number), None)
                 self._partitions_by_id[(view.topic_id, number)] = fetcher
-                self.subscription.set_topic_id(tp, view.topic_id)
+                self._set_topic_id(tp, view.topic_id)
                 fetcher.on_topic_recreated(view.topic_id)
         if view.name not in self._reported_errors:
             self._check_partitions_exist(view)

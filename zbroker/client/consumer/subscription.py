@@ -92,8 +92,8 @@ class TopicPartitionState(msgspec.Struct, eq=False):
     """Positions with no record between them: the last ones that it went through."""
     uncommitted: RecordOffsets | None = None
     """Records that were taken in hand, and that no commit is known to cover. Only if the application commits."""
-    diverged_from: int = 0
-    """The furthest position from which the consumer went back because the log had diverged, or was replaced."""
+    replaced: range = range(0)
+    """Offsets that were read, and may have other records since the log diverged or the topic was replaced."""
     reread_below: int = 0
     """The application may still hold withdrawn records of lower offsets."""
     reread: dict[int, int] = {}
@@ -357,8 +357,12 @@ class SubscriptionState:
                 for tp in [tp for tp in notes if tp.topic in topics]:
                     del notes[tp]
 
-    def set_topic_id(self, tp: TopicPartition, topic_id: str) -> None:
-        """Notes which topic is read. The application may still have records of an earlier topic of that name."""
+    def set_topic_id(self, tp: TopicPartition, topic_id: str, shared_ends: Mapping[str, int]) -> None:
+        """Notes which topic is read. The application may still have records of an earlier topic of that name.
+
+        Args:
+            shared_ends: as in `Lineage`.
+        """
         with self._lock:
             partition = self.get(tp)
             if partition is None:
@@ -366,8 +370,10 @@ class SubscriptionState:
             if partition.topic_id not in ("", topic_id):
                 self._note_withdrawn(tp, partition)
             partition.topic_id = topic_id
-            if self._withdrawn_topic_ids.get(tp, topic_id) != topic_id:
-                partition.diverged_from = self.withdrawn_below[tp]
+            earlier_id = self._withdrawn_topic_ids.get(tp, topic_id)
+            if earlier_id != topic_id:
+                end = self.withdrawn_below[tp]
+                partition.replaced = range(min(shared_ends.get(earlier_id, 0), end), end)
 
     def set_start(self, tp: TopicPartition, position: OffsetAndEpoch) -> None:
         """Where a partition without a committed offset begins: everything before counts as processed."""
@@ -605,7 +611,7 @@ class SubscriptionState:
             partition = self.get(tp)
             if partition is not None:
                 if partition.position is not None:
-                    partition.diverged_from = max(partition.diverged_from, partition.position.offset)
+                    partition.replaced = range(max(partition.replaced.stop, partition.position.offset))
                 self.set_position(tp, position.offset)
                 partition.position = position
                 if partition.processed is not None and partition.processed.offset >= position.offset:
@@ -639,8 +645,8 @@ class SubscriptionState:
             partition.fetch_position = FetchPosition(
                 start, paused=partition.fetch_position.paused, from_seek=not rewinds, sought_at=now
             )
-            if partition.position is not None and partition.position.offset >= partition.diverged_from:
-                partition.diverged_from = 0
+            if partition.position is not None and partition.position.offset >= partition.replaced.stop:
+                partition.replaced = range(0)
             partition.handed_out &= not rewinds
             partition.position_exists = False
             partition.sought_from = partition.position or partition.sought_from
@@ -712,7 +718,7 @@ class SubscriptionState:
         """Returns the unread offsets that a commit would skip if it is for records from before a divergence."""
         with self._lock:
             partition = self.get(tp)
-            if partition is None or offset > partition.diverged_from:
+            if partition is None or offset - 1 not in partition.replaced:
                 return range(0)
             position = self._position(partition)
             return range(0) if position is None else range(position.offset, offset)

@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
+from zbroker.client.lineage import ancestors_of
 from zbroker.client.logger import log
 from zbroker.client.network.backoff import Backoff, RetryBackoff, earliest
 from zbroker.client.network.network_client import NetworkClient, ReplyOrError, SubjectSubscription
@@ -77,6 +78,7 @@ class TopicView(msgspec.Struct, frozen=True):
     max_batch: int
     append_time: bool
     refuses_misfits: bool = False
+    ancestors: tuple[messages.Ancestor, ...] = ()
 
 
 class MetadataCache:
@@ -521,6 +523,7 @@ class MetadataCache:
             max_batch=_max_batch(topic.settings.get("max_batch")),
             append_time=topic.settings.get("timestamp") == "append",
             refuses_misfits=topic.schema is not None and topic.schema.mode == "refuse",
+            ancestors=ancestors_of(topic),
         )
 
     def describe_failures(self) -> str:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import groupby, islice
 from typing import NamedTuple
 
 import msgspec
@@ -304,19 +305,24 @@ def state_damaged(facts: NodeFacts) -> Iterator[Problem]:
 
 def records_lost(facts: NodeFacts) -> Iterator[Problem]:
     """Logs lack records that were read, or were begun anew behind records that their leaders had lost."""
-    for each in facts.lost[:NAMES_SHOWN]:
-        offsets = f"the offsets from {each.first} to {each.behind - 1}"
-        detail = f"at least {offsets}. They are skipped like deleted records. {_describe_reuse(each)}"
-        if each.is_reused:
-            detail = (
-                f"among {offsets}, which new records get again. zbroker's consumers and queues go back by themselves; "
-                f"reset each group of Kafka's consumers that is beyond offset {each.first} to that offset."
-            )
+    partitions = groupby(facts.lost, lambda each: (each.topic, each.number))
+    for (topic, number), losses in islice(partitions, NAMES_SHOWN):
+        detail = " It has also lost records: ".join(map(_describe_loss, losses))
         yield Problem(
-            f"{each.topic}/{each.number}",
-            f"partition {each.number} of {each.topic} has lost records: {detail} Check the disks, and see "
+            f"{topic}/{number}",
+            f"partition {number} of {topic} has lost records: {detail} Check the disks, and see "
             "docs/recovery.md. The finding ends after a day",
         )
+
+
+def _describe_loss(lost: DamagedPartition) -> str:
+    offsets = f"the offsets from {lost.first} to {lost.behind - 1}"
+    if not lost.is_reused:
+        return f"at least {offsets}. They are skipped like deleted records. {_describe_reuse(lost)}"
+    return (
+        f"among {offsets}, which new records get again. zbroker's consumers and queues go back by themselves; "
+        f"reset each group of Kafka's consumers that is beyond offset {lost.first} to that offset."
+    )
 
 
 def _describe_reuse(lost: DamagedPartition) -> str:
