@@ -139,10 +139,10 @@ def test_a_record_that_is_too_large(skip: bool) -> None:
 
 
 def test_bad_json_has_its_number() -> None:
-    run = Run(b'{"value": "a"}\n{"value": 7}\n', as_json=True)
+    run = Run(b'{"value": "a"}\n{"value": 7, "key": 7}\n', as_json=True)
     assert run.values == [b"a"]
-    assert run.failure.startswith("record 2: value: expected text")
-    run = Run(b'{"value": 7}\n{"value": null, "key": "k"}\n', as_json=True, skip=True)
+    assert run.failure.startswith("record 2: key: expected text")
+    run = Run(b'{"value": 7, "key": 7}\n{"value": null, "key": "k"}\n', as_json=True, skip=True)
     assert run.producer.sent == [(b"k", None)]
 
 

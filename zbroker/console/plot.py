@@ -18,6 +18,7 @@ from zbroker.client.records import Record
 from zbroker.console.forms import preview, visible
 from zbroker.errors import InvalidRequest
 from zbroker.formats import fields
+from zbroker.protocol.messages import TopicSchema
 from zbroker.serving.parameters import parse_number
 
 BUCKETS = 800
@@ -61,12 +62,12 @@ class Choices(msgspec.Struct):
     labels: list[str]
 
 
-def choices_in(records: Iterable[Record]) -> Choices:
+def choices_in(records: Iterable[Record], schema: TopicSchema | None = None) -> Choices:
     """The fields of some records, in the order in which they occur; measurements before whole numbers."""
     kinds: dict[str, str] = {}
     reader = fields.FieldReader()
     for record in records:
-        for name, value in fields.flatten(reader.read(record.value)):
+        for name, value in fields.flatten(reader.read(record.value, schema)):
             if len(kinds) >= CHOICES_MAX:
                 break
             if len(name) > fields.NAME_MAX or visible(name) != name or not name:
@@ -182,7 +183,7 @@ class Plot:
             if not line.buckets:
                 del self._lines[key]
 
-    def add(self, records: list[Record]) -> None:
+    def add(self, records: list[Record], schema: TopicSchema | None = None) -> None:
         """Takes records, in any order."""
         query, lines, counts, read, look_up = self._query, self._lines, self._counts, self._reader.read, fields.look_up
         name, by, time_name, is_open = query.field, query.by, query.time, self._is_open
@@ -192,13 +193,13 @@ class Plot:
             time: float | None = record.timestamp
             found = None
             if time_name:
-                time = fields.as_time(look_up(found := read(record.value), time_name))
+                time = fields.as_time(look_up(found := read(record.value, schema), time_name))
             if time is None or not earliest <= time <= latest:
                 counts["without_time"] += time is None or is_open
                 counts["ahead"] += time is not None and time > latest and self._span > 0
                 continue
             if found is None:
-                found = read(record.value)
+                found = read(record.value, schema)
             value = look_up(found, name)
             if type(value) is not float:
                 value = int(value) if type(value) is bool else fields.as_number(value)

@@ -276,7 +276,11 @@ class CsvReader:
                 raise BadInput(line, "a second header has the columns in another order; load each file by itself")
         for at, cell in enumerate(cells):
             if cell and (at >= width or not names[at]):
-                advice = f"is a cell with {delimiter!r} not quoted?" if at >= width else "give it one"
+                advice = (
+                    f"is a cell with {delimiter!r} not quoted?"
+                    if at >= width
+                    else "give it one, or check --header-line"
+                )
                 raise ValueError(f"found {shown(cell)} in column {at + 1}, which has no name in the header; {advice}")
         if len(cells) < width:
             if len(cells) == 1 or not is_whole:

@@ -216,7 +216,30 @@ def _find_header(rows: list[Row], options: ReadOptions) -> Row:
         return found
     if len(usual) <= 1 and len(filled(rows[0])) == 1:  # a title above a table that is mostly empty
         return next((row for row in takewhile(lambda row: not is_data(row), rows) if len(filled(row)) > 1), rows[0])
-    return (wide or rows)[0]
+    return _with_unnamed_column(rows, wide[0]) if wide else rows[0]
+
+
+def _with_unnamed_column(rows: list[Row], full: Row) -> Row:
+    """Returns the row above the first full row if that may be a header which lacks names, and else the full row.
+
+    In a table of text, nothing shows that the full row has names. Taking it for the header could lose a record.
+    """
+    at = rows.index(full)
+    if at == 0 or is_data(full):
+        return full
+    has_failed_reading = any(cell.isalpha() and _NO_READING.fullmatch(cell) for cell in full.cells)
+    lacks_one_name = len(filled(rows[at - 1])) == len(full.cells) - 1 > 1
+    if is_above_values(full, rows[at + 1 :]) and not (has_failed_reading and lacks_one_name):
+        return full
+    header = full
+    repeats_below = bool(recurs(full, rows[at:]))
+    for above in reversed(rows[:at]):
+        is_title = len(above.cells) < len(full.cells) or (filled(above) == {0} and len(above.cells) > 2)
+        may_be_names = not is_title or (repeats_below and header is full and len(above.cells) > 1)
+        if not may_be_names or is_data(above) or above.end + 1 < header.line:
+            break
+        header = above
+    return header
 
 
 def _after_empty_row(rows: list[Row], wide: list[Row], usual: set[int]) -> Row | None:
@@ -243,8 +266,9 @@ def _fit(rows: list[Row], header: Row) -> tuple[bool, bool, float]:
     table = [row for row in rows if row.line >= header.line]
     width = max(filled(header)) + 1
     fitting = sum(max(filled(row)) < width <= len(row.cells) for row in table)
+    has_columns = width > 1 or all(len(row.cells) == len(header.cells) > 1 for row in table)
     is_table = (
-        width > 1 and (len(table) > 1 or len(rows) == 1) and 2 * sum(len(row.cells) > 1 for row in rows) >= len(table)
+        has_columns and (len(table) > 1 or len(rows) == 1) and 2 * sum(len(row.cells) > 1 for row in rows) >= len(table)
     )
     return is_table, not is_data(header), fitting / len(table)
 

@@ -12,13 +12,14 @@ from zbroker._util.text import escape_text
 from zbroker.client.records import Record
 from zbroker.formats.cells import FORMULA
 from zbroker.formats.record_json import VALUE, RawFields
-from zbroker.formats.record_table import OWN_COLUMNS, as_text, fields_of, text_of
+from zbroker.formats.record_table import OWN_COLUMNS, SchemaOf, as_text, fields_of, schema_for, text_of
 from zbroker.formats.rows import Note, shown
+from zbroker.formats.values import plain_text
 
 WARNINGS_MAX = 20
 
 _NEGATIVE_NUMBER = re.compile(r" *-(?:[0-9]+(?:[.,][0-9]*)?|[.,][0-9]+)(?:[eE][-+]?[0-9]+)?\s*", re.ASCII)
-_PLAIN_NUMBER = re.compile(rb"\s*+(-?[0-9]++(?:\.[0-9]++)?(?:[eE][-+]?[0-9]++)?)\s*+")
+_PLAIN_NUMBER = re.compile(r"\s*+(-?[0-9]++(?:\.[0-9]++)?(?:[eE][-+]?[0-9]++)?)\s*+", re.ASCII)
 _NEEDS_QUOTES = re.compile(r'[,;"\t\r\n]|^\s|\s$|^$')
 _EPOCH = datetime(1970, 1, 1)
 
@@ -44,7 +45,15 @@ class CsvWriter:
     """
 
     def __init__(
-        self, fields: Sequence[str], warn: Note, *, with_topic: bool, mark: bool, terminal: bool, flatten: bool = False
+        self,
+        fields: Sequence[str],
+        warn: Note,
+        *,
+        with_topic: bool,
+        mark: bool,
+        terminal: bool,
+        flatten: bool = False,
+        schema_of: SchemaOf | None = None,
     ) -> None:
         self._fields = list(dict.fromkeys(fields))
         self._is_chosen = bool(fields)
@@ -55,6 +64,7 @@ class CsvWriter:
         self._mark = mark
         self._terminal = terminal
         self._flatten = flatten
+        self._schema_of = schema_of
 
     def __call__(self, records: Iterable[Record]) -> bytes:
         """The rows, behind the header if they are the first."""
@@ -91,10 +101,12 @@ class CsvWriter:
         return ("\ufeff" * self._mark + ",".join(cells) + "\n").encode()
 
     def _fields_of(self, record: Record) -> RawFields:
+        schema = schema_for(record, self._schema_of)
+        value = record.value
         # With the line end that an instrument sends, a spreadsheet would take a number for text.
-        if record.value and (number := _PLAIN_NUMBER.fullmatch(record.value)):
-            return {VALUE: msgspec.Raw(number[1])}
-        return fields_of(record, flatten=self._flatten)
+        if value and value[:2] != b'{"' and (number := _PLAIN_NUMBER.fullmatch(plain_text(value, schema))):
+            return {VALUE: msgspec.Raw(number[1].encode())}
+        return fields_of(record, schema, flatten=self._flatten)
 
     def _warn_of(self, names: Iterable[str]) -> None:
         assert self._known is not None

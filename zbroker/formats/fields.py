@@ -6,7 +6,6 @@ It can also be called `_value`, as in exports.
 
 from __future__ import annotations
 
-import codecs
 import re
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, tzinfo
@@ -14,8 +13,10 @@ from typing import Any
 
 import msgspec
 
-from zbroker.formats import record_json
-from zbroker.formats.record_json import MESSAGEPACK_MAPS, UNREADABLE, VALUE, decode_leniently, escaped_text
+from zbroker.formats import record_json, values
+from zbroker.formats.record_json import VALUE
+from zbroker.formats.values import MESSAGEPACK_MAPS, UNREADABLE, escaped_text
+from zbroker.protocol.messages import TopicSchema
 
 DECODED_BYTES_MAX = 256 << 10
 """Of a larger value only the wanted fields are decoded, up to this size each: every few bytes can become an object."""
@@ -69,8 +70,8 @@ class FieldReader:
         self._wants_value = VALUE in starts
         self._outline: type[msgspec.Struct] | None = None
 
-    def read(self, value: bytes | None) -> dict[Any, Any]:
-        r"""A value's fields; none if it is neither JSON nor a map in MessagePack.
+    def read(self, value: bytes | None, schema: TopicSchema | None = None) -> dict[Any, Any]:
+        r"""Returns a value's fields; none if it is neither JSON nor MessagePack.
 
         >>> [FieldReader().read(value) for value in (b'{"a": NaN}', b"\x81\xa1a\x01", b"21.5\n", b"on")]
         [{'a': nan}, {'a': 1}, {'value': 21.5}, {}]
@@ -81,9 +82,10 @@ class FieldReader:
             if len(value) > DECODED_BYTES_MAX:
                 return self._read_large(value)
             try:
-                found = _decode_json(value)
+                is_packed = schema is not None and values.is_messagepack(value, schema)
+                found = values.decode_leniently(value, schema=schema) if is_packed else _decode_json(value)
             except UNREADABLE:
-                found = decode_leniently(value)
+                found = values.decode_leniently(value, schema=schema)
         except UNREADABLE:
             return {VALUE: escaped_text(value)} if self._wants_value else {}
         if type(found) is dict:
@@ -95,9 +97,17 @@ class FieldReader:
             names = {f"field{number}": name for number, name in enumerate(self._starts)}
             self._outline = msgspec.defstruct("Outline", [(one, msgspec.Raw, b"") for one in names], rename=names)
         codec: Any = msgspec.msgpack if value[:1] in MESSAGEPACK_MAPS else msgspec.json
-        parts = msgspec.structs.astuple(codec.decode(value.removeprefix(codecs.BOM_UTF8), type=self._outline))
+        try:
+            outline = codec.decode(value, type=self._outline)
+        except msgspec.ValidationError:
+            raise
+        except UNREADABLE:
+            repaired = values.standard_json(values.repaired_json(value))
+            outline = msgspec.json.decode(repaired, type=self._outline)
+        parts = msgspec.structs.astuple(outline)
+        decode = codec.decode if codec is msgspec.msgpack else values.decode
         wanted = zip(self._starts, parts, strict=True)
-        return {name: codec.decode(part) for name, part in wanted if 0 < len(part) <= DECODED_BYTES_MAX}
+        return {name: decode(bytes(part)) for name, part in wanted if 0 < len(part) <= DECODED_BYTES_MAX}
 
 
 def look_up(fields: dict[Any, Any], name: str) -> Any:

@@ -18,7 +18,16 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from zbroker.client.records import Record
-from zbroker.formats.record_table import OWN_COLUMNS, as_text, fields_of, kind_of, schema_types, text_of
+from zbroker.formats.record_table import (
+    OWN_COLUMNS,
+    SchemaOf,
+    as_text,
+    fields_of,
+    kind_of,
+    schema_for,
+    schema_types,
+    text_of,
+)
 from zbroker.protocol.messages import TopicSchema
 
 GROUP_CELLS, GROUP_BYTES = 250_000, 16 << 20
@@ -53,8 +62,17 @@ def _type_of(found: set[str], declared: set[str]) -> tuple[Any, Any]:
 class ParquetWriter:
     """Takes records, and writes the file when it is finished. Until then, a file of that name stays as it is."""
 
-    def __init__(self, path: Path, fields: Sequence[str], *, with_topic: bool, flatten: bool = False) -> None:
+    def __init__(
+        self,
+        path: Path,
+        fields: Sequence[str],
+        *,
+        with_topic: bool,
+        flatten: bool = False,
+        schema_of: SchemaOf | None = None,
+    ) -> None:
         self._flatten = flatten
+        self._schema_of = schema_of
         self._path = path
         self._is_chosen = bool(fields)
         self._kinds: dict[str, set[str]] = {name: set() for name in fields}
@@ -77,7 +95,8 @@ class ParquetWriter:
         rows: list[Row] = []
         for record in records:
             fields = {}
-            for name, raw in fields_of(record, flatten=self._flatten).items():
+            schema = schema_for(record, self._schema_of)
+            for name, raw in fields_of(record, schema, flatten=self._flatten).items():
                 if not self._is_chosen or name in self._kinds:
                     kinds = self._kinds.setdefault(name, set())
                     if (data := bytes(raw)) != b"null":

@@ -8,25 +8,20 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
-from itertools import accumulate
 from typing import Any
 
 import msgspec
 
 from zbroker._util.encodings import detect_encoding
 from zbroker.client.records import Headers, Record
+from zbroker.formats import values
 from zbroker.formats.escapes import escape_bytes, escape_json, unescape
-from zbroker.formats.record_json import Text, record_to_json
+from zbroker.formats.page_values import DEPTH_MAX, is_deeper, is_shown_as, looks_like_bytes
+from zbroker.formats.record_json import Base64Bytes, Text, record_to_json
+from zbroker.protocol.messages import TopicSchema
 
 BOM = b"\xef\xbb\xbf"
 """UTF-8's byte order mark, with which some programs begin a file."""
-
-DEPTH_MAX = 200
-"""Levels of a value that is an object. Parsers that are to read it have limits too."""
-
-_STRING = re.compile(rb'"(?:[^"\\]++|\\.?)*+"?', re.DOTALL)
-_NO_BRACKETS = bytes(set(range(256)) - set(b"{}[]"))
-_OTHER_OBJECT = re.compile(r"Object (contains unknown|missing required) field `.*` - at `\$\.value`", re.DOTALL)
 
 _JSON_EXPECTED = 'expected an object such as {"key": "k", "value": "v"}'
 
@@ -137,10 +132,13 @@ class JsonRecord(msgspec.Struct, forbid_unknown_fields=True):
     offset: int | None = None
 
 
-class JsonRecordWithObject(JsonRecord):
-    """A line whose value is an object, which is sent as its JSON."""
+class PageRecord(JsonRecord):
+    """A line whose value is any JSON, or that has the further fields of a page of `zbroker web`."""
 
-    value: msgspec.Raw  # type: ignore[assignment]
+    value: msgspec.Raw = msgspec.Raw()  # type: ignore[assignment]
+    value_text: str | None = None
+    value_base64: bytes | None = None
+    key_base64: bytes | None = None
 
 
 class InputRecord(msgspec.Struct, frozen=True):
@@ -154,13 +152,13 @@ class InputRecord(msgspec.Struct, frozen=True):
 
 
 _decode = msgspec.json.Decoder(JsonRecord).decode
-_decode_with_object = msgspec.json.Decoder(JsonRecordWithObject).decode
+_decode_page_record = msgspec.json.Decoder(PageRecord).decode
 _decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _encode = msgspec.json.Encoder().encode
 
 
-def parse_json(line: bytes) -> InputRecord:
-    r"""A record from its JSON object.
+def parse_json(line: bytes, schema: TopicSchema | None = None) -> InputRecord:
+    r"""Returns the record of a JSON object. A value that is no text gets the encoding of the topic's schema.
 
     >>> parse_json(b'{"key": null, "value": {"base64": "/w=="}, "headers": [["unit", "EUR"]]}')
     InputRecord(key=None, value=b'\xff', headers=(('unit', b'EUR'),), timestamp=None, partition=None)
@@ -171,7 +169,7 @@ def parse_json(line: bytes) -> InputRecord:
     if not line.strip():
         raise ValueError(f"found an empty line, {_JSON_EXPECTED}")
     try:
-        record, value = _decode_with_whole_numbers(line)
+        record, value = _decode_with_whole_numbers(line, schema)
         found = InputRecord(
             key=_to_bytes(record.key),
             value=value,
@@ -193,10 +191,10 @@ def _to_headers(headers: list[tuple[str, Text]] | dict[str, Text]) -> Headers:
     return tuple((name, _to_bytes(text)) for name, text in pairs)
 
 
-def _decode_with_whole_numbers(line: bytes) -> tuple[JsonRecord, bytes | None]:
+def _decode_with_whole_numbers(line: bytes, schema: TopicSchema | None) -> tuple[JsonRecord, bytes | None]:
     """Decodes a record whose numbers may be written as `17.0`, as programs do that have only floats."""
     try:
-        return _decode_record(line)
+        return _decode_record(line, schema)
     except msgspec.ValidationError as problem:
         if "got `float`" not in str(problem) or not line.lstrip().startswith(b"{"):
             raise
@@ -205,41 +203,50 @@ def _decode_with_whole_numbers(line: bytes) -> tuple[JsonRecord, bytes | None]:
         number = msgspec.json.decode(fields[name])
         if isinstance(number, float) and number.is_integer():
             fields[name] = msgspec.Raw(b"%d" % number)
-    return _decode_record(_encode(fields))
+    return _decode_record(_encode(fields), schema)
 
 
-def _decode_record(line: bytes) -> tuple[JsonRecord, bytes | None]:
+def _decode_record(line: bytes, schema: TopicSchema | None) -> tuple[JsonRecord, bytes | None]:
     try:
         record = _decode(line)
         return record, _to_bytes(record.value)
-    except msgspec.ValidationError as problem:
-        if not _OTHER_OBJECT.fullmatch(str(problem)):
-            raise
-        refusal = problem
-    if is_deeper(line, DEPTH_MAX + 1):
-        raise ValueError(f"value: nested too deeply, more than {DEPTH_MAX} levels")
+    except msgspec.ValidationError:
+        pass
+    page_record = _decode_page_record(line)
     line.decode()  # msgspec does not look at the text of a raw value
-    with_object = _decode_with_object(line)
-    if any(name.lower().startswith("base6") for name in _decode_fields(with_object.value)):
-        raise refusal  # it may be meant as bytes
-    return with_object, msgspec.json.format(bytes(with_object.value), indent=-1)
+    if page_record.key_base64 is not None:
+        if page_record.key is not None:
+            raise ValueError("found both 'key' and 'key_base64'; remove either field")
+        page_record.key = Base64Bytes(page_record.key_base64)
+    return page_record, _value_of(page_record, schema)
 
 
-def json_brackets(text: bytes) -> bytes:
-    """The brackets of JSON that are outside its strings.
+def _value_of(record: PageRecord, schema: TopicSchema | None) -> bytes | None:
+    """Returns the bytes to store. Those that came with a page count if they mean `value` in this topic."""
+    content = bytes(record.value)
+    if is_deeper(content, DEPTH_MAX):
+        raise ValueError(f"value: nested too deeply, more than {DEPTH_MAX} levels")
+    stored = record.value_base64
+    if record.value_text is not None:
+        if stored is not None:
+            raise ValueError("found both 'value_text' and 'value_base64'; remove either field")
+        stored = record.value_text.encode()
+    if stored is not None:
+        if not content or is_shown_as(stored, content, schema):
+            return stored
+        if content == b"null":
+            raise ValueError("value: found a tombstone beside 'value_text' or 'value_base64'; remove either field")
+    if not content or _is_text(content):
+        line = b'{"value":%b}' % content if content else b"{}"
+        return _to_bytes(_decode(line).value)  # its errors name the field
+    return values.encode(content, schema)
 
-    >>> json_brackets(b'{"a}": [1]')
-    b'{[]'
-    """
-    return _STRING.sub(b"", text).translate(None, _NO_BRACKETS)
 
-
-def is_deeper(text: bytes, levels: int) -> bool:
-    """Returns whether JSON is nested more than so many levels deep."""
-    if text.count(b"[") + text.count(b"{") <= levels:
-        return False
-    steps = (1 if bracket in b"{[" else -1 for bracket in json_brackets(text))
-    return any(depth > levels for depth in accumulate(steps))
+def _is_text(content: bytes) -> bool:
+    """Returns whether JSON is meant as `Text`."""
+    if content.startswith(b"{"):
+        return looks_like_bytes(content)
+    return content.startswith((b'"', b"null"))
 
 
 def find_non_utf8(text: bytes) -> str | None:
@@ -304,12 +311,12 @@ def as_lines(separator: bytes | None, terminator: bytes, *, terminal: bool) -> F
         return _as_terminal_lines(separator, b"\\0\n" if terminator == b"\0" else terminator)
     if separator is None:
 
-        def values(records: Iterable[Record]) -> bytes:
+        def unkeyed(records: Iterable[Record]) -> bytes:
             parts = [record.value or b"" for record in records]
             parts.append(b"")
             return terminator.join(parts)
 
-        return values
+        return unkeyed
 
     def keyed(records: Iterable[Record]) -> bytes:
         parts: list[bytes] = []

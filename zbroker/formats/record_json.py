@@ -1,17 +1,7 @@
 """A record as JSON, and the fields of its value. Pure.
 
-Exports, the SQL sink and the console find a value's fields by one rule:
-
-| the value | its fields |
-|---|---|
-| a JSON object, also with NaN, Infinity or a byte order mark, or in UTF-16 | the object's |
-| a map in MessagePack | the map's |
-| other JSON, such as `21.5` | `_value`, with that number, string, boolean or list |
-| anything else | `_value`, with the bytes as text |
-| a tombstone | none |
-
-Each of them tries a fast decoder of its own first, and `decode_leniently` if that fails. Exports keep `_value` as the
-value's own text.
+An object or a map has its own fields. Any other value has the field `_value`, with its content as `values` decodes
+it, or else with its bytes as text. A tombstone has no fields.
 """
 
 from __future__ import annotations
@@ -19,35 +9,27 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Set
-from datetime import datetime
 from typing import Any, TypeVar
 
 import msgspec
 
 from zbroker.client.records import Record
+from zbroker.formats.values import STANDARD_DECODER, UNREADABLE, decode, escaped_text, json_of
+from zbroker.formats.values import decode_leniently as decode_leniently
+from zbroker.protocol.messages import TopicSchema
 
 VALUE = "_value"
 """The one field of a value that is no object."""
 NAME_MAX = 200
 """Bytes of a name that `flatten` makes. Without a limit, one long name could be repeated a million times."""
-MESSAGEPACK_MAPS = frozenset(bytes([first]) for first in (*range(0x80, 0x90), 0xDE, 0xDF))
-"""The first byte of a map. No JSON begins with these bytes."""
-UNREADABLE = (ValueError, TypeError, OverflowError, RecursionError, msgspec.DecodeError)
-"""What decoders raise for bad data."""
 
 RawFields = dict[str, msgspec.Raw]
 """The JSON of each field, so that a number keeps its digits."""
 
 T = TypeVar("T")
 
-_ESCAPE_OR_BYTE = re.compile(
-    r"\\\\|\\ud[89ab]..\\ud[c-f]..|(?P<half>\\ud[89a-f]..)|(?P<byte>[\udc80-\udcff])", re.IGNORECASE
-)
 _NEXT_NAME = re.compile(r'\s*[{,]\s*("(?:[^"\\]|\\.)*+")\s*:\s*')
-_STANDARD_DECODER = json.JSONDecoder()
-_decode_json = msgspec.json.Decoder().decode
 _decode_raw_fields = msgspec.json.Decoder(RawFields).decode
-_decode_msgpack = msgspec.msgpack.Decoder().decode
 
 
 class Base64Bytes(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -94,15 +76,10 @@ def to_text(data: bytes | None) -> Text:
         return Base64Bytes(data)
 
 
-def escaped_text(data: bytes) -> str:
-    r"""Returns bytes as text, with `\xNN` for those that are not UTF-8."""
-    return data.decode("utf-8", "backslashreplace")
-
-
 # A value's fields ---------------------------------------------------------------------------------
 
 
-def fields_of(value: bytes | None) -> dict[str, Any]:
+def fields_of(value: bytes | None, schema: TopicSchema | None = None) -> dict[str, Any]:
     r"""Returns a value's fields. They have JSON's types, and all their text can be encoded as UTF-8.
 
     >>> [fields_of(value) for value in (b'{"a": NaN}', b"\x81\xa1a\x01", b"-3.5\n", b"on", None)]
@@ -111,90 +88,20 @@ def fields_of(value: bytes | None) -> dict[str, Any]:
     if value is None:
         return {}
     try:
-        found = _decode_json(value)
-    except UNREADABLE:
-        found = _decode_as_json(value)
+        found = decode(value, schema)
+    except ValueError:
+        found = escaped_text(value)
     return found if type(found) is dict else {VALUE: found}
 
 
-def raw_object_of(value: bytes) -> RawFields | None:
+def raw_object_of(value: bytes, schema: TopicSchema | None = None) -> RawFields | None:
     """Returns the fields of an object or a map, each as the JSON that was written, or None for any other value."""
     try:
         return _decode_raw_fields(value)
     except UNREADABLE:
         pass
-    try:
-        text = _json_text(value).strip()
-        _STANDARD_DECODER.decode(text)
-    except UNREADABLE:
-        text = json.dumps(_decode_as_json(value), ensure_ascii=False, separators=(",", ":"))
-    return _split_object(text) if text.startswith("{") else None
-
-
-def decode_leniently(value: bytes, json_decoder: json.JSONDecoder = _STANDARD_DECODER) -> Any:
-    """Decodes a map in MessagePack, or JSON as programs write it.
-
-    Raises:
-        ValueError: the value is neither.
-    """
-    try:
-        if value[:1] in MESSAGEPACK_MAPS:
-            msgspec.msgpack.decode(value, type=msgspec.Raw)  # no array is made as long as it only claims to be
-            return _decode_msgpack(value)
-        return json_decoder.decode(_json_text(value))
-    except UNREADABLE:
-        raise ValueError("expected JSON, or a map in MessagePack") from None
-
-
-def _decode_as_json(value: bytes) -> Any:
-    """Decodes a value to JSON's types. What cannot be decoded is text."""
-    try:
-        found = decode_leniently(value)
-        if value[:1] not in MESSAGEPACK_MAPS:
-            return found
-        if found and all(type(name) is str for name in found):  # other binary data can look like other maps
-            return _with_json_types(found)
-    except UNREADABLE:
-        pass
-    return escaped_text(value)
-
-
-def _json_text(value: bytes) -> str:
-    """Returns a value as text, in which what is no character has become a visible escape."""
-    encoding = json.detect_encoding(value)
-    if encoding.startswith("utf-8"):
-        text = value.decode(encoding, "surrogateescape")
-    else:
-        text = value.decode(encoding)
-        if not text.lstrip().startswith("{"):
-            raise ValueError("a binary integer can look like a digit in UTF-16")
-    return _ESCAPE_OR_BYTE.sub(_make_visible, text)
-
-
-def _make_visible(found: re.Match[str]) -> str:
-    if found["half"]:  # of a surrogate pair
-        return "\\" + found["half"]
-    if found["byte"]:
-        return "\\" + escaped_text(found["byte"].encode(errors="surrogateescape"))
-    return found[0]
-
-
-def _with_json_types(value: Any) -> Any:
-    """Converts what MessagePack has and JSON lacks. Raises `ValueError` if that would lose something."""
-    if isinstance(value, dict):
-        converted = {str(_with_json_types(name)): _with_json_types(inner) for name, inner in value.items()}
-        if len(converted) < len(value):
-            raise ValueError("two keys have the same text")
-        return converted
-    if isinstance(value, list):
-        return [_with_json_types(inner) for inner in value]
-    if isinstance(value, bytes):
-        return escaped_text(value)
-    if isinstance(value, datetime):
-        return value.isoformat()
-    if isinstance(value, msgspec.msgpack.Ext):
-        raise ValueError("an extension type has no JSON")
-    return value
+    text = json_of(value, schema)
+    return _split_object(text) if text and text.startswith("{") else None
 
 
 def _split_object(text: str) -> RawFields:
@@ -202,7 +109,7 @@ def _split_object(text: str) -> RawFields:
     fields = {}
     end = 0
     while found := _NEXT_NAME.match(text, end):
-        _, end = _STANDARD_DECODER.raw_decode(text, found.end())
+        _, end = STANDARD_DECODER.raw_decode(text, found.end())
         fields[json.loads(found[1])] = msgspec.Raw(text[found.end() : end].encode())
     return fields
 

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import msgspec
 
 from zbroker.client.records import Record
 from zbroker.formats import record_json
-from zbroker.formats.record_json import MESSAGEPACK_MAPS, UNREADABLE, VALUE, RawFields, escaped_text
+from zbroker.formats.record_json import VALUE, RawFields
+from zbroker.formats.values import MESSAGEPACK_MAPS, UNREADABLE, depends_on_schema, escaped_text, plain_text
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.fields import ColumnType, column_types, schema_fields
+
+SchemaOf = Callable[[str], TopicSchema | None]
+"""Returns the schema of the topic with a name."""
 
 OWN_COLUMNS = ("_topic", "_key", "_timestamp", "_partition", "_offset")
 EXACT_IN_FLOAT = 2**53
@@ -23,18 +29,27 @@ def as_text(data: bytes | None) -> str | None:
     return None if data is None else escaped_text(data)
 
 
-def fields_of(record: Record, *, flatten: bool) -> RawFields:
+def schema_for(record: Record, schema_of: SchemaOf | None) -> TopicSchema | None:
+    """Returns the schema that decodes a record. It is looked up only if it matters, since that can take a request."""
+    if schema_of is not None and record.value and depends_on_schema(record.value):
+        return schema_of(record.topic)
+    return None
+
+
+def fields_of(record: Record, schema: TopicSchema | None = None, *, flatten: bool) -> RawFields:
     """Returns the JSON of a record's fields, by column.
 
-    `_value` is the text of a value that is no JSON object, unchanged, so its type in Parquet is the same for any topic.
+    `_value` is the text of a value that is no object, so its type in Parquet is the same for any topic.
     A map in MessagePack has it next to its fields, because other binary data can look like a map.
     """
     value = record.value
     if value is None:
         return {}
-    found = record_json.raw_object_of(value)
+    found = record_json.raw_object_of(value, schema)
     fields = record_json.rename_reserved(found or {}, _RESERVED)
-    if found is None or value[:1] in MESSAGEPACK_MAPS:
+    if found is None:
+        fields[VALUE] = msgspec.Raw(msgspec.json.encode(plain_text(value, schema)))
+    elif value[:1] in MESSAGEPACK_MAPS:
         fields[VALUE] = msgspec.Raw(msgspec.json.encode(escaped_text(value)))
     if flatten:
         return dict(record_json.flatten(fields, record_json.raw_object_in))

@@ -10,6 +10,7 @@ from itertools import chain
 from zbroker._util.encodings import detect_encoding
 from zbroker.formats.json_splitter import Pieces, Splitter
 from zbroker.formats.record_format import InputRecord, find_surprise, parse_json
+from zbroker.protocol.messages import TopicSchema
 
 FIRST_LINE_MAX = 4096
 """Bytes of the first line that are looked at for surprises."""
@@ -78,9 +79,11 @@ class JsonReader:
 
     Args:
         limit: the most bytes of a record's JSON.
+        schema: that of the topic which gets the records.
     """
 
-    def __init__(self, limit: int) -> None:
+    def __init__(self, limit: int, schema: TopicSchema | None = None) -> None:
+        self._schema = schema
         self._limit = limit
         self._unified = TextDecoder()
         self._decoder = codecs.getincrementaldecoder("utf-8")("surrogateescape")  # a bad byte spoils only its record
@@ -103,7 +106,7 @@ class JsonReader:
                 problem = f"it is too large: more than {self._limit:,} bytes of JSON"
             else:
                 try:
-                    record = parse_json(data)
+                    record = parse_json(data, self._schema)
                 except ValueError as error:
                     problem = str(error)
                 else:

@@ -18,8 +18,9 @@ import pyarrow.compute as pc
 
 from zbroker._util.text import format_count
 from zbroker.client.records import Record
-from zbroker.formats.record_json import UNREADABLE, VALUE, escaped_text
+from zbroker.formats.record_json import VALUE
 from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, as_text, fields_of
+from zbroker.formats.values import UNREADABLE, plain_text
 from zbroker.history.columns import (
     ARROW_TYPES,
     COLUMNS_MAX,
@@ -31,6 +32,7 @@ from zbroker.history.columns import (
     choose_type,
     convert,
 )
+from zbroker.protocol.messages import TopicSchema
 
 CELLS_MAX = 500_000
 """The most cells of a table, so that memory does not grow with the number of columns."""
@@ -62,6 +64,7 @@ class Converter:
         add_columns: fixes the types of new fields, and returns the layout. Another bridge may have chosen other types.
         declared: the types that the topic's schema gives to fields.
         raw: whether tables get the records' exact bytes.
+        schema: the topic's schema, which says how values are encoded.
 
     Attributes:
         misfits: by column, how many values did not fit.
@@ -75,6 +78,7 @@ class Converter:
         declared: Mapping[str, ColumnType],
         *,
         raw: bool,
+        schema: TopicSchema | None = None,
     ) -> None:
         self.layout = layout
         self.misfits: Counter[str] = Counter()
@@ -82,6 +86,7 @@ class Converter:
         self._add_columns = add_columns
         self._declared = declared
         self._raw = raw
+        self._schema = schema
         self._null_fields: set[str] = set()
         """Fields that have no column because they were always null."""
         self._compile()
@@ -133,9 +138,9 @@ class Converter:
 
     def _fields_of(self, record: Record) -> Fields:
         if record.value and record.value[:1] in _NUMBER_STARTS:  # it is no object, which is slow to find out
-            return {VALUE: msgspec.json.encode(escaped_text(record.value))}
+            return {VALUE: msgspec.json.encode(plain_text(record.value, self._schema))}
         fields = {}
-        for field, raw in fields_of(record, flatten=False).items():
+        for field, raw in fields_of(record, self._schema, flatten=False).items():
             if (text := bytes(raw)) != _NULL:
                 fields[field] = text
             elif len(self._null_fields) < COLUMNS_MAX:

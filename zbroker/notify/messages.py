@@ -8,7 +8,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
+from msgspec.structs import replace
+
 from zbroker._util.text import command_line, escape_text, format_count
+from zbroker.formats.values import is_messagepack, plain_text
+from zbroker.protocol.messages import TopicSchema
 
 if TYPE_CHECKING:
     from zbroker.client.records import Record
@@ -54,6 +58,13 @@ def show_bytes(data: bytes, size_max: int) -> str:
     if len(data) > size_max:
         text += "..."
     return text
+
+
+def as_readable(record: Record, schema: TopicSchema | None) -> Record:
+    """Returns a record with JSON in place of a value that is MessagePack by its topic's schema."""
+    if not record.value or not is_messagepack(record.value, schema):
+        return record
+    return replace(record, value=plain_text(record.value, schema).encode())
 
 
 class RecordDigest:

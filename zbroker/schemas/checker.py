@@ -145,7 +145,7 @@ class Checker:
                 _skip_msgpack(value)  # or room would be made for arrays that only claim to be long
             decoded = self._decode(value)
         except _UNREADABLE as error:
-            cause = _describe_prefix(value) or _shortened(str(error))
+            cause = _describe_unseen(value) or _shortened(str(error))
             return Violation("", f"the value is not {ENCODING_NAMES[self._encoding]}: {cause}")
         if len(value) > self._small_bytes and self._cost.exceeds(decoded, VALUE_US_MAX):
             return Violation("", "the value would take too long to check; send smaller values, or simplify the schema")
@@ -210,12 +210,14 @@ def _violation_of(error: Any) -> Violation:
     return Violation(_shortened(".".join(map(str, path))), _shortened(cause))
 
 
-def _describe_prefix(value: bytes) -> str:
-    """Returns what is wrong with a value that begins with bytes which its writer does not see, or else nothing."""
+def _describe_unseen(value: bytes) -> str:
+    """Returns what is wrong with a value that has bytes which its writer does not see, or else nothing."""
     if value.startswith(BOM_UTF8):
         return "it begins with a byte order mark; write UTF-8 without one"
     if value.startswith(b"\0") and value[5:6] in (b"{", b"["):
         return "it begins with the id of a schema registry; use a plain JSON serializer"
+    if value.endswith(b"\0") and value.startswith((b'{"', b"[")):
+        return "it ends with a NUL byte; send the text without its terminator"
     return ""
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
 from zbroker.protocol.messages import TopicSchema
@@ -67,6 +68,14 @@ def schema_fields(schema: TopicSchema | None) -> dict[str, Field]:
 
     add_fields("", document)
     return found
+
+
+@lru_cache(maxsize=64)
+def allows_integer(schema: TopicSchema) -> bool:
+    """Returns whether a schema's types let a whole value be an integer."""
+    document = parse_document(schema.text)
+    Analysis(document)
+    return not _types_of(document, document).isdisjoint(("integer", "float"))
 
 
 def _field_of(document: dict[str, Any], subschema: Any) -> Field:

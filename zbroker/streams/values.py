@@ -24,6 +24,7 @@ import msgspec
 
 from zbroker.client.serializers import Deserializer, Serializer, ToBytes, make_serializer, to_bytes
 from zbroker.errors import InvalidApp
+from zbroker.formats.values import repaired_json
 from zbroker.streams.pydantic_types import adapter, is_field_type, is_model, is_secret, needs_pydantic
 
 TEXT_TYPES = (IPv4Address, IPv6Address, IPv4Network, IPv6Network, PurePath, Fraction, complex, ZoneInfo)
@@ -130,7 +131,7 @@ def decoder(value_type: Any, deserializer: Deserializer) -> Callable[[bytes], An
     if deserializer is None or value_type in (bytes, bytes | None):
         return bytes
     if deserializer == "json" and is_model(value_type):
-        return _ignoring_mark(value_type.model_validate_json)
+        return _repairing(value_type.model_validate_json)
     if needs_pydantic(value_type):
         return _pydantic_decoder(value_type, deserializer)
     try:
@@ -152,8 +153,28 @@ def _decode_text(raw: bytes) -> str:
     return without_mark(raw).decode()
 
 
-def _ignoring_mark(decode: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
-    return lambda raw: decode(raw if raw[:1] == b"{" else without_mark(raw))
+def _repaired(raw: bytes) -> bytes:
+    """Returns a device's JSON as Python writes it. Other values stay as they are, so that errors describe them."""
+    raw = without_mark(raw)
+    try:
+        text = repaired_json(raw)
+        json.loads(text)
+    except (ValueError, RecursionError):
+        return raw
+    return text.encode()
+
+
+def _repairing(strict: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
+    def decode(raw: bytes) -> Any:
+        try:
+            return strict(raw)
+        except ValueError:
+            repaired = _repaired(raw)
+            if repaired == raw.strip():
+                raise
+        return strict(repaired)
+
+    return decode
 
 
 def _pydantic_decoder(value_type: Any, deserializer: str) -> Callable[[bytes], Any]:
@@ -167,20 +188,20 @@ def _pydantic_decoder(value_type: Any, deserializer: str) -> Callable[[bytes], A
         ) from None
     if deserializer == "msgpack":
         return lambda raw: checker.validate_python(msgspec.msgpack.decode(raw))
-    return _ignoring_mark(checker.validate_json)
+    return _repairing(checker.validate_json)
 
 
 def _json_decoder(value_type: Any) -> Callable[[bytes], Any]:
-    """Also takes NaN and Infinity, which are no JSON, and which Python's `json.dumps` writes all the same."""
+    """Returns a decoder that also takes JSON as devices print it, with NaN and infinity."""
     hook = partial(_from_plain, True)
     strict = msgspec.json.Decoder(value_type, dec_hook=hook).decode
 
     def decode(raw: bytes) -> Any:
         try:
             return strict(raw)
-        except msgspec.DecodeError as error:
-            if (unmarked := without_mark(raw)) is not raw:
-                return decode(unmarked)
+        except (msgspec.DecodeError, UnicodeError) as error:
+            if (repaired := _repaired(raw)) != raw:
+                return decode(repaired)
             if b"NaN" not in raw and b"Infinity" not in raw:
                 raise
             try:

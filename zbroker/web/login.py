@@ -11,7 +11,7 @@ from typing import Any
 from zbroker.client.admin import operations
 from zbroker.client.aio.producer import AsyncProducer
 from zbroker.errors import Forbidden, UnknownTopic, ZBrokerError, clone_error
-from zbroker.protocol.messages import MetadataReply, Topic
+from zbroker.protocol.messages import MetadataReply, Topic, TopicSchema
 from zbroker.security.keys import KeyFile
 from zbroker.serving.reading import TAIL_PARTITIONS_MAX
 from zbroker.web.partitions import LastValues, PartitionReader, WebClient
@@ -132,6 +132,12 @@ class Login:
         """
         if self._has_check_failed:
             await self.refresh()
+
+    async def schema_of(self, name: str) -> TopicSchema | None:
+        """Returns a topic's schema as of this call, or None if the user sees no such topic. Raises `ZBrokerError`."""
+        await self.refresh()
+        topic = self.topics.get(name)
+        return None if topic is None else topic.schema
 
     async def check_exists(self, name: str) -> None:
         """Raises `UnknownTopic` or `Forbidden` unless the user sees a topic that is to be written."""

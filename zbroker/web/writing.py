@@ -5,6 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+import msgspec
+
 from zbroker.client.aio.producer import AsyncDelivery
 from zbroker.client.records import RecordMetadata
 from zbroker.errors import (
@@ -17,8 +19,10 @@ from zbroker.errors import (
     Overloaded,
     ZBrokerError,
 )
-from zbroker.formats.record_format import InputRecord
+from zbroker.formats.record_format import BOM, InputRecord
 from zbroker.formats.text_input import JsonReader
+from zbroker.formats.values import UNREADABLE
+from zbroker.protocol.messages import TopicSchema
 from zbroker.serving.reading import aside
 from zbroker.web import misfits
 from zbroker.web.bodies import BODY_BYTES_MAX
@@ -99,9 +103,11 @@ def _noted(login: Login, error: ZBrokerError) -> ZBrokerError:
     return error
 
 
-async def parse_records(body: bytes) -> list[InputRecord | ZBrokerError]:
-    """Returns the records of JSON Lines or of a JSON list, with an error in place of each that is malformed."""
-    reader = JsonReader(BODY_BYTES_MAX)
+async def parse_records(body: bytes, schema: TopicSchema | None = None) -> list[InputRecord | ZBrokerError]:
+    """Returns the records of JSON Lines, a JSON list or a page, with an error in place of each that is malformed."""
+    if b'"records"' in body:
+        body = await aside(partial(_without_page, body))
+    reader = JsonReader(BODY_BYTES_MAX, schema)
     records: list[InputRecord | ZBrokerError] = []
 
     def parse(chunk: bytes) -> None:
@@ -119,6 +125,21 @@ async def parse_records(body: bytes) -> list[InputRecord | ZBrokerError]:
         await aside(partial(parse, body[at : at + PARSED_BYTES]))
     await aside(partial(parse, b""))
     return records
+
+
+class _Page(msgspec.Struct, forbid_unknown_fields=True):
+    records: msgspec.Raw
+    gaps: msgspec.Raw = msgspec.Raw()
+    next: str = ""
+    more: bool = False
+
+
+def _without_page(body: bytes) -> bytes:
+    """Returns the list of records if a body is a page, and else the body."""
+    try:
+        return bytes(msgspec.json.decode(body.removeprefix(BOM), type=_Page).records)
+    except UNREADABLE:
+        return body
 
 
 def _reworded(problem: str) -> str:

@@ -17,6 +17,8 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from zbroker.formats.record_json import NAME_MAX, VALUE, fields_of, flatten, rename_reserved
+from zbroker.formats.record_table import SchemaOf
+from zbroker.formats.values import depends_on_schema
 
 if TYPE_CHECKING:
     from zbroker import Record
@@ -42,6 +44,7 @@ _SCHEMA_KINDS: dict[ColumnType, Kind] = {"boolean": "boolean", "integer": "integ
 """The others are text."""
 _HOLDS = {"boolean": "true and false", "integer": "whole numbers of 64 bits"}
 _LEAP_SECOND = re.compile(r"(?<=T[0-9]{2}:[0-9]{2}:)60")
+_WORD = re.compile(rb"(\s*[-+]?[a-z]+\s*)\0*")
 _FRACTION = re.compile(r"[.,]([0-9]+)")
 
 
@@ -116,6 +119,7 @@ class Columns:
         flattens: whether the fields of nested objects get columns of their own.
         key: the fields that identify a row, for `--upsert`.
         types_of: returns the types that a topic's schema has for its fields. It is asked only for a new column.
+        schema_of: returns a topic's schema, which says how its values are encoded.
 
     Attributes:
         missing: the bridge's own columns that the table lacks.
@@ -131,12 +135,14 @@ class Columns:
         flattens: bool = False,
         key: Sequence[str] = (),
         types_of: Callable[[str], Mapping[str, ColumnType]] = lambda _topic: {},
+        schema_of: SchemaOf = lambda _topic: None,
     ) -> None:
         self._rules = rules
         self._warn = warn
         self._flattens = flattens
         self._key = key
         self._types_of = types_of
+        self._schema_of = schema_of
         self._columns = dict(known)
         self._by_folded_name = {fold(name): name for name in known if rules.ignores_case or name == fold(name)}
         own = OWN_COLUMNS.copy()
@@ -187,7 +193,9 @@ class Columns:
         return row._replace(null_columns=[name for name in nulls if name in self._columns])
 
     def _fields_of(self, record: Record) -> dict[str, Any]:
-        fields = rename_reserved(fields_of(record.value), self._reserved)
+        value = record.value
+        schema = self._schema_of(record.topic) if value and depends_on_schema(value) else None
+        fields = rename_reserved(fields_of(value, schema), self._reserved)
         if self._flattens:
             return dict(flatten(fields, name_max=min(self._rules.name_max, NAME_MAX)))
         return fields
@@ -247,6 +255,8 @@ class Columns:
         is_exact = found is int and kind == "number" and (self._rules.has_long_numbers or value in INT64)
         if not is_exact and not (found is str and column.parses_text):
             cell = _convert(field, value, kind)
+            if kind == "text" and field == VALUE and (word := _WORD.fullmatch(record.value)) and found is float:
+                cell = word[1].decode()  # a text column keeps the difference between `ovf` and `nan`
         if column.decimals is not None and not _has_at_most(column.decimals, cell):
             self._warn(record, field, f"is {cell}, which its column rounds to {column.decimals} decimals")
         elif column.is_single and not _survives_as_single(cell):

@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from zbroker import Producer
     from zbroker.client.producer.delivery import Delivery, DeliveryGroup
     from zbroker.formats.record_format import InputRecord, RecordSplitter
+    from zbroker.protocol.messages import TopicSchema
 
 READ_SIZE = 1 << 20
 
@@ -245,7 +246,10 @@ def produce(
     if as_json:
         longest = limit * JSON_OVERHEAD_MAX + (64 << 10)
         _run(
-            producer, sender, lambda show: _send_json(sys.stdin.buffer, sender, longest, _count_progress(show)), timeout
+            producer,
+            sender,
+            lambda show: _send_json(sys.stdin.buffer, sender, longest, _count_progress(show), described.schema),
+            timeout,
         )
         return
     # A record that the splitter cuts must still be too large without its separator.
@@ -409,11 +413,13 @@ def _send_keyed(separator: bytes, sender: RecordSender, number: int, records: li
         start, sent = at + 1, end
 
 
-def _send_json(source: BinaryIO, sender: RecordSender, longest: int, advance: Advance) -> None:
+def _send_json(
+    source: BinaryIO, sender: RecordSender, longest: int, advance: Advance, schema: TopicSchema | None = None
+) -> None:
     """Sends the whole input of `--json`. `longest` is the most bytes of a record's JSON."""
     from zbroker.formats.text_input import JsonReader
 
-    reader = JsonReader(longest)
+    reader = JsonReader(longest, schema)
     read: Callable[[int], bytes] = getattr(source, "read1", source.read)
     number = 0
     for chunk in chain(iter(partial(read, JSON_READ_SIZE), b""), [b""]):

@@ -1,0 +1,103 @@
+"""A value in the JSON of a page, and its way back when that page is posted. Pure.
+
+`value` has the content. Where a JSON parser would lose what was stored, `value_text` or `value_base64` is beside it.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from itertools import accumulate
+
+import msgspec
+
+from zbroker.formats import values
+from zbroker.formats.values import MESSAGEPACK_MAPS, UNREADABLE
+from zbroker.protocol.messages import TopicSchema
+
+DEPTH_MAX = 200
+"""Levels of a value. Parsers that are to read it have limits too."""
+CONVERTED_BYTES_MAX = 1 << 20
+"""Of a value that has to be decoded to become JSON. Every few bytes can become an object."""
+
+_STRING = re.compile(rb'"(?:[^"\\]++|\\.?)*+"?', re.DOTALL)
+_NO_BRACKETS = bytes(set(range(256)) - set(b"{}[]"))
+_SURVIVES_PARSING = re.compile(rb"true|false|(?=.{1,15}\Z)(?!-0\Z|-?0\.0000)-?[0-9]+(?:\.[0-9]*[1-9])?")
+"""What a program with only doubles prints as it was written."""
+_LIKE_BASE64 = re.compile(rb'"[Bb][Aa][Ss][Ee]6')
+_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+def show(value: bytes, schema: TopicSchema | None) -> tuple[bytes | None, bool]:
+    """Returns a value's content as one line of standard JSON or None, and whether the stored bytes must go with it.
+
+    >>> [show(value, None) for value in (b"1.1", b"1.10", b"[nan]", b"on")]
+    [(b'1.1', False), (b'1.10', True), (b'[null]', True), (None, False)]
+    """
+    text = None if schema is not None and values.is_messagepack(value, schema) else _compacted(value)
+    is_standard = text is not None
+    text = text or _converted(value, schema)
+    if text is None or is_deeper(text, DEPTH_MAX):  # the reader's parser would fail on the whole page
+        return None, False
+    if text[:1] == b"{":
+        # Readers take `value_base64` to mean that there is no object.
+        is_repaired_text = not is_standard and value[:1] not in MESSAGEPACK_MAPS and _is_utf8(value)
+        return text, is_repaired_text or looks_like_bytes(text)
+    survives = is_standard and (text[:1] == b"[" or _SURVIVES_PARSING.fullmatch(value))
+    return text, not survives
+
+
+def is_shown_as(stored: bytes, content: bytes, schema: TopicSchema | None) -> bool:
+    """Returns whether a topic's page shows a value as some JSON, apart from the digits that a browser loses."""
+    text, _ = show(stored, schema)
+    return text is not None and json.loads(text, parse_int=float) == json.loads(content, parse_int=float)
+
+
+def looks_like_bytes(text: bytes) -> bool:
+    """Returns whether a JSON object may be meant as `{"base64": …}`, perhaps misspelt."""
+    if not _LIKE_BASE64.search(text):
+        return False
+    return any(name.lower().startswith("base6") for name in _decode_fields(text))
+
+
+def _compacted(value: bytes) -> bytes | None:
+    try:
+        value.decode()  # msgspec does not look at the text of strings that it only copies
+        return msgspec.json.format(value, indent=-1)
+    except UNREADABLE:
+        return None
+
+
+def _converted(value: bytes, schema: TopicSchema | None) -> bytes | None:
+    text = values.json_of(value, schema) if len(value) <= CONVERTED_BYTES_MAX else None
+    if text is None:
+        return None
+    if text.startswith('"') and not _is_utf8(value) and not values.is_messagepack(value, schema):
+        return None
+    standard = values.standard_json(text)
+    return None if standard == b"null" else _compacted(standard)  # a failed reading is no tombstone
+
+
+def _is_utf8(value: bytes) -> bool:
+    try:
+        value.decode()
+    except UnicodeDecodeError:
+        return False
+    return True
+
+
+def json_brackets(text: bytes) -> bytes:
+    """The brackets of JSON that are outside its strings.
+
+    >>> json_brackets(b'{"a}": [1]')
+    b'{[]'
+    """
+    return _STRING.sub(b"", text).translate(None, _NO_BRACKETS)
+
+
+def is_deeper(text: bytes, levels: int) -> bool:
+    """Returns whether JSON is nested more than so many levels deep."""
+    if text.count(b"[") + text.count(b"{") <= levels:
+        return False
+    steps = (1 if bracket in b"{[" else -1 for bracket in json_brackets(text))
+    return any(depth > levels for depth in accumulate(steps))

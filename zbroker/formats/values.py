@@ -1,0 +1,221 @@
+"""What the bytes of a value mean. Pure.
+
+The first row that applies decides:
+
+| the value | its meaning |
+|---|---|
+| MessagePack, in a topic whose schema has that encoding | its content |
+| a map in MessagePack | that map |
+| JSON, also as devices print it: see `repaired_json` | its content |
+| anything else | none; readers deliver the bytes as text |
+
+So records from before a schema keep their meaning. Only a single digit is both JSON and MessagePack.
+
+A reader may try a fast decoder of standard JSON first, unless `is_messagepack` holds. It never holds for a JSON object.
+"""
+
+from __future__ import annotations
+
+import codecs
+import json
+import re
+from datetime import datetime
+from typing import Any
+
+import msgspec
+
+from zbroker.protocol.messages import TopicSchema
+from zbroker.schemas.fields import allows_integer
+
+MESSAGEPACK_MAPS = frozenset(bytes([first]) for first in (*range(0x80, 0x90), 0xDE, 0xDF))
+"""The first byte of a map. No JSON begins with these bytes."""
+UNREADABLE = (ValueError, TypeError, OverflowError, RecursionError, msgspec.DecodeError)
+"""What decoders raise for bad data."""
+STANDARD_DECODER = json.JSONDecoder()
+
+_PADDING = " \t\r\n\0"
+_ESCAPE_OR_BYTE = re.compile(
+    r"\\\\|\\ud[89ab]..\\ud[c-f]..|(?P<half>\\ud[89a-f]..)|(?P<byte>[\udc80-\udcff])", re.IGNORECASE
+)
+_JSON_START = re.compile(rb'\s*+[-+0-9{\["tfnNiIo\0\xef\xfe\xff]')
+_STRING_OR_NOT_FINITE = re.compile(
+    r'"(?:[^"\\]++|\\.?)*+"?|(?P<sign>[-+]?)(?P<word>nan(?:\(ind\))?|inf(?:inity)?|ovf)',
+    re.IGNORECASE | re.DOTALL | re.ASCII,
+)
+_BINARY_INTEGER = re.compile(rb"[^\0]\0+|(?=.{4}\Z|.{8}\Z)[-0-9\s]+\0\0+", re.DOTALL)
+_decode_json = msgspec.json.Decoder().decode
+_decode_msgpack = msgspec.msgpack.Decoder().decode
+_skip_msgpack = msgspec.msgpack.Decoder(msgspec.Raw).decode
+
+
+def escaped_text(data: bytes) -> str:
+    r"""Returns bytes as text, with `\xNN` for those that are not UTF-8."""
+    return data.decode("utf-8", "backslashreplace")
+
+
+def depends_on_schema(value: bytes) -> bool:
+    """Returns whether a schema can change a value's meaning. In MessagePack, an ASCII byte is a whole value."""
+    return len(value) == 1 or value >= b"\x80"
+
+
+def is_messagepack(value: bytes, schema: TopicSchema | None) -> bool:
+    """Returns whether a topic's schema says that a value is MessagePack, and the value is."""
+    if schema is None or schema.encoding != "msgpack" or not depends_on_schema(value):
+        return False
+    if value < b"\x80":  # or it is a character from before the schema
+        return allows_integer(schema)
+    try:
+        _skip_msgpack(value)
+    except UNREADABLE:
+        return False
+    return True
+
+
+def decode(value: bytes, schema: TopicSchema | None = None) -> Any:
+    r"""Returns a value's content in JSON's types. All its text can be encoded as UTF-8.
+
+    >>> decode(b"5"), decode(b"5", TopicSchema("{}", "msgpack")), decode(b"[-inf, ovf]\0")
+    (5, 53, [-inf, nan])
+
+    Raises:
+        ValueError: the value has no meaning, or JSON's types would lose a part of it.
+    """
+    is_declared = schema is not None and is_messagepack(value, schema)
+    if not is_declared:
+        try:
+            return _decode_json(value)
+        except UNREADABLE:
+            pass
+    found = decode_leniently(value, schema=schema)
+    if not is_declared:
+        if value[:1] not in MESSAGEPACK_MAPS:
+            return found
+        if not found or not all(type(name) is str for name in found):
+            raise ValueError("other binary data can look like such a map")
+    try:
+        return _with_json_types(found)
+    except RecursionError:
+        raise ValueError("the value is nested too deeply") from None
+
+
+def decode_leniently(
+    value: bytes, json_decoder: json.JSONDecoder = STANDARD_DECODER, schema: TopicSchema | None = None
+) -> Any:
+    """Returns a value's content, which may have MessagePack's own types. Raises `ValueError` if it has no meaning."""
+    try:
+        if _is_packed(value, schema):
+            _skip_msgpack(value)  # no array is made as long as it only claims to be
+            return _decode_msgpack(value)
+        return json_decoder.decode(repaired_json(value))
+    except UNREADABLE:
+        raise ValueError("expected JSON or MessagePack") from None
+
+
+def json_of(value: bytes, schema: TopicSchema | None = None) -> str | None:
+    """Returns a value's content as JSON with `NaN` and `Infinity`, or None. Numbers keep their digits."""
+    try:
+        if _is_packed(value, schema):
+            return json.dumps(decode(value, schema), ensure_ascii=False, separators=(",", ":"))
+        text = repaired_json(value)
+        STANDARD_DECODER.decode(text)
+    except UNREADABLE:
+        return None
+    return text
+
+
+def plain_text(value: bytes, schema: TopicSchema | None = None) -> str:
+    r"""Returns a value for a text column: its own text, or its JSON if that text would hide the content.
+
+    >>> [plain_text(value) for value in (b"1.10\n", b"1.10\0", b"on\0")]
+    ['1.10\n', '1.10', 'on\x00']
+    """
+    if value[-1:] == b"\0" or value[:3] == codecs.BOM_UTF8 or (schema is not None and is_messagepack(value, schema)):
+        return json_of(value, schema) or escaped_text(value)
+    return value.decode("utf-8", "backslashreplace")
+
+
+def encode(text: bytes, schema: TopicSchema | None) -> bytes:
+    """Returns standard JSON in a topic's encoding. Raises `ValueError` if that encoding cannot hold it."""
+    if schema is None or schema.encoding == "json":
+        return msgspec.json.format(text, indent=-1)
+    try:
+        return msgspec.msgpack.encode(_decode_json(text))
+    except UNREADABLE as error:
+        raise ValueError(f"value: the topic's schema asks for MessagePack, which cannot hold it: {error}") from None
+
+
+def _is_packed(value: bytes, schema: TopicSchema | None) -> bool:
+    return value[:1] in MESSAGEPACK_MAPS or is_messagepack(value, schema)
+
+
+def _with_json_types(value: Any) -> Any:
+    """Converts what MessagePack has and JSON lacks. Raises `ValueError` if that would lose something."""
+    if isinstance(value, dict):
+        converted = {str(_with_json_types(name)): _with_json_types(inner) for name, inner in value.items()}
+        if len(converted) < len(value):
+            raise ValueError("two keys have the same text")
+        return converted
+    if isinstance(value, list):
+        return [_with_json_types(inner) for inner in value]
+    if isinstance(value, bytes):
+        return escaped_text(value)
+    if isinstance(value, datetime):
+        return value.isoformat()
+    if isinstance(value, msgspec.msgpack.Ext):
+        raise ValueError("an extension type has no JSON")
+    return value
+
+
+# JSON as devices print it -------------------------------------------------------------------------
+
+
+def repaired_json(value: bytes) -> str:
+    r"""Returns a device's JSON as Python's `json` reads it. The result is not checked.
+
+    A byte order mark and trailing NULs are dropped, and what is no character becomes a visible escape. C's `nan` and
+    `inf` get Python's spelling. Arduino's `ovf` becomes NaN, since it stands for a large number of either sign.
+
+    >>> print(repaired_json(b'{"nan": -nan, "unit": "\xb0C"}\r\n\0'))
+    {"nan": NaN, "unit": "\\xb0C"}
+
+    Raises:
+        ValueError: the value is clearly no JSON.
+    """
+    if not _JSON_START.match(value) or _BINARY_INTEGER.fullmatch(value):
+        raise ValueError("expected JSON")
+    encoding = json.detect_encoding(value)
+    is_utf8 = encoding.startswith("utf-8")
+    text = value.decode(encoding, "surrogateescape" if is_utf8 else "strict")
+    text = text.rstrip(_PADDING).lstrip(" \t\r\n")
+    if not is_utf8 and not text.startswith("{"):
+        raise ValueError("a binary integer can look like a digit in UTF-16")
+    if not text.startswith(("{", "[", '"')) and not (text.isascii() and text.islower()):
+        return text  # by itself, `INF` or `Nan` is more likely a word
+    text = _ESCAPE_OR_BYTE.sub(_make_visible, text)
+    lowered = text.lower()
+    if "nan" in lowered or "inf" in lowered or "ovf" in lowered:
+        return _STRING_OR_NOT_FINITE.sub(_respelled, text)
+    return text
+
+
+def standard_json(text: str) -> bytes:
+    """Returns JSON with null in place of NaN and infinity."""
+    if "NaN" in text or "Infinity" in text:
+        text = _STRING_OR_NOT_FINITE.sub(lambda found: "null" if found["word"] else found[0], text)
+    return text.encode()
+
+
+def _respelled(found: re.Match[str]) -> str:
+    if not found["word"]:
+        return found[0]
+    if found["word"].lower().startswith("inf"):
+        return found["sign"].strip("+") + "Infinity"
+    return "NaN"
+
+
+def _make_visible(found: re.Match[str]) -> str:
+    if found["half"]:  # of a surrogate pair
+        return "\\" + found["half"]
+    if found["byte"]:
+        return "\\" + escaped_text(found["byte"].encode(errors="surrogateescape"))
+    return found[0]
