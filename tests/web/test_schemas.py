@@ -56,11 +56,12 @@ def test_requests_that_share_a_batch_get_their_own_outcomes(caller, admin, topic
     assert sorted(value["celsius"] for value in caller.values(topic)) == list(range(0, 60, 2))
 
 
-def test_a_topic_in_messagepack_takes_bytes_and_no_json(caller, admin, topic):
+def test_a_topic_in_messagepack_takes_bytes_and_encodes_objects(caller, admin, topic):
     admin.set_schema(topic, OVEN, encoding="msgpack")
     packed = msgpack.packb({"celsius": 1})
     records = [{"value": {"celsius": 1}}, {"value": {"base64": base64.b64encode(packed).decode()}}]
     answer = caller.ask("POST", f"/topics/{topic}/records", json.dumps(records))
-    assert "not MessagePack" in answer.json["outcomes"][0]["error"]["cause"]
+    assert answer.status == 200
+    assert "not MessagePack" in caller.ask("POST", f"/topics/{topic}", b'{"celsius": 1}').json["cause"]
     caller.post(topic, packed)
-    assert caller.values(topic) == [{"celsius": 1}] * 2
+    assert caller.values(topic) == [{"celsius": 1}] * 3

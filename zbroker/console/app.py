@@ -250,10 +250,11 @@ class Console:
         visit, at = self._visit(request), _parameters(request, RecordAddress)
         async with self._clients.open(visit.key) as client:
             record = await reading.read_one(client, at.name, at.partition, parse_number(at.offset, "offset"))
+            topic = await client.find(at.name)
         if at.download:
             name = f"{record.topic}-{record.partition}-{record.offset}-{at.download}.bin"
             return Response(record.key if at.download == "key" else record.value, headers=_attachment(name))
-        return _json(await aside(partial(forms.detail_of, record, whole=at.whole)))
+        return _json(await aside(partial(forms.detail_of, record, topic.schema, whole=at.whole)))
 
     async def _export(self, request: Request) -> Response:
         visit, query = self._visit(request), _parameters(request, Query)

@@ -18,7 +18,8 @@ import msgspec
 from zbroker.client.records import Record
 from zbroker.errors import InvalidRequest
 from zbroker.formats import fields
-from zbroker.formats.record_json import decode_leniently
+from zbroker.formats.values import decode_leniently, is_messagepack, json_of
+from zbroker.protocol.messages import TopicSchema
 
 PREVIEW_BYTES = 4 << 10
 KEY_PREVIEW_BYTES = 256
@@ -82,9 +83,10 @@ class Row(msgspec.Struct, frozen=True):
     cells: list[Cell]
 
 
-def row_of(record: Record) -> Row:
+def row_of(record: Record, schema: TopicSchema | None = None) -> Row:
     """A record with the beginning of its key and value."""
-    key, value = preview(record.key, KEY_PREVIEW_BYTES), preview(record.value, PREVIEW_BYTES)
+    key = preview(record.key, KEY_PREVIEW_BYTES)
+    value = preview(record.value, PREVIEW_BYTES, schema)
     return Row(
         record.partition, record.offset, record.timestamp, key, value, len(record.headers), cells_of(record.value)
     )
@@ -129,7 +131,7 @@ def _as_json(value: Any, limit: int) -> str:
     return f"{{{text}}}" if isinstance(value, dict) else f"[{text}]"
 
 
-def preview(data: bytes | None, limit: int) -> Shown | None:
+def preview(data: bytes | None, limit: int, schema: TopicSchema | None = None) -> Shown | None:
     r"""The beginning of some bytes, in the likeliest form.
 
     >>> [preview(data, 20).text for data in (b"17.50", b"\x81\xa1a\x01", b"\x00\xff")]
@@ -139,26 +141,32 @@ def preview(data: bytes | None, limit: int) -> Shown | None:
         return None
     size = len(data)
     text = _attempt(lambda: codecs.getincrementaldecoder("utf-8")().decode(data[:limit], size <= limit))
-    if text is not None and not _BINARY.search(text):
+    is_packed = is_messagepack(data, schema)
+    if text is not None and not is_packed and not _is_binary(text, data):
         return Shown("text", visible(text), size, size > limit)
-    if 1 < size <= INDENT_BYTES_MAX and (text := _attempt(lambda: _from_msgpack(data, limit))):
+    if (is_packed or size > 1) and size <= INDENT_BYTES_MAX and (text := _attempt(lambda: _from_msgpack(data, limit))):
         return Shown("MessagePack", visible(text[:limit]), size, len(text) > limit)
     return Shown("hex", data[: limit // 3].hex(" "), size, size > limit // 3)
 
 
-def detail_of(record: Record, *, whole: bool) -> dict[str, Any]:
+def _is_binary(text: str, data: bytes) -> bool:
+    """Returns whether the beginning of some bytes has control characters, other than the NUL behind a device's JSON."""
+    return bool(_BINARY.search(text)) and (len(data) > PREVIEW_BYTES or json_of(data) is None)
+
+
+def detail_of(record: Record, schema: TopicSchema | None = None, *, whole: bool) -> dict[str, Any]:
     """One record with all forms of its key and value."""
     limit = WHOLE_CHARACTERS if whole else PREVIEW_BYTES
     headers = record.headers[:HEADERS_MAX]
     return {
-        "row": row_of(record),
+        "row": row_of(record, schema),
         "key": all_forms(record.key, limit),
-        "value": all_forms(record.value, limit),
+        "value": all_forms(record.value, limit, schema),
         "headers": [(visible(name[:KEY_PREVIEW_BYTES]), preview(value, PREVIEW_BYTES)) for name, value in headers],
     }
 
 
-def all_forms(data: bytes | None, limit: int) -> list[Shown] | None:
+def all_forms(data: bytes | None, limit: int, schema: TopicSchema | None = None) -> list[Shown] | None:
     """Every form that some bytes have, the likeliest first, each up to `limit` characters."""
     if data is None:
         return None
@@ -169,6 +177,8 @@ def all_forms(data: bytes | None, limit: int) -> list[Shown] | None:
         "MessagePack": _attempt(lambda: _from_msgpack(data, limit, may_indent=is_small)),
         "hex": _hex_dump(data[: limit // 4]),
     }
+    if is_messagepack(data, schema):
+        texts = {form: texts[form] for form in ("MessagePack", "hex")}
     return [
         Shown(form, visible(text[:limit]), len(data), len(text) > limit)
         for form, text in texts.items()

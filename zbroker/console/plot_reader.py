@@ -59,7 +59,7 @@ class PlotReader:
             sample: list[Record] = []
             for number, one in filled[:FETCHES_MAX]:
                 sample += await self._sample(number, one.log_start_offset, one.offset)
-            choices = await aside(partial(choices_in, sample))
+            choices = await aside(partial(choices_in, sample, self._topic.schema))
             now = _now()
             chosen = with_defaults(wanted, choices, max((one.timestamp for one in sample), default=int(now)), now)
             await self._emit("choices", {"choices": choices, "chosen": chosen})
@@ -110,7 +110,7 @@ class PlotReader:
         def take() -> tuple[int, int, str]:
             chunk = fetched.decode()
             plot.move_to(_now())
-            plot.add(self._query.matching(chunk.records))
+            plot.add(self._query.matching(chunk.records, self._topic.schema), self._topic.schema)
             return chunk.next_offset, chunk.high_watermark, chunk.problem
 
         following, self._ends[number], problem = await aside(take)

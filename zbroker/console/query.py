@@ -13,6 +13,7 @@ from zbroker.console.forms import to_bytes, visible
 from zbroker.errors import InvalidRequest, UnknownPartition
 from zbroker.formats.fields import MISSING, FieldReader, flatten, look_up
 from zbroker.formats.filters import parse_filter
+from zbroker.protocol.messages import TopicSchema
 from zbroker.serving.parameters import parse_number
 
 POSITIONS_MAX = 4096
@@ -70,7 +71,7 @@ class Query(msgspec.Struct, frozen=True):
             raise UnknownPartition(f"the topic has partitions 0 to {count - 1}, not {number}")
         return [number]
 
-    def matching(self, records: list[Record]) -> list[Record]:
+    def matching(self, records: list[Record], schema: TopicSchema | None = None) -> list[Record]:
         """Those records that pass the filter."""
         if (key := self._key()) is not None:
             records = [record for record in records if record.key == key]
@@ -79,12 +80,12 @@ class Query(msgspec.Struct, frozen=True):
         if self.where.strip():
             test, names = parse_filter(self.where)
             read = FieldReader(names).read
-            records = [record for record in records if test(read(record.value) if names else {}, record.key)]
+            records = [record for record in records if test(read(record.value, schema) if names else {}, record.key)]
         return records
 
-    def misspelt(self, sample: list[Record]) -> str:
+    def misspelt(self, sample: list[Record], schema: TopicSchema | None = None) -> str:
         """A sentence about a field of the filter that none of some records has, or nothing."""
-        found = [FieldReader(self.field_names).read(record.value) for record in sample]
+        found = [FieldReader(self.field_names).read(record.value, schema) for record in sample]
         for name in self.field_names if sample else ():
             if all(look_up(one, name) is MISSING for one in found):
                 names = [*dict.fromkeys(other[:60] for one in found for other, _ in islice(flatten(one), 12))][:12]

@@ -57,7 +57,7 @@ async def read_page(client: ConsoleClient, topic: Topic, query: Query, scans: li
 
     def take(scan: Scan, fetched: Fetched) -> str:
         chunk = fetched.decode()
-        scan.on_chunk(chunk, query.matching(chunk.records))
+        scan.on_chunk(chunk, query.matching(chunk.records, topic.schema), topic.schema)
         sample.extend(one for one in chunk.records[-SAMPLE_RECORDS:] if len(one.value or b"") <= SAMPLE_BYTES)
         return chunk.problem
 
@@ -73,7 +73,7 @@ async def read_page(client: ConsoleClient, topic: Topic, query: Query, scans: li
         unfinished.sort(key=lambda scan: abs(scan.position - scan.origin))
         await together(map(advance, unfinished[:FETCHES_MAX]))
         search.merge()
-    if not any(scan.rows for scan in scans) and (hint := await aside(partial(query.misspelt, [*sample]))):
+    if not any(scan.rows for scan in scans) and (hint := await aside(partial(query.misspelt, [*sample], topic.schema))):
         await emit("note", hint)
     if held := next((one for one in scans if one.is_held_back and one.end in (one.origin, one.position)), None):
         await emit("note", f"newer records wait for {open_transaction(topic.name, held.partition, held.end)}")
@@ -139,7 +139,8 @@ class TailReader:
         may_skip = is_first and not query.filters and chunk.records and chunk.next_offset < chunk.high_watermark
         is_skipped = may_skip and tail.skip_to_end(number, chunk.high_watermark)
         if is_new := not is_skipped and chunk.next_offset > tail.positions[number]:
-            tail.on_chunk(number, chunk, query.matching(chunk.records))
+            schema = self._topic.schema
+            tail.on_chunk(number, chunk, query.matching(chunk.records, schema), schema)
         return chunk.problem, chunk.high_watermark, is_new
 
 
@@ -165,7 +166,8 @@ async def export(client: ConsoleClient, query: Query) -> AsyncIterator[bytes]:
         chunk = fetched.decode()
         if chunk.problem:
             raise DataDamaged(chunk.problem)
-        wanted = [record_to_json(record) for record in query.matching(chunk.records) if record.offset < end]
+        matches = query.matching(chunk.records, topic.schema)
+        wanted = [record_to_json(record) for record in matches if record.offset < end]
         return encode(wanted), chunk.next_offset
 
     for scan in await open_scans(client, topic, query, query.partitions(len(topic.partitions))):

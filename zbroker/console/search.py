@@ -11,11 +11,13 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
+from functools import partial
 from itertools import islice
 from typing import Any
 
 from zbroker.client.records import Record
 from zbroker.console.forms import Row, row_of
+from zbroker.protocol.messages import TopicSchema
 from zbroker.serving.chunk import Chunk
 
 ROWS_MAX = 200
@@ -48,7 +50,7 @@ class Scan:
             return 0
         return self.position - self.start if self._backward else self.end - self.position
 
-    def on_chunk(self, chunk: Chunk, matches: list[Record]) -> None:
+    def on_chunk(self, chunk: Chunk, matches: list[Record], schema: TopicSchema | None = None) -> None:
         """Takes the fetch from `offset` on."""
         limit = self.position if self._backward else self.end
         matches = [record for record in matches if record.offset < limit]
@@ -56,10 +58,10 @@ class Scan:
         self.fetch_bytes = min(FETCH_BYTES_MAX, self.fetch_bytes * 2)
         # One match more than a page has shows where the page ends.
         if not self._backward:
-            self.rows += map(row_of, matches[: ROWS_MAX + 1])
+            self.rows += map(partial(row_of, schema=schema), matches[: ROWS_MAX + 1])
             self.position = self.offset
             return
-        self._window = [*self._window, *map(row_of, matches[-ROWS_MAX - 1 :])][-ROWS_MAX - 1 :]
+        self._window = [*self._window, *map(partial(row_of, schema=schema), matches[-ROWS_MAX - 1 :])][-ROWS_MAX - 1 :]
         self._window_bytes += chunk.size
         if self.offset == limit:
             self.rows += reversed(self._window)

@@ -6,12 +6,14 @@ A page gets about `ROWS_MAX` rows a second at most. Of a burst it gets the newes
 from __future__ import annotations
 
 import heapq
+from functools import partial
 from typing import NamedTuple
 
 from zbroker.client.records import Record
 from zbroker.console.forms import Row, row_of
 from zbroker.console.query import Positions
 from zbroker.console.search import ROWS_MAX
+from zbroker.protocol.messages import TopicSchema
 from zbroker.serving.chunk import Chunk
 
 
@@ -46,13 +48,15 @@ class Tail:
         self._count += skipped
         return bool(skipped)
 
-    def on_chunk(self, partition: int, chunk: Chunk, matches: list[Record]) -> None:
+    def on_chunk(self, partition: int, chunk: Chunk, matches: list[Record], schema: TopicSchema | None = None) -> None:
         """Takes the fetch from a partition's position on."""
         self.positions[partition], self._ends[partition] = chunk.next_offset, chunk.high_watermark
         self._count += len(matches)
         # New rows go behind the older ones of their own partition, whatever their timestamps say.
         own = max((index + 1 for index, row in enumerate(self._rows) if row.partition == partition), default=0)
-        later = heapq.merge(self._rows[own:], map(row_of, matches[-ROWS_MAX:]), key=lambda row: row.timestamp)
+        later = heapq.merge(
+            self._rows[own:], map(partial(row_of, schema=schema), matches[-ROWS_MAX:]), key=lambda row: row.timestamp
+        )
         self._rows = [*self._rows[:own], *later][-ROWS_MAX:]
 
     def take(self) -> Update:

@@ -15,7 +15,6 @@ import msgspec
 
 from zbroker.client.records import Record
 from zbroker.formats.values import STANDARD_DECODER, UNREADABLE, decode, escaped_text, json_of
-from zbroker.formats.values import decode_leniently as decode_leniently
 from zbroker.protocol.messages import TopicSchema
 
 VALUE = "_value"

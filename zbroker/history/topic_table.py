@@ -170,7 +170,7 @@ class TableLoader:
             return table.layout
 
         declared = declared_types(topic.schema)
-        converter = Converter(table.layout, add_columns, declared, raw=True)
+        converter = Converter(table.layout, add_columns, declared, raw=True, schema=topic.schema)
         total = sum(len(offsets) for _, offsets, _ in ranges)
         done = 0
         with contextlib.closing(LiveFiles(self._folder)) as live:
@@ -183,7 +183,8 @@ class TableLoader:
         table.live = live.paths
         table.misfits = converter.misfits
         if self._selection.since is not None or self._selection.until is not None:
-            self._learn_newest_fields(histories, Converter(table.layout, add_columns, declared, raw=False))
+            learner = Converter(table.layout, add_columns, declared, raw=False, schema=topic.schema)
+            self._learn_newest_fields(histories, learner)
         add_columns(declared)  # so that a field without values is no error
 
     def _learn_newest_fields(self, histories: list[PartitionHistory], converter: Converter) -> None:

@@ -6,16 +6,20 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from functools import cache
 from math import inf
 from typing import Any
 
-from zbroker import Consumer, Record, TopicPartition
+from zbroker import Admin, Consumer, Record, TopicPartition
 from zbroker.errors import Diverged, MemberFenced, NotOwned, TopicChanged, ZBrokerError
+from zbroker.formats.record_table import schema_for
 from zbroker.notify.context import TICK_S, Context
+from zbroker.notify.messages import as_readable
 from zbroker.notify.problems import Observation
 from zbroker.notify.sender import Sender
 from zbroker.notify.shared_ledger import SavedSilences, ledger_topic
 from zbroker.notify.silence import KEYS_MAX, SAVE_EVERY_S, SilenceDetector
+from zbroker.protocol.messages import TopicSchema
 
 RETRY_S = 2.0
 HISTORY_RECORDS = 100_000
@@ -97,10 +101,21 @@ class AlarmReader(TopicReader):
         with consumer:
             while not self._context.stopping.is_set():
                 records = self._poll(consumer, self._forget_positions)
+                schema_of = cache(self._find_schema)
+                records = [as_readable(record, schema_for(record, schema_of)) for record in records]
                 for sender in self._senders:
                     sender.add_records(records)
                 self._count += len(records)
                 self._commit_delivered(consumer)
+
+    def _find_schema(self, topic: str) -> TopicSchema | None:
+        """Returns a topic's schema. An alarm does not wait long for it."""
+        try:
+            with Admin(self._context.settings.servers, RETRY_S, client_id="zbroker-notify") as admin:
+                return admin.describe_topic(topic).schema
+        except ZBrokerError as error:
+            self._context.warn(f"values of {topic} are shown as stored, since its schema is not known: {error}")
+            return None
 
     def _commit_delivered(self, consumer: Consumer) -> None:
         delivered = min(sender.records_delivered for sender in self._senders)

@@ -22,6 +22,7 @@ from zbroker.client.topic_patterns import is_pattern
 from zbroker.errors import Forbidden, InvalidRequest, ServersUnreachable, ShuttingDown, ZBrokerError
 from zbroker.formats.record_format import InputRecord
 from zbroker.formats.times import now_ms
+from zbroker.formats.values import depends_on_schema
 from zbroker.security.keys import KeyFile
 from zbroker.serving.reading import aside
 from zbroker.topics import check_name
@@ -231,7 +232,9 @@ class WebApp:
         login = await self._log_in(request)
         check_name(topic)
         request.parameters()
-        outcomes = await writing.write(login, topic, await writing.parse_records(await request.body.read()))
+        body = await request.body.read()
+        records = await writing.parse_records(body, await login.schema_of(topic))
+        outcomes = await writing.write(login, topic, records)
         answer = {"outcomes": list(map(writing.describe, outcomes))}
         errors = [outcome for outcome in outcomes if isinstance(outcome, ZBrokerError)]
         if not errors:
@@ -261,6 +264,8 @@ class WebApp:
         parameters = request.parameters(*CHOICES, "format")
         choices = parse_choices(parameters, "earliest", now_ms(), RECORDS_MAX)
         is_csv = _wants_csv(parameters.text("format"), request.headers.get("accept", ""))
+        if is_csv and choices.selection.as_text:
+            raise InvalidRequest("values: CSV has a column for each field; for the stored text, add format=json")
         async with login.pages:
             if is_csv and choices.limit is None:
                 page = await read_whole(login, topic, choices)
@@ -292,7 +297,7 @@ class WebApp:
 
     async def _get_key(self, name: str, key: bytes, request: _Request) -> Response:
         login = await self._log_in(request)
-        request.parameters()
+        as_text = request.parameters("values").wants_text()
         table = await login.table(check_name(name))
         record = await table.get(key)
         if record is None:
@@ -300,7 +305,9 @@ class WebApp:
         headers = {"etag": etag_of(record.offset, record.value)}
         if names(request.headers.get("if-none-match", ""), record):
             return Response(status_code=304, headers=headers)
-        return Response(await aside(partial(encode_record, record)) + b"\n", headers=headers, media_type=JSON)
+        schema = await login.schema_of(name) if depends_on_schema(record.value) else None
+        line = await aside(partial(encode_record, record, schema, as_text=as_text))
+        return Response(line + b"\n", headers=headers, media_type=JSON)
 
     async def _write_key(self, name: str, key: bytes, request: _Request) -> Response:
         login = await self._log_in(request)

@@ -85,7 +85,8 @@ class Cursor:
             span = await last_values.between(self.position.offset, self.progress.snapshot_end)
         else:
             span = await self.reader.read(self.position, size)
-        return await aside(partial(self.within_end(span).select, self._choices.selection, count_max))
+        schema = self.reader.topic.schema
+        return await aside(partial(self.within_end(span).select, self._choices.selection, schema, count_max))
 
     def within_end(self, span: Span) -> Span:
         """Returns the part of a span that lies before the cursor's end."""
@@ -177,7 +178,8 @@ class _BackwardSearch:
         self._window = min(4 * self._window, SEARCHED_MAX // 10)
 
     def _matches_in(self, span: Span) -> list[_Match]:
-        records = (entry.record for entry in filter(self._selection.matches, span.entries))
+        schema = self.cursor.reader.topic.schema
+        records = (entry.record for entry in span.entries if self._selection.matches(entry, schema))
         return [_Match(record.timestamp, record.offset, self) for record in records]
 
 

@@ -67,6 +67,15 @@ paths:
               anyOf:
                 - {type: array, maxItems: 10000, items: {$ref: "#/components/schemas/NewRecord"}}
                 - $ref: "#/components/schemas/NewRecord"
+                - description: A page as it was read
+                  type: object
+                  required: [records]
+                  additionalProperties: false
+                  properties:
+                    records: {type: array, maxItems: 10000, items: {$ref: "#/components/schemas/NewRecord"}}
+                    gaps: {description: Ignored}
+                    next: {type: string, description: Ignored}
+                    more: {type: boolean, description: Ignored}
       responses:
         "200":
           description: All records are committed
@@ -89,6 +98,7 @@ paths:
         - $ref: "#/components/parameters/last"
         - $ref: "#/components/parameters/key"
         - $ref: "#/components/parameters/filter"
+        - $ref: "#/components/parameters/values"
         - $ref: "#/components/parameters/partition"
         - name: limit
           in: query
@@ -138,6 +148,7 @@ paths:
         - $ref: "#/components/parameters/last"
         - $ref: "#/components/parameters/key"
         - $ref: "#/components/parameters/filter"
+        - $ref: "#/components/parameters/values"
         - $ref: "#/components/parameters/partition"
         - name: limit
           in: query
@@ -167,6 +178,8 @@ paths:
     get:
       operationId: getKey
       summary: A key's record
+      parameters:
+        - $ref: "#/components/parameters/values"
       responses:
         "200":
           description: The record, whose offset is the key's revision
@@ -256,6 +269,11 @@ components:
       description: Begin with the newest so many matching records, counted over all partitions
       schema: {type: integer, minimum: 1, maximum: 10000}
     key: {name: key, in: query, description: Only records with this key, schema: {type: string}}
+    values:
+      name: values
+      in: query
+      description: With `text`, `value` is the stored text, and `value_base64` has other bytes. Not for CSV.
+      schema: {type: string, enum: [json, text], default: json}
     filter:
       name: filter
       in: query
@@ -332,14 +350,18 @@ components:
         prefixItems: [{type: string}, {$ref: "#/components/schemas/Text"}]
     NewRecord:
       type: object
-      required: [value]
+      anyOf: [{required: [value]}, {required: [value_text]}, {required: [value_base64]}]
       additionalProperties: false
       properties:
         value:
-          description: An object is stored as its JSON, and null is a tombstone
+          description: A string is stored as its text, null as a tombstone, and other JSON in the topic's encoding
           anyOf:
             - $ref: "#/components/schemas/Text"
             - {type: object, propertyNames: {not: {pattern: "^[Bb][Aa][Ss][Ee]6"}}}
+            - {type: [number, boolean, array]}
+        value_text: {type: [string, "null"], description: "Stored in place of `value`, unless `value` was changed"}
+        value_base64: {type: [string, "null"], description: "Like `value_text`, for other bytes"}
+        key_base64: {type: [string, "null"], description: In place of `key`}
         key: {$ref: "#/components/schemas/Text"}
         headers:
           anyOf:
@@ -359,8 +381,9 @@ components:
         timestamp: {type: integer, description: Milliseconds since the epoch}
         key: {type: [string, "null"]}
         key_base64: {type: string, description: In place of `key` if that is not UTF-8}
-        value: {description: "JSON and maps in MessagePack as JSON, other text as a string, null for a tombstone"}
-        value_base64: {type: string, description: In place of `value` if that is none of these}
+        value: {description: "JSON and MessagePack as JSON, other text as a string, null for a tombstone"}
+        value_text: {type: string, description: "The stored text, where parsing `value` may change it, as for 1.10"}
+        value_base64: {type: string, description: In place of `value` or `value_text` for bytes that are not UTF-8}
         headers: {$ref: "#/components/schemas/Headers"}
     Place:
       type: object

@@ -53,11 +53,14 @@ class Page(NamedTuple):
     def to_csv(self) -> bytes:
         """Returns the records as `zbroker consume --csv` writes them to a file."""
         records = [entry.record for entry in self.entries]
-        names = {name for record in records for name in fields_of(record, flatten=False)}
+        schema = self.entries[0].schema if self.entries else None
+        names = {name for record in records for name in fields_of(record, schema, flatten=False)}
         if len(names) > CSV_COLUMNS_MAX:
             raise HttpError(413, f"the records have {len(names):,} fields, and CSV has at most {CSV_COLUMNS_MAX} here")
         # It gets all records at once, so every field has a column, and there is nothing to warn of.
-        writer = CsvWriter((), lambda _warning: None, with_topic=False, mark=True, terminal=False)
+        writer = CsvWriter(
+            (), lambda _warning: None, with_topic=False, mark=True, terminal=False, schema_of=lambda _topic: schema
+        )
         return writer(records) or writer.header()
 
 

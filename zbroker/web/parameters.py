@@ -20,7 +20,7 @@ RECORDS_MAX = 10_000
 """Of a page, of `last`, and of a request that writes."""
 CLOCK_SKEW_MS = 60_000
 """How far `until` may lie in the future, since the client's clock is not the server's."""
-CHOICES = ("from", "until", "last", "key", "filter", "limit", "partition")
+CHOICES = ("from", "until", "last", "key", "filter", "limit", "partition", "values")
 LAST_VALUES = "last-values"
 
 _LOST_PLUS = re.compile(r"(?<=:\d\d) (?=\d\d:?\d\d$)|(?<=\.\d{3}) (?=\d\d:?\d\d$)|(?<=\.\d{6}) (?=\d\d:?\d\d$)")
@@ -71,6 +71,13 @@ class Parameters:
             raise InvalidRequest(f"{name}: found {number}, expected {least} to {most}")
         return number
 
+    def wants_text(self) -> bool:
+        """Returns whether the parameter `values` asks for the stored text."""
+        form = self.text("values")
+        if form not in (None, "json", "text"):
+            raise InvalidRequest(f"values: found {form!r:.40}, expected json or text")
+        return form == "text"
+
     def partition(self) -> int | None:
         """Returns the parameter `partition`."""
         return self.number("partition", 0, PARTITIONS_MAX - 1)
@@ -104,7 +111,7 @@ def parse_choices(parameters: Parameters, default: Start, now_ms: int, limit_max
         last=parameters.number("last", 1, RECORDS_MAX),
         limit=parameters.number("limit", 1, limit_max),
         partition=parameters.partition(),
-        selection=Selection(parameters.data("key"), parameters.text("filter") or ""),
+        selection=Selection(parameters.data("key"), parameters.text("filter") or "", as_text=parameters.wants_text()),
     )
     start = parameters.text("from")
     if choices.last is not None:

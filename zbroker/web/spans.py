@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from bisect import bisect_left
 from itertools import islice
 from typing import Any
@@ -10,14 +9,13 @@ from typing import Any
 import msgspec
 
 from zbroker.client.records import Record
+from zbroker.formats import page_values
 from zbroker.formats.fields import FieldReader
 from zbroker.formats.filters import parse_filter
-from zbroker.formats.record_format import DEPTH_MAX, is_deeper
-from zbroker.formats.record_json import UNREADABLE, VALUE, fields_of, to_text
+from zbroker.formats.record_json import to_text
+from zbroker.protocol.messages import TopicSchema
 from zbroker.web.bookmarks import Gap, Position
 
-CONVERTED_BYTES_MAX = 1 << 20
-"""Of a value that has to be decoded to become JSON. Every few bytes can become an object."""
 ENTRY_BYTES = 200
 """What a record counts as, beside its key and value."""
 
@@ -26,8 +24,8 @@ _LINE_BREAKS = {character.encode(): b"\\u%04x" % ord(character) for character in
 """JSON needs no escapes for these characters, but clients that use `str.splitlines` would cut an event at them."""
 
 
-def encode_record(record: Record) -> bytes:
-    r"""Returns a record as one line of JSON.
+def encode_record(record: Record, schema: TopicSchema | None = None, *, as_text: bool = False) -> bytes:
+    r"""Returns a record as one line of JSON. With `as_text`, its value is not decoded.
 
     >>> encode_record(Record("t", 0, 17, 5, b"a", b'{"celsius": 21.50}\n', ()))
     b'{"topic":"t","partition":0,"offset":17,"timestamp":5,"key":"a","value":{"celsius":21.50},"headers":[]}'
@@ -39,11 +37,14 @@ def encode_record(record: Record) -> bytes:
         "timestamp": record.timestamp,
     }
     _put_text(fields, "key", "key_base64", record.key)
-    if record.value and (structure := _as_json(record.value)):
+    structure, needs_stored = page_values.show(record.value, schema) if record.value and not as_text else (None, False)
+    if structure:
         fields["value"] = msgspec.Raw(structure)
     else:
         _put_text(fields, "value", "value_base64", record.value)
     fields["headers"] = [(name, to_text(value)) for name, value in record.headers]
+    if needs_stored:
+        _put_text(fields, "value_text", "value_base64", record.value)
     return _without_line_breaks(_encode(fields))
 
 
@@ -61,34 +62,14 @@ def _put_text(fields: dict[str, Any], name: str, binary_name: str, data: bytes |
         fields[binary_name] = data
 
 
-def _as_json(value: bytes) -> bytes | None:
-    """Returns a value in JSON or MessagePack as JSON without line breaks, and None for any other value."""
-    try:
-        value.decode()  # msgspec does not look at the text of strings that it only copies
-        text = msgspec.json.format(value, indent=-1)
-    except UNREADABLE:
-        text = _converted(value)
-    if not text or is_deeper(text, DEPTH_MAX):  # the reader's parser would fail on the whole page
-        return None
-    return text
-
-
-def _converted(value: bytes) -> bytes:
-    if len(value) <= CONVERTED_BYTES_MAX:
-        with contextlib.suppress(*UNREADABLE):
-            fields = fields_of(value)
-            if fields.keys() != {VALUE}:
-                return _encode(fields)
-    return b""
-
-
 class Entry:
     """A record, which is encoded once however many streams send it."""
 
-    __slots__ = ("json", "position_text", "record")
+    __slots__ = ("json", "position_text", "record", "schema")
 
     def __init__(self, record: Record) -> None:
         self.record = record
+        self.schema: TopicSchema | None = None
         self.json = b""
         self.position_text = b""
 
@@ -99,30 +80,35 @@ class Entry:
         headers = sum(ENTRY_BYTES + len(value or b"") for _, value in record.headers)
         return ENTRY_BYTES + len(record.key or b"") + len(record.value or b"") + headers
 
-    def encode(self) -> None:
-        """Sets `json` and `position_text`."""
-        if not self.json:
-            self.position_text = Position.behind(self.record).format()
-            self.json = encode_record(self.record)
+    def encoded(self, schema: TopicSchema | None, *, as_text: bool) -> Entry:
+        """Returns the entry with `json` and `position_text`. Requests share entries, so another form is a copy."""
+        is_other = as_text or (self.json and self.schema != schema)
+        entry = Entry(self.record) if is_other else self
+        if not entry.json:
+            entry.schema = schema
+            entry.position_text = Position.behind(self.record).format()
+            entry.json = encode_record(self.record, schema, as_text=as_text)
+        return entry
 
 
 class Selection:
     """The records that have a key and pass a filter. The constructor raises `InvalidRequest` for a bad filter."""
 
-    def __init__(self, key: bytes | None = None, where: str = "") -> None:
+    def __init__(self, key: bytes | None = None, where: str = "", *, as_text: bool = False) -> None:
+        self.as_text = as_text
         self._key = key
         self._filter = parse_filter(where) if where.strip() else None
         self._fields = FieldReader(self._filter.names if self._filter else ())
         self.takes_all = key is None and self._filter is None
 
-    def matches(self, entry: Entry) -> bool:
+    def matches(self, entry: Entry, schema: TopicSchema | None) -> bool:
         """Returns whether a record is wanted."""
         record = entry.record
         if self._key is not None and record.key != self._key:
             return False
         if self._filter is None:
             return True
-        fields = self._fields.read(record.value) if self._filter.names else {}
+        fields = self._fields.read(record.value, schema) if self._filter.names else {}
         return self._filter.test(fields, record.key)
 
 
@@ -156,12 +142,11 @@ class Span(msgspec.Struct, frozen=True):
             position = Position.behind(entries[-1].record).moved_to(offset) if entries else Position(offset)
         return Span(entries, position, self.gaps, is_last=True)
 
-    def select(self, selection: Selection, count_max: int | None = None) -> Span:
+    def select(self, selection: Selection, schema: TopicSchema | None, count_max: int | None = None) -> Span:
         """Returns the span with only the wanted records, encoded. It ends early if there are too many."""
-        entries = list(islice(filter(selection.matches, self.entries), count_max))
-        for entry in entries:
-            entry.encode()
-        if len(entries) == count_max and entries[-1] is not self.entries[-1]:
+        matches = (entry for entry in self.entries if selection.matches(entry, schema))
+        entries = [entry.encoded(schema, as_text=selection.as_text) for entry in islice(matches, count_max)]
+        if len(entries) == count_max and entries[-1].record is not self.entries[-1].record:
             return Span(entries, Position.behind(entries[-1].record), self.gaps)
         return msgspec.structs.replace(self, entries=entries)
 

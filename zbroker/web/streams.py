@@ -15,7 +15,7 @@ import msgspec
 
 from zbroker.client.topic_patterns import is_pattern, matches
 from zbroker.errors import InvalidRequest, TopicRestoring, UnknownTopic, ZBrokerError, clone_error
-from zbroker.protocol.messages import MetadataReply, Topic
+from zbroker.protocol.messages import MetadataReply, Topic, TopicSchema
 from zbroker.serving.reading import aside
 from zbroker.web.bookmarks import NONE, Gap, Position
 from zbroker.web.cursors import Cursor, for_each, locate, partitions_of
@@ -64,6 +64,11 @@ class _Lane:
 
     def close(self) -> None:
         self._login.unfollow(self.cursor.reader.topic, self.cursor.reader.partition, self.tail, self._listener)
+
+    def update(self, topic: Topic) -> None:
+        """Takes the topic's present description, whose schema may be new."""
+        self.cursor.reader.topic = topic
+        self.tail.reader.topic = topic
 
     def is_in_step(self) -> bool:
         """Returns whether the cursor's offsets mean the same records as the tail's."""
@@ -184,6 +189,7 @@ class Stream:
                     lane = _Lane(self._login, Cursor(self._login, topic, number, self._choices), self._on_news)
                     self._lanes[topic.topic_id, number] = lane
                     self._on_news(lane)
+                self._lanes[topic.topic_id, number].update(topic)
         self._bookmark.forget_others(list(numbers), PARTITIONS_MAX)
         self._planned_for = metadata
         return gaps
@@ -271,7 +277,7 @@ class Stream:
             if cursor.position.offset >= tail.position.offset:
                 return None
             if span := tail.span_from(cursor.position.offset):
-                return await self._selected(cursor.within_end(span))
+                return await self._selected(cursor.within_end(span), cursor.reader.topic.schema)
         if not tail.is_ready:  # a fetch would wait for the timeout, and the other partitions with it
             return None
         try:
@@ -298,13 +304,14 @@ class Stream:
         if lane in self._lanes.values():
             self._on_news(lane)
 
-    async def _selected(self, span: Span) -> Span:
+    async def _selected(self, span: Span, schema: TopicSchema | None) -> Span:
         selection = self._choices.selection
-        if selection.takes_all:
+        is_encoded = not selection.as_text and all(entry.schema == schema for entry in span.entries)
+        if selection.takes_all and is_encoded:
             return span
         if sum(len(entry.json) for entry in span.entries) <= INLINE_BYTES_MAX:
-            return span.select(selection)
-        return await aside(partial(span.select, selection))
+            return span.select(selection, schema)
+        return await aside(partial(span.select, selection, schema))
 
     async def _send(self, cursor: Cursor, span: Span, write: Write) -> None:
         bookmark = self._bookmark

@@ -55,7 +55,7 @@ class Tail:
         self.generation = 0
         self.is_ready = False
         self.refusal: ZBrokerError | None = None
-        self._reader = reader
+        self.reader = reader
         self._kept: deque[_Kept] = deque()
         self._size = 0
         self._task = asyncio.create_task(self._follow())
@@ -95,7 +95,7 @@ class Tail:
     def _on_end(self, task: asyncio.Task[None]) -> None:
         """Ends the streams after an unexpected error. They would otherwise stay open and get nothing."""
         if not task.cancelled() and (error := task.exception()):
-            self.refusal = InternalError(f"partition {self._reader.partition} cannot be followed: {error!r}")
+            self.refusal = InternalError(f"partition {self.reader.partition} cannot be followed: {error!r}")
             self._tell_listeners()
             raise error
 
@@ -106,15 +106,15 @@ class Tail:
     async def _fetch(self) -> bool:
         """Moves the position on. Returns whether it is at the partition's end."""
         if self.position is None:
-            self.position = await self._reader.position_at(await self._reader.offset_of("latest"))
+            self.position = await self.reader.position_at(await self.reader.offset_of("latest"))
             return True
-        span = await self._reader.read(self.position, wait=self.is_ready)
+        span = await self.reader.read(self.position, wait=self.is_ready)
         if span.gaps:
             self.generation += 1
             self._kept.clear()
             self._size = 0
         elif span.position != self.position:
-            await aside(lambda: span.select(Selection()))
+            await aside(lambda: span.select(Selection(), self.reader.topic.schema))
             size = sum(len(entry.json) for entry in span.entries)
             self._kept.append(_Kept(self.position.offset, span, size, monotonic()))
             self._size += size

@@ -210,7 +210,8 @@ class PartitionArchiver:
         generation = planned.continuation.generation
         positions = planned.continuation.positions
         layout = self._archive.add_columns({}, raw=raw)
-        converter = Converter(layout, self._archive.add_columns, declared_types(planned.history.topic.schema), raw=raw)
+        schema = planned.history.topic.schema
+        converter = Converter(layout, self._archive.add_columns, declared_types(schema), raw=raw, schema=schema)
         first_record = None
         count = 0
         for records in reader.pieces(end, size_max):

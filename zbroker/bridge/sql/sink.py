@@ -11,6 +11,7 @@ refused leaves no columns behind.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
 from math import inf
@@ -33,6 +34,7 @@ from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.topic_patterns import is_pattern
 from zbroker.errors import UnknownTopic
+from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.fields import ColumnType, column_types
 
 COLUMNS_TRUSTED_S = 1.0
@@ -88,6 +90,8 @@ class SqlSink(Sink):
         self._limit: int | None = None
         """The most rows in a transaction, from a refusal to the end of the backlog."""
         self._refused: dict[Place, str] = {}
+        self._last_schemas: dict[str, TopicSchema | None] = {}
+        self._schema_of = cache(self._find_schema)
 
     def open(self, _topics: Sequence[str]) -> None:
         errors_to = self._job.settings.errors_to
@@ -126,6 +130,7 @@ class SqlSink(Sink):
             return 0
         if monotonic() >= self._read_at + COLUMNS_KEPT_S:
             self._columns = None
+        self._schema_of.cache_clear()  # these records may be the first of a new encoding
         columns = self._columns or self._read_columns()
         batch = self._convert(records, columns)
         if batch.misfits and self._columns_are_old():
@@ -166,14 +171,17 @@ class SqlSink(Sink):
             flattens=settings.flatten,
             key=self._key,
             types_of=cache(self._schema_types),
+            schema_of=self._schema_of,
         )
         return self._columns
 
     def _schema_types(self, topic: str) -> dict[str, ColumnType]:
-        try:
-            return column_types(find_topic(self._admin, topic).schema)
-        except UnknownTopic:  # it was deleted after its records were read
-            return {}
+        return column_types(self._schema_of(topic))
+
+    def _find_schema(self, topic: str) -> TopicSchema | None:
+        with suppress(UnknownTopic):  # it was deleted after its records were read
+            self._last_schemas[topic] = find_topic(self._admin, topic).schema
+        return self._last_schemas.get(topic)
 
     def _columns_are_old(self) -> bool:
         return monotonic() >= self._read_at + COLUMNS_TRUSTED_S

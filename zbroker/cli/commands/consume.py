@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from zbroker import Admin, Consumer, Record
     from zbroker.client.records import PartitionDescription
     from zbroker.formats.record_format import FormatRecords
+    from zbroker.formats.record_table import SchemaOf
     from zbroker.protocol.messages import Isolation, TopicSchema
 
 POLL_TIMEOUT_S = 1.0
@@ -197,11 +198,12 @@ def consume(
     log_to_stderr()
     with open_admin(servers, timeout) as admin:  # this also checks that a server answers and has the topics
         partitions = _find_partitions(admin, topics, start, partition)
+        schema_of = cache(partial(_find_schema, servers, timeout))
         if parquet:
             schemas = [admin.describe_topic(name).schema for name in dict.fromkeys(name for name, _ in partitions)]
-            output = _to_parquet(parquet, fields, _may_be_several(topics), flatten, schemas)
+            output = _to_parquet(parquet, fields, _may_be_several(topics), flatten, schemas, schema_of)
         elif as_csv:
-            output = _to_csv(fields, _may_be_several(topics), flatten)
+            output = _to_csv(fields, _may_be_several(topics), flatten, schema_of)
     has_end = until_end or until is not None
     with _naming_unreadable_records(group), output as format_records:
         loop = ConsumeLoop(
@@ -268,6 +270,12 @@ def _choose_format(separator: bytes | None, null: bool, as_json: bool, form: str
         raise click.BadParameter(str(problem), param_hint="'--format'") from None
 
 
+def _find_schema(servers: str, timeout: float, topic: str) -> TopicSchema | None:
+    """Returns a topic's schema. A pattern can match the topic long after the command's start."""
+    with open_admin(servers, timeout) as admin:
+        return admin.describe_topic(topic).schema
+
+
 def _may_be_several(topics: Sequence[str]) -> bool:
     from zbroker.client.topic_patterns import is_pattern
 
@@ -275,7 +283,7 @@ def _may_be_several(topics: Sequence[str]) -> bool:
 
 
 @contextmanager
-def _to_csv(fields: Sequence[str], with_topic: bool, flatten: bool) -> Iterator[FormatRecords]:
+def _to_csv(fields: Sequence[str], with_topic: bool, flatten: bool, schema_of: SchemaOf) -> Iterator[FormatRecords]:
     from zbroker.formats.csv_output import CsvWriter
 
     warn = partial(print_error, kind="warning")
@@ -286,6 +294,7 @@ def _to_csv(fields: Sequence[str], with_topic: bool, flatten: bool) -> Iterator[
         mark=terminal.is_output_a_new_file(),
         terminal=on_terminal(),
         flatten=flatten,
+        schema_of=schema_of,
     )
     yield writer
     terminal.write(writer.header(), [])  # if there was no record
@@ -293,7 +302,12 @@ def _to_csv(fields: Sequence[str], with_topic: bool, flatten: bool) -> Iterator[
 
 @contextmanager
 def _to_parquet(
-    path: Path, fields: Sequence[str], with_topic: bool, flatten: bool, schemas: Iterable[TopicSchema | None]
+    path: Path,
+    fields: Sequence[str],
+    with_topic: bool,
+    flatten: bool,
+    schemas: Iterable[TopicSchema | None],
+    schema_of: SchemaOf,
 ) -> Iterator[FormatRecords]:
     try:
         from zbroker.formats.parquet_output import ParquetWriter, TooManyColumns
@@ -303,7 +317,9 @@ def _to_parquet(
         raise click.BadParameter(
             f"found {str(path)!r}, expected a file in a folder that exists", param_hint="'--parquet'"
         )
-    with closing(ParquetWriter(path.resolve(), fields, with_topic=with_topic, flatten=flatten)) as writer:
+    with closing(
+        ParquetWriter(path.resolve(), fields, with_topic=with_topic, flatten=flatten, schema_of=schema_of)
+    ) as writer:
         for schema in schemas:
             writer.declare(schema)
 
