@@ -11,6 +11,7 @@ it is garbage collected                     its thread finishes them, and ends; 
                                             such warnings are on (`python -X dev`)
 the interpreter exits, or a process that    finished, within `EXIT_TIMEOUT` for all clients together
 `multiprocessing` has started
+a `multiprocessing.Pool` is terminated      the same, in a worker that has used a producer (`pool_workers`)
 Ctrl-C during one of these                  given up at once
 a fork                                      finished by the parent. The child can use a client that was not used before,
                                             and no other
@@ -171,6 +172,11 @@ def _at_exit(*, flush_logging: bool = False) -> None:
         _end_all(deadline - monotonic())
     except KeyboardInterrupt:  # nobody wants to wait any longer
         _end_all(0.0)
+
+
+def finish_clients() -> None:
+    """Has all clients finish, for a process that ends without its exit hooks."""
+    _end_all(EXIT_TIMEOUT)
 
 
 def _flush_log_handlers() -> None:

@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from zbroker.client.python_values import FRAME_ADVICE, is_frame, to_python
 from zbroker.client.records import Headers
 from zbroker.errors import InvalidRequest, SerializationError
 
@@ -17,6 +18,11 @@ Serializer = Literal["msgpack", "json"] | Callable[[Any], bytes | str] | None
 Deserializer = Literal["msgpack", "json"] | Callable[[bytes], Any] | None
 ToBytes = Callable[[Any], bytes | None]
 FromBytes = Callable[[bytes], Any]
+
+_ADVICE = {
+    "value": 'serializer="msgpack" or "json" carries Python objects',
+    "key": 'convert it with str(), or give the producer key_serializer="json"',
+}
 
 
 def to_bytes(value: Any, what: str = "value") -> bytes | None:
@@ -30,10 +36,22 @@ def to_bytes(value: Any, what: str = "value") -> bytes | None:
             raise SerializationError(f"the {what} is not valid Unicode: {error}") from None
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
-    raise SerializationError(
-        f"a {what} is bytes, str or None, and this is a {type(value).__name__}; "
-        'serializer="msgpack" or "json" carries Python objects'
-    )
+    advice = _ADVICE.get(what, "convert it with str()")
+    raise SerializationError(f"a {what} is bytes, str or None, and this is a {type(value).__name__}; {advice}")
+
+
+def _to_encodable(value: Any) -> Any:
+    """Converts a value that msgspec does not know, or raises `TypeError`."""
+    plain = to_python(value)
+    if plain is not value:
+        return plain
+    if is_frame(value):
+        advice = FRAME_ADVICE
+    elif hasattr(value, "to_list"):
+        advice = "convert it with `to_list()`, or a row with `to_dict()`"
+    else:
+        advice = "convert it to numbers, text, times, lists or dicts, or pass your own function as the serializer"
+    raise TypeError(f"a {type(value).__name__} is unsupported; {advice}")
 
 
 def make_serializer(choice: Serializer, what: str) -> ToBytes | None:
@@ -41,9 +59,9 @@ def make_serializer(choice: Serializer, what: str) -> ToBytes | None:
     if choice is None:
         return None
     if choice == "msgpack":
-        encode: Callable[[Any], bytes | str] = msgspec.msgpack.encode
+        encode: Callable[[Any], bytes | str] = msgspec.msgpack.Encoder(enc_hook=_to_encodable).encode
     elif choice == "json":
-        encode = msgspec.json.encode
+        encode = msgspec.json.Encoder(enc_hook=_to_encodable).encode
     elif callable(choice):
         encode = choice
     else:

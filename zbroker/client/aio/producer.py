@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Generator, Iterable
+from datetime import datetime
 from time import monotonic
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal
@@ -85,7 +86,7 @@ class AsyncTransaction(BaseTransaction):
         key: Any = None,
         *,
         partition: int | None = None,
-        timestamp: int | None = None,
+        timestamp: int | datetime | None = None,
         headers: Any = (),
         on_delivery: OnDelivery | None = None,
     ) -> AsyncDelivery:
@@ -111,10 +112,10 @@ class AsyncTransaction(BaseTransaction):
         keys: Iterable[Any] | None = None,
         *,
         partition: int | None = None,
-        timestamp: int | None = None,
+        timestamp: int | datetime | None = None,
         headers: Any = (),
         on_delivery: OnDelivery | None = None,
-        timestamps: Iterable[int] | None = None,
+        timestamps: Iterable[int | datetime] | None = None,
     ) -> AsyncDelivery:
         """Sends many records in this transaction, like `AsyncProducer.send_many`."""
         self._has_results = True
@@ -226,7 +227,7 @@ class AsyncProducer:
         key: Any = None,
         *,
         partition: int | None = None,
-        timestamp: int | None = None,
+        timestamp: int | datetime | None = None,
         headers: Any = (),
         on_delivery: OnDelivery | None = None,
     ) -> AsyncDelivery:
@@ -266,7 +267,7 @@ class AsyncProducer:
         key: Any = None,
         *,
         partition: int | None = None,
-        timestamp: int | None = None,
+        timestamp: int | datetime | None = None,
         headers: Any = (),
         on_delivery: OnDelivery | None = None,
     ) -> RecordMetadata:
@@ -284,10 +285,10 @@ class AsyncProducer:
         keys: Iterable[Any] | None = None,
         *,
         partition: int | None = None,
-        timestamp: int | None = None,
+        timestamp: int | datetime | None = None,
         headers: Any = (),
         on_delivery: OnDelivery | None = None,
-        timestamps: Iterable[int] | None = None,
+        timestamps: Iterable[int | datetime] | None = None,
     ) -> AsyncDelivery:
         """Sends many records, like `Producer.send_many`. Await the result to get a list of their metadata."""
         deadline = None if self._max_block is None else monotonic() + self._max_block

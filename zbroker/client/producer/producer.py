@@ -7,8 +7,9 @@ they are sent, and the `connection` owns the thread and the sockets.
 from __future__ import annotations
 
 import random
-from collections.abc import Collection, Iterable, Sequence
-from time import monotonic, time_ns
+from collections.abc import Collection, Iterable
+from datetime import datetime
+from time import monotonic
 from types import TracebackType
 from typing import Any, Literal
 
@@ -26,7 +27,9 @@ from zbroker.client.latch import check_timeout, wait_timed_out
 from zbroker.client.network.connection import Connection
 from zbroker.client.network.metadata import DEFAULT_MAX_BATCH, MetadataCache
 from zbroker.client.network.network_client import NetworkClient
+from zbroker.client.pool_workers import finish_before_termination
 from zbroker.client.producer.accumulator import Accumulator
+from zbroker.client.producer.arguments import checked_partition, checked_timestamp, checked_timestamps, to_bytes_list
 from zbroker.client.producer.batch_appender import KeyedRecord
 from zbroker.client.producer.bulk_send import BulkSend
 from zbroker.client.producer.delivery import Appender, Delivery, DeliveryGroup, OnDelivery, unsettled
@@ -39,7 +42,6 @@ from zbroker.client.records import Record
 from zbroker.client.serializers import Serializer, checked_headers, make_serializer, to_bytes
 from zbroker.client.waiter import run, thread_waiter
 from zbroker.errors import BufferFull, InvalidRequest, InvalidTopic, WaitTimedOut, ZBrokerError
-from zbroker.protocol import timestamps
 from zbroker.protocol.compression import CODECS, Compression
 from zbroker.security.keys import KeyOption, find_key
 
@@ -184,7 +186,7 @@ class Producer(BaseClient):
         value: Any,
         key: Any = None,
         partition: int | None = None,
-        timestamp: int | None = None,
+        timestamp: int | datetime | None = None,
         headers: Any = (),
         on_delivery: OnDelivery | None = None,
     ) -> Delivery:
@@ -198,8 +200,8 @@ class Producer(BaseClient):
                 accepts.
             key: bytes, a str or None. Records with the same key go to the same partition, in order.
             partition: the partition number. By default the key determines the partition.
-            timestamp: milliseconds since the epoch. Defaults to the current time. A timestamp in seconds, microseconds
-                or nanoseconds is refused.
+            timestamp: milliseconds since the epoch, or a `datetime` with a time zone. Defaults to the current time. A
+                timestamp in seconds, microseconds or nanoseconds is refused.
             headers: (name, bytes or None) pairs, or a dict.
             on_delivery: called as `on_delivery(metadata, None)` on success, or `on_delivery(None, error)` on failure.
                 The callback runs on the client's thread and must not block.
@@ -231,7 +233,7 @@ class Producer(BaseClient):
                 pass  # the topic is new, the key is not bytes, or another thread is using the appender
         # The slower path, which handles every case.
         self._check_open()
-        check_destination(topic, partition, timestamp)
+        partition, timestamp = check_destination(topic, partition, timestamp)
         if type(value) is not bytes or self._serialize is not None:
             value = to_bytes(value) if self._serialize is None else self._serialize(value)
         if key is not None and (type(key) is not bytes or self._serialize_key is not None):
@@ -249,16 +251,17 @@ class Producer(BaseClient):
         keys: Iterable[Any] | None = None,
         *,
         partition: int | None = None,
-        timestamp: int | None = None,
+        timestamp: int | datetime | None = None,
         headers: Any = (),
         on_delivery: OnDelivery | None = None,
-        timestamps: Iterable[int] | None = None,
+        timestamps: Iterable[int | datetime] | None = None,
     ) -> DeliveryGroup:
         """Sends many records, faster than calling `send` for each. The other arguments are the same as for `send`.
 
             offsets = [metadata.offset for metadata in producer.send_many("sales", [b"17.50", b"3.20"]).result()]
 
         Args:
+            values: a list, an array, a Series or another iterable. A DataFrame, a dict or a string is refused.
             timestamps: a timestamp for each value, instead of `timestamp`.
 
         Returns:
@@ -280,17 +283,20 @@ class Producer(BaseClient):
 
     def _bulk_send(
         self, topic: str, values: Iterable[Any], keys: Iterable[Any] | None, partition: int | None,
-        timestamp: int | None, headers: Any, on_delivery: OnDelivery | None, times: Iterable[int] | None,
+        timestamp: int | datetime | None, headers: Any, on_delivery: OnDelivery | None,
+        times: Iterable[int | datetime] | None,
     ) -> BulkSend:  # fmt: skip
         self._check_open()
-        check_destination(topic, partition, timestamp)
-        times = None if times is None else _checked_timestamps(topic, times, timestamp)
+        partition, timestamp = check_destination(topic, partition, timestamp)
+        if times is not None and timestamp is not None:
+            raise InvalidRequest("send_many takes timestamp or timestamps, not both")
+        timestamps = None if times is None else checked_timestamps(times)
         self._start()
         return BulkSend(
             self._accumulator, topic,
-            _to_bytes_list(values, self._serialize, "value"),
-            None if keys is None else _to_bytes_list(keys, self._serialize_key, "key"),
-            partition, timestamp, checked_headers(headers), on_delivery, times,
+            to_bytes_list(values, self._serialize, "value"),
+            None if keys is None else to_bytes_list(keys, self._serialize_key, "key"),
+            partition, timestamp, checked_headers(headers), on_delivery, timestamps,
         )  # fmt: skip
 
     def transaction(
@@ -441,6 +447,7 @@ class Producer(BaseClient):
                 f"{ORPHANS_MAX} producers that were never closed still have records to send; close them, or send "
                 "everything through one"
             )
+        finish_before_termination()
         self._connection.start()
 
 
@@ -461,41 +468,16 @@ class GaplessProducer(Producer):
         super().__init__(servers, **options)
 
 
-def check_destination(topic: str, partition: int | None, timestamp: int | None) -> None:
-    """Refuses a topic, partition or timestamp that is certainly wrong."""
+def check_destination(
+    topic: str, partition: int | None, timestamp: int | datetime | None
+) -> tuple[int | None, int | None]:
+    """Returns the partition and the timestamp as numbers. Refuses an argument that is certainly wrong."""
     if not isinstance(topic, str) or not topic or len(topic) > 249:
         raise InvalidTopic(f"a topic is a name of 1 to 249 characters, not {topic!r}")
-    if partition is not None and (not (type(partition) is int or _is_int(partition)) or partition < 0):
-        raise InvalidRequest(f"a partition is a number from 0 on, not {partition!r}")
-    if timestamp is not None:
-        if not _is_int(timestamp) or timestamp < 0:
-            raise InvalidRequest(
-                f"a timestamp is milliseconds since the epoch, a whole number from 0 on, not {timestamp!r}"
-            )
-        timestamps.check_timestamp(timestamp, time_ns() // 1_000_000)
-
-
-def _checked_timestamps(topic: str, times: Iterable[int], timestamp: int | None) -> list[int]:
-    if timestamp is not None:
-        raise InvalidRequest("send_many takes timestamp or timestamps, not both")
-    if not isinstance(times, Iterable):
-        raise InvalidRequest(f"timestamps is a list with one for each value, not {times!r}")
-    found = list(times)
-    is_usual = set(map(type, found)) == {int} and min(found) >= timestamps.LIKELY_SECONDS.stop
-    for each in [max(found)] if is_usual else found:
-        if each is None:
-            raise InvalidRequest("timestamps must have a time for each value, but has None")
-        check_destination(topic, None, each)
-    return found
-
-
-def _to_bytes_list(items: Iterable[Any], serialize: Any, what: str) -> Sequence[bytes | None]:
-    values = items if isinstance(items, list | tuple) else list(items)
-    if serialize is not None:
-        return [serialize(item) for item in values]
-    if set(map(type, values)) <= {bytes}:
-        return values
-    return [to_bytes(item, what) for item in values]
+    return (
+        None if partition is None else checked_partition(partition),
+        None if timestamp is None else checked_timestamp(timestamp),
+    )
 
 
 def _is_int(value: Any) -> bool:

@@ -1,0 +1,61 @@
+"""Converts the values of NumPy and pandas to Python's own, for clients and stream apps.
+
+Their types are known by their modules, if the program has imported those. zbroker needs neither.
+"""
+
+from __future__ import annotations
+
+import sys
+from datetime import datetime
+from typing import Any
+
+FRAME_ADVICE = (
+    'pass its rows: `frame.to_dict("records")` in pandas (after `reset_index()` to keep the index), '
+    "`frame.to_dicts()` in Polars, or `table.to_pylist()` in Arrow"
+)
+
+
+def is_numpy(kind: type) -> bool:
+    """Whether a type is one of NumPy's scalars or arrays."""
+    numpy = sys.modules.get("numpy")
+    return numpy is not None and issubclass(kind, (numpy.generic, numpy.ndarray))
+
+
+def from_numpy(value: Any) -> Any:
+    """A scalar of NumPy as Python's own, and an array as a list. Any other value stays as it is."""
+    if not is_numpy(type(value)):
+        return value
+    if value.dtype.kind in "Mm":  # nanoseconds would become bare numbers
+        value = value.astype(f"{value.dtype.kind}8[us]")
+    elif value.dtype.kind == "f":
+        value = value.astype(float)
+    return value.tolist()
+
+
+def from_pandas(value: Any) -> Any:
+    """Returns a time or a duration of pandas as Python's own, and None for NaT and NA. Other values stay unchanged."""
+    pandas = sys.modules.get("pandas")
+    if pandas is None:
+        return value
+    if value is pandas.NaT or value is pandas.NA:
+        return None
+    if isinstance(value, pandas.Timestamp):
+        return value.to_pydatetime(warn=False)
+    if isinstance(value, pandas.Timedelta):
+        return value.to_pytimedelta()
+    return value
+
+
+def to_python(value: Any) -> Any:
+    """Returns a value of NumPy or pandas as Python's own. Other values stay unchanged."""
+    return from_pandas(from_numpy(value))
+
+
+def is_frame(value: object) -> bool:
+    """Returns whether a value is a table of pandas, Polars or Arrow. Iterating over such a table yields no rows."""
+    return hasattr(type(value), "columns") and hasattr(type(value), "shape")
+
+
+def to_milliseconds(moment: datetime) -> int:
+    """Returns the millisecond since the epoch in which a moment lies. A naive moment is local."""
+    return round(moment.timestamp() * 1_000_000) // 1000
