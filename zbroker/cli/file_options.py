@@ -25,7 +25,7 @@ def _time_format(text: str) -> str:
 
 
 def _time_zone(text: str) -> str:
-    from zbroker.formats.times import parse_zone
+    from zbroker.formats.zones import parse_zone
 
     parse_zone(text)
     return text

@@ -8,7 +8,8 @@ from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 
 from zbroker.formats.rows import DIGITS_AS_ZEROS, ReadOptions, shown
-from zbroker.formats.times import parse_zone
+from zbroker.formats.times import parse_written
+from zbroker.formats.zones import both_readings, parse_zone
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
 
 UNITS = {"s": Decimal(1000), "ms": Decimal(1), "us": Decimal("0.001"), "ns": Decimal("0.000001")}
@@ -18,27 +19,15 @@ _UNIT_BY_DIGITS = {10: "s", 13: "ms", 16: "us", 19: "ns"}
 
 _EPOCH, _MS = datetime(1970, 1, 1, tzinfo=UTC), timedelta(milliseconds=1)
 _EXCEL_EPOCH = datetime(1899, 12, 30)
-_MONTHS = "january february march april may june july august september october november december"
-_MONTH_NUMBERS = {name[:size]: at for at, name in enumerate(_MONTHS.split(), 1) for size in (3, 4, 9)}
 
 _NUMBER = re.compile(r"([0-9]{1,20})(?:[.,][0-9]{1,20})?")
 _DATE_AND_HOUR = re.compile(r"20\d\d(0[1-9]|1[0-2])[0-3]\d[0-2]\d")
-_ISO = re.compile(r"\d{4}-\d\d-\d\d(?:[T ]\d\d:\d\d(?::\d\d(?:[.,]\d+)?)?(?:Z|[+-]\d\d(?::?\d\d)?)?)?|\d{8}T\d{6}Z?")
 # The groups are atomic, because `(?:…)*+` accepts incomplete repetitions before Python 3.11.5.
 _PLAIN = r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?>\.\d++)?+"
 _ALL_WITH_ZONE = re.compile(rf"(?>{_PLAIN}(?:Z|[+-]\d\d:\d\d)\n)*+", re.ASCII)
 _ALL_WITHOUT_ZONE = re.compile(rf"(?>{_PLAIN}\n)*+", re.ASCII)
 _ROUNDING = 0.0005
 """Half a microsecond, in ms: more than a float of this century's seconds is off by."""
-_WRITTEN = re.compile(
-    r"(?:(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*,? )?"
-    r"(?P<a>\d{1,4}|[a-z]{3,9})(?P<mark>[-/. ]) ?(?P<b>\d\d?|[a-z]{3,9})(?:[-/. ]|[,.] )(?P<c>\d{1,4})"
-    r"(?:(?:,? |t)(?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d)(?:[.,](?P<fraction>\d+))?)?"
-    r"(?: ?(?P<half>[ap])m)? ?(?P<zone>z|utc|gmt|[+-]\d\d(?::?\d\d)?)?)?",
-    re.ASCII,
-)
-_END_OF_DAY = re.compile(r"(?<=[T ])24(?=:00(?::00(?:[.,]0+)?)?(?![\d:.,]| ?[AaPp]))")
-"""The hour of 24:00, which ISO 8601 allows and data loggers write for the midnight that ends a day."""
 
 
 def check_format(form: str) -> str:
@@ -143,7 +132,7 @@ class TimeReader:
             else:
                 found = int(value * UNITS[form or _unit_of(number[1])])
         else:
-            moment = datetime.strptime(text, form) if form else _parse(text)
+            moment = datetime.strptime(text, form) if form else parse_written(text)
             found = (moment - _EPOCH) // _MS if moment.tzinfo else self._in_zone(moment, key)
         if not 0 <= found <= TIMESTAMP_MAX:
             raise ValueError("a record's time must be between the years 1970 and 5138")
@@ -154,8 +143,7 @@ class TimeReader:
     def _in_zone(self, moment: datetime, key: bytes | None) -> int:
         if not self._options.time_zone:
             raise ValueError("it has no time zone; give one, such as --time-zone Europe/Berlin, UTC or local")
-        first = moment.replace(tzinfo=self._zone).timestamp()
-        second = moment.replace(tzinfo=self._zone, fold=1).timestamp()
+        first, second = both_readings(moment, self._zone)
         if first > second:
             raise ValueError(
                 f"the clocks of {self._options.time_zone} skipped that time; for a clock that stays on winter time, "
@@ -184,46 +172,3 @@ def _unit_of(digits: str) -> str:
             "excel (days), or a format such as '%Y%m%d'"
         )
     return _UNIT_BY_DIGITS[len(digits)]
-
-
-def _parse(text: str) -> datetime:
-    if _END_OF_DAY.search(text):
-        return _parse(_END_OF_DAY.sub("00", text)) + timedelta(days=1)
-    if _ISO.fullmatch(text):
-        return datetime.fromisoformat(text)
-    parts = _WRITTEN.fullmatch(" ".join(text.lower().split()))
-    day = parts and _day_of(parts)
-    if not parts or not day:
-        raise ValueError(
-            "expected a time such as 2026-04-03T12:00:00Z; give another form with --time-format, such as "
-            "'%d/%m/%y %H:%M'"
-        )
-    hour = int(parts["hour"] or 0)
-    if parts["half"] and hour <= 12:
-        hour %= 12
-        if parts["half"] == "p":
-            hour += 12
-    micros = int((parts["fraction"] or "")[:6].ljust(6, "0"))
-    zone = parse_zone(parts["zone"]) if parts["zone"] else None
-    return datetime(*day, hour, int(parts["minute"] or 0), int(parts["second"] or 0), micros, zone)
-
-
-def _day_of(parts: re.Match[str]) -> tuple[int, int, int] | None:
-    """Year, month and day. None for a year of two digits, or a word that is no month."""
-    a, b, c = (int(part) if part.isdigit() else _MONTH_NUMBERS.get(part, 0) for part in parts.group("a", "b", "c"))
-    if not (a and b) or max(a, c) < 1000:
-        return None
-    if a >= 1000:
-        return a, b, c
-    if parts["a"].isalpha() or (b > 12 and parts["mark"] != "."):
-        return c, a, b
-    if parts["b"].isalpha() or parts["mark"] == "." or a > 12 or a == b:
-        return c, b, a
-    mark = parts["mark"]
-    clock = " %I:%M" if parts["half"] else " %H:%M" if parts["hour"] else ""
-    for name, form in (("second", ":%S"), ("fraction", ".%f"), ("half", " %p"), ("zone", "%z")):
-        clock += form if parts[name] else ""
-    raise ValueError(
-        f"the day or the month may come first; give --time-format '%d{mark}%m{mark}%Y{clock}' or "
-        f"'%m{mark}%d{mark}%Y{clock}'"
-    )

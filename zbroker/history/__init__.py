@@ -9,7 +9,7 @@
 | `continuation`, `log_reader` | where the log continues the files, and its records from there |
 | `topic_table`, `live_files`, `views` | a topic's files and live records as one table |
 | `checked_files`, `periods` | how DuckDB reads a folder, and which files it needs |
-| `query`, `session`, `statement` | DuckDB over such tables |
+| `query`, `session`, `statement`, `zone_names` | DuckDB over such tables |
 
 The bridges to and from an archive are `zbroker.bridge.parquet.sink` and `zbroker.bridge.parquet.source`.
 """

@@ -5,18 +5,19 @@ from __future__ import annotations
 import importlib.util
 import logging
 import os
-import time
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import datetime, timedelta, tzinfo
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from zbroker._util.extras import missing_extra
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.python_values import from_pandas, to_milliseconds
 from zbroker.errors import InvalidRequest
-from zbroker.formats.times import parse_zone
+from zbroker.formats.times import now_ms, parse_time
+from zbroker.formats.zones import parse_zone
 from zbroker.history.locations import check_location
 from zbroker.security.keys import KeyOption
-from zbroker.units import parse_duration, parse_size
+from zbroker.units import parse_size
 
 if TYPE_CHECKING:
     import duckdb
@@ -107,33 +108,17 @@ def check_extra() -> None:
         raise InvalidRequest(missing_extra("a query", "query"))
 
 
-def parse_time(text: str, zone: tzinfo | None, now_ms: int) -> int:
-    """Returns a time, or a time so long ago, in ms since the epoch. Raises `ValueError`.
-
-    >>> parse_time("-1h", None, 3_600_500), parse_time("1970-01-01T01:00:01", parse_zone("+01:00"), 0)
-    (500, 1000)
-    """
-    try:
-        if text.startswith("-") and text[1:2].isdigit():
-            return max(0, now_ms - parse_duration(text[1:]))
-        moment = datetime.fromisoformat(text)
-        return max(0, round(moment.replace(tzinfo=moment.tzinfo or zone).timestamp() * 1000))
-    except (ValueError, OverflowError, OSError):
-        raise ValueError(
-            f"found {text!r}, expected a time such as 2026-03-03T12:00, or how long ago, such as -1h"
-        ) from None
-
-
 def _timestamp(name: str, moment: object, time_zone: str | None) -> int | None:
     if moment is None or (name, moment) == ("start", "earliest"):
         return None
     if isinstance(moment, str):
         try:
-            return parse_time(moment, parse_zone(time_zone or "local"), int(time.time() * 1000))
+            return parse_time(moment, now_ms(), parse_zone(time_zone or "local"))
         except ValueError as problem:
             raise InvalidRequest(f"{name}: {problem}") from None
     if isinstance(moment, timedelta):
         moment = datetime.now().astimezone() - abs(moment)
-    if not isinstance(moment, datetime):
+    plain = from_pandas(moment)
+    if not isinstance(plain, datetime):
         raise InvalidRequest(f"{name} is a datetime, a timedelta or a text such as '-1h', not {moment!r}")
-    return max(0, round(moment.timestamp() * 1000))
+    return max(0, to_milliseconds(plain))

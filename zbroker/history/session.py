@@ -16,6 +16,7 @@ import duckdb
 
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import InvalidRequest, ServersUnreachable, UnknownTopic
+from zbroker.formats.zones import parse_zone
 from zbroker.history.archive import TopicArchive, archived_topics, is_archive, open_store
 from zbroker.history.checked_files import CheckedFiles
 from zbroker.history.conversion import NO_COLUMN, describe_misfits
@@ -24,6 +25,7 @@ from zbroker.history.statement import TablePath, literal, may_use, syntax_nodes,
 from zbroker.history.store import ArchiveError, Store
 from zbroker.history.topic_table import OnProgress, Selection, TableLoader, TopicTable
 from zbroker.history.views import create_view, select_records
+from zbroker.history.zone_names import set_time_zone
 from zbroker.topics import closest_names
 
 MEMORY_BYTES = 512 << 20
@@ -32,7 +34,6 @@ NAMES_SHOWN = 50
 _SHOW_TABLES = re.compile(r"\s*show\s+(all\s+)?tables\s*;?\s*", re.IGNORECASE)
 _ARCHIVE_ERROR = re.compile(r"\bArchiveError: (.*?; restore or remove it)", re.DOTALL)
 """DuckDB passes on only the text of an error in `CheckedFiles`."""
-_WHOLE_HOURS = re.compile(r"([+-])(\d\d?)(?::?00)?")
 
 
 class QuerySession:
@@ -74,8 +75,7 @@ class QuerySession:
         self.connection.register_filesystem(self._checked_files)
         self.connection.execute("set python_enable_replacements = false")
         self.connection.execute("set enable_progress_bar = false")
-        if time_zone is not None and time_zone != "local":
-            self._set_time_zone(time_zone)
+        self._set_time_zone(time_zone or "local")
 
     def run(self, client: BatchClient, sql: str, parameters: Any = None) -> duckdb.DuckDBPyRelation:
         """Reads the query's topics, and returns its result, which DuckDB computes when it is fetched."""
@@ -104,13 +104,16 @@ class QuerySession:
         self._remove_folder()
 
     def _set_time_zone(self, name: str) -> None:
-        zone = name
-        if offset := _WHOLE_HOURS.fullmatch(name):
-            zone = f"Etc/GMT{-int(offset[1] + offset[2]):+}"  # these names have the opposite sign
-        known = "select name from pg_timezone_names() where lower(name) = lower(?)"
-        if not self.connection.execute(known, [zone]).fetchall():
-            raise InvalidRequest(f"found the time zone {name!r}, expected one such as Europe/Berlin, UTC or +01:00")
-        self.connection.execute(f"set TimeZone = {literal(zone)}")
+        try:
+            zone = parse_zone(name)
+        except ValueError as problem:
+            # DuckDB brings its own zones, also to a machine that has none.
+            known = "select name from pg_timezone_names() where lower(name) = lower(?)"
+            if not self.connection.execute(known, [name]).fetchall():
+                raise InvalidRequest(f"time zone: {problem}") from None
+            self.connection.execute(f"set TimeZone = {literal(name)}")
+        else:
+            set_time_zone(self.connection, zone, self._note)
 
     def _live_topics(self, client: BatchClient) -> list[str] | None:
         """Returns the cluster's topics, or None if only the archive can answer."""

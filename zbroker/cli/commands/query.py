@@ -14,7 +14,8 @@ import click
 
 from zbroker.cli import terminal
 from zbroker.cli.parsing import LocalPath, ParsedText, check_exclusive, client_options, epilog
-from zbroker.formats.times import now_ms
+from zbroker.formats.times import now_ms, parse_time
+from zbroker.formats.zones import parse_zone
 from zbroker.history.locations import check_location
 from zbroker.units import parse_size
 
@@ -154,9 +155,6 @@ def _run_interruptibly(work: Callable[[], None], interrupt: Callable[[], None]) 
 
 def _read_time(option: str, text: str | None, time_zone: str | None) -> int | None:
     """Returns a time in ms. A time without a zone is in `--time-zone`."""
-    from zbroker.formats.times import parse_zone
-    from zbroker.history.query import parse_time
-
     try:
         zone = parse_zone(time_zone or "local")
     except ValueError as problem:
@@ -164,6 +162,6 @@ def _read_time(option: str, text: str | None, time_zone: str | None) -> int | No
     if text is None or (option, text) == ("--from", "earliest"):
         return None
     try:
-        return parse_time(text, zone, now_ms())
+        return parse_time(text, now_ms(), zone)
     except ValueError as problem:
         raise click.BadParameter(str(problem), param_hint=f"'{option}'") from None

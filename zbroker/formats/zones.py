@@ -1,0 +1,68 @@
+"""Reads time zones, and finds the moments that their clocks' times mean. None is this machine's zone."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import re
+import struct
+from bisect import bisect_left
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
+
+_OFFSET = re.compile(r"([+-])([01]?\d|2[0-3])(?::?([0-5]\d))?")
+_POSIX_RULE = re.compile(r"(?!(?:UTC|GMT)[^,]*$)(?:[A-Z]{3,6}|<[-+\w]{3,6}>)[-+]?\d[-+:,./<>\w]*", re.ASCII)
+"""`UTC+1` is left out: people mean the east by it, and POSIX the west."""
+_EMPTY_TZIF = struct.pack(">5s15x6llBB4s", b"TZif3", 0, 0, 0, 0, 1, 4, 0, 0, 0, b"UTC") * 2
+"""A zone file without transitions (RFC 8536). `zoneinfo` reads a POSIX rule only as the footer of such a file."""
+
+
+def parse_zone(name: str) -> tzinfo | None:
+    """Returns a time zone by its name, offset or POSIX rule. None for `local`, as `datetime` has it.
+
+    >>> parse_zone("+05:30")
+    datetime.timezone(datetime.timedelta(seconds=19800))
+    """
+    if name.lower() in ("utc", "gmt", "z", "local"):
+        return None if name.lower() == "local" else UTC
+    if offset := _OFFSET.fullmatch(name):
+        return timezone(timedelta(hours=int(offset[2]), minutes=int(offset[3] or 0)) * int(offset[1] + "1"))
+    from zoneinfo import ZoneInfo, available_timezones
+
+    with contextlib.suppress(KeyError, ValueError, OSError):
+        return ZoneInfo(name)
+    if _POSIX_RULE.fullmatch(name):
+        with contextlib.suppress(ValueError):
+            zone = ZoneInfo.from_file(io.BytesIO(b"%b\n%b\n" % (_EMPTY_TZIF, name.encode())), name)
+            offset_at(0, zone)  # refuses an offset of a day or more
+            return zone
+    for known in available_timezones():
+        if known.lower() == name.lower():
+            return ZoneInfo(known)
+    raise ValueError(f"found {name!r}, expected a zone such as Europe/Berlin, UTC, +01:00 or local")
+
+
+def offset_at(seconds: int, zone: tzinfo | None) -> timedelta:
+    """Returns a zone's offset from UTC at a time since the epoch."""
+    return datetime.fromtimestamp(seconds, UTC).astimezone(zone).utcoffset() or timedelta()
+
+
+def change_between(before: int, after: int, zone: tzinfo | None) -> int:
+    """Returns the second at which a zone's clocks were changed, given a second on either side of the change."""
+    old = offset_at(before, zone)
+    return before + bisect_left(range(before, after), True, key=lambda seconds: offset_at(seconds, zone) != old)
+
+
+def both_readings(naive: datetime, zone: tzinfo | None) -> tuple[float, float]:
+    """Returns a time in seconds since the epoch, by the offsets before and after a change of the clocks.
+
+    The first number is smaller if the clocks showed the time twice, and larger if they skipped it.
+    """
+    return naive.replace(tzinfo=zone, fold=0).timestamp(), naive.replace(tzinfo=zone, fold=1).timestamp()
+
+
+def first_moment(naive: datetime, zone: tzinfo | None) -> datetime:
+    """Returns when a zone's clocks first showed a time or passed it, so that adjacent periods never overlap."""
+    first, second = both_readings(naive, zone)
+    if first > second:
+        first = change_between(int(second), int(first), zone)
+    return datetime.fromtimestamp(first, UTC)
