@@ -11,6 +11,7 @@ from time import monotonic
 import msgspec
 
 from zbroker.client.held_back import open_transaction
+from zbroker.client.periods import Period
 from zbroker.client.records import Record
 from zbroker.console.client import ConsoleClient
 from zbroker.console.query import Positions, Query, format_positions, parse_positions
@@ -45,6 +46,9 @@ async def open_scans(client: ConsoleClient, topic: Topic, query: Query, partitio
         origin = positions.get(number, ends.offset if query.seek in ("newest", "time") else at)
         scan = Scan(number, ends.log_start_offset, ends.high_watermark, origin, backward=query.backward)
         scan.is_held_back = ends.replicated_end > ends.high_watermark
+        if query.seek == "time":
+            scan.period = Period(since=at)
+            scan.period_offset = ends.offset
         return scan
 
     return await together(map(open_scan, partitions))
@@ -161,16 +165,17 @@ async def export(client: ConsoleClient, query: Query) -> AsyncIterator[bytes]:
     query = msgspec.structs.replace(query, seek="oldest" if query.seek == "newest" else query.seek, before="", after="")
     topic, encode = await client.find(query.name), msgspec.json.Encoder().encode_lines
 
-    def to_lines(fetched: Fetched, end: int) -> tuple[bytes, int]:
+    def to_lines(fetched: Fetched, scan: Scan) -> tuple[bytes, int]:
         chunk = fetched.decode()
         if chunk.problem:
             raise DataDamaged(chunk.problem)
-        wanted = [record_to_json(record) for record in query.matching(chunk.records) if record.offset < end]
+        matches = query.matching(scan.in_period(chunk.records))
+        wanted = [record_to_json(record) for record in matches if record.offset < scan.end]
         return encode(wanted), chunk.next_offset
 
     for scan in await open_scans(client, topic, query, query.partitions(len(topic.partitions))):
         offset = scan.origin
         while offset < scan.end:
             fetched = await fetch_next(client, topic, scan.partition, offset, FETCH_BYTES_MAX)
-            lines, offset = await aside(partial(to_lines, fetched, scan.end))
+            lines, offset = await aside(partial(to_lines, fetched, scan))
             yield lines

@@ -14,6 +14,7 @@ from collections import Counter
 from itertools import islice
 from typing import Any
 
+from zbroker.client.periods import ALWAYS
 from zbroker.client.records import Record
 from zbroker.console.forms import Row, row_of
 from zbroker.serving.chunk import Chunk
@@ -29,12 +30,15 @@ class Scan:
         start, end: the log start offset and the high watermark.
         offset, fetch_bytes: what to fetch next.
         is_held_back: whether an open transaction begins at `end`.
+        period, period_offset: from that offset on, only the period's records count. Earlier pages have all records.
     """
 
     def __init__(self, partition: int, start: int, end: int, origin: int, *, backward: bool) -> None:
         self.partition, self.start, self.end = partition, start, end
         self.origin = self.position = min(max(origin, start), end)
         self.rows: list[Row] = []
+        self.period = ALWAYS
+        self.period_offset = 0
         self.fetch_bytes, self.is_held_back = FETCH_BYTES_MIN, False
         self._backward, self._is_full, self._span = backward, False, ROWS_MAX
         self._window: list[Row] = []
@@ -48,10 +52,14 @@ class Scan:
             return 0
         return self.position - self.start if self._backward else self.end - self.position
 
+    def in_period(self, records: list[Record]) -> list[Record]:
+        """Leaves out the records that are older than the time at which the search starts."""
+        return [record for record in records if record.offset < self.period_offset or record.timestamp in self.period]
+
     def on_chunk(self, chunk: Chunk, matches: list[Record]) -> None:
         """Takes the fetch from `offset` on."""
         limit = self.position if self._backward else self.end
-        matches = [record for record in matches if record.offset < limit]
+        matches = [record for record in self.in_period(matches) if record.offset < limit]
         self.offset = min(chunk.next_offset, limit)
         self.fetch_bytes = min(FETCH_BYTES_MAX, self.fetch_bytes * 2)
         # One match more than a page has shows where the page ends.

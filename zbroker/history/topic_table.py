@@ -17,6 +17,7 @@ import msgspec
 from zbroker._util.text import format_count
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
+from zbroker.client.periods import Period, is_in_time_order
 from zbroker.client.positions import find_resumption
 from zbroker.client.records import Record
 from zbroker.errors import Diverged, OffsetOutOfRange, TopicChanged
@@ -222,13 +223,13 @@ class TableLoader:
     def _find_end(self, history: PartitionHistory) -> int:
         """Returns the end of the read. Where producers set the times, an older record may follow any record."""
         until = self._selection.until
-        if until is None or history.topic.settings["timestamp"] != "append":
+        if until is None or not is_in_time_order(history.topic):
             return history.end
         return min(history.end, history.first_newer(until - 1))
 
     def _before_until(self, records: list[Record]) -> list[Record]:
-        until = self._selection.until
-        return records if until is None else [record for record in records if record.timestamp < until]
+        """Leaves out later records. An earlier record stays, because it can replace its key's record of the period."""
+        return Period.between(None, ("time", self._selection.until)).select(records)
 
     def _pieces(
         self, topic: messages.Topic, partition: int, offsets: range, table: TopicTable

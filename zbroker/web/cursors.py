@@ -9,13 +9,16 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
+from zbroker.client.periods import is_in_time_order
 from zbroker.errors import InvalidRequest, OffsetOutOfRange, UnknownPartition
 from zbroker.protocol.messages import Topic
+from zbroker.protocol.timestamps import LIKELY_SECONDS
 from zbroker.serving.reading import aside, together
 from zbroker.web.bookmarks import NONE, Position, Progress
 from zbroker.web.login import Login
 from zbroker.web.parameters import Choices
 from zbroker.web.partitions import FETCH_BYTES, PartitionReader
+from zbroker.web.skipping import skip_to_period
 from zbroker.web.spans import Selection, Span
 
 T = TypeVar("T")
@@ -45,12 +48,17 @@ class Cursor:
         self.progress: Progress = choices.bookmark.partitions_of(topic)[partition]
         self._login = login
         self._choices = choices
+        self._period = choices.bookmark.period
+        self._passed_from = choices.bookmark.passed_from
+        self._is_outside_period = False
         if choices.until is None:  # the bookmark may be that of a page which had an end
             self.progress.end = NONE
 
     @property
     def is_located(self) -> bool:
         """Whether the beginning and the end are known."""
+        if self._passed_from is not None:
+            return False
         return self.progress.position is not None and (self._choices.until is None or self.progress.end != NONE)
 
     @property
@@ -69,7 +77,13 @@ class Cursor:
         progress = self.progress
         choices = self._choices
         if choices.until is not None and progress.end == NONE:
-            progress.end = await self.reader.offset_of(choices.until)
+            reads_on = isinstance(choices.until, tuple) and not is_in_time_order(self.reader.topic)
+            progress.end = await self.reader.offset_of("latest" if reads_on else choices.until)
+        if self._passed_from is not None and progress.position is not None:
+            first_passed = await self.reader.offset_of(("time", self._passed_from))
+            if first_passed < progress.position.offset:
+                progress.position = await self.reader.position_at(first_passed)
+        self._passed_from = None
         if progress.position is not None:
             return
         if choices.last_values:
@@ -84,11 +98,25 @@ class Cursor:
             last_values = self._login.last_values(self.reader.topic, self.reader.partition)
             span = await last_values.between(self.position.offset, self.progress.snapshot_end)
         else:
-            span = await self.reader.read(self.position, size)
+            span = await self.read_at(self.position, size)
         return await aside(partial(self.within_end(span).select, self._choices.selection, count_max))
 
+    async def read_at(self, position: Position, size: int = FETCH_BYTES, *, wait: bool = False) -> Span:
+        """Reads once from a position on, and returns the records of the period."""
+        reader = self.reader
+        if self._is_outside_period:
+            offset = await skip_to_period(
+                self._login.client, reader.topic, reader.partition, position.offset, self._period
+            )
+            if offset > position.offset:
+                return Span([], position.moved_to(offset))
+        span = await reader.read(position, size, wait=wait)
+        self._is_outside_period = bool(span.entries) and span.entries[-1].record.timestamp not in self._period
+        return span.within(self._period)
+
     def within_end(self, span: Span) -> Span:
-        """Returns the part of a span that lies before the cursor's end."""
+        """Returns the part of a span that lies in the period and before the cursor's end."""
+        span = span.within(self._period)
         if self.progress.end == NONE:
             return span
         return span.ending_at(self.progress.end)
@@ -119,8 +147,18 @@ async def locate(cursors: list[Cursor], choices: Choices) -> None:
         raise OffsetOutOfRange(
             f"from: found the offset {start}, but the records end at {end}; a time is written as 2024-05-31T12:00:00Z"
         )
+    until = choices.until
+    if isinstance(until, int) and _looks_like_time(until) and all(cursor.progress.end < until for cursor in cursors):
+        raise OffsetOutOfRange(
+            f"until: found the offset {until}, which no partition has; a time is written as 2024-05-31T12:00:00Z"
+        )
     if choices.last is not None:
         await _move_to_last(cursors, choices.last, choices.selection)
+
+
+def _looks_like_time(number: int) -> bool:
+    """Returns whether a number is a time of these years in seconds, or in milli-, micro- or nanoseconds."""
+    return any(number // 1000**power in LIKELY_SECONDS for power in range(4))
 
 
 class _Match(NamedTuple):
@@ -164,7 +202,7 @@ class _BackwardSearch:
         position = Position(first)
         found: deque[_Match] = deque(maxlen=self._count)
         while position.offset < self._first:
-            span = (await reader.read(position, wait=True)).ending_at(self._first)
+            span = (await self.cursor.read_at(position, wait=True)).ending_at(self._first)
             if any(gap.reason == "diverged" for gap in span.gaps):
                 raise OffsetOutOfRange(span.gaps[0].detail)
             found += await aside(partial(self._matches_in, span))

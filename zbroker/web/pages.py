@@ -9,10 +9,11 @@ from typing import NamedTuple
 
 import msgspec
 
+from zbroker.client.periods import ALWAYS
 from zbroker.errors import InvalidRequest
 from zbroker.formats.csv_output import CsvWriter
 from zbroker.formats.record_table import fields_of
-from zbroker.web.bookmarks import Gap, Position
+from zbroker.web.bookmarks import NONE, Gap, Position
 from zbroker.web.cursors import Cursor, for_each, locate, partitions_of
 from zbroker.web.login import Login
 from zbroker.web.parameters import RECORDS_MAX, Choices
@@ -107,6 +108,11 @@ async def read_page(login: Login, name: str, choices: Choices, limit: int, searc
     sources = list(map(_Source, cursors))
     entries = await _merge(sources, limit, search_s, gaps)
     has_more = any(source.entries or source.must_read for source in sources)
+    if not has_more and choices.until is None:
+        bookmark.period = ALWAYS  # what comes from now on is new, whatever its time
+    if not has_more and choices.ends_in_future:
+        for cursor in cursors:
+            cursor.progress.end = NONE
     is_full = len(entries) == limit or sum(len(entry.json) for entry in entries) >= PAGE_BYTES_MAX
     return Page(entries, gaps, bookmark.format().decode(), has_more, is_full)
 

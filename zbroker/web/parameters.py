@@ -8,6 +8,7 @@ from urllib.parse import unquote_to_bytes
 
 import msgspec
 
+from zbroker.client.periods import ALWAYS, LATEST, Period
 from zbroker.errors import InvalidRequest
 from zbroker.formats.times import Start, parse_start
 from zbroker.serving.parameters import parse_number
@@ -19,7 +20,7 @@ PARAMETERS_MAX = 300
 RECORDS_MAX = 10_000
 """Of a page, of `last`, and of a request that writes."""
 CLOCK_SKEW_MS = 60_000
-"""How far `until` may lie in the future, since the client's clock is not the server's."""
+"""How far a stream's `until` may lie in the future, since the client's clock is not the server's."""
 CHOICES = ("from", "until", "last", "key", "filter", "limit", "partition")
 LAST_VALUES = "last-values"
 
@@ -82,6 +83,7 @@ class Choices(msgspec.Struct):
     Attributes:
         start: where it begins in a partition for which the bookmark has no position.
         last_values: whether it begins with each key's newest record.
+        ends_in_future: whether `until` is a time that has not come yet.
     """
 
     bookmark: Bookmark
@@ -92,15 +94,17 @@ class Choices(msgspec.Struct):
     limit: int | None
     partition: int | None
     selection: Selection
+    ends_in_future: bool = False
 
 
 def parse_choices(parameters: Parameters, default: Start, now_ms: int, limit_max: int = 10**17) -> Choices:
     """Returns what the parameters in `CHOICES` say. Raises `InvalidRequest`."""
+    is_stream = default == "latest"
     choices = Choices(
         bookmark=Bookmark(),
         start=default,
         last_values=False,
-        until=_parse_until(parameters.text("until"), now_ms),
+        until=_parse_until(parameters.text("until"), now_ms, is_stream=is_stream),
         last=parameters.number("last", 1, RECORDS_MAX),
         limit=parameters.number("limit", 1, limit_max),
         partition=parameters.partition(),
@@ -118,14 +122,27 @@ def parse_choices(parameters: Parameters, default: Start, now_ms: int, limit_max
         choices.bookmark = Bookmark.parse(start, "from")
     elif start is not None:
         choices.start = _parse_place("from", start, now_ms)
+    choices.ends_in_future = isinstance(choices.until, tuple) and choices.until[1] > now_ms
+    choose_period(choices, is_stream=is_stream)
     return choices
 
 
-def _parse_until(text: str | None, now_ms: int) -> Start | None:
+def choose_period(choices: Choices, *, is_stream: bool) -> None:
+    """Sets the bookmark's period. A stream without an end has no period: it sends new records whatever their time."""
+    bookmark = choices.bookmark
+    if bookmark.period.until == LATEST:
+        start = ("time", bookmark.period.since) if bookmark.has_begun else choices.start
+        bookmark.period = ALWAYS if is_stream and choices.until is None else Period.between(start, choices.until)
+    elif choices.until is None:
+        bookmark.passed_from = bookmark.period.until
+        bookmark.period = ALWAYS
+
+
+def _parse_until(text: str | None, now_ms: int, *, is_stream: bool) -> Start | None:
     if text is None:
         return None
     until = _parse_place("until", text, now_ms)
-    if isinstance(until, tuple) and until[1] > now_ms + CLOCK_SKEW_MS:
+    if is_stream and isinstance(until, tuple) and until[1] > now_ms + CLOCK_SKEW_MS:
         raise InvalidRequest(f"until: found {text!r}, which is in the future; leave it out, or write latest")
     return until
 

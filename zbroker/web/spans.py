@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import Record
 from zbroker.formats.fields import FieldReader
 from zbroker.formats.filters import parse_filter
@@ -155,6 +156,13 @@ class Span(msgspec.Struct, frozen=True):
         if position.offset > offset:
             position = Position.behind(entries[-1].record).moved_to(offset) if entries else Position(offset)
         return Span(entries, position, self.gaps, is_last=True)
+
+    def within(self, period: Period) -> Span:
+        """Returns the span with only the records of a period."""
+        if period == ALWAYS:
+            return self
+        entries = [entry for entry in self.entries if entry.record.timestamp in period]
+        return msgspec.structs.replace(self, entries=entries)
 
     def select(self, selection: Selection, count_max: int | None = None) -> Span:
         """Returns the span with only the wanted records, encoded. It ends early if there are too many."""

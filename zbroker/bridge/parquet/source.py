@@ -15,6 +15,7 @@ import pyarrow.compute as pc
 from zbroker.bridge.endpoint import BridgeError, BridgeRun
 from zbroker.bridge.source import Source
 from zbroker.bridge.topic_writer import TopicWriter
+from zbroker.client.periods import Period
 from zbroker.errors import ZBrokerError
 from zbroker.history.archive import TopicFiles, archived_topics, is_archive, open_store
 from zbroker.history.files import DataFile
@@ -32,8 +33,7 @@ class ParquetSource(Source):
     def __init__(self, job: BridgeRun) -> None:
         settings = job.settings
         self._job = job
-        self._since = settings.start[1] if isinstance(settings.start, tuple) else -(2**63)
-        self._until = 2**63 - 1 if settings.until is None else settings.until
+        self._period = Period.between(settings.start, ("time", settings.until))
         self._folder = TopicFiles(open_store(settings.source.address), "")
         self._writer: TopicWriter | None = None
         # All files are checked first, so that a replay does not fail halfway.
@@ -88,7 +88,7 @@ class ParquetSource(Source):
         with self._folder.reading(file.name) as source:
             column = source.schema.names.index("_timestamp")
             ranges = [source.metadata.row_group(at).column(column).statistics for at in range(source.num_row_groups)]
-            groups = [at for at, one in enumerate(ranges) if one.max_raw >= self._since and one.min_raw < self._until]
+            groups = [at for at, one in enumerate(ranges) if self._period.overlaps(one.min_raw, one.max_raw)]
             if groups and "_raw" not in source.schema_arrow.names:
                 raise BridgeError(
                     f"{self._folder.describe(file.name)} was written with --no-raw, and lacks the records' bytes; "
@@ -103,7 +103,7 @@ class ParquetSource(Source):
                     table = source.read_row_group(group, _COLUMNS).select(_COLUMNS)
                     times = table["_timestamp"].cast(pa.int64())
                     table = table.set_column(_COLUMNS.index("_timestamp"), "_timestamp", times)
-                    is_wanted = pc.and_(pc.greater_equal(times, self._since), pc.less(times, self._until))
+                    is_wanted = pc.and_(pc.greater_equal(times, self._period.since), pc.less(times, self._period.until))
                     yield from table.filter(is_wanted).to_batches(BATCH_ROWS)
 
 

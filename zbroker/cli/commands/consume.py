@@ -103,7 +103,7 @@ def _read_start(text: str) -> Start:
     "--until",
     metavar="TIME",
     type=ParsedText(lambda text: parse_past_time(text, now_ms())),
-    help="Stop before the records of this time, such as 2024-05-31T12:00 or -1h.",
+    help="Write only records before this time, such as 2024-05-31T12:00 or -1h, and stop.",
 )
 @partition_option
 @click.option(
@@ -219,9 +219,9 @@ def consume(
             loop.write(records)
             if has_end or loop.remaining == 0:
                 return
-        from zbroker import Consumer
+        from zbroker.client.consumer.consumer import PeriodConsumer
 
-        with Consumer(
+        with PeriodConsumer(
             servers,
             *(topics if partition is None else dict.fromkeys(topic for topic, _ in partitions)),
             group=group,

@@ -45,6 +45,7 @@ from zbroker.client.latch import check_not_client_thread, check_timeout
 from zbroker.client.network.connection import Connection
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import NetworkClient
+from zbroker.client.periods import Period
 from zbroker.client.records import Record, TopicPartition
 from zbroker.client.serializers import Deserializer
 from zbroker.client.topic_patterns import matches
@@ -71,6 +72,7 @@ class BaseConsumer(BaseClient):
     """The thread, or task, that made the last call."""
     _input: TransactionInput | None = None
     """None unless the application commits for a group. Other threads read it, even before `__init__` has ended."""
+    _reads_whole_period = False
     _was_refused_as_input = False
     """Whether a transaction has named it although it commits automatically."""
 
@@ -131,6 +133,7 @@ class BaseConsumer(BaseClient):
             on_out_of_range=on_out_of_range, fetch_bytes=fetch_bytes, buffer_bytes=buffer_bytes,
             request_timeout=request_timeout, until_end=until_end or until is not None, until=parse_until(until),
             grouped=group is not None, isolation=isolation,
+            whole_period=self._reads_whole_period and group is None and (until_end or until is not None),
         )  # fmt: skip
         random_float = random.Random().random
         network = NetworkClient()
@@ -155,7 +158,13 @@ class BaseConsumer(BaseClient):
         self._connection = connection = Connection(self._handler, client_id, key=key_file, sub_rcvhwm=sub_rcvhwm)
         super().__init__(connection)
         self._collector = FetchCollector(
-            self._subscription, self._fetcher.buffer, connection.wake, monotonic, deserializer, key_deserializer
+            self._subscription,
+            self._fetcher.buffer,
+            connection.wake,
+            monotonic,
+            deserializer,
+            key_deserializer,
+            Period.between(default_start, ("time", settings.until)) if settings.whole_period else None,
         )
         self._waiter = self._new_waiter()
         self._group = None
@@ -570,7 +579,8 @@ class Consumer(BaseConsumer):
             for transactions that were open at that time. In a group, a member stops at the end of its own partitions. A
             member without partitions stops as soon as all partitions are assigned to other members.
         until: stop each partition before its first record at or after this time. Pass a `datetime`, a `timedelta` (that
-            long ago) or `("time", milliseconds)`. In all other respects, `until` works like `until_end`.
+            long ago) or `("time", milliseconds)`. A warning is logged if earlier records lie behind that record. In all
+            other respects, `until` works like `until_end`.
         isolation: `"committed"` skips the records of aborted transactions, and waits at the start of an open
             transaction. `"uncommitted"` returns all records immediately.
 
@@ -727,3 +737,12 @@ class Consumer(BaseConsumer):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:  # fmt: skip
         self.close()
+
+
+class PeriodConsumer(Consumer):
+    """A consumer that returns exactly the records of a period, if it has an end and no group. Internal.
+
+    Its position passes over other records, so a reader that goes on from that position later would miss them.
+    """
+
+    _reads_whole_period = True

@@ -13,6 +13,7 @@ from typing import Any, Literal, get_args
 import msgspec
 
 from zbroker.client.base_client import require
+from zbroker.client.python_values import from_numpy, from_pandas, to_milliseconds
 from zbroker.client.records import TopicPartition
 from zbroker.errors import InvalidRequest
 from zbroker.protocol import timestamps
@@ -44,6 +45,8 @@ class ConsumerSettings(msgspec.Struct, frozen=True):
     grouped: bool = False
     """Whether a group decides which partitions are read."""
     isolation: Isolation = "committed"
+    whole_period: bool = False
+    """Whether reading goes on behind the first record that is not before `until`."""
 
 
 class GroupSettings(msgspec.Struct, frozen=True):
@@ -119,15 +122,17 @@ def parse_starts(
 
 def parse_start(start: Any) -> StartPosition:
     """One start option as the consumer's parts take it."""
+    require(start is None or from_pandas(start) is not None, f"found {start!r}, expected a time or an offset")
+    start = tuple(map(_plain_number, start)) if isinstance(start, tuple) else _plain_number(start)
     if start in ("earliest", "latest"):
         return start  # type: ignore[no-any-return]
     if isinstance(start, int) and not isinstance(start, bool) and start >= 0:
         return start
     if isinstance(start, datetime.datetime):
-        return ("time", max(0, int(start.timestamp() * 1000)))
+        return ("time", max(0, to_milliseconds(start)))
     if isinstance(start, datetime.timedelta):
         moment = datetime.datetime.now(datetime.UTC) - abs(start)
-        return ("time", max(0, int(moment.timestamp() * 1000)))
+        return ("time", max(0, to_milliseconds(moment)))
     if isinstance(start, tuple) and len(start) == 2 and isinstance(start[1], int):
         if start[0] == "time":
             return ("time", check_time(start[1]))
@@ -137,6 +142,12 @@ def parse_start(start: Any) -> StartPosition:
         'a start is "earliest", "latest", ("last", N), an offset from 0 on, a datetime, a timedelta or '
         f'("time", milliseconds), not {start!r}'
     )
+
+
+def _plain_number(value: Any) -> Any:
+    """Converts NumPy's integers, but not its times, whose zone is not known."""
+    plain = from_numpy(value)
+    return plain if isinstance(plain, int) else value
 
 
 def counts_from_end(start: StartPosition) -> bool:

@@ -16,9 +16,11 @@ from zbroker.client.consumer.fetch_merger import BatchSlice
 from zbroker.client.consumer.offset_committer import OffsetAndEpoch
 from zbroker.client.consumer.prefetch_buffer import CompletedFetch, PrefetchBuffer
 from zbroker.client.consumer.subscription import BatchInHand, SubscriptionState
+from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import Record, TopicPartition
 from zbroker.client.serializers import Deserializer, deserializer
 from zbroker.errors import Diverged, OffsetOutOfRange, SerializationError, ZBrokerError, clone_error
+from zbroker.protocol.chunks import Batch
 
 MAX_UNPACKED_BYTES = 8 << 20
 """Bytes, decompressed, after which a call unpacks no further batch: records may take a thousand times what their topic
@@ -32,6 +34,7 @@ class FetchCollector:
         make_room: called when the buffer has room again and something waits for that.
         clock: seconds as the session's end is counted in them.
         values, keys: deserializers.
+        period: only its records are handed out.
     """
 
     def __init__(
@@ -42,7 +45,9 @@ class FetchCollector:
         clock: Callable[[], float],
         values: Deserializer = None,
         keys: Deserializer = None,
+        period: Period | None = None,
     ) -> None:
+        self._period = None if period == ALWAYS else period
         self.skippable: ZBrokerError | None = None
         """The last error that named offsets which cannot be read."""
         self.raised: set[TopicPartition] = set()
@@ -86,7 +91,7 @@ class FetchCollector:
         subscription, ready = self._subscription, self._buffer.ready
         if subscription.batch is None and not ready:
             return []
-        if subscription.batch is None and len(ready) == 1 and not (self._value_of or self._key_of):
+        if subscription.batch is None and len(ready) == 1 and not (self._value_of or self._key_of or self._period):
             whole = fast_path.collect_only_batch(ready[0], subscription, max_records, self._clock)
             if whole is not None:
                 self._remove_first()
@@ -220,8 +225,13 @@ class FetchCollector:
             InvalidRecord, SerializationError, …: details give the offsets `first` to `next` to step over.
         """
         first = batch.first_offset
+        period = self._period
+        if period is not None and not period.needs(Batch(batch.data, batch.byte_offset, batch.header)):
+            return []
         try:
             records = decode_batch(fetch, batch)
+            if period is not None:
+                records = period.select(records)
             if self._value_of is None and self._key_of is None:
                 return records
             found = self._deserialize(records)

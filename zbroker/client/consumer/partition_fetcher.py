@@ -42,6 +42,7 @@ from zbroker.client.consumer.consumer_settings import (
 )
 from zbroker.client.consumer.fetch_merger import BatchSlice, FetchMerger
 from zbroker.client.consumer.last_batch import LastBatch
+from zbroker.client.consumer.late_records import LateRecordSearch
 from zbroker.client.consumer.prefetch_buffer import CompletedFetch, PrefetchBuffer
 from zbroker.client.consumer.subscription import FetchPosition
 from zbroker.client.held_back import open_transaction
@@ -56,6 +57,7 @@ from zbroker.client.network.network_client import (
     SubjectSubscription,
 )
 from zbroker.client.network.node_features import has_feature
+from zbroker.client.periods import Period
 from zbroker.client.records import TopicPartition
 from zbroker.errors import (
     CorruptBatch,
@@ -112,6 +114,18 @@ class FetchContext(msgspec.Struct):
     nowhere is an error, because the person who has just set the consumer up can still correct it.
     """
 
+    def is_in_time_order(self, topic: str) -> bool:
+        """Returns whether a topic's leaders set its timestamps."""
+        view = self.metadata.topics.get(topic)
+        return view is not None and view.append_time
+
+    def late_record_search(self, tp: TopicPartition, stop: messages.ListOffsetsReply) -> LateRecordSearch | None:
+        """Returns the search behind the first record that is not before `until`, if a search is needed."""
+        if self.is_in_time_order(tp.topic):
+            return None
+        period = Period.between(self.settings.starts.get(tp, self.settings.start), ("time", self.settings.until))
+        return LateRecordSearch(tp, period, stop.offset, stop.high_watermark)
+
 
 class PartitionFetcher:
     """One partition being read."""
@@ -148,6 +162,7 @@ class PartitionFetcher:
         self.last_batch = LastBatch(context.network)
         self.end_offset: int | None = None
         """Where to stop, with `until_end`."""
+        self._late_records: LateRecordSearch | None = None
         self.awaited_end = -1
         """The replicated end when the end was first asked for, if an open transaction lay before it; else -1.
 
@@ -354,7 +369,8 @@ class PartitionFetcher:
             isolation=None if settings.isolation == "committed" else settings.isolation,
         )  # fmt: skip
         on_reply = self._on_start_offset
-        if self.end_offset is None and settings.until is not None:
+        reads_on = settings.whole_period and not self._context.is_in_time_order(self.tp.topic)
+        if self.end_offset is None and settings.until is not None and not reads_on:
             request.at, request.timestamp = "time", settings.until
             on_reply = self._on_end_offset
         elif isinstance(start, int):
@@ -383,6 +399,7 @@ class PartitionFetcher:
             self.retry_at = now + FETCH_MAX_WAIT  # the search has ended at an open transaction
         else:
             self.end_offset = reply.offset
+            self._late_records = self._context.late_record_search(self.tp, reply)
             self.awaited_end = min(self.awaited_end, reply.offset)
 
     def _note_end(self, reply: messages.ListOffsetsReply, now: float) -> None:
@@ -474,6 +491,10 @@ class PartitionFetcher:
 
     def _send_fetch(self, address: Address, now: float) -> None:
         merger, settings = self.merger, self._context.settings
+        search = self._late_records
+        if search is not None and not search.is_done and merger.high_watermark >= merger.position >= search.stop:
+            self._search_late_records(search, address, now)
+            return
         if not merger.is_lagging and self.subscribed_to is None:
             self._subscribe(address)
         if self.last_batch.needs_check:
@@ -489,6 +510,30 @@ class PartitionFetcher:
         self.request = self._context.network.send(
             address, request, self._on_fetch, now=now, timeout=settings.request_timeout + wait
         )
+
+    def _search_late_records(self, search: LateRecordSearch, address: Address, now: float) -> None:
+        def on_reply(request: InFlightRequest, outcome: ReplyOrError, body: Body, at: float) -> None:
+            if isinstance(outcome, OffsetOutOfRange | DataDamaged):
+                self.request = None
+                search.give_up(str(outcome))
+            elif (reply := self._check_reply(request, outcome, messages.FetchReply, at)) is not None:
+                self._on_success()
+                search.on_fetch(body or b"", reply.next_offset)
+            if search.is_done:
+                self._check_end()
+
+        settings = self._context.settings
+        fetch = messages.Fetch(
+            topic=self.tp.topic,
+            topic_id=self.topic_id,
+            partition=self.tp.partition,
+            offset=search.offset,
+            max_bytes=settings.fetch_bytes,
+            max_wait=int(FETCH_MAX_WAIT * 1000),
+            isolation=settings.isolation,
+        )
+        timeout = settings.request_timeout + FETCH_MAX_WAIT
+        self.request = self._context.network.send(address, fetch, on_reply, now=now, timeout=timeout)
 
     def _fetch_last_batch(self, address: Address, now: float) -> None:
         request = messages.Fetch(
@@ -660,6 +705,9 @@ class PartitionFetcher:
 
     def _check_end(self) -> None:
         if self.end_offset is not None and self.merger.position >= self.end_offset:
+            if self._late_records is not None and not self._late_records.is_done:
+                self._unsubscribe()
+                return
             self.close()
             self.state = "stopped"
             self._context.on_end()

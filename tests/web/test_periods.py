@@ -1,0 +1,120 @@
+"""Every reader gives the same answer about a period of a topic whose timestamps are out of order."""
+
+import asyncio
+import json
+
+import pytest
+from click.testing import CliRunner
+
+from zbroker import Consumer
+from zbroker.cli import terminal
+from zbroker.cli.commands import consume
+from zbroker.client.consumer import late_records
+from zbroker.client.logger import log
+from zbroker.console.client import ConsoleClient
+from zbroker.console.query import Query
+from zbroker.console.reading import export
+from zbroker.security.keys import find_key
+
+pytestmark = pytest.mark.keyless("test_rights.py has the logins")
+
+START = 1_700_000_000_000
+END = START + 10_000
+YEAR_2036 = 2_085_978_496_000
+PERIOD = {"from_": "2023-11-14T22:13:20Z", "until": "2023-11-14T22:13:30Z"}
+BATCHES = [[START - 1, YEAR_2036, START - 1, START], [5, START + 1, END], *[[END] * 4] * 9, [END, END - 1], [7], [END]]
+TIMES = [time for batch in BATCHES for time in batch]
+WANTED = [offset for offset, time in enumerate(TIMES) if START <= time < END]
+FROM_START = [offset for offset, time in enumerate(TIMES) if time >= START]
+
+
+@pytest.fixture
+def untidy(producer, topic):
+    """The late upload lies several fetches behind the period's other records."""
+    for times in BATCHES:
+        producer.send_many(topic, [b"x" * 20_000] * len(times), partition=0, timestamps=times).result()
+    return topic
+
+
+def offsets(page):
+    return [record["offset"] for record in page["records"]]
+
+
+def read_pages(caller, topic, **query):
+    found = []
+    while True:
+        page = caller.page(topic, **query)
+        found += offsets(page)
+        query["from_"] = page["next"]
+        if not page["more"]:
+            return found, page["next"]
+
+
+def test_pages_and_csv_have_exactly_the_period(caller, untidy):
+    assert read_pages(caller, untidy, limit=1, **PERIOD)[0] == WANTED
+    assert offsets(caller.page(untidy, last=2, **PERIOD)) == WANTED[-2:]
+    rows = caller.get(f"/topics/{untidy}/records", format="csv", **PERIOD).body.splitlines()[1:]
+    assert [int(row.split(b",")[3]) for row in rows] == WANTED
+    for number in END, END // 1000:
+        assert caller.get(f"/topics/{untidy}/records", until=number).status == 400
+
+
+def test_a_stream_keeps_its_period_when_it_reconnects(caller, untidy):
+    last_id = None
+    for offset in WANTED:
+        with caller.follow(untidy, last_id, **PERIOD) as stream:
+            event = stream.next()
+        assert event.data["offset"] == offset
+        last_id = event.id
+    with caller.follow(untidy, last_id, **PERIOD) as stream:
+        assert stream.next().name == "end"
+
+
+def test_reading_on_after_a_period_misses_no_later_record(caller, untidy):
+    _, bookmark = read_pages(caller, untidy, **PERIOD)
+    assert offsets(caller.page(untidy, from_=bookmark, limit=1)) == [TIMES.index(YEAR_2036)]
+    with caller.follow(untidy, bookmark) as stream:
+        assert stream.next().data["offset"] == TIMES.index(YEAR_2036)
+
+
+@pytest.mark.parametrize(("end", "timestamp"), [({}, 5), ({"until": "2999-01-01"}, END)])
+def test_pages_of_an_unfinished_period_get_new_records(caller, producer, untidy, end, timestamp):
+    found, bookmark = read_pages(caller, untidy, from_=PERIOD["from_"], limit=20, **end)
+    assert found == FROM_START
+    producer.send(untidy, b"new", partition=0, timestamp=timestamp).result()
+    assert caller.values(untidy, from_=bookmark, **end) == ["new"]
+
+
+@pytest.mark.parametrize(("end", "expected"), [(f"--until={PERIOD['until']}", WANTED), ("--until-end", FROM_START)])
+def test_consume_writes_exactly_the_period(servers, untidy, monkeypatch, end, expected):
+    written = bytearray()
+    monkeypatch.setattr(terminal, "write", lambda data, _sizes: written.extend(data))
+    monkeypatch.setattr(consume, "log_to_stderr", lambda: None)
+    arguments = [untidy, "--servers", servers, "--from", PERIOD["from_"], end, "--format", "%o "]
+    assert CliRunner().invoke(consume.consume, arguments, catch_exceptions=False).exit_code == 0
+    assert list(map(int, written.split())) == expected
+
+
+def test_the_console_exports_no_record_before_its_time(servers, untidy):
+    async def read():
+        async with ConsoleClient([servers], 30, find_key(None), "test") as client:
+            return b"".join([lines async for lines in export(client, Query(untidy, seek="time", at=str(START)))])
+
+    assert [json.loads(line)["offset"] for line in asyncio.run(read()).splitlines()] == FROM_START
+
+
+def test_a_consumer_warns_only_if_its_stop_may_hide_records(servers, untidy, caplog, monkeypatch):
+    def warnings(since, until, **options):
+        caplog.clear()
+        with Consumer(
+            servers, untidy, start=("time", since), until=("time", until), fetch_bytes=1, **options
+        ) as reader:
+            assert list(reader) == []
+        log.flush(30)
+        return caplog.text
+
+    assert f"the first at offset {WANTED[0]};" in warnings(START, END, group=untidy)
+    assert f"the first at offset {WANTED[-1]};" in warnings(START + 2, END)
+    assert warnings(START + 2, END - 1) == ""
+    monkeypatch.setattr(late_records, "SEARCH_BYTES_MAX", 1)
+    assert "it is not known" in warnings(START + 2, END)

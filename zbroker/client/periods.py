@@ -1,0 +1,100 @@
+"""Decides which records belong to a period. Pure.
+
+A leader finds the first record that is not before a time, so no record of a period lies before that offset. Nothing
+says where the last record lies, since producers set the timestamps and may upload late. So readers go on to the end of
+the log, and pass over the batches without a record of the period. Only with `timestamp=append` do they stop earlier.
+"""
+
+from __future__ import annotations
+
+from operator import attrgetter
+
+import msgspec
+
+from zbroker.client.records import Record
+from zbroker.errors import ZBrokerError
+from zbroker.protocol.batch import APPEND_TIME
+from zbroker.protocol.chunks import Batch
+from zbroker.protocol.messages import Topic
+
+EARLIEST = -(2**63)
+LATEST = 2**63 - 1
+
+
+class _Timed(msgspec.Struct, array_like=True, gc=False):
+    """A record of which only the first field is decoded."""
+
+    timestamp_delta: int
+
+
+_decode_times = msgspec.msgpack.Decoder(list[_Timed | None]).decode
+_delta_of = attrgetter("timestamp_delta")
+
+
+class Period(msgspec.Struct, frozen=True):
+    """The timestamps from `since` to before `until`, in ms since the epoch."""
+
+    since: int = EARLIEST
+    until: int = LATEST
+
+    @classmethod
+    def between(cls, start: object, end: object) -> Period:
+        """Returns the period between two places. Only `("time", ms)` sets a limit; an offset does not."""
+        return cls(_time_of(start, EARLIEST), _time_of(end, LATEST))
+
+    def __contains__(self, timestamp: int) -> bool:
+        return self.since <= timestamp < self.until
+
+    def overlaps(self, oldest: int, newest: int) -> bool:
+        """Returns whether any time from `oldest` to `newest` is in the period."""
+        return newest >= self.since and oldest < self.until
+
+    def select(self, records: list[Record]) -> list[Record]:
+        """Returns the records of the period."""
+        if self == ALWAYS:
+            return records
+        since, until = self.since, self.until
+        return [record for record in records if since <= record.timestamp < until]
+
+    def first_offset_in(self, batch: Batch, first: int) -> int | None:
+        """Returns the offset of a batch's first record of the period, from an offset on. Decodes only timestamps.
+
+        Raises:
+            InvalidRecord, UnsupportedAttribute: the batch cannot be read.
+        """
+        header = batch.header
+        base = header.timestamp_of(0)
+        is_stamped = header.stamp_attributes & APPEND_TIME
+        newest = base if is_stamped else header.max_timestamp
+        oldest = newest if is_stamped or header.span == 1 else EARLIEST
+        if header.is_control or not self.overlaps(oldest, newest):
+            return None
+        for start, rows in batch.decode_slices(_decode_times, first):
+            if header.timestamp_of(min(map(_delta_of, filter(None, rows)), default=0)) >= self.until:
+                continue
+            for offset, row in enumerate(rows, start):
+                if row is not None and offset >= first and header.timestamp_of(row.timestamp_delta) in self:
+                    return offset
+        return None
+
+    def needs(self, batch: Batch) -> bool:
+        """Returns whether a reader has to decode a batch. An unreadable batch is needed, so that it is reported."""
+        try:
+            return batch.header.timestamp_of(0) in self or self.first_offset_in(batch, 0) is not None
+        except ZBrokerError:
+            return True
+
+
+ALWAYS = Period()
+
+
+def is_in_time_order(topic: Topic) -> bool:
+    """Returns whether a period of a topic ends at the first later record."""
+    return topic.settings.get("timestamp") == "append"
+
+
+def _time_of(place: object, default: int) -> int:
+    match place:
+        case ("time", int(time)):
+            return time
+    return default

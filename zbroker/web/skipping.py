@@ -1,0 +1,36 @@
+"""Passes over the batches that have no record of a period, without decoding their keys and values."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from zbroker.client.admin.fetching import fetch_batches
+from zbroker.client.periods import Period
+from zbroker.errors import DataDamaged, InvalidRecord, OffsetOutOfRange
+from zbroker.protocol.chunks import Batch
+from zbroker.protocol.messages import Fetch, Topic
+from zbroker.serving.reading import aside
+from zbroker.web.partitions import WebClient
+
+FETCH_BYTES = 1 << 20
+SEARCHED_BYTES_MAX = 16 << 20
+"""Of one fetch, however well it was compressed. Other requests' records wait meanwhile."""
+
+
+async def skip_to_period(client: WebClient, topic: Topic, partition: int, offset: int, period: Period) -> int:
+    """Fetches once, and returns an offset up to which no record is in the period."""
+    fetch = Fetch(topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=offset, max_bytes=FETCH_BYTES)
+    try:
+        reply, batches = await client.run(fetch_batches(fetch, timeout=client.timeout))
+    except (OffsetOutOfRange, DataDamaged, InvalidRecord):
+        return offset  # the read that follows reports the gap
+    return max(offset, await aside(partial(_first_needed, batches, period, reply.next_offset)))
+
+
+def _first_needed(batches: list[Batch], period: Period, end: int) -> int:
+    size = 0
+    for batch in batches:
+        if size > SEARCHED_BYTES_MAX or period.needs(batch):
+            return batch.header.base_offset
+        size += batch.header.uncompressed_size
+    return end
