@@ -105,7 +105,7 @@ REFUSED = [
     ("GET", "/topics/{}/records?from=1700000000000", 400, "a time is written"),
     ("GET", "/topics/{}/records?from=p0_zz", 400, "`next`"),
     ("GET", "/topics/{}/records?from=p0", 400, "another topic"),
-    ("GET", "/topics/{}/records?until=2999-01-01", 400, "future"),
+    ("GET", "/events?topic={}&until=2999-01-01", 400, "future"),
     ("GET", "/topics/{}/records?limit=10001", 400, "1 to 10000"),
     ("GET", "/events", 400, "name a topic"),
     ("GET", "/events?topic=missing", 404, "no topic"),

@@ -19,6 +19,7 @@ from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, Positi
 from zbroker.bridge.pacing import Pace
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.shared_group import client_id_of
+from zbroker.client.consumer.consumer import PeriodConsumer
 from zbroker.errors import (
     Diverged,
     InvalidRequest,
@@ -146,7 +147,9 @@ class TopicReader:
                 "on_lost": self._on_lost,
             }
         self._closing = False
-        self._consumer = Consumer(
+        # A sink's stored position must not pass the later records, which the next run has to deliver.
+        open_consumer = Consumer if sink.keeps_positions else PeriodConsumer
+        self._consumer = open_consumer(
             settings.servers,
             settings.source.address,
             key=settings.key,

@@ -187,6 +187,8 @@ class Plot:
         query, lines, counts, read, look_up = self._query, self._lines, self._counts, self._reader.read, fields.look_up
         name, by, time_name, is_open = query.field, query.by, query.time, self._is_open
         earliest, latest = (0, TIME_MAX) if is_open else (self.start, self.end + self._span * AHEAD)
+        if not (is_open or self._span):
+            latest = math.nextafter(latest, 0)  # a period does not include its end
         plotted = 0
         for record in records:
             time: float | None = record.timestamp

@@ -6,7 +6,7 @@ modules                             own
 `record_json`, `record_table`       a record as JSON, and as a row with a column for each field
 `fields`, `filters`                 the fields of a value, and the filter language
 `record_format`, `text_input`       records as lines and as JSON Lines, in and out
-`times`, `escapes`                  times, zones and escapes as people write them
+`times`, `zones`, `escapes`         times, zones and escapes as people write them
 `file_text`, `rows`, `row_times`    a file's text, its rows, and the time of each row
 `csv_…`, `cells`, `columns`         CSV, in and out
 `json_input`, `json_splitter`       JSON objects in a file

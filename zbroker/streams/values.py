@@ -22,6 +22,9 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
+from zbroker.client.python_values import from_numpy as from_numpy
+from zbroker.client.python_values import from_pandas
+from zbroker.client.python_values import is_numpy as is_numpy
 from zbroker.client.serializers import Deserializer, Serializer, ToBytes, make_serializer, to_bytes
 from zbroker.errors import InvalidApp
 from zbroker.streams.pydantic_types import adapter, is_field_type, is_model, is_secret, needs_pydantic
@@ -33,23 +36,6 @@ _MARKS = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BO
 # NumPy and pydantic ---
 
 
-def is_numpy(kind: type) -> bool:
-    """Whether a type is one of NumPy's scalars or arrays."""
-    numpy = sys.modules.get("numpy")
-    return numpy is not None and issubclass(kind, (numpy.generic, numpy.ndarray))
-
-
-def from_numpy(value: Any) -> Any:
-    """A scalar of NumPy as Python's own, and an array as a list. Any other value stays as it is."""
-    if not is_numpy(type(value)):
-        return value
-    if value.dtype.kind in "Mm":  # nanoseconds would become bare numbers
-        value = value.astype(f"{value.dtype.kind}8[us]")
-    elif value.dtype.kind == "f":
-        value = value.astype(float)
-    return value.tolist()
-
-
 def widened(value: Any) -> Any:
     """An array of NumPy with 64 bits a number, for a sum: in its own type, a sum overflows without a word."""
     if not is_numpy(type(value)) or value.dtype.kind not in "iuf" or value.dtype.itemsize >= 8:
@@ -58,9 +44,11 @@ def widened(value: Any) -> Any:
 
 
 def to_plain(value: Any, mode: str = "json") -> Any:
-    """msgspec's `enc_hook`: a value of NumPy or pydantic in types that msgspec knows."""
+    """msgspec's `enc_hook`: a value of NumPy, pandas or pydantic in types that msgspec knows."""
     if is_numpy(type(value)):
         return from_numpy(value)
+    if (plain := from_pandas(value)) is not value:
+        return plain
     if is_model(type(value)):
         try:
             return value.model_dump(mode=mode, by_alias=True)  # the names by which the model reads it again

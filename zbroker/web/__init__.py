@@ -22,6 +22,7 @@ module            owns
 `spans`           records that were read, and their JSON; pure
 `partitions`      the fetches of one partition, and each key's newest record
 `cursors`         where a request begins and ends in a partition
+`skipping`        the batches that a period does not need
 `pages`           a page of records
 `tails`           the newest records of a partition, which streams share
 `streams`         one stream of server-sent events

@@ -32,7 +32,7 @@ from zbroker.web.bodies import Body, BodyMemory
 from zbroker.web.bookmarks import Bookmark
 from zbroker.web.login import Login
 from zbroker.web.pages import LIMIT_DEFAULT, Page, read_page, read_whole
-from zbroker.web.parameters import CHOICES, RECORDS_MAX, Parameters, parse_choices
+from zbroker.web.parameters import CHOICES, RECORDS_MAX, Parameters, choose_period, parse_choices
 from zbroker.web.problems import HttpError
 from zbroker.web.spans import encode_record
 from zbroker.web.static import OwnersFiles
@@ -280,6 +280,7 @@ class WebApp:
         choices = parse_choices(parameters, "latest", now_ms())
         if last_id := request.headers.get("last-event-id"):
             choices.bookmark = Bookmark.parse(last_id, "Last-Event-ID")
+            choose_period(choices, is_stream=True)
             if choices.bookmark.is_finished:
                 return Response(status_code=204)  # this status ends a browser's reconnects
         else:

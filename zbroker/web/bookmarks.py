@@ -3,6 +3,7 @@
 The text has all that is needed to go on, so any `zbroker web` of the cluster can, also after a restart. Browsers and
 scripts keep it across upgrades: a later format has to begin with another letter, and this one has to stay readable.
 
+    text = [ "t" period's start "t" period's end ] bookmark
     bookmark = "p" (records sent | "end") { "_" hash of name, hash of topic id, { "." progress } }
     progress = [ offset [ "k" fingerprint [ "m" offsets since ] ] ] [ "s" snapshot's end ] [ "u" end ]
 """
@@ -17,6 +18,7 @@ from typing import Literal
 import msgspec
 
 from zbroker.client.lineage import Lineage
+from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import Record
 from zbroker.errors import InvalidRequest
 from zbroker.protocol.messages import Topic
@@ -24,7 +26,7 @@ from zbroker.protocol.messages import Topic
 NONE = -1
 CHECKSUM_BITS = 16
 
-_HEAD = re.compile(r"p([0-9]{1,18}|end)", re.ASCII)
+_HEAD = re.compile(r"(?:t(-?[0-9]{1,19})t([0-9]{1,19}))?p([0-9]{1,18}|end)", re.ASCII)
 _TAGS = re.compile(r"([0-9a-f]{10})([0-9a-f]{8})")
 _PROGRESS = re.compile(
     r"(?:([0-9]{1,18})(?:k([0-9a-f]{1,19})(?:m([0-9]{1,18}))?)?)?(?:s([0-9]{1,18}))?(?:u([0-9]{1,18}))?", re.ASCII
@@ -129,12 +131,16 @@ class Bookmark:
     """A reader's progress in all its partitions.
 
     Attributes:
+        period: the times that the first request asked for. `-1h` would mean another time in each request.
+        passed_from: the end of a period that the reader leaves. Its positions have passed the records from then on.
         sent: how many records a stream with a limit has sent.
         is_finished: whether a stream has reached its end or its limit.
         has_begun: whether the reader has chosen its topics. Any further topic is new, and is read from its start.
     """
 
     def __init__(self) -> None:
+        self.period = ALWAYS
+        self.passed_from: int | None = None
         self.sent = 0
         self.is_finished = False
         self.has_begun = False
@@ -147,13 +153,15 @@ class Bookmark:
         bookmark.has_begun = True
         head, *topics = text.split("_")
         try:
-            (sent,) = _groups(_HEAD, head)
+            since, until, sent = _groups(_HEAD, head)
             for topic in topics:
                 tags, *partitions = topic.split(".")
                 name_tag, id_tag = _groups(_TAGS, tags)
                 bookmark._topics[name_tag] = _TopicProgress(id_tag, list(map(_parse_progress, partitions)))
         except ValueError:
             raise InvalidRequest(f"{what}: found {text[:40]!r}, expected an event's id or a page's `next`") from None
+        if since:
+            bookmark.period = Period(int(since), int(until))
         if sent == "end":
             bookmark.is_finished = True
         else:
@@ -166,7 +174,10 @@ class Bookmark:
 
     def format_head(self) -> bytes:
         """Returns the text before the topics."""
-        return b"pend" if self.is_finished else b"p%d" % self.sent
+        head = b"pend" if self.is_finished else b"p%d" % self.sent
+        if self.period == ALWAYS:
+            return head
+        return b"t%dt%d%b" % (self.period.since, self.period.until, head)
 
     def format_around(self, moving: Progress | None) -> tuple[bytes, bytes]:
         """Returns the text between the head and one partition's position, and the text behind that position."""

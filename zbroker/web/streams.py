@@ -112,6 +112,8 @@ class Stream:
         if is_new:
             await self._locate_new()
             self._bookmark.has_begun = True
+        elif self._bookmark.passed_from is not None:  # no id may have the positions that have passed records
+            await for_each([lane.cursor for lane in self._lanes.values()], Cursor.locate)
         elif self._choices.until is not None:  # or its end would look as if the client had all records
             missing = [name for name in self._names if self._bookmark.has(name) and name not in self._login.topics]
             gaps += [Gap(name, None, "topic_deleted", f"topic {name!r} was deleted") for name in missing]

@@ -19,8 +19,12 @@ from zbroker.bridge.parquet.schedule import LOOK_S, Limits, watching_retention
 from zbroker.bridge.shared_group import client_id_of, watching_group
 from zbroker.bridge.topic_reader import COMMIT_INTERVAL_S, membership, wait_for_sink
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.partition_history import PartitionHistory, find_topic
+from zbroker.client.consumer.late_records import LateRecordSearch
+from zbroker.client.periods import Period, is_in_time_order
 from zbroker.client.topic_patterns import matches
 from zbroker.errors import (
+    DataDamaged,
     Diverged,
     GroupNotEmpty,
     InvalidRequest,
@@ -34,6 +38,7 @@ from zbroker.errors import (
     ZBrokerError,
 )
 from zbroker.history.archive import check_conditional_writes, create_archive, is_archive, open_store
+from zbroker.history.log_reader import FETCH_BYTES
 
 POLL_S = 0.2
 RETRY_FACTOR = 4
@@ -122,6 +127,25 @@ class ParquetSink:
         if reached:
             with contextlib.suppress(GroupNotEmpty):  # its members commit for themselves
                 job.persist(partial(self._admin.reset_group, self._group, reached, list(reached)), "cluster")
+        if job.settings.until is not None:
+            for tp, end in ends.items():
+                job.persist(partial(self._warn_of_late_records, tp, end), "cluster")
+
+    def _warn_of_late_records(self, tp: TopicPartition, stop: int) -> None:
+        topic = find_topic(self._admin, tp.topic)
+        if is_in_time_order(topic):
+            return
+        period = Period.between(self._job.settings.start, ("time", self._job.settings.until))
+        search = LateRecordSearch(tp, period, stop, PartitionHistory(self._admin, topic, tp.partition).end)
+        while not search.is_done:
+            try:
+                fetched = self._admin.read(topic, tp.partition, search.offset, size=FETCH_BYTES)
+            except (DataDamaged, OffsetOutOfRange) as error:
+                search.give_up(str(error))
+                return
+            if fetched.next_offset <= search.offset:  # an open transaction
+                return
+            search.on_fetch(fetched.batches, fetched.next_offset)
 
     def _archive_to(self, tp: TopicPartition, end: int) -> int:
         archiver = self._archiver(tp)

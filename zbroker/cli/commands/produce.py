@@ -13,7 +13,6 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from datetime import datetime
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal
@@ -56,6 +55,7 @@ from zbroker.errors import (
     ZBrokerError,
 )
 from zbroker.formats.escapes import escape_bytes
+from zbroker.formats.times import parse_moment
 
 if TYPE_CHECKING:
     from zbroker import Producer
@@ -111,7 +111,7 @@ def _read_delay(text: str) -> dict[str, Any]:
 
 def _read_not_before(text: str) -> dict[str, Any]:
     try:
-        return {"not_before": datetime.fromisoformat(text).astimezone()}
+        return {"not_before": parse_moment(text)}
     except (ValueError, OverflowError, OSError):
         raise ValueError(f"found {text!r}, expected a time such as 2027-01-04T06:00 or 2027-01-04T05:00Z") from None
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from datetime import datetime
 from functools import partial
 from threading import get_ident
 from time import monotonic
@@ -419,7 +420,7 @@ class Transaction(BaseTransaction):
         key: Any = None,
         *,
         partition: int | None = None,
-        timestamp: int | None = None,
+        timestamp: int | datetime | None = None,
         headers: Any = (),
         on_delivery: OnDelivery | None = None,
     ) -> Delivery:
@@ -441,10 +442,10 @@ class Transaction(BaseTransaction):
         keys: Iterable[Any] | None = None,
         *,
         partition: int | None = None,
-        timestamp: int | None = None,
+        timestamp: int | datetime | None = None,
         headers: Any = (),
         on_delivery: OnDelivery | None = None,
-        timestamps: Iterable[int] | None = None,
+        timestamps: Iterable[int | datetime] | None = None,
     ) -> DeliveryGroup:
         """Sends many records, as `Producer.send_many` does."""
         self._has_results = True

@@ -9,6 +9,7 @@ from time import time_ns
 from typing import Any, Literal, NoReturn, Protocol
 
 from zbroker.client.base_client import NotPicklable, require
+from zbroker.client.python_values import from_numpy, to_python
 from zbroker.client.records import Headers
 from zbroker.protocol.messages import LeasedJob
 from zbroker.protocol.timestamps import TIMESTAMP_MAX, check_timestamp
@@ -147,6 +148,8 @@ def job_headers(
         return [("zbroker-delay", b"%d" % _delay_ms(delay))]
     if not_before is None:
         return []
+    require(to_python(not_before) is not None, f"not_before is a time, not {not_before!r}")
+    not_before = from_numpy(not_before)
     if isinstance(not_before, datetime.datetime):
         require(
             not_before.utcoffset() is not None,
@@ -159,6 +162,7 @@ def job_headers(
 
 
 def _delay_ms(delay: float | datetime.timedelta) -> int:
+    delay = from_numpy(delay)
     seconds = delay.total_seconds() if isinstance(delay, datetime.timedelta) else delay
     require(
         _is_number(seconds) and 0 <= seconds * 1000 <= TIMESTAMP_MAX,
