@@ -6,7 +6,7 @@ from time import monotonic
 
 import pytest
 import zmq
-from gateway.kafka_clients import NOW, batch, batches_in, stored, values_in
+from gateway.kafka_clients import NOW, batch, batches_in, member, stored, values_in
 from support.patience import PATIENCE
 
 from zbroker import Producer
@@ -178,6 +178,36 @@ def test_a_consumer_reaches_the_end_of_a_compacted_topic(node, raw, admin, name)
     for offset in range(4):
         last = batches_in(raw.fetch(name, offset).records)[-1]
         assert last.base_offset + last.last_offset_delta + 1 == raw.offset_at(name, -1).offset == 4
+
+
+@pytest.mark.slow
+def test_librdkafkas_position_passes_removed_records_at_the_end(node, raw, admin, name):
+    def ends_are_removed():
+        raw.send_fetch(name, 0, 0, 0)
+        partitions = raw.receive().responses[0].partitions
+        assert not any(each.is_control_batch for partition in partitions for each in batches_in(partition.records))
+        return list(map(values_in, partitions)) == [[b"kept"], [b"kept"], []]
+
+    def is_at_the_ends():
+        values.extend(each.value() for each in consumer.consume(10, 0.05))
+        return [each.offset for each in consumer.position(consumer.assignment())] == [2, 2, 1]
+
+    admin.create_topic(name, partitions=3, cleanup="compact", segment_age="50ms", tombstone_grace="0ms", min_dirty=1)
+    with Producer(node.servers) as producer:
+        producer.send_many(name, [b"kept", None], keys=[b"a", b"b"], partition=0).result(PATIENCE)
+        for partition, key, value in (1, b"a", b"kept"), (1, b"b", None), (2, b"b", None):
+            producer.send(name, value, key=key, partition=partition).result(PATIENCE)
+    wait_for(ends_are_removed, PATIENCE, "compaction")
+    values = []
+    with member(node.kafka, node.key, name, name, fetch_wait_max_ms=20) as consumer:
+        wait_for(is_at_the_ends, PATIENCE, "the positions")
+    assert values == [b"kept", b"kept"]
+
+
+def test_the_log_names_the_setting_for_a_client_with_an_old_protocol(node, raw, topic):
+    before = len(node.said())
+    assert raw.produce(topic, batch(b"a"), version=2).error_code == Code.UNSUPPORTED_VERSION
+    wait_for(lambda: "kafka_version" in node.said()[before:], PATIENCE, "the advice")
 
 
 @pytest.mark.soak

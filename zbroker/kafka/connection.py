@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from zbroker.kafka import wire
 from zbroker.kafka.apis.table import API_VERSIONS, APIS, PRODUCE, offered
-from zbroker.kafka.errors import CloseConnection, Code
+from zbroker.kafka.errors import VERSION_ADVICE, CloseConnection, Code
 from zbroker.kafka.gateway import MEMORY_MAX, Gateway, Session
 from zbroker.kafka.log import logger
 
@@ -280,14 +280,15 @@ class Connection(asyncio.Protocol):
 
     async def _refuse_version(self, key: int, version: int, correlation_id: int) -> None:
         api, refusal = APIS[key], {"error_code": Code.UNSUPPORTED_VERSION}
+        sentence = f"found version {version} of {api.name}, expected {api.min_version} to {api.max_version}"
+        sentence += f"; {VERSION_ADVICE}"
         if key == API_VERSIONS:  # KIP-511: in the layout that every client can read
             await self._respond(api.name, 0, correlation_id, offered() | refusal)
         elif wire.has_error_code(f"{api.name}Response", version):
+            self.session.warn("version", sentence)
             await self._respond(api.name, version, correlation_id, refusal)
         else:
-            raise CloseConnection(
-                f"found version {version} of {api.name}, expected {api.min_version} to {api.max_version}"
-            )
+            raise CloseConnection(sentence)
 
     async def _finish_produce(self) -> None:
         while not self._pipeline:

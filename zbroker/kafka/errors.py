@@ -99,6 +99,12 @@ class CloseConnection(Exception):
 Refusal = KafkaError | ZBrokerError
 REFUSALS = (KafkaError, ZBrokerError)
 MESSAGE_MAX = 1000
+VERSION_ADVICE = (
+    'set the Kafka version of the client to 3.0.0: `kafka_version = "3.0.0"` in Telegraf\'s input, `version` in its '
+    "output and in Beats, `Config.Version` in Sarama, `api_version` in kafka-python. librdkafka needs "
+    "`api.version.request=true`. Upgrade a client that has no such setting"
+)
+"""For clients that choose their requests by a setting, and not by what the gateway offers."""
 
 CODES = {
     "corrupt_batch": Code.CORRUPT_MESSAGE,

@@ -150,6 +150,7 @@ class Session:
     Attributes:
         login: the user's client; None until it has logged in.
         version: that of the request that is being handled.
+        is_librdkafka: the client has named that library, or a binding of it, as its software.
         has_mechanism: SaslHandshake has succeeded.
         closing: why the connection is closed after this response; empty if it is not.
         repeats: one for each of its batches with acks=0 that a node has refused; done once that is settled.
@@ -164,6 +165,7 @@ class Session:
         self.login = None if gateway.settings.key else gateway.client
         self.client_id = ""
         self.version = 0
+        self.is_librdkafka = False
         self.has_mechanism = self.is_expected = False
         self.closing = ""
         self.repeats: set[asyncio.Future[None]] = set()

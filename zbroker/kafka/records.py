@@ -73,6 +73,11 @@ _decode_stored = msgspec.msgpack.Decoder(list[_StoredRecord | None]).decode
 _encode_stored = msgspec.msgpack.Encoder().encode
 
 
+def has_old_format(data: memoryview) -> bool:
+    """Returns whether a producer has sent records in a format from before Kafka 0.11."""
+    return len(data) > MAGIC_AT and data[MAGIC_AT] < MAGIC
+
+
 def read_header(data: memoryview) -> KafkaHeader:
     """Checks that a producer has sent exactly one intact batch. Raises `KafkaError`."""
     if len(data) < HEADER.size or data[MAGIC_AT] != MAGIC:
@@ -232,7 +237,7 @@ def to_kafka(chunk: Buffer, at: int, header: BatchHeader, codec: int = codecs.NO
     The batch keeps its last offset even if compaction has removed that record, or all: consumers go on from there.
     """
     if not header.max_timestamp and is_blank(header):
-        return _control_batch(header.next_offset - 1)
+        return control_batch(header.next_offset - 1)
     builder = _new_builder()
     append, base = builder.append, header.base_timestamp
     try:
@@ -259,8 +264,8 @@ def to_kafka_within(chunk: Buffer, at: int, header: BatchHeader, limit: int, *, 
     return as_stored if len(as_stored) <= limit else batch
 
 
-def _control_batch(offset: int) -> bytearray:
-    """Stands for a blank: a marker, or an aborted batch. It names no producer, so it ends no transaction.
+def control_batch(offset: int) -> bytearray:
+    """Returns the batch for a marker, or an aborted or removed record. It names no producer, so it ends nothing.
 
     A batch without records would do for Java. But librdkafka's position and commits pass only a control record: its
     groups would lag for ever, and programs that read up to the high watermark would wait for ever.
@@ -303,6 +308,13 @@ def gap(start: int, end: int) -> bytearray:
     return _sealed(
         bytearray(HEADER.pack(start, HEADER.size - LENGTH_END, -1, MAGIC, 0, 0, last, -1, -1, -1, -1, -1, 0))
     )
+
+
+def lacks_records(batch: Buffer) -> bool:
+    """Returns whether compaction has removed records from a Kafka batch."""
+    _, last_offset_delta = _OFFSETS.unpack_from(batch)
+    _, record_count = _TIME_AND_COUNT.unpack_from(batch)
+    return bool(record_count <= last_offset_delta)
 
 
 def next_offset(batch: Buffer) -> int:

@@ -3,6 +3,9 @@
 Compaction leaves gaps, and batches without records. kafka-go panics at two such batches in a row. It goes back to
 offset 1 if it gets nothing but one of them before its own deadline. So a fetch reads on behind a gap and waits for
 records as usual. Only a gap at the end of the response becomes a batch.
+
+librdkafka's position does not pass removed records, so it gets a control record in their place. Other clients must
+not: kafka-go and older releases of kafka-python hand control records to the application.
 """
 
 from __future__ import annotations
@@ -134,9 +137,9 @@ class _Fetch:
             await self._collect()
             await self._find_watermarks()
             async for part in paced(self._parts):
-                if part.ends_with_gap and self._has_room(part, records.HEADER.size):
-                    part.gap = [records.gap(part.batches_end, part.offset)]
-                    self._count(records.HEADER.size)
+                part.gap = self._gap_of(part)
+                if part.gap:
+                    self._count(len(part.gap[0]))
         finally:
             self._session.gateway.fetched -= self._size
         self._session.gateway.counts["fetched_bytes_total"][""] += self._size
@@ -145,6 +148,20 @@ class _Fetch:
             self._read_ahead(part)
             by_topic.setdefault(part.name, []).append(part.response(self._request.isolation_level))
         return {"responses": [{"topic": name, "partitions": parts} for name, parts in by_topic.items()]}
+
+    def _gap_of(self, part: _Part) -> list[Buffer]:
+        """Returns the batch, if any, that takes the consumer over removed records at the end of its response."""
+        if part.ends_with_gap:
+            if self._session.is_librdkafka:
+                gap = records.control_batch(part.offset - 1)
+            else:
+                gap = records.gap(part.batches_end, part.offset)
+            return [gap] if self._has_room(part, len(gap)) else []
+        reaches_end = part.batches and part.offset >= part.end
+        if self._session.is_librdkafka and reaches_end and records.lacks_records(part.batches[-1]):
+            # This cannot wait for room, because the next fetch begins behind the batch.
+            return [records.control_batch(part.offset - 1)]
+        return []
 
     async def _collect(self) -> None:
         deadline = monotonic() + min(self._request.max_wait_ms / 1000, WAIT_MAX)

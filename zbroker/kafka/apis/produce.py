@@ -19,7 +19,16 @@ from zbroker.errors import (
 from zbroker.kafka import codecs, records
 from zbroker.kafka.apis.membership import transactional_id
 from zbroker.kafka.client.cluster_client import Outcome
-from zbroker.kafka.errors import REFUSALS, CloseConnection, Code, KafkaError, Refusal, failure, transaction_failure
+from zbroker.kafka.errors import (
+    REFUSALS,
+    VERSION_ADVICE,
+    CloseConnection,
+    Code,
+    KafkaError,
+    Refusal,
+    failure,
+    transaction_failure,
+)
 from zbroker.kafka.gateway import Session
 from zbroker.kafka.pacing import paced
 from zbroker.kafka.records import SHORT_BYTES
@@ -88,6 +97,8 @@ class _Append:
 
     async def send(self, request: Message, unknown: dict[str, ZBrokerError]) -> None:
         client, gateway = self._session.client, self._session.gateway
+        if self._session.version < 3 or records.has_old_format(self._data):
+            self._session.warn("version", f"it produces in the format of before Kafka 0.11; {VERSION_ADVICE}")
         try:
             _check_request(request, self._session.version)
             header = self._header = records.read_header(self._data)
@@ -111,6 +122,8 @@ class _Append:
             return
         except REFUSALS as error:
             self._sent = self._failure(error)
+            if self._sent["error_code"] == Code.UNSUPPORTED_COMPRESSION_TYPE and self._session.version < 7:
+                self._session.warn("version", f"{error}; {VERSION_ADVICE}")
             return
         message = messages.Produce(
             topic=self.name, topic_id=topic.topic_id, partition=self._number,

@@ -58,7 +58,9 @@ def load_schemas() -> None:
     schema("ConsumerProtocolAssignment")
 
 
-async def _api_versions(_session: Session, _request: Message) -> Fields:
+async def _api_versions(session: Session, request: Message) -> Fields:
+    software = f"{request.client_software_name} {request.client_software_version}"
+    session.is_librdkafka = "rdkafka" in software or "confluent-kafka" in software
     return offered()
 
 
