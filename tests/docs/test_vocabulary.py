@@ -61,7 +61,8 @@ NOT_OURS = {
         socket.timeout.ms topic.heartbeat.prefix transactional.id TransactionalIdAuthorizationException
         UnsupportedVersionException fetch.max.bytes max.partition.fetch.bytes mm2 properties
         send_offsets_to_transaction socket.connection.setup.timeout.ms enable.idempotence message.timeout.ms
-        ACCEPT by_duration KafkaShareConsumer read_uncommitted REJECT RELEASE RENEW
+        ACCEPT by_duration KafkaShareConsumer read_uncommitted REJECT RELEASE RENEW EOF assign auto.offset.reset
+        kafka_consumer
     """,
     "monitoring.md": "LimitNOFILE local",
     "performance.md": "sync_interval",

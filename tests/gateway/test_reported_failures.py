@@ -178,9 +178,13 @@ def test_a_consumer_reaches_the_end_of_a_compacted_topic(node, raw, admin, name)
     for offset in range(4):
         last = batches_in(raw.fetch(name, offset).records)[-1]
         assert last.base_offset + last.last_offset_delta + 1 == raw.offset_at(name, -1).offset == 4
+        assert not last.is_control_batch
+    raw.ask("ApiVersions", client_software_name="librdkafka", client_software_version="2.0.2")
+    last = batches_in(raw.fetch(name).records)[-1]
+    assert (last.is_control_batch, last.base_offset) == (True, 3)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_librdkafkas_position_passes_removed_records_at_the_end(node, raw, admin, name):
     def ends_are_removed():
         raw.send_fetch(name, 0, 0, 0)
@@ -357,3 +361,14 @@ def test_a_group_without_members_is_empty_and_keeps_its_offsets(raw, topic):
     assert (raw.group(topic).group_state, raw.committed(topic)) == ("Empty", [7])
     assert topic in [each.group_id for each in raw.ask("ListGroups", states_filter=["Empty"]).groups]
     assert (raw.commit(topic, 3, group_id=topic), raw.committed(topic)) == (0, [3])
+
+
+def test_the_log_names_a_consumer_that_is_beyond_the_end(node, raw, topic):
+    assert raw.fetch(topic, 5).error_code == Code.OFFSET_OUT_OF_RANGE
+    wait_for(lambda: "the consumer may skip new records" in node.said(), PATIENCE, "the warning")
+
+
+def test_a_forgotten_member_cannot_commit_its_positions_without_its_id(raw, connect, topic):
+    assert raw.ask("Heartbeat", group_id=topic, member_id="m", generation_id=3).error_code == Code.UNKNOWN_MEMBER_ID
+    assert raw.commit(topic, 5, group_id=topic) == Code.UNKNOWN_MEMBER_ID
+    assert connect().commit(topic, 0, group_id=topic) == Code.NONE

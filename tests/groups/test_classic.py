@@ -6,7 +6,8 @@ import pytest
 from groups.coordinator_harness import CoordinatorHarness, assigned_partitions
 
 from zbroker.errors import GroupNotEmpty, InvalidRequest, MemberFenced
-from zbroker.protocol.messages import NO_TOPICS, ClassicGeneration, GroupMember
+from zbroker.groups.coordinator import GroupCoordinator
+from zbroker.protocol.messages import NO_TOPICS, ClassicGeneration, CommitOffsets, GroupMember, GroupOffset, KafkaMember
 
 
 def hold(harness, member, gateway):
@@ -66,3 +67,38 @@ def test_a_group_with_members_gets_no_gateway():
     epoch = harness.beat("native", 0, "t").member_epoch
     assert isinstance(hold(harness, "a", "node1"), GroupNotEmpty)
     assert isinstance(harness.beat("native", epoch, "t", assignor="classic"), InvalidRequest)
+
+
+def crash_all(harness):
+    before = harness.coordinator
+    harness.coordinator = GroupCoordinator(before.state, before.targets.catalog, harness.now, follows_crash=True)
+
+
+def test_no_generation_outlasts_a_crash_of_all_nodes():
+    harness = CoordinatorHarness(t=2)
+    harness.coordinator.keeps_generations = True
+    epoch = hold(harness, "old", "node1").member_epoch
+    harness.beat("old", epoch, classic_members=[GroupMember(member_id="m", member_epoch=7)])
+    crash_all(harness)
+    harness.tick(100)
+    assert harness.coordinator.state.groups["g"].classic_generation is None
+    assert isinstance(harness.commit("old", epoch, ("t", 0, 5)), MemberFenced)
+
+
+@pytest.mark.parametrize("kafka_member", [None, KafkaMember()])
+def test_only_kafkas_members_are_removed_after_a_crash_of_all_nodes(kafka_member):
+    harness = CoordinatorHarness(t=2)
+    epoch = harness.beat("m", 0, "t", kafka_member=kafka_member).member_epoch
+    crash_all(harness)
+    assert isinstance(harness.beat("m", epoch, kafka_member=kafka_member), MemberFenced) == bool(kafka_member)
+
+
+def test_a_kafka_member_cannot_commit_before_its_first_heartbeat_after_a_crash_of_all_nodes():
+    harness = CoordinatorHarness(t=2)
+    epoch = harness.beat("m", 0, "t", kafka_member=KafkaMember()).member_epoch
+    crash_all(harness)
+    offsets = [GroupOffset(topic="t", offset=5, leader_epoch=7)]  # the node adds the epochs that it knows
+    with pytest.raises(MemberFenced):
+        harness.coordinator.commit(
+            0, CommitOffsets(group="g", member_id="m", member_epoch=epoch, offsets=offsets), 0, 0
+        )

@@ -139,7 +139,12 @@ def trust_an_overtaken_answer_about_an_offset(patch: Patch) -> None:
 
 
 def keep_the_epoch_at_an_end(patch: Patch) -> None:
-    wrap(patch, TransactionCoordinator, "end", lambda real, self, asked: real(self, replace(asked, keep_epoch=True)))
+    wrap(
+        patch,
+        TransactionCoordinator,
+        "end",
+        lambda real, self, asked, **more: real(self, replace(asked, keep_epoch=True), **more),
+    )
 
 
 def append_every_copy_of_a_marker(patch: Patch) -> None:

@@ -330,3 +330,12 @@ def test_a_leader_is_told_only_the_outcome_of_the_transaction_that_it_has(bench)
 def test_a_record_of_a_later_version_is_not_guessed_at():
     with pytest.raises(UnsupportedVersion, match="__transactions"):
         decode(b"x", b"\x01")
+
+
+def test_a_commit_that_may_be_about_a_lost_transaction_is_reported(bench):
+    bench.c.add("x", bench.first, [A])
+    bench.end(bench.first, True, keep_epoch=True)
+    bench.fail_over()
+    bench.c.doubt_transactions()
+    assert bench.end(bench.first, True, keep_epoch=True) == bench.first
+    assert bench.events == [("transaction_unchecked", {"transactional_id": "x"})]

@@ -329,3 +329,59 @@ def test_a_producer_goes_on_within_its_timeout_where_its_last_marker_was_lost():
     site.finish()
     site.becomes_idle()
     assert site.values() == [b"a", b"b"]
+
+
+def restart_all(site, how):
+    for machine in site.cluster.up:
+        getattr(machine, how)()
+    site.cluster.run_until(lambda: not site.cluster.up, 60)
+    site.cluster.form()
+    site.described()
+    site.cluster.run(1)
+
+
+def test_a_transaction_does_not_commit_without_its_deleted_topic():
+    site = Site(1)
+    site.write(b"a")
+    site.commit_offset(1)
+    site.admin.delete_topic("t")
+    with pytest.raises(TransactionAborted, match="a topic was deleted"):
+        site.finish()
+    site.finish(commit=False)
+
+
+@pytest.mark.parametrize(("nodes", "restarts"), [(1, ["kill", "stop"]), (3, ["kill"])])
+def test_a_producer_that_checks_nothing_repeats_its_first_transaction_after_a_crash_of_all(nodes, restarts):
+    site = Site(nodes)
+    for how in restarts:
+        restart_all(site, how)
+    site.write(b"second half")
+    with pytest.raises(TransactionAborted, match="disk images"):
+        site.finish()
+    site.finish(commit=False)
+    site.write(b"whole")
+    site.finish()
+    site.becomes_idle()
+    assert site.values() == [b"whole"]
+
+
+@pytest.mark.parametrize(("how", "timeout"), [("stop", 60_000), ("kill", 900_000)])
+def test_a_transaction_outlasts_a_clean_stop_and_with_a_long_timeout_also_a_crash(how, timeout):
+    site = Site(1, timeout)
+    site.write(b"a")
+    restart_all(site, how)
+    site.finish()
+    site.becomes_idle()
+    assert site.values() == [b"a"]
+
+
+def test_a_transaction_outlasts_crashes_of_one_node_after_another():
+    site = Site()
+    site.write(b"a")
+    for _ in range(3):
+        site.coordinator.kill()
+        site.cluster.form()
+        site.cluster.run(3)
+    site.finish()
+    site.becomes_idle()
+    assert site.values() == [b"a"]

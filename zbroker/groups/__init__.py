@@ -15,6 +15,7 @@ module               what it has
 `target_assignments` when a new target is made, and how members are brought to it
 `coordinator`        the decisions: joins, heartbeats, leaves, ends of sessions
 `coordinator_result` what is decided: records, and the answers that rest on them
+`doubted_members`    which members are removed after a crash of all nodes
 `validation`         bounds of what is asked
 `offsets`            the decisions about committed offsets
 `expiry`             when an unused group expires, and what is remembered of it

@@ -22,6 +22,7 @@ leave for a restart (-2)                    a static member keeps its place for 
 a session or a release times out            the member is removed; a new target is due
 topics are created, deleted or extended     a new target is due in the groups that subscribe to them
   ...so that patterns cost too much         the members with the costliest ones are removed
+all nodes have crashed (`follows_crash`)    Kafka's members are removed; see `doubted_members`
 the last member leaves                      the group is empty from that moment on
 =========================================== ==========================================================================
 """
@@ -34,6 +35,7 @@ from zbroker.errors import GroupNotEmpty, InvalidRequest, MemberFenced, Overload
 from zbroker.groups import classic, expiry, offsets, pending_offsets, rebalance
 from zbroker.groups.coordinator_result import CoordinatorResult, Requester
 from zbroker.groups.description import describe, list_entry
+from zbroker.groups.doubted_members import DoubtedMembers
 from zbroker.groups.records import GroupKey, GroupRecord, GroupValue
 from zbroker.groups.sessions import MemberSession, Sessions
 from zbroker.groups.state import Group, GroupsState, Member, TopicIdPartition, member_size
@@ -86,7 +88,7 @@ class GroupCoordinator:
         spares_reserve: the request at hand may not use the administrators' reserve; set by the owner.
     """
 
-    def __init__(self, state: GroupsState, catalog: TopicCatalog, now: int) -> None:
+    def __init__(self, state: GroupsState, catalog: TopicCatalog, now: int, *, follows_crash: bool = False) -> None:
         self.state = state
         self.result = CoordinatorResult(state)
         self.keeps_generations = False
@@ -94,6 +96,7 @@ class GroupCoordinator:
         self.spares_reserve = False
         self.sessions = Sessions(now)
         self.targets = TargetAssignments(self.result, self.sessions, catalog, self._is_too_costly)
+        self._doubted = DoubtedMembers(state, self.result, self.sessions, self._expel) if follows_crash else None
         for group in state.groups.values():
             for name, member in group.members.items():
                 session = self.sessions.add(group.name, name, member.value.session_timeout)
@@ -134,6 +137,8 @@ class GroupCoordinator:
         """
         self.sessions.advance(now)
         check_heartbeat(request)
+        if self._doubted is not None:
+            self._doubted.before_request(request, run_time)
         group = self.state.groups.get(request.group)
         member = None if group is None else group.members.get(request.member_id)
         if group is not None and member is not None and member.value.assignor == classic.CLASSIC:
@@ -388,6 +393,8 @@ class GroupCoordinator:
     def commit(self, requester: Requester, request: CommitOffsets, run_time: int, wall: int, number: int = -1) -> None:
         """Commits positions, or holds them for the transaction of that `number`. Raises as `offsets.commit` does."""
         self.result.check_writable()
+        if self._doubted is not None:
+            self._doubted.before_request(request, run_time)
         group = self.state.groups.get(request.group)
         if group is None:
             self._check_count(len(self.state.groups), SHARD_GROUPS_MAX, "groups")
@@ -480,6 +487,8 @@ class GroupCoordinator:
             for requester in self.targets.take_joining():
                 self.result.answer(requester, refusal)
             return
+        if self._doubted is not None:
+            self._doubted.end_classic_generations(run_time)
         for session in self.sessions.expired():
             self._expel(session, "silent", run_time)
         for session in self.sessions.overdue_releases():

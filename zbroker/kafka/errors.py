@@ -179,6 +179,8 @@ def transaction_failure(
     is_forbidden = (error.details.get("right"), error.details.get("name")) == ("group", transactional_id)
     if is_forbidden or isinstance(error, UnknownOperation | UnsupportedVersion):  # librdkafka repeats on other codes
         fields["error_code"] = Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+    if error.details.get("reason") == "records_lost":  # librdkafka can abort and go on, which fencing would not allow
+        fields["error_code"] = Code.INVALID_PRODUCER_ID_MAPPING
     if error.outcome_unknown or fields["error_code"] == Code.UNKNOWN_SERVER_ERROR:
         fields["error_code"] = temporary
     return fields

@@ -18,6 +18,7 @@ import msgspec
 from zbroker.kafka.classic_coordinator import ClassicCoordinator
 from zbroker.kafka.client.cluster_client import READERS_MAX, ClusterClient
 from zbroker.kafka.client.logins import Logins
+from zbroker.kafka.errors import Code
 from zbroker.kafka.log import totals, warn
 from zbroker.kafka.monitor import Monitor
 from zbroker.kafka.read_ahead import ReadAheads
@@ -151,6 +152,8 @@ class Session:
         login: the user's client; None until it has logged in.
         version: that of the request that is being handled.
         is_librdkafka: the client has named that library, or a binding of it, as its software.
+        has_joined: it has sent JoinGroup.
+        lost_group: the classic group that no longer knows its member from an earlier connection; empty after a join.
         has_mechanism: SaslHandshake has succeeded.
         closing: why the connection is closed after this response; empty if it is not.
         repeats: one for each of its batches with acks=0 that a node has refused; done once that is settled.
@@ -167,6 +170,8 @@ class Session:
         self.version = 0
         self.is_librdkafka = False
         self.has_mechanism = self.is_expected = False
+        self.has_joined = False
+        self.lost_group = ""
         self.closing = ""
         self.repeats: set[asyncio.Future[None]] = set()
         self.share: ShareSession | None = None
@@ -177,6 +182,11 @@ class Session:
         """The client with the rights of this connection's user."""
         assert self.login is not None
         return self.login
+
+    def note_refusal(self, group: str, code: Code) -> None:
+        """Remembers that a member from an earlier connection is out, so that its positions may be from a lost time."""
+        if code in (Code.UNKNOWN_MEMBER_ID, Code.ILLEGAL_GENERATION) and not self.has_joined:
+            self.lost_group = group
 
     def abandon_share(self) -> None:
         """Ends a share session that was not closed. The jobs in hand have failed: one may have killed the consumer."""

@@ -57,6 +57,9 @@ REQUEST_IDS_KEPT = 4
 TICK_RECORDS_MAX = 100
 """The most ids that one tick aborts. The same limit applies to completing ids, and to dropping ids."""
 LISTED_MAX = 1000
+REPEATABLE_TIMEOUT_MS = 60_000
+"""Up to this timeout, Kafka's default, a producer must expect that an outage aborts its transaction. A producer with a
+longer timeout may be unable to repeat the transaction: Flink commits after its checkpoint, so an abort loses data."""
 
 
 class TransactionCoordinator:
@@ -100,8 +103,17 @@ class TransactionCoordinator:
         """Producer ids of which partitions may know a higher epoch, and would fence the next."""
         self._inherited = {each.producer[0] for each in transactions.values()}
         """Producer ids that no new instance gets. After a disk image, a running instance may have any later epoch."""
+        self._unsaved_doubts: dict[str, None] = {}
+        """Ids whose `may_be_partial` is in no record yet."""
         for name in self.unfinished:  # a restart of the cluster loses some run time, which must not delay a timeout
             transactions[name] = replace(transactions[name], started=min(transactions[name].started, run_time))
+
+    def doubt_transactions(self) -> None:
+        """Notes that the state may come from a disk image. Even an idle id may have begun a transaction since."""
+        for name, old in self.transactions.items():
+            if not old.may_be_partial:
+                self.transactions[name] = replace(old, may_be_partial=True)
+                self._unsaved_doubts[name] = None
 
     # Producers ---
 
@@ -132,6 +144,7 @@ class TransactionCoordinator:
         new = replace(
             self._next_epoch(old, "init"),
             former=named,
+            may_be_partial=False,
             timeout=request.transaction_timeout,
             request_ids=(*old.request_ids, request_id)[-REQUEST_IDS_KEPT:],
         )
@@ -182,30 +195,40 @@ class TransactionCoordinator:
             raise InvalidTransactionState(f"{name!r} has no open transaction to which this {what} was added")
         return self._least_decision + found.number
 
-    def end(self, request: EndTransaction) -> Producer:
-        """Commits or aborts, or confirms a repeated request. Returns the producer id and epoch to use next."""
+    def end(self, request: EndTransaction, *, lacks_topic: bool = False) -> Producer:
+        """Commits or aborts, or confirms a repeated request. Returns the producer id and epoch to use next.
+
+        Args:
+            lacks_topic: a topic of the open transaction was deleted.
+        """
         name = request.transactional_id
         producer = (request.producer_id, request.producer_epoch)
         old = self.find(name)
         if _is_about_last_transaction(old, producer, request):
             repeated = _repeat_outcome(name, old, producer, commit=request.commit)
             if repeated is not None:
+                if request.keep_epoch:  # the request may also be about a later transaction that is lost as a whole
+                    self._report_if_unchecked(old, request)
                 return repeated
         self._find_own(name, producer)
         if old.is_ending:
             raise _busy(name)
-        if request.commit and len(old.targets()) < request.min_targets:
-            raise TransactionAborted(
-                f"the cluster has lost a part of the transaction of {name!r}, as after a start from an old disk image",
-                reason="records_lost",
-            )
+        if request.commit and (loss := _describe_loss(old, request, lacks_topic=lacks_topic)):
+            if name in self._unsaved_doubts:  # the next coordinator has to refuse the commit too
+                self._write(name, old)
+            raise TransactionAborted(loss, reason="records_lost")
         if old.state == "idle":
             if request.commit or request.keep_epoch:
                 raise InvalidTransactionState(f"{name!r} has no open transaction: nothing was added to one")
             old = self._opened(old)
         new = old if request.keep_epoch else self._next_epoch(old, "end")
-        self._decide(name, old, new, commit=request.commit)
+        self._decide(name, old, replace(new, may_be_partial=False), commit=request.commit)
+        self._report_if_unchecked(old, request)
         return new.producer
+
+    def _report_if_unchecked(self, old: Transaction, request: EndTransaction) -> None:
+        if _is_unchecked(old, request):
+            self._report("transaction_unchecked", transactional_id=request.transactional_id)
 
     def _find_own(self, name: str, producer: Producer) -> Transaction:
         """Returns the state of an id. Raises an error unless `producer` is its current producer."""
@@ -296,6 +319,8 @@ class TransactionCoordinator:
             self._abort(name, transactions[name], "timeout")
         for name in _some(takewhile(lambda name: now - self._completed[name] >= COMPLETE_MS, self._completed)):
             self._write(name, transactions[name])
+        for name in _some(self._unsaved_doubts):
+            self._write(name, transactions[name])
         old = takewhile(lambda name: now - transactions[name].updated >= EXPIRE_IDS_MS, transactions)
         surplus = islice(transactions.items(), max(0, len(transactions) - IDS_KEPT))
         due = chain(old, (name for name, each in surplus if each.number <= 1))
@@ -343,12 +368,33 @@ class TransactionCoordinator:
             raise self.refusal
         self.transactions.pop(name, None)
         self._completed.pop(name, None)
+        self._unsaved_doubts.pop(name, None)
         if new is not None:
             new = replace(new, updated=self.run_time)
             self.transactions[name] = new
             if new.state != "idle":
                 self.unfinished[name] = None
         self._changed[name] = new
+
+
+def _is_unchecked(old: Transaction, request: EndTransaction) -> bool:
+    """Returns whether nobody knows that a commit is whole. A producer that sets `min_targets` checks its batches."""
+    return request.commit and old.may_be_partial and not request.min_targets
+
+
+def _describe_loss(old: Transaction, request: EndTransaction, *, lacks_topic: bool) -> str:
+    """Returns why a commit would, or might, cover only a part of its transaction; empty if it may go ahead."""
+    name = request.transactional_id
+    if lacks_topic:
+        return f"a topic was deleted while the transaction of {name!r} had records in it; repeat the transaction"
+    if len(old.targets()) < request.min_targets:
+        return f"the cluster has lost a part of the transaction of {name!r}, as after a start from an old disk image"
+    if _is_unchecked(old, request) and old.timeout <= REPEATABLE_TIMEOUT_MS:
+        return (
+            f"all nodes have crashed or were put back to disk images, and the producer {name!r} cannot check that its "
+            "transaction is still whole; abort the transaction, and repeat it"
+        )
+    return ""
 
 
 def _is_about_last_transaction(old: Transaction, producer: Producer, request: EndTransaction) -> bool:

@@ -32,6 +32,7 @@ class Transaction(msgspec.Struct, frozen=True, omit_defaults=True):
         started, updated: the cluster's run time when it was opened, and of this record; ms.
         partitions: by topic id; with `groups`, what gets a marker.
         marker: the last decision. `decided_for` wrote that transaction.
+        may_be_partial: all nodes have crashed since the producer's last init or end. Older releases ignore it.
     """
 
     producer: Producer
@@ -47,6 +48,7 @@ class Transaction(msgspec.Struct, frozen=True, omit_defaults=True):
     groups: list[str] = []
     marker: Marker | None = None
     decided_for: Producer | None = None
+    may_be_partial: bool = False
 
     @property
     def is_ending(self) -> bool:

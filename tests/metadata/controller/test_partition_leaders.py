@@ -92,8 +92,8 @@ def test_a_fail_over_leads_by_whom_is_up() -> None:
         ("b", "b", "never", False, ("b", "b"), 1),
         ("a", "abc", "always", False, ("b", "abc"), 2),
         ("a", "abc", "interval", False, ("b", "bc"), 2),
-        ("a", "a", "always", False, ("a", "a"), 3),
-        ("a", "a", "never", True, ("a", "a"), 3),
+        ("a", "a", "always", False, ("a", "a"), 103),
+        ("a", "a", "never", True, ("a", "a"), 103),
     ],
 )
 def test_a_node_starts_again(

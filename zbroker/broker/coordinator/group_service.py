@@ -5,7 +5,7 @@ Owns what coordinators know of topics. Never decides anything about a group.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NamedTuple
 
@@ -68,12 +68,14 @@ class GroupService(CoordinatorService[GroupShard]):
         *,
         request_channel: RequestChannel,
         audit: OffsetAudit,
+        had_clean_shutdown: Callable[[], bool],
         report: ReportEvent,
     ) -> None:
         super().__init__(
             settings, quorum, replica_manager, request_channel, topic=TOPIC, kind="group",
             creates_with=controller_channel,
         )  # fmt: skip
+        self._had_clean_shutdown = had_clean_shutdown
         self.commits = 0
         self._controller_channel = controller_channel
         self._audit = audit
@@ -181,6 +183,7 @@ class GroupService(CoordinatorService[GroupShard]):
         GroupShard(
             partition, catalog=lambda: self._catalog, respond=self._respond, park=self._park,
             on_loaded=self._on_shard_loaded, on_missing_epoch=self._audit.add, report=self._report,
+            had_clean_shutdown=self._had_clean_shutdown,
             check_transaction=lambda *question: self.check_transaction(*question),
             offsets_retention=OffsetsRetention(self._settings.offsets_retention, self._settings.max_offsets_retention),
             feature_level=lambda: self._quorum.cluster_state.feature_level,

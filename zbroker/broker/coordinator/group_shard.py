@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
+from zbroker.broker.coordinator.crashes import follows_crash_of_all
 from zbroker.broker.coordinator.replicated_state import Decisions, ReplicatedState
 from zbroker.broker.coordinator.service import Requester
 from zbroker.broker.interfaces import Check, OnMarked, ReportEvent, Response
@@ -47,6 +48,7 @@ class GroupShard:
         park: Callable[[Requester], None],
         on_loaded: Callable[[GroupShard, int], None],
         on_missing_epoch: Callable[[GroupShard, OffsetKey, OffsetValue], None],
+        had_clean_shutdown: Callable[[], bool],
         report: ReportEvent,
         offsets_retention: OffsetsRetention,
     ) -> None:
@@ -59,6 +61,7 @@ class GroupShard:
             offsets_retention: how long the offsets of an unused group are kept.
         """
         self.partition = partition
+        self._had_clean_shutdown = had_clean_shutdown
         self.state = GroupsState()
         self.coordinator: GroupCoordinator | None = None
         self._replicated = partition.listener = ReplicatedState(partition, self, self._answer, kind="group")
@@ -215,7 +218,8 @@ class GroupShard:
     def on_loaded(self) -> None:
         """This node coordinates the groups from now on; their members' sessions begin anew."""
         now = self.partition.now
-        self.coordinator = GroupCoordinator(self.state, self._catalog(), now)
+        follows_crash = follows_crash_of_all(self.partition, had_clean_shutdown=self._had_clean_shutdown())
+        self.coordinator = GroupCoordinator(self.state, self._catalog(), now, follows_crash=follows_crash)
         self._next_expiration = now
         if self.state.groups:
             self._report("coordinating", partition=self.partition.name, groups=len(self.state.groups))

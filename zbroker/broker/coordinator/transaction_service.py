@@ -35,6 +35,7 @@ from zbroker.units import format_duration
 if TYPE_CHECKING:
     from zbroker.broker.coordinator.transaction_shard import Decide, SendMarkers, TransactionShard
     from zbroker.transactions.coordinator import TransactionCoordinator
+    from zbroker.transactions.records import Transaction
 
 REPEAT_MS = 1000
 """How long a node waits for a coordinator's answer before it asks again."""
@@ -75,6 +76,7 @@ class TransactionService(CoordinatorService["TransactionShard"]):
         producer_ids: ProducerIds,
         send_markers: SendMarkers,
         wall: Callable[[int], int],
+        had_clean_shutdown: Callable[[], bool],
         report: ReportEvent,
     ) -> None:
         """
@@ -85,6 +87,7 @@ class TransactionService(CoordinatorService["TransactionShard"]):
             settings, quorum, replica_manager, request_channel, topic=TRANSACTIONS_TOPIC, kind="transaction",
             creates_with=controller_channel,
         )  # fmt: skip
+        self._had_clean_shutdown = had_clean_shutdown
         self._controller_channel, self._peers, self._producer_ids = controller_channel, peers, producer_ids
         self._send_markers, self._wall, self._report = send_markers, wall, report
         self._asked: dict[int, _Asked] = {}
@@ -98,6 +101,7 @@ class TransactionService(CoordinatorService["TransactionShard"]):
         TransactionShard(
             partition, wall=self._wall, send_markers=self._send_markers, new_producer_id=self._producer_ids.take,
             on_loaded=self.complete_lookups, report=self._report,
+            had_clean_shutdown=self._had_clean_shutdown,
         )  # fmt: skip
 
     # Clients ---
@@ -123,10 +127,24 @@ class TransactionService(CoordinatorService["TransactionShard"]):
             except ZBrokerError as error:
                 respond(error)
 
+        def on_caught_up(error: ZBrokerError | None) -> None:
+            if error is None:
+                start(None)
+            else:
+                respond(error)
+
         if is_init and name not in shard.transactions:
             self._producer_ids.when_available(start, now)
+        elif isinstance(request, messages.EndTransaction) and self._lacks_topic(shard.transactions.get(name)):
+            self._controller_channel.when_caught_up(on_caught_up, now)  # the topic may be new, and not deleted
         else:
             start(None)
+
+    def _lacks_topic(self, transaction: Transaction | None) -> bool:
+        """Returns whether an open transaction has a topic that is not in this node's metadata."""
+        if transaction is None or transaction.state != "open":
+            return False
+        return not transaction.partitions.keys() <= self._quorum.cluster_state.topics.keys()
 
     def list_transactions(self, to: RequestContext, request: messages.ListTransactions, now: int, _wall: int) -> None:
         """The ids of one partition are asked for."""
@@ -166,7 +184,8 @@ class TransactionService(CoordinatorService["TransactionShard"]):
                     coordinator.add(name, (request.producer_id, request.producer_epoch), targets)
                     return messages.AddToTransactionReply()
                 case messages.EndTransaction():
-                    producer_id, epoch = coordinator.end(request)
+                    lacks_topic = self._lacks_topic(coordinator.transactions.get(name))
+                    producer_id, epoch = coordinator.end(request, lacks_topic=lacks_topic)
                     return messages.EndTransactionReply(producer_id=producer_id, producer_epoch=epoch)
                 case messages.AbortTransaction():
                     coordinator.abort(request)

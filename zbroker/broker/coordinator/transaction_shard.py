@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
+from zbroker.broker.coordinator.crashes import follows_crash_of_all
 from zbroker.broker.coordinator.replicated_state import Decisions, ReplicatedState
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.broker.partitions.partition import Partition
@@ -53,9 +54,11 @@ class TransactionShard:
         send_markers: SendMarkers,
         new_producer_id: Callable[[int], int],
         on_loaded: Callable[[int], None],
+        had_clean_shutdown: Callable[[], bool],
         report: ReportEvent,
     ) -> None:
         self.partition = partition
+        self._had_clean_shutdown = had_clean_shutdown
         self.transactions: dict[str, Transaction] = {}
         self.coordinator: TransactionCoordinator | None = None
         self._replicated = partition.listener = ReplicatedState(
@@ -154,6 +157,8 @@ class TransactionShard:
             may_lack_records=leadership.unclean, new_producer_id=lambda: self._new_producer_id(partition.now),
             report=self._report,
         )  # fmt: skip
+        if follows_crash_of_all(partition, had_clean_shutdown=self._had_clean_shutdown()):
+            self.coordinator.doubt_transactions()
         partition.resume_ticks()
         self._on_loaded(now)
 

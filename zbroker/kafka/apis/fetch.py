@@ -16,7 +16,7 @@ from functools import partial
 from time import monotonic
 from typing import TypeVar
 
-from zbroker.errors import CorruptBatch, ZBrokerError
+from zbroker.errors import CorruptBatch, OffsetOutOfRange, ZBrokerError
 from zbroker.kafka import codecs, records
 from zbroker.kafka.client.cluster_client import Outcome
 from zbroker.kafka.client.request_loop import Allowance
@@ -341,6 +341,12 @@ class _Fetch:
             part.code = code_of(error, Code.NOT_LEADER_OR_FOLLOWER)
         if part.code in (Code.CORRUPT_MESSAGE, Code.UNKNOWN_SERVER_ERROR):
             self._session.warn("unreadable", f"{part.name}/{part.number} cannot be read: {error}")
+        elif isinstance(error, OffsetOutOfRange) and part.offset > error.details.get("end", part.offset):
+            self._session.warn(
+                "beyond_end",
+                f"{error}. The consumer follows its auto.offset.reset. If it had read that far, the topic was replaced "
+                "or has lost records, and the consumer may skip new records; move it back to read them",
+            )
 
     async def _wait(self, seconds: float) -> None:
         tails = [(part, tail) for part in self._parts if (tail := self._tail(part)) is not None]

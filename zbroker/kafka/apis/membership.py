@@ -128,6 +128,8 @@ async def _answer(ask: Callable[[Respond], None]) -> Fields:
 
 async def join_group(session: Session, request: Message) -> Fields:
     classic = session.gateway.classic
+    session.has_joined = True
+    session.lost_group = ""
     try:
         join = await _read_join(session, request)
         await check_right(session, group_name(request.group_id))
@@ -190,7 +192,9 @@ async def heartbeat(session: Session, request: Message) -> Fields:
         held.client = session.client
         held.group.refuse_in("PreparingRebalance")
     except REFUSALS as error:
-        return group_failure(error)
+        response = group_failure(error)
+        session.note_refusal(request.group_id, response["error_code"])
+        return response
     return {}
 
 
@@ -266,6 +270,7 @@ async def consumer_group_heartbeat(session: Session, request: Message) -> Fields
 
 
 async def _native_heartbeat(session: Session, key: tuple[str, str, str], request: Message) -> messages.GroupHeartbeat:
+    session.lost_group = ""
     beat = messages.GroupHeartbeat(group=group_name(key[1]), member_id=key[2], member_epoch=request.member_epoch)
     if request.member_epoch < 0:
         session.gateway.subscriptions.forget(key)

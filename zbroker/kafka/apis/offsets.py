@@ -46,6 +46,8 @@ async def offset_commit(session: Session, request: Message) -> Fields:
     commit = partial(_commit, session, request.group_id, offsets=offsets, codes=codes)
     try:
         if epoch < 0:
+            if group_name(request.group_id) == session.lost_group:  # aiokafka commits like this before it joins again
+                raise KafkaError(Code.UNKNOWN_MEMBER_ID)
             await commit(member=("", -1))
         elif session.version < 9 or not await _commit_unless_classic(session, request, epoch, commit):
             held = await held_group(session, request.group_id)
@@ -55,7 +57,9 @@ async def offset_commit(session: Session, request: Message) -> Fields:
     except GroupNotEmpty:
         return await _respond(request, codes, Code.UNKNOWN_MEMBER_ID)
     except REFUSALS as error:
-        return await _respond(request, codes, group_failure(error)["error_code"])
+        code = group_failure(error)["error_code"]
+        session.note_refusal(request.group_id, code)
+        return await _respond(request, codes, code)
     return await _respond(request, codes)
 
 

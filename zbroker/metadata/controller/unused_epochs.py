@@ -17,6 +17,8 @@ SKIPPING_END = 2**31 - 2**24
 """No epochs are skipped from this epoch on, so that room for later elections is left."""
 RANDOM_EPOCHS = 10_000
 """The most leader epochs that are skipped at random. That leaves room for 200,000 starts."""
+SKIPPED_MIN = 100
+"""The fewest leader epochs that are skipped, so that a coordinator can tell such a restart from ordinary elections."""
 
 
 def unused_epoch(lowest: int, seconds: int, token: int) -> int:
@@ -32,4 +34,4 @@ def unused_epoch(lowest: int, seconds: int, token: int) -> int:
         lowest = max(lowest, by_clock)
     if lowest >= SKIPPING_END:
         return lowest
-    return lowest + token % RANDOM_EPOCHS
+    return lowest + max(SKIPPED_MIN, token % RANDOM_EPOCHS)

@@ -126,6 +126,10 @@ EVENTS: dict[str, tuple[int, str]] = {
     ),
     "transaction_timed_out": (logging.WARNING, "transaction {transactional_id} is aborted: it timed out after {age}"),
     "transaction_aborted": (logging.WARNING, "transaction {transactional_id} is aborted by an operator after {age}"),
+    "transaction_unchecked": (
+        logging.WARNING,
+        "transaction {transactional_id} is committed after a crash; if disk images were put back, it may lack records",
+    ),
     "transaction_lost": (
         logging.ERROR,
         "{place}: producer {producer_id}'s transaction is unknown, so aborted here; it may be committed elsewhere",
