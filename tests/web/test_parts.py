@@ -71,6 +71,14 @@ def test_an_id_that_browsers_have_kept_is_read_and_follows_a_restore():
     assert positions == [Position(17, 1_700_000_000_000 << 16 | 0x1234, 1), Position(30)]
 
 
+def test_a_restore_drops_the_epochs_of_an_id():
+    text = "p3_3e452e3c66eaa62e7e.17k18bcfe568001234m1l9.20l9s25"
+    bookmark = Bookmark.parse(text, "id")
+    assert bookmark.format().decode() == text
+    assert bookmark.attach(topic_with("new", (Ancestor("old", end_offsets=(20, 30)),))) == []
+    assert bookmark.format().endswith(b".17k18bcfe568001234m1.20s25")
+
+
 def test_only_a_write_of_unknown_outcome_is_504():
     errors = [DeliveryTimeout(outcome_unknown=True), DeliveryTimeout(), InvalidRecord(reason="schema"), Overloaded()]
     assert list(map(problems.status_of, errors)) == [504, 503, 422, 429]

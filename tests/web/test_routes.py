@@ -414,6 +414,20 @@ def test_a_stream_with_an_end_says_that_its_topic_was_deleted_while_it_was_away(
         assert stream.next().name == "end"
 
 
+def test_a_bookmark_whose_record_cannot_be_compared_is_checked_by_its_epoch(web, admin, producer, topic):
+    def read(start):
+        url = f"http://127.0.0.1:{web.port}/topics/{name}/records"
+        return requests.get(url, {"from": start, "limit": 1}, timeout=PATIENCE).json()
+
+    name = admin.create_topic(f"{topic}-state", partitions=1, cleanup="compact").name
+    producer.send_many(name, [b"0", b"1"], keys=[b"a", b"b"]).result()
+    start, epoch = re.fullmatch(r"(.*)k\w+l(\d+)", read("earliest")["next"]).groups()
+    same = read(f"{start}l{epoch}")
+    assert (same["gaps"], same["records"][0]["offset"]) == ([], 1)
+    lost = read(f"{start}l{int(epoch) + 1}")
+    assert (lost["gaps"][0]["reason"], lost["records"][0]["offset"]) == ("diverged", 0)
+
+
 def test_csv_without_a_limit_is_refused_if_records_are_damaged(monkeypatch):
     gap = Gap("ovens", 0, "damaged", "offsets 3 to 5 are damaged")
     page = pages.Page([], [gap], "p0", has_more=False, is_full=False)

@@ -30,12 +30,14 @@ class Fetched(NamedTuple):
     Attributes:
         leader_epoch: -1 if the offsets could not be read.
         are_deleted: whether the offsets lie before the log's start.
+        last_epoch: the leader epoch of the last offset that was fetched; -1 if it is not known.
     """
 
     has_offsets: bool
     decode: Callable[[], Chunk]
     leader_epoch: int = -1
     are_deleted: bool = False
+    last_epoch: int = -1
 
 
 class FetchingClient(AsyncAdmin):
@@ -75,7 +77,8 @@ class FetchingClient(AsyncAdmin):
         except (OffsetOutOfRange, DataDamaged, InvalidRecord) as error:
             gap = _gap(error, partition, offset)
             return Fetched(True, lambda: gap, are_deleted=isinstance(error, OffsetOutOfRange))
-        return Fetched(reply.next_offset > offset, partial(_decode, place, batches, offset, reply), reply.leader_epoch)
+        decode = partial(_decode, place, batches, offset, reply)
+        return Fetched(reply.next_offset > offset, decode, reply.leader_epoch, last_epoch=reply.last_fetched_epoch)
 
 
 def _gap(error: ZBrokerError, partition: int, offset: int) -> Chunk:

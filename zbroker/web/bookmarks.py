@@ -1,10 +1,10 @@
 """How far a reader has come, as the text of an event's id and of a page's `next`. Pure.
 
 The text has all that is needed to go on, so any `zbroker web` of the cluster can, also after a restart. Browsers and
-scripts keep it across upgrades: a later format has to begin with another letter, and this one has to stay readable.
+scripts keep it across upgrades: every text that a release has written has to stay readable.
 
     bookmark = "p" (records sent | "end") { "_" hash of name, hash of topic id, { "." progress } }
-    progress = [ offset [ "k" fingerprint [ "m" offsets since ] ] ] [ "s" snapshot's end ] [ "u" end ]
+    progress = [ offset [ "k" fingerprint [ "m" offsets since ] ] [ "l" epoch ] ] [ "s" snapshot's end ] [ "u" end ]
 """
 
 from __future__ import annotations
@@ -23,11 +23,14 @@ from zbroker.protocol.messages import Topic
 
 NONE = -1
 CHECKSUM_BITS = 16
+EPOCH_MAX = 2**31 - 1
 
 _HEAD = re.compile(r"p([0-9]{1,18}|end)", re.ASCII)
 _TAGS = re.compile(r"([0-9a-f]{10})([0-9a-f]{8})")
 _PROGRESS = re.compile(
-    r"(?:([0-9]{1,18})(?:k([0-9a-f]{1,19})(?:m([0-9]{1,18}))?)?)?(?:s([0-9]{1,18}))?(?:u([0-9]{1,18}))?", re.ASCII
+    r"(?:([0-9]{1,18})(?:k([0-9a-f]{1,19})(?:m([0-9]{1,18}))?)?(?:l([0-9]{1,10}))?)?"
+    r"(?:s([0-9]{1,18}))?(?:u([0-9]{1,18}))?",
+    re.ASCII,
 )
 
 GapReason = Literal["deleted", "damaged", "diverged", "topic_deleted", "topic_changed"]
@@ -50,17 +53,20 @@ class Position(msgspec.Struct, frozen=True, gc=False):
 
     Attributes:
         since: the offsets between that record and `offset`, such as those of transaction markers.
+        epoch: a leader epoch that reached at least up to `offset`. It is kept only if there is no fingerprint, or if
+            compaction may remove the fingerprint's record.
     """
 
     offset: int
     fingerprint: int = NONE
     since: int = 0
+    epoch: int = NONE
 
     @classmethod
-    def behind(cls, record: Record) -> Position:
+    def behind(cls, record: Record, epoch: int = NONE) -> Position:
         """Returns the position that follows a record."""
         checksum = zlib.crc32(record.value or b"") % (1 << CHECKSUM_BITS)
-        return cls(record.offset + 1, max(0, record.timestamp) << CHECKSUM_BITS | checksum)
+        return cls(record.offset + 1, max(0, record.timestamp) << CHECKSUM_BITS | checksum, 0, epoch)
 
     @property
     def record_offset(self) -> int:
@@ -76,19 +82,21 @@ class Position(msgspec.Struct, frozen=True, gc=False):
         """Returns whether a record has this position's fingerprint."""
         return Position.behind(record).fingerprint == self.fingerprint
 
-    def moved_to(self, offset: int) -> Position:
+    def moved_to(self, offset: int, epoch: int) -> Position:
         """Returns the position behind further offsets that have no records."""
         if self.fingerprint == NONE:
-            return Position(offset)
-        return Position(offset, self.fingerprint, self.since + offset - self.offset)
+            return Position(offset, epoch=epoch)
+        return Position(offset, self.fingerprint, self.since + offset - self.offset, epoch)
 
     def format(self) -> bytes:
         """Returns its part of a bookmark."""
         if self.fingerprint == NONE:
-            return b"%d" % self.offset
-        if self.since:
-            return b"%dk%xm%d" % (self.offset, self.fingerprint, self.since)
-        return b"%dk%x" % (self.offset, self.fingerprint)
+            text = b"%d" % self.offset
+        elif self.since:
+            text = b"%dk%xm%d" % (self.offset, self.fingerprint, self.since)
+        else:
+            text = b"%dk%x" % (self.offset, self.fingerprint)
+        return text if self.epoch == NONE else b"%bl%d" % (text, self.epoch)
 
 
 class Progress(msgspec.Struct, eq=False):
@@ -237,18 +245,23 @@ def _carry_over(known: _TopicProgress, topic: Topic) -> list[Gap]:
             progress.position = Position(shared_end)
             detail = f"the topic was restored from a backup that ends at offset {shared_end}; reading goes on there"
             gaps.append(Gap(topic.name, number, "diverged", detail))
+        elif progress.position is not None:  # a restore gives the records other epochs
+            progress.position = msgspec.structs.replace(progress.position, epoch=NONE)
     return gaps
 
 
 def _parse_progress(text: str) -> Progress:
-    offset, fingerprint, since, snapshot_end, end = _groups(_PROGRESS, text)
+    offset, fingerprint, since, epoch_text, snapshot_end, end = _groups(_PROGRESS, text)
+    epoch = int(epoch_text or NONE)
+    if epoch > EPOCH_MAX:
+        raise ValueError(text)
     progress = Progress(None, int(snapshot_end or NONE), int(end or NONE))
     if fingerprint:
-        progress.position = Position(int(offset), int(fingerprint, 16), int(since or 0))
+        progress.position = Position(int(offset), int(fingerprint, 16), int(since or 0), epoch)
         if progress.position.record_offset < 0:
             raise ValueError(text)
     elif offset:
-        progress.position = Position(int(offset))
+        progress.position = Position(int(offset), epoch=epoch)
     return progress
 
 

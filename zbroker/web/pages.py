@@ -12,7 +12,7 @@ import msgspec
 from zbroker.errors import InvalidRequest
 from zbroker.formats.csv_output import CsvWriter
 from zbroker.formats.record_table import fields_of
-from zbroker.web.bookmarks import Gap, Position
+from zbroker.web.bookmarks import Gap
 from zbroker.web.cursors import Cursor, for_each, locate, partitions_of
 from zbroker.web.login import Login
 from zbroker.web.parameters import RECORDS_MAX, Choices
@@ -87,7 +87,7 @@ class _Source:
         """Returns the next record, and moves the cursor behind it."""
         assert self._span is not None
         entry = self.entries.popleft()
-        self.cursor.move_to(Position.behind(entry.record) if self.entries else self._span.position)
+        self.cursor.move_to(entry.position if self.entries else self._span.position)
         return entry
 
 

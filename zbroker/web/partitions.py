@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from zbroker.client.admin.operations import Operation, Result
+from zbroker.client.admin.operations import Operation, Result, ask
 from zbroker.client.positions import Absence, Verdict, judge
-from zbroker.client.records import Record
-from zbroker.errors import InvalidRequest, NotReady, OffsetOutOfRange, ZBrokerError
+from zbroker.client.records import Record, TopicPartition
+from zbroker.errors import DataDamaged, Diverged, InvalidRequest, NotReady, OffsetOutOfRange, ZBrokerError
 from zbroker.formats.times import Start
-from zbroker.protocol.messages import ListOffsetsReply, Topic
+from zbroker.protocol.messages import Fetch, FetchReply, ListOffsetsReply, Topic
 from zbroker.serving.client import Fetched, FetchingClient
 from zbroker.serving.reading import aside, fetch_next
 from zbroker.web.bookmarks import NONE, Gap, GapReason, Position
@@ -51,6 +51,10 @@ class PartitionReader:
         self._verified: tuple[int, int] | None = None
         """The lost connections and the leader epoch at the last comparison. Only with them can a log change."""
 
+    @property
+    def _compacts(self) -> bool:
+        return "compact" in str(self.topic.settings.get("cleanup"))
+
     async def ends(self, time: int | None = None) -> ListOffsetsReply:
         """Returns the partition's ends, and the first offset that is not before a time."""
         return await self._client.ends(self.topic, self.partition, time)
@@ -74,8 +78,8 @@ class PartitionReader:
             return Position(offset)  # the log has lost its end, which the next read reports
         records = (await aside(fetched.decode)).records
         if records and records[0].offset == offset - 1:
-            return Position.behind(records[0])
-        return Position(offset)
+            return Position.behind(records[0], fetched.last_epoch if self._compacts else NONE)
+        return Position(offset, epoch=fetched.last_epoch)
 
     async def read(self, position: Position, size: int = FETCH_BYTES, *, wait: bool = False) -> Span:
         """Returns about `size` bytes of records from a position on, or the gap that lies there."""
@@ -99,27 +103,56 @@ class PartitionReader:
             return Span([], Position(chunk.next_offset), (gap,))
         if chunk.records:
             position = Position.behind(chunk.records[-1])
-        entries = list(map(Entry, chunk.records))
-        return Span(entries, position.moved_to(chunk.next_offset), is_last=chunk.next_offset >= chunk.high_watermark)
+        epoch = fetched.last_epoch if self._compacts or position.fingerprint == NONE else NONE
+        entries = [Entry(record, epoch) for record in chunk.records]
+        position = position.moved_to(chunk.next_offset, epoch)
+        return Span(entries, position, is_last=chunk.next_offset >= chunk.high_watermark)
 
     async def _has_record_before(self, position: Position) -> bool:
-        """Returns False if the log is known to lack the record that a position has the fingerprint of."""
+        """Returns False if the log is known to lack what was read before a position."""
+        verdict = await self._compare_fingerprint(position)
+        if verdict in (Verdict.SAME, Verdict.DIFFERENT):
+            return verdict is Verdict.SAME
+        return await self._end_of_lost_epoch(position) is None
+
+    async def _end_of_lost_epoch(self, position: Position) -> int | None:
+        """Has the leader check a position's epoch, as for a consumer. Returns where the histories part, if they do."""
+        if position.epoch == NONE:
+            return None
+        # Without the topic's id, the leader records no loss. Any text can come as a bookmark, so it proves nothing.
+        request = Fetch(
+            topic=self.topic.name,
+            partition=self.partition,
+            offset=position.offset,
+            last_fetched_epoch=position.epoch,
+            max_bytes=0,
+        )
+        try:
+            await self._client.run(ask(request, FetchReply, TopicPartition(self.topic.name, self.partition)))
+        except Diverged as error:
+            return int(error.details["end"])
+        except (OffsetOutOfRange, DataDamaged):
+            pass  # the leader checks the epoch first, and the read reports these errors
+        return None
+
+    async def _compare_fingerprint(self, position: Position) -> Verdict:
         if position.fingerprint == NONE:
-            return True
+            return Verdict.UNCHECKED
         fetched = await fetch_next(self._client, self.topic, self.partition, position.record_offset, 1)
         chunk = await aside(fetched.decode)
         found: Record | Absence = "unreadable" if chunk.problem else "empty"
         if chunk.records and chunk.records[0].offset == position.record_offset:
             found = chunk.records[0]
-        compacts = "compact" in str(self.topic.settings.get("cleanup"))
-        return judge(found, position.follows, compacts=compacts) is not Verdict.DIFFERENT
+        return judge(found, position.follows, compacts=self._compacts)
 
     async def _after_divergence(self, position: Position) -> Span:
-        """Goes on at the first record that is newer than the last one read. Where the histories part is not known."""
+        """Goes on at the first record that is newer than the last one read, or earlier if the epochs part there."""
         if position.fingerprint == NONE:
             offset = await self.offset_of("latest")
         else:
             offset = await self.offset_of(("time", position.timestamp + 1))
+        if (end := await self._end_of_lost_epoch(position)) is not None:
+            offset = min(offset, end)
         detail = (
             f"partition {self.partition} has lost records before offset {position.offset}, as after a start from an "
             f"old disk image; reading goes on at offset {offset}"

@@ -14,7 +14,7 @@ from zbroker.formats.fields import FieldReader
 from zbroker.formats.filters import parse_filter
 from zbroker.formats.record_format import DEPTH_MAX, is_deeper
 from zbroker.formats.record_json import UNREADABLE, VALUE, fields_of, to_text
-from zbroker.web.bookmarks import Gap, Position
+from zbroker.web.bookmarks import NONE, Gap, Position
 
 CONVERTED_BYTES_MAX = 1 << 20
 """Of a value that has to be decoded to become JSON. Every few bytes can become an object."""
@@ -85,12 +85,18 @@ def _converted(value: bytes) -> bytes:
 class Entry:
     """A record, which is encoded once however many streams send it."""
 
-    __slots__ = ("json", "position_text", "record")
+    __slots__ = ("epoch", "json", "position_text", "record")
 
-    def __init__(self, record: Record) -> None:
+    def __init__(self, record: Record, epoch: int = NONE) -> None:
         self.record = record
+        self.epoch = epoch
         self.json = b""
         self.position_text = b""
+
+    @property
+    def position(self) -> Position:
+        """The position behind the record."""
+        return Position.behind(self.record, self.epoch)
 
     @property
     def size(self) -> int:
@@ -102,7 +108,7 @@ class Entry:
     def encode(self) -> None:
         """Sets `json` and `position_text`."""
         if not self.json:
-            self.position_text = Position.behind(self.record).format()
+            self.position_text = self.position.format()
             self.json = encode_record(self.record)
 
 
@@ -153,7 +159,8 @@ class Span(msgspec.Struct, frozen=True):
         entries = self.entries[: self._index_of(offset)]
         position = self.position
         if position.offset > offset:
-            position = Position.behind(entries[-1].record).moved_to(offset) if entries else Position(offset)
+            last = entries[-1].position if entries else Position(offset)
+            position = last.moved_to(offset, position.epoch)
         return Span(entries, position, self.gaps, is_last=True)
 
     def select(self, selection: Selection, count_max: int | None = None) -> Span:
@@ -162,7 +169,7 @@ class Span(msgspec.Struct, frozen=True):
         for entry in entries:
             entry.encode()
         if len(entries) == count_max and entries[-1] is not self.entries[-1]:
-            return Span(entries, Position.behind(entries[-1].record), self.gaps)
+            return Span(entries, entries[-1].position, self.gaps)
         return msgspec.structs.replace(self, entries=entries)
 
     def _index_of(self, offset: int) -> int:

@@ -17,7 +17,7 @@ from zbroker.client.topic_patterns import is_pattern, matches
 from zbroker.errors import InvalidRequest, TopicRestoring, UnknownTopic, ZBrokerError, clone_error
 from zbroker.protocol.messages import MetadataReply, Topic
 from zbroker.serving.reading import aside
-from zbroker.web.bookmarks import NONE, Gap, Position
+from zbroker.web.bookmarks import NONE, Gap
 from zbroker.web.cursors import Cursor, for_each, locate, partitions_of
 from zbroker.web.login import Login
 from zbroker.web.parameters import Choices
@@ -318,7 +318,7 @@ class Stream:
                         return
                     bookmark.sent += 1
                     head = bookmark.format_head()
-                    cursor.move_to(Position.behind(entry.record))
+                    cursor.move_to(entry.position)
                 self._output += b"id: %b%b%b%b\ndata: %b\n\n" % (head, before, entry.position_text, behind, entry.json)
                 if len(self._output) >= WRITE_BYTES:
                     await self._flush(write)
