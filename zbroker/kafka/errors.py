@@ -99,6 +99,12 @@ class CloseConnection(Exception):
 Refusal = KafkaError | ZBrokerError
 REFUSALS = (KafkaError, ZBrokerError)
 MESSAGE_MAX = 1000
+VERSION_ADVICE = (
+    'set the Kafka version of the client to 3.0.0: `kafka_version = "3.0.0"` in Telegraf\'s input, `version` in its '
+    "output and in Beats, `Config.Version` in Sarama, `api_version` in kafka-python. librdkafka needs "
+    "`api.version.request=true`. Upgrade a client that has no such setting"
+)
+"""For clients that choose their requests by a setting, and not by what the gateway offers."""
 
 CODES = {
     "corrupt_batch": Code.CORRUPT_MESSAGE,
@@ -173,6 +179,8 @@ def transaction_failure(
     is_forbidden = (error.details.get("right"), error.details.get("name")) == ("group", transactional_id)
     if is_forbidden or isinstance(error, UnknownOperation | UnsupportedVersion):  # librdkafka repeats on other codes
         fields["error_code"] = Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+    if error.details.get("reason") == "records_lost":  # librdkafka can abort and go on, which fencing would not allow
+        fields["error_code"] = Code.INVALID_PRODUCER_ID_MAPPING
     if error.outcome_unknown or fields["error_code"] == Code.UNKNOWN_SERVER_ERROR:
         fields["error_code"] = temporary
     return fields

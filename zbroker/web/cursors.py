@@ -106,11 +106,9 @@ class Cursor:
         """Reads once from a position on, and returns the records of the period."""
         reader = self.reader
         if self._is_outside_period:
-            offset = await skip_to_period(
-                self._login.client, reader.topic, reader.partition, position.offset, self._period
-            )
-            if offset > position.offset:
-                return Span([], position.moved_to(offset))
+            later = await skip_to_period(self._login.client, reader.topic, reader.partition, position, self._period)
+            if later.offset > position.offset:
+                return Span([], later)
         span = await reader.read(position, size, wait=wait)
         self._is_outside_period = bool(span.entries) and span.entries[-1].record.timestamp not in self._period
         return span.within(self._period)

@@ -10,6 +10,7 @@ from zbroker.errors import DataDamaged, InvalidRecord, OffsetOutOfRange
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.messages import Fetch, Topic
 from zbroker.serving.reading import aside
+from zbroker.web.bookmarks import Position
 from zbroker.web.partitions import WebClient
 
 FETCH_BYTES = 1 << 20
@@ -17,14 +18,18 @@ SEARCHED_BYTES_MAX = 16 << 20
 """Of one fetch, however well it was compressed. Other requests' records wait meanwhile."""
 
 
-async def skip_to_period(client: WebClient, topic: Topic, partition: int, offset: int, period: Period) -> int:
-    """Fetches once, and returns an offset up to which no record is in the period."""
+async def skip_to_period(
+    client: WebClient, topic: Topic, partition: int, position: Position, period: Period
+) -> Position:
+    """Fetches once, and returns a position up to which no record is in the period."""
+    offset = position.offset
     fetch = Fetch(topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=offset, max_bytes=FETCH_BYTES)
     try:
         reply, batches = await client.run(fetch_batches(fetch, timeout=client.timeout))
     except (OffsetOutOfRange, DataDamaged, InvalidRecord):
-        return offset  # the read that follows reports the gap
-    return max(offset, await aside(partial(_first_needed, batches, period, reply.next_offset)))
+        return position  # the read that follows reports the gap
+    needed = await aside(partial(_first_needed, batches, period, reply.next_offset))
+    return position.moved_to(needed, reply.last_fetched_epoch) if needed > offset else position
 
 
 def _first_needed(batches: list[Batch], period: Period, end: int) -> int:

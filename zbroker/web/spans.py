@@ -15,7 +15,7 @@ from zbroker.formats.fields import FieldReader
 from zbroker.formats.filters import parse_filter
 from zbroker.formats.record_json import to_text
 from zbroker.protocol.messages import TopicSchema
-from zbroker.web.bookmarks import Gap, Position
+from zbroker.web.bookmarks import NONE, Gap, Position
 
 ENTRY_BYTES = 200
 """What a record counts as, beside its key and value."""
@@ -66,13 +66,19 @@ def _put_text(fields: dict[str, Any], name: str, binary_name: str, data: bytes |
 class Entry:
     """A record, which is encoded once however many streams send it."""
 
-    __slots__ = ("json", "position_text", "record", "schema")
+    __slots__ = ("epoch", "json", "position_text", "record", "schema")
 
-    def __init__(self, record: Record) -> None:
+    def __init__(self, record: Record, epoch: int = NONE) -> None:
         self.record = record
         self.schema: TopicSchema | None = None
+        self.epoch = epoch
         self.json = b""
         self.position_text = b""
+
+    @property
+    def position(self) -> Position:
+        """The position behind the record."""
+        return Position.behind(self.record, self.epoch)
 
     @property
     def size(self) -> int:
@@ -84,10 +90,10 @@ class Entry:
     def encoded(self, schema: TopicSchema | None, *, as_text: bool) -> Entry:
         """Returns the entry with `json` and `position_text`. Requests share entries, so another form is a copy."""
         is_other = as_text or (self.json and self.schema != schema)
-        entry = Entry(self.record) if is_other else self
+        entry = Entry(self.record, self.epoch) if is_other else self
         if not entry.json:
             entry.schema = schema
-            entry.position_text = Position.behind(self.record).format()
+            entry.position_text = self.position.format()
             entry.json = encode_record(self.record, schema, as_text=as_text)
         return entry
 
@@ -140,7 +146,8 @@ class Span(msgspec.Struct, frozen=True):
         entries = self.entries[: self._index_of(offset)]
         position = self.position
         if position.offset > offset:
-            position = Position.behind(entries[-1].record).moved_to(offset) if entries else Position(offset)
+            last = entries[-1].position if entries else Position(offset)
+            position = last.moved_to(offset, position.epoch)
         return Span(entries, position, self.gaps, is_last=True)
 
     def within(self, period: Period) -> Span:
@@ -155,7 +162,7 @@ class Span(msgspec.Struct, frozen=True):
         matches = (entry for entry in self.entries if selection.matches(entry, schema))
         entries = [entry.encoded(schema, as_text=selection.as_text) for entry in islice(matches, count_max)]
         if len(entries) == count_max and entries[-1].record is not self.entries[-1].record:
-            return Span(entries, Position.behind(entries[-1].record), self.gaps)
+            return Span(entries, entries[-1].position, self.gaps)
         return msgspec.structs.replace(self, entries=entries)
 
     def _index_of(self, offset: int) -> int:
