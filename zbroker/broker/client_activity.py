@@ -15,6 +15,7 @@ from zbroker.protocol.messages import Client, Hello, User
 WRITERS_MAX = 2000
 """Past this, the user with the most clients loses the one that wrote longest ago."""
 NAME_MAX = 100
+OWN_SOFTWARE = "zbroker-python "
 CLOSED_KEPT = 100
 """Closed connections are forgotten together, once they outnumber the open ones by so many."""
 
@@ -35,11 +36,13 @@ class ClientActivity:
 
     Attributes:
         known: the connections that have sent a request, by route. Some may have ended.
+        own: the connections of zbroker's own clients, which encode only records that readers can decode.
     """
 
     def __init__(self, addresses: Callable[[], Mapping[bytes, str]]) -> None:
         """`addresses`: see `ClientTransport.client_addresses`."""
         self.known: dict[bytes, _Identity] = {}
+        self.own: set[bytes] = set()
         self.addresses = addresses
         self._writes: dict[str, OrderedDict[_Identity, _Write]] = {}
         self._writers = 0
@@ -52,6 +55,9 @@ class ClientActivity:
         if len(self.known) > 2 * len(addresses) + CLOSED_KEPT:
             self._file_writes()
             self.known = {route: one for route, one in self.known.items() if route in addresses}
+            self.own &= self.known.keys()
+        if isinstance(request, Hello) and request.software.startswith(OWN_SOFTWARE):
+            self.own.add(client)
         name = (request.client_id or request.software) if isinstance(request, Hello) else ""
         self.known[client] = _Identity(user, addresses.get(client, ""), name[:NAME_MAX])
 
