@@ -106,6 +106,18 @@ def test_a_missing_key_in_the_last_step_refuses_the_whole_batch(node):
     assert node.read("table") == []
 
 
+@pytest.mark.parametrize("topic", ["quiet", "table"])
+@pytest.mark.parametrize("count", [1, 2 * CHUNK_RECORDS])
+def test_each_batch_that_no_reader_could_decode_is_refused(node, topic, count):
+    good = [(0, "key", "text", ())] * count
+    batches = [good, [*good, (0, "key", 17.5, ())], good]
+    numbers = [node.send(Produce(topic=topic), packed(records)) for records in batches]
+    finish(node)
+    first, refusal, last = map(node.answer, numbers)
+    assert (first.base_offset, refusal.code, last.base_offset) == (0, "invalid_record", count)
+    assert "got `float`" in refusal.message
+
+
 def spy(monkeypatch, name):
     """The lengths of what a decoder returns."""
     lengths, real = [], getattr(compacted_batch, name)
@@ -115,6 +127,7 @@ def spy(monkeypatch, name):
 
 def test_a_search_by_time_decodes_a_batch_in_pieces(node, monkeypatch):
     node.ask(Produce(topic="quiet"), packed([(0, None, None, ())] * 2 * CHUNK_RECORDS + [(1, None, None, ())]))
+    finish(node)
     lengths = spy(monkeypatch, "_decode_rows")
     assert node.ask(ListOffsets(topic="quiet", at="time", timestamp=2)).offset == 2 * CHUNK_RECORDS
     assert lengths == [CHUNK_RECORDS, CHUNK_RECORDS, 1]

@@ -2,9 +2,18 @@
 
 import pytest
 
-from zbroker.errors import CorruptBatch, DataDamaged, InvalidRecord, OffsetOutOfRange
+from zbroker.errors import (
+    CorruptBatch,
+    DataDamaged,
+    Diverged,
+    InvalidRecord,
+    LimitReached,
+    OffsetOutOfRange,
+    UnsupportedAttribute,
+)
 from zbroker.protocol.batch import encode_batch, finish_batch, read_header, stamp
 from zbroker.protocol.chunks import HEADERS_MAX, READ_ATTEMPTS, SLICE_BYTES, Batch, ChunkReader, joined, offset_behind
+from zbroker.protocol.unreadable import unreadable_offsets
 
 
 def batch_at(offset):
@@ -60,3 +69,12 @@ def test_a_large_malformed_payload_is_an_invalid_record(start):
     data = finish_batch(bytearray(100) + start + bytes(SLICE_BYTES), 1, base_timestamp=0, max_timestamp=0)
     with pytest.raises(InvalidRecord):
         list(Batch(data, 0, read_header(data)).slices(0))
+
+
+def test_only_damaged_and_malformed_records_may_be_skipped():
+    assert unreadable_offsets(DataDamaged(first=2, next=7)) == range(2, 7)
+    assert unreadable_offsets(InvalidRecord(first=2, next=7), 4) == range(4, 7)
+    assert unreadable_offsets(InvalidRecord(reason="schema"), 4) is None
+    assert unreadable_offsets(LimitReached(unreadable=[2, 7]), 2) is None
+    for kind in (CorruptBatch, Diverged, UnsupportedAttribute):
+        assert unreadable_offsets(kind(first=2, next=7)) is None

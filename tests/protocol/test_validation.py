@@ -212,7 +212,7 @@ def test_a_zstandard_window_over_8_mib_is_refused() -> None:
             refused(batch, errors.InvalidBatch, "memory")
 
 
-# Malformed inside: taken by the leader, stepped over by readers ---
+# Malformed inside: intact as a batch, and stepped over by readers ---
 
 
 @pytest.mark.parametrize(
@@ -229,15 +229,15 @@ def test_a_zstandard_window_over_8_mib_is_refused() -> None:
         [2**63, None, None, []],
         ["0", None, None, []],
         [None, None, None, []],
-        [0, "text", None, []],
+        [0, "text", 5, []],
         [0, None, 5, []],
         [0, None, [], []],
         [0, None, None, None],
         [0, None, None, {}],
         [0, None, None, ["h"]],
         [0, None, None, [["h"]]],
-        [0, None, None, [["h", "text"]]],
-        [0, None, None, [[b"h", b""]]],
+        [0, None, None, [["h", 5]]],
+        [0, None, None, [[5, b""]]],
         [0, None, None, [[None, b""]]],
         [0, None, None, [["h", b"", b""]]],
         [0, None, msgpack.ExtType(1, b""), []],

@@ -53,6 +53,7 @@ class BridgeRun:
         unfinished: what was still on its way when the bridge ended; empty if nothing was.
         diverged_at: by source partition, the offset from which its leader epochs say that it was rewritten. It is kept
             until the sink has got a record of the new history.
+        skipped: the unreadable offsets that count as dropped, with their partitions.
         deadline: the monotonic time by which a bridge that stops has to be done. Progress moves it.
     """
 
@@ -66,6 +67,7 @@ class BridgeRun:
         self.dropped = 0
         self.unfinished = ""
         self.diverged_at: dict[tuple[str, int], int] = {}
+        self.skipped: set[tuple[TopicPartition, range]] = set()
         self.deadline = inf
         self.waits = Waits(settings.timeout)
         self.stopping = threading.Event()

@@ -9,10 +9,11 @@ import threading
 from concurrent.futures import Future, wait
 from typing import Any
 
-from zbroker import TopicDescription
+from zbroker import TopicDescription, TopicPartition
 from zbroker._util.extras import missing_extra
 from zbroker.bridge.copy.sink import TopicSink
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, Sink, Stopped
+from zbroker.bridge.other_members import has_abandoned_partitions
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.shared_group import watching_group
 from zbroker.bridge.source import Source
@@ -136,6 +137,19 @@ def _run_out_of_topics(job: BridgeRun, admin: BatchClient) -> None:
             _warn_of_no_topic(job)
         ParquetSink(job, admin).run()
         return
+    read: set[TopicPartition] = set()
+    while True:
+        read.update(_deliver(job, admin, topics))
+        if settings.group is None or job.stopping.is_set() or job.unfinished:
+            return
+        if not has_abandoned_partitions(job, admin, topics, read):
+            return
+        job.say(f"a member has left the group {settings.group!r} with unread partitions; this bridge reads them")
+
+
+def _deliver(job: BridgeRun, admin: BatchClient, topics: list[str]) -> list[TopicPartition]:
+    """Delivers records until the end, or until the job is stopped. Returns the partitions that the bridge had then."""
+    settings = job.settings
     sink = _new_sink(job, admin)
     try:
         wait_for_sink(job, lambda: sink.open(topics))
@@ -151,7 +165,7 @@ def _run_out_of_topics(job: BridgeRun, admin: BatchClient) -> None:
         sink.close()
         raise
     with watching_group(job, admin):
-        reader.run()
+        return reader.run()
 
 
 def _check_source(settings: BridgeSettings, admin: BatchClient) -> list[str]:

@@ -96,6 +96,7 @@ class BridgeSettings:
     on_diverged: Literal["stop", "newer", "earliest"] | None = None
     every: float | None = None
     no_raw: bool = False
+    skip_unreadable: bool = False
 
     @property
     def outside(self) -> End:
@@ -169,7 +170,7 @@ _OPTIONS: dict[str, tuple[tuple[str, ...], str]] = {
     **dict.fromkeys(("bind", "open", "hwm"), (SOCKETS, "ZeroMQ sockets")),
     "subscribe": (("sub",), "a source sub:"),
     "partition": ((*SOCKET_SOURCES, "from mqtt", "from parquet"), "a source that is not a topic"),
-    **dict.fromkeys(("group", "until_end", "speed"), (("from topic",), "a source topic:")),
+    **dict.fromkeys(("group", "until_end", "speed", "skip_unreadable"), (("from topic",), "a source topic:")),
     **dict.fromkeys(("start", "until"), (("from topic", "from parquet"), "a source topic: or parquet:")),
     "on_diverged": (("topic", "sql", "to parquet"), "the sinks topic:, sql: and parquet:"),
     **dict.fromkeys(("every", "no_raw"), (("to parquet",), "a sink parquet:")),

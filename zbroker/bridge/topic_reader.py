@@ -30,6 +30,7 @@ from zbroker.errors import (
     TopicChanged,
     ZBrokerError,
 )
+from zbroker.protocol.unreadable import describe_unreadable, unreadable_offsets
 
 POLL_RECORDS = 5000
 COMMIT_INTERVAL_S = 1.0
@@ -95,6 +96,33 @@ def report_deleted(job: BridgeRun, topic: str, partition: int, offset: int, star
     job.warn(f"{lost}; a longer `retention` outlasts a longer outage")
 
 
+def poll_readable(job: BridgeRun, consumer: Consumer, timeout: float) -> list[Record]:
+    """Returns the next records. Unreadable records end the bridge, or are dropped with `--skip-unreadable`."""
+    try:
+        return consumer.poll(timeout, POLL_RECORDS)
+    except ZBrokerError as error:
+        if unreadable_offsets(error) is None:
+            raise
+        tp = TopicPartition(error.details["topic"], error.details["partition"])
+        if offsets := unreadable_offsets(error, consumer.position(*tp)):
+            _drop_unreadable(job, tp, offsets, error)
+        with contextlib.suppress(InvalidRequest):  # the group may take a partition at any time
+            consumer.skip_damaged()
+        return []
+
+
+def _drop_unreadable(job: BridgeRun, tp: TopicPartition, offsets: range, error: ZBrokerError) -> None:
+    problem = f"{describe_unreadable(*tp, offsets)} ({error})"
+    if not job.settings.skip_unreadable:
+        raise BridgeError(
+            f"{problem}; to go on without them, add --skip-unreadable, or `skip_unreadable: true` in a file of bridges"
+        ) from error
+    if (tp, offsets) not in job.skipped:  # a sink's own position stays before them until a later record comes
+        job.skipped.add((tp, offsets))
+        job.dropped += len(offsets)
+        job.warn(f"{problem}; the bridge skips them")
+
+
 def read_to_end(job: BridgeRun, take: Callable[[Sequence[Record]], None]) -> dict[TopicPartition, int]:
     """Hands over all records that the source has now. Returns the positions behind them."""
     settings = job.settings
@@ -102,7 +130,7 @@ def read_to_end(job: BridgeRun, take: Callable[[Sequence[Record]], None]) -> dic
         settings.servers, settings.source.address, key=settings.key, start="earliest", until_end=True
     ) as consumer:
         while not consumer.ended:
-            take(job.persist(lambda: consumer.poll(TICK_S, POLL_RECORDS)))
+            take(job.persist(lambda: poll_readable(job, consumer, TICK_S)))
         return dict(consumer.position())
 
 
@@ -158,8 +186,8 @@ class TopicReader:
             **member,
         )
 
-    def run(self) -> None:
-        """Delivers records until the end, or until the job is stopped. Closes the sink."""
+    def run(self) -> list[TopicPartition]:
+        """Delivers records until the end, or until the job is stopped. Closes the sink, and returns the assignment."""
         job = self._job
         try:
             with self._handling_errors():
@@ -170,6 +198,7 @@ class TopicReader:
                     self._step()
             with contextlib.suppress(Away):
                 self._settle()
+            return self._consumer.assignment()
         except Exception:
             job.stop()  # what is queued gets the timeout; at the end of a topic it gets all the time that it needs
             raise
@@ -224,7 +253,7 @@ class TopicReader:
     def _poll(self, timeout: float) -> None:
         if self._delivered is not None:
             self._offsets_before_poll = self._consumer.position()
-        records = self._consumer.poll(timeout, POLL_RECORDS)
+        records = poll_readable(self._job, self._consumer, timeout)
         self._backlog += records  # not in one statement: a callback within the poll replaces the backlog
         self._polled_at = monotonic()
         if self._disconnects != (lost := disconnects(self._consumer)):

@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 from collections import deque
 from collections.abc import Callable, Iterator
-from time import monotonic
+from time import monotonic, time
 
 from zbroker import Delivery, Producer, TopicDescription
 from zbroker._util.text import command_line
 from zbroker.bridge.client_links import Upload
 from zbroker.bridge.early_buffer import EarlyBuffer
 from zbroker.bridge.endpoint import TICK_S, BridgeError, BridgeRun, Stopped
+from zbroker.bridge.error_topic import ErrorTopic, Message
 from zbroker.bridge.refused_messages import RefusedMessages
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.producer.delivery import OnDelivery
@@ -33,8 +34,8 @@ NAME_MAX = 60
 """Characters of a bridge's name in its client id, which has at most 255 bytes."""
 SWEEP_MIN = 50_000
 
-_Pending = tuple[Delivery, bytes | None, bytes | None, Headers]
-"""A record's delivery. With `--errors-to`, also its key, value and headers."""
+_Pending = tuple[Delivery, Message | None]
+"""A record's delivery. With `--errors-to`, also its message."""
 
 
 def open_producer(
@@ -71,10 +72,13 @@ def open_refused_messages(
     job: BridgeRun, errors: TopicDescription | None, servers: str | None, key: str | None
 ) -> RefusedMessages:
     """Returns the handler of refused messages. `errors` is the topic of `--errors-to`."""
-    if errors is None:
-        return RefusedMessages(job, None)
-    max_batch = parse_size(str(errors.settings["max_batch"]))
-    return RefusedMessages(job, open_producer(servers, key, name=job.name, linger_ms=5, max_batch=max_batch))
+    return RefusedMessages(job, None if errors is None else open_error_topic(job, errors, servers, key))
+
+
+def open_error_topic(job: BridgeRun, topic: TopicDescription, servers: str | None, key: str | None) -> ErrorTopic:
+    """Returns the writer for the topic of `--errors-to`."""
+    max_batch = parse_size(str(topic.settings["max_batch"]))
+    return ErrorTopic(topic.name, open_producer(servers, key, name=job.name, linger_ms=5, max_batch=max_batch))
 
 
 def is_refusal(error: ZBrokerError | None) -> bool:
@@ -153,9 +157,10 @@ class TopicWriter:
                     self._job.warn_seldom("full", f"the bridge's buffer is full: {self.full_warning}")
                 self._check_deadline()
             else:
-                self._pending.append(
-                    (delivery, key, value, headers) if self._keeps_messages else (delivery, None, None, ())
-                )
+                kept = None
+                if self._keeps_messages:
+                    kept = Message(key, value, headers, int(time() * 1000) if timestamp is None else timestamp)
+                self._pending.append((delivery, kept))
                 return delivery
 
     def send_early(self, buffer: EarlyBuffer) -> Iterator[Delivery]:
@@ -209,7 +214,7 @@ class TopicWriter:
         elif isinstance(error, MessageTooLarge):  # it was sent before the topic's limit was known
             self._refuse(error)
         elif is_schema_refusal(error):
-            self._refused.add(error, *record[1:])
+            self._refused.add(error, record[1])
         else:
             self.unstored += 1
             self._failure = self._failure or error

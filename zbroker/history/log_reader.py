@@ -7,10 +7,11 @@ from collections.abc import Callable, Iterator
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.batch_records import records_of
 from zbroker.client.records import Record
-from zbroker.errors import DataDamaged, OffsetOutOfRange
+from zbroker.errors import DataDamaged, OffsetOutOfRange, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.batch import iter_batches
-from zbroker.protocol.chunks import Batch, offset_behind
+from zbroker.protocol.chunks import Batch
+from zbroker.protocol.unreadable import unreadable_offsets
 
 FETCH_BYTES = 1 << 20
 PIECE_RECORDS = 10_000
@@ -22,7 +23,7 @@ class LogReader:
     """Reads committed records from an offset on.
 
     Args:
-        on_damage: gets the offsets that the leader cannot read, which are skipped.
+        on_damage: gets the offsets of damaged or malformed records, which are skipped.
         stops_at_damage: stop before damaged offsets that follow a record, instead of skipping them.
 
     Attributes:
@@ -80,29 +81,40 @@ class LogReader:
         while self.offset < end and self.size < size_max:
             first = self.offset
             try:
-                size = int(min(FETCH_BYTES, size_max - self.size))
-                fetched = self._client.read(self._topic, self._partition, first, self._epoch, size=size)
-            except DataDamaged as error:
+                yield from self._fetch(end, int(min(FETCH_BYTES, size_max - self.size)))
+            except ZBrokerError as error:
+                unreadable = unreadable_offsets(error, self.offset)
+                if unreadable is None:
+                    raise
+                self._epoch = -1
                 if self._stops_at_damage and self._has_records:
                     self.is_at_damage = True
                     return
-                self.offset = offset_behind(error, first) or first + 1
-                self.damage_end = self.offset
-                self._epoch = -1
-                self._on_damage(range(first, self.offset))
-                continue
-            self.stable_end = fetched.high_watermark
-            if fetched.next_offset <= first:
+                self.offset = unreadable.stop
+                self.damage_end = unreadable.stop
+                self._on_damage(unreadable)
+            if self.offset == first:
                 return
-            for at, header in iter_batches(fetched.batches):
-                records = records_of(Batch(fetched.batches, at, header), self._topic.name, self._partition, first)
-                if header.next_offset > end:
-                    records = [record for record in records if record.offset < end]
-                self.size += header.size
-                self._has_records = self._has_records or bool(records)
-                yield records, header.uncompressed_size
-            self.offset = min(fetched.next_offset, end)
-            self._epoch = fetched.next_epoch if fetched.next_offset <= end else -1
+
+    def _fetch(self, end: int, size: int) -> Iterator[tuple[list[Record], int]]:
+        """Yields the batches of one fetch. If a batch is malformed, `offset` stays at its beginning."""
+        first = self.offset
+        fetched = self._client.read(self._topic, self._partition, first, self._epoch, size=size)
+        self.stable_end = fetched.high_watermark
+        if fetched.next_offset <= first:
+            return
+        for at, header in iter_batches(fetched.batches):
+            if header.base_offset >= end:
+                break
+            self.offset = max(first, header.base_offset)
+            records = records_of(Batch(fetched.batches, at, header), self._topic.name, self._partition, first)
+            if header.next_offset > end:
+                records = [record for record in records if record.offset < end]
+            self.size += header.size
+            self._has_records = self._has_records or bool(records)
+            yield records, header.uncompressed_size
+        self.offset = min(fetched.next_offset, end)
+        self._epoch = fetched.next_epoch if fetched.next_offset <= end else -1
 
 
 def append_time_at(client: BatchClient, topic: messages.Topic, partition: int, offset: int) -> int | None:

@@ -16,6 +16,7 @@ from zbroker.notify.problems import Observation
 from zbroker.notify.sender import Sender
 from zbroker.notify.shared_ledger import SavedSilences, ledger_topic
 from zbroker.notify.silence import KEYS_MAX, SAVE_EVERY_S, SilenceDetector
+from zbroker.protocol.unreadable import unreadable_offsets
 
 RETRY_S = 2.0
 HISTORY_RECORDS = 100_000
@@ -63,9 +64,10 @@ class TopicReader:
             self._context.warn(str(error))
             on_moved()
         except ZBrokerError as error:
-            if "next" not in error.details:
+            if unreadable_offsets(error) is None:
                 raise
-            self._context.warn(f"records that cannot be read are skipped: {error}")
+            place = f"{error.details['topic']}/{error.details['partition']}"
+            self._context.warn(f"records that cannot be read are skipped: {place}: {error}")
             consumer.skip_damaged()
         return []
 

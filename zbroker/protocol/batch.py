@@ -38,7 +38,7 @@ offset type   field                meaning
 The payload is a MessagePack array with one element for each offset: `[timestamp delta, key, value, headers]`, or nil
 where compaction removed the record. Key and value are bin or nil; headers are an array of `[str, bin or nil]`. The
 stamp's bit *compacted* says that compaction removed records of this batch, or whole batches before it: only there may
-offsets have a gap.
+offsets have a gap. Readers also take a str in the place of a bin (see `strings`).
 
 Replicas differ only in the flush mark, which is why no CRC covers it.
 
@@ -58,6 +58,7 @@ import msgspec
 from zbroker._util import checksum
 from zbroker.errors import CorruptBatch, InvalidBatch, InvalidRecord, MessageTooLarge, UnsupportedAttribute
 from zbroker.protocol import compression
+from zbroker.protocol.strings import decode_with_strings
 
 Buffer = bytes | bytearray | memoryview
 Headers = tuple[tuple[str, bytes | None], ...]
@@ -577,7 +578,7 @@ def _decode_checked(
 ) -> list[_Decoded | None]:
     check_attributes(header)
     try:
-        return decode(decompress_payload(chunk, at, header, max_length=max_length))
+        return decode_with_strings(decode, decompress_payload(chunk, at, header, max_length=max_length))
     except (InvalidBatch, *DECODE_ERRORS) as error:
         raise malformed_records(header, error) from None
 

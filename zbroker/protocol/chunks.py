@@ -23,6 +23,8 @@ from zbroker.protocol.batch import (
     malformed_records,
 )
 from zbroker.protocol.messages import FetchReply
+from zbroker.protocol.strings import decode_with_strings
+from zbroker.protocol.unreadable import unreadable_offsets
 
 READ_ATTEMPTS = 3
 """How often batches that arrive damaged are fetched before the node's copy counts as damaged."""
@@ -61,11 +63,11 @@ class Batch(NamedTuple):
         try:
             payload = decompress_payload(*self)
             if len(payload) <= SLICE_BYTES:
-                yield header.base_offset, decode(payload)
+                yield header.base_offset, decode_with_strings(decode, payload)
                 return
             for offsets, part in _cut(memoryview(payload), header.base_offset):
                 if offsets.stop > first:
-                    yield offsets.start, decode(b"".join((array_head(len(offsets)), part)))
+                    yield offsets.start, decode_with_strings(decode, b"".join((array_head(len(offsets)), part)))
         except (InvalidBatch, ValueError, msgpack.UnpackException, *DECODE_ERRORS) as error:
             raise malformed_records(header, error) from None
 
@@ -177,5 +179,8 @@ def complete_end(end: int, offset: int, reply: FetchReply, headers: Iterable[Bat
 
 def offset_behind(error: ZBrokerError, offset: int) -> int | None:
     """Where reading goes on behind the deleted or damaged offsets that an error names; None if it names none."""
-    following = int(error.details.get("start" if isinstance(error, OffsetOutOfRange) else "next", -1))
-    return following if following > offset else None
+    if isinstance(error, OffsetOutOfRange):
+        start = int(error.details.get("start", -1))
+        return start if start > offset else None
+    unreadable = unreadable_offsets(error, offset)
+    return None if unreadable is None else unreadable.stop

@@ -1,8 +1,8 @@
 """Removes records from a batch for compaction, which is the only reason to encode a batch again.
 
 A compacted batch keeps its stamp, producer, sequence, compression and `base_timestamp`, and the remaining records byte
-for byte. `max_timestamp` becomes that of the remaining records, and both CRCs are computed again. Which records stay is
-not decided here.
+for byte, except that a str may become a bin. `max_timestamp` becomes that of the remaining records, and both CRCs are
+computed again. Which records stay is not decided here.
 
 Large batches are decoded and encoded in pieces, so that no call holds the interpreter lock for long.
 """
@@ -34,6 +34,7 @@ from zbroker.protocol.batch import (
     malformed_records,
     stamp,
 )
+from zbroker.protocol.strings import convert_headers, decode_with_strings
 
 CHUNK_RECORDS = 4096
 """Most records that one call decodes or encodes."""
@@ -101,13 +102,13 @@ def iter_keys(batch: Buffer, header: BatchHeader) -> Iterator[list[bytes | None]
 
 def _decode_apart(piece: Buffer) -> list[ValueRecord | None]:
     """Checks what `_decode_whole` does, in many short calls."""
-    rows = _decode_large(piece)
+    rows = decode_with_strings(_decode_large, piece)
     for row in filter(None, rows):
         if len(row.headers) <= CHUNK_RECORDS:
-            _decode_headers(row.headers)
+            decode_with_strings(_decode_headers, row.headers, convert_headers)
         else:
             for part in _split_array(memoryview(row.headers)):
-                _decode_headers(part)
+                decode_with_strings(_decode_headers, part, convert_headers)
     return rows
 
 
@@ -138,7 +139,7 @@ def iter_key_checks(batch: Buffer, header: BatchHeader) -> Iterator[int]:
     payload = decompress_payload(batch, 0, header)
     try:
         for piece in _split_array(payload):
-            _decode_keyed(piece)
+            decode_with_strings(_decode_keyed, piece)
             yield len(piece)
     except _MALFORMED as error:
         raise InvalidRecord(
@@ -204,6 +205,6 @@ def _split_array(array: Buffer, most: int = CHUNK_RECORDS) -> Iterator[Buffer]:
 
 def _decode_chunk(header: BatchHeader, decode: Any, piece: Buffer) -> Any:
     try:
-        return decode(piece)
+        return decode_with_strings(decode, piece)
     except _MALFORMED as error:
         raise malformed_records(header, error) from None

@@ -7,10 +7,11 @@ from collections.abc import Iterator
 
 import msgspec
 
-from zbroker.errors import CorruptBatch, InvalidRecord, UnsupportedAttribute
+from zbroker.errors import CorruptBatch, InvalidBatch, InvalidRecord, UnsupportedAttribute
 from zbroker.protocol.batch import DECODE_ERRORS, BatchHeader, Buffer, PayloadRecord, iter_batches
 from zbroker.protocol.chunks import HEADERS_MAX, count_headers
 from zbroker.protocol.compacted_batch import CHUNK_RECORDS, iter_pieces
+from zbroker.protocol.strings import convert_record, decode_with_strings
 from zbroker.queues.ledger import Ledger
 
 BATCH_BYTES = 400
@@ -84,8 +85,8 @@ class Chunk:
                 ledger.budget -= headers // 50
                 why = f"the record has {headers:,} headers, and a job may have at most {HEADERS_MAX:,}"
                 return TooManyHeaders(offset + 1, self.header.leader_epoch, why)
-            record: PayloadRecord | None = _decode_record(row)
-        except DECODE_ERRORS as error:
+            record: PayloadRecord | None = decode_with_strings(_decode_record, row, convert_record)
+        except (InvalidBatch, *DECODE_ERRORS) as error:
             return Gap(offset + 1, self.header.leader_epoch, f"the record at offset {offset} is malformed: {error}")
         if record is None:
             return Gap(offset + 1, self.header.leader_epoch)

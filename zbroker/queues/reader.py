@@ -14,9 +14,10 @@ from typing import Literal
 
 import msgspec
 
-from zbroker.errors import DataDamaged, Diverged, OffsetOutOfRange, ZBrokerError
+from zbroker.errors import Diverged, OffsetOutOfRange, ZBrokerError
 from zbroker.protocol.batch import Buffer
 from zbroker.protocol.messages import Fetch, FetchReply, ListOffsets, ListOffsetsReply
+from zbroker.protocol.unreadable import unreadable_offsets
 from zbroker.queues.chunks import Chunk, Gap, TooManyHeaders
 from zbroker.queues.jobs import JOB_US, NEVER, PartitionJobs
 from zbroker.queues.ledger import Ledger
@@ -414,9 +415,9 @@ class Reader:
                 self._on_diverged(source, end, None)
             case Diverged(details={"end": int(end), "epoch": int(epoch)}):
                 self._on_diverged(source, end, epoch)
-            case DataDamaged(details={"next": int(stop)}) if stop > request.offset:
+            case _ if unreadable := unreadable_offsets(error, request.offset):
                 source.is_checked = True
-                self._keep(read, request, Chunk(b"", request.offset, stop, -1, str(error)))
+                self._keep(read, request, Chunk(b"", request.offset, unreadable.stop, -1, str(error)))
             case _:
                 return False
         return True

@@ -1,4 +1,4 @@
-"""The topic of `--errors-to`, which takes the records that make no row."""
+"""Keeps track of the records that make no row, on their way to `--errors-to`."""
 
 from __future__ import annotations
 
@@ -7,30 +7,26 @@ from time import monotonic
 
 from zbroker import Delivery, Record
 from zbroker.bridge.endpoint import BridgeError, BridgeRun
-from zbroker.bridge.topic_writer import describe_for_writing, open_producer
+from zbroker.bridge.topic_writer import describe_for_writing, open_error_topic
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.topic_patterns import matches
-from zbroker.errors import BufferFull, MessageTooLarge, WaitTimedOut, ZBrokerError
-from zbroker.units import parse_size
 
 Place = tuple[str, int, int]
 """A record's topic, partition and offset."""
 
 
-class ErrorTopic:
+class SqlMisfits:
     """Sends each record once, however long the topic takes and however often the record's transaction is repeated."""
 
     def __init__(self, job: BridgeRun, admin: BatchClient, name: str) -> None:
         settings = job.settings
         if matches([settings.source.address], name):
             raise BridgeError(f"{settings.source} reads {name!r} too; choose another --errors-to")
-        max_batch = parse_size(str(describe_for_writing(admin, name).settings["max_batch"]))
-        self._name = name
-        self._producer = open_producer(settings.servers, settings.key, name=job.name, linger_ms=5, max_batch=max_batch)
+        self._topic = open_error_topic(job, describe_for_writing(admin, name), settings.servers, settings.key)
         self._sent: dict[Place, Delivery] = {}
 
     def close(self) -> None:
-        self._producer.close(0)
+        self._topic.close()
 
     def store(self, misfits: Sequence[tuple[Record, str]], timeout: float) -> bool:
         """Sends records with the reasons why they make no row. Returns whether all are stored within the timeout."""
@@ -38,27 +34,19 @@ class ErrorTopic:
             place = place_of(record)
             if place in self._sent:
                 continue
-            facts = {"topic": record.topic, "partition": record.partition, "offset": record.offset, "error": reason}
-            headers = [*record.headers, *((f"zbroker.{name}", str(fact).encode()) for name, fact in facts.items())]
-            try:
-                self._sent[place] = self._producer.send(self._name, record.value, record.key, headers=headers)
-            except BufferFull:
+            delivery = self._topic.send(record, reason, _problem(place))
+            if delivery is None:
                 return False
-            except ZBrokerError as error:
-                raise self._failure(place, error) from None
+            self._sent[place] = delivery
         return self.wait(timeout)
 
     def wait(self, timeout: float) -> bool:
         """Returns whether all that was sent is stored within the timeout."""
         deadline = monotonic() + timeout
-        for place, delivery in self._sent.items():
-            try:
-                delivery.result(max(0.0, deadline - monotonic()))
-            except WaitTimedOut:
-                return False
-            except ZBrokerError as error:
-                raise self._failure(place, error) from None
-        return True
+        return all(
+            self._topic.wait(delivery, max(0.0, deadline - monotonic()), _problem(place))
+            for place, delivery in self._sent.items()
+        )
 
     def forget(self, places: Iterable[Place]) -> None:
         """Forgets that records were sent, once the table's positions are past them."""
@@ -68,11 +56,9 @@ class ErrorTopic:
     def forget_all(self) -> None:
         self._sent.clear()
 
-    def _failure(self, place: Place, error: ZBrokerError) -> BridgeError:
-        message = f"{describe(place)} makes no row, and cannot be written to {self._name!r} either: {error}"
-        if isinstance(error, MessageTooLarge):
-            message += f"; allow more with `zbroker topic alter {self._name} --set max_batch=SIZE`"
-        return BridgeError(message)
+
+def _problem(place: Place) -> str:
+    return f"{describe(place)} makes no row"
 
 
 def place_of(record: Record) -> Place:

@@ -23,7 +23,7 @@ from sqlalchemy import exc
 from zbroker import Record, TopicPartition
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink
 from zbroker.bridge.sql.database import Database, Locked, Refused, Unsuitable, may_pass, reason_of
-from zbroker.bridge.sql.errors import ErrorTopic, Place, describe, place_of
+from zbroker.bridge.sql.errors import Place, SqlMisfits, describe, place_of
 from zbroker.bridge.sql.filled import FilledColumns
 from zbroker.bridge.sql.layout import rules_of
 from zbroker.bridge.sql.positions import POSITIONS, Positions
@@ -80,7 +80,7 @@ class SqlSink(Sink):
         self._table = Table(job.settings.table, self._database.dialect)
         self._positions = Positions(job, admin)
         self._filled = FilledColumns(job, self._table)
-        self._errors: ErrorTopic | None = None
+        self._errors: SqlMisfits | None = None
         self._columns: Columns | None = None
         """None if the database has to be asked."""
         self._read_at = -inf
@@ -92,7 +92,7 @@ class SqlSink(Sink):
     def open(self, _topics: Sequence[str]) -> None:
         errors_to = self._job.settings.errors_to
         if errors_to is not None and self._errors is None:
-            self._errors = ErrorTopic(self._job, self._admin, errors_to)
+            self._errors = SqlMisfits(self._job, self._admin, errors_to)
         with self._database.transaction(changes_table=True) as connection:
             self._positions.create(connection)
 

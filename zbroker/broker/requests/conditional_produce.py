@@ -20,6 +20,7 @@ from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.partitions.recent_keys import RecentKeys
 from zbroker.broker.request_channel import RequestChannel
 from zbroker.broker.requests.produce_handler import check_keys, produce, unpacking_cost
+from zbroker.broker.requests.record_check import check_records
 from zbroker.errors import Conflict, NotReady, ZBrokerError
 from zbroker.protocol.batch import Buffer, read_header, validate_batch
 from zbroker.protocol.frames import Frame, to_error_reply
@@ -36,6 +37,7 @@ def produce_if(
             response = ProduceIfReply(**msgspec.structs.asdict(response))
         return response if to.screen is None else to.screen(response)
 
+    yield from check_records(partition, batch, partition.settings.max_batch)
     if compacts := partition.settings.compacts:
         yield from check_keys(partition, batch, partition.settings.max_batch)
     yield unpacking_cost(batch)

@@ -81,7 +81,7 @@ def produce(
     except (MessageTooLarge, InvalidRecord):
         # The topic's settings may have changed before the producer repeated a batch, and a producer that is refused
         # sends its records again.
-        if not _is_in_log(partition, batch):
+        if not is_in_log(partition, batch):
             raise
     check_timestamp_max(header.max_timestamp)
     if header.producer_id < 0 or _is_next_in_sequence(intake, header, acks, deadline, to, any_sequence):
@@ -141,7 +141,7 @@ def check_room(partition: Partition, size: int) -> None:
         )
 
 
-def _is_in_log(partition: Partition, batch: Frame) -> bool:
+def is_in_log(partition: Partition, batch: Frame) -> bool:
     header = read_header(batch)
     return partition.log.producers.contains(header) and payload_intact(batch, 0, header)
 
@@ -164,7 +164,7 @@ def check_keys(partition: Partition, batch: Frame, max_length: int) -> Job:
         for size in iter_key_checks(batch, header):
             yield min(header.span, CHUNK_RECORDS) * ITEM_US + size * ITEM_US // 100
     except (MessageTooLarge, InvalidRecord):
-        if not _is_in_log(partition, batch):
+        if not is_in_log(partition, batch):
             raise
 
 

@@ -46,6 +46,7 @@ from zbroker.broker.requests.produce_handler import (
     unpacking_cost,
 )
 from zbroker.broker.requests.queue_changes import QueueChanges
+from zbroker.broker.requests.record_check import check_records, is_checked_at_once
 from zbroker.broker.requests.schema_gate import SchemaGate, check_replaceable
 from zbroker.broker.requests.throttled import ThrottledFetch, add_work, add_write, as_slowed
 from zbroker.broker.requests.transactional_produce import describe_producers, produce_in_transaction
@@ -467,6 +468,11 @@ class RequestHandler:
         needs_steps = (
             request.replaces or to.client in self._backlog.jobs or (intake.needs_keys and has_many_keys(batch))
         )
+        if not needs_steps and to.client not in self._clients.own:
+            needs_steps = not is_checked_at_once(batch)
+            if not needs_steps:
+                for _ in check_records(partition, batch, self._batch_limit(request, partition)):
+                    pass
         if needs_steps or (partition.schema is not None and not self._schemas.passes_at_once(partition, batch)):
             self._end_intakes()
             steps = self._produce_in_steps(to, request, partition, batch, now + request.timeout)
@@ -512,6 +518,8 @@ class RequestHandler:
     ) -> Job:
         compacts = partition.settings.compacts
         limit = self._batch_limit(request, partition)
+        if to.client not in self._clients.own:
+            yield from check_records(partition, batch, limit)
         if compacts:
             yield from check_keys(partition, batch, limit)
         yield from self._schemas.check(to, partition, batch, limit)

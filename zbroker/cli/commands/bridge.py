@@ -191,6 +191,11 @@ class _Command(click.Command):
     help="For sql: and topic: sinks, write what does not fit the table or the schema to this topic.",
 )
 @click.option(
+    "--skip-unreadable",
+    is_flag=True,
+    help="Skip damaged or malformed records of the source, and count them as dropped. A parquet: sink always does.",
+)
+@click.option(
     "--every",
     metavar="TIME",
     type=SECONDS,

@@ -19,6 +19,7 @@ from zbroker.protocol import messages
 from zbroker.protocol.batch import APPEND_TIME, iter_batches
 from zbroker.protocol.chunks import Batch, offset_behind
 from zbroker.protocol.timestamps import TIMESTAMP_MAX
+from zbroker.protocol.unreadable import unreadable_offsets
 
 FETCH_BYTES = 256 << 10
 STEP_BACK_MAX = 8192
@@ -119,6 +120,11 @@ class PartitionHistory:
             self.start = start
             return
         except (DataDamaged, CorruptBatch, InvalidRecord) as error:
+            unreadable = unreadable_offsets(error)
+            if self._records and unreadable is not None:  # the batches before a malformed batch are intact
+                self._is_readable = True
+                self._fetched = range(first, unreadable.start)
+                return
             self._records = {}
             self._is_readable = False
             self._fetched = range(first, offset_behind(error, first) or first + 1)

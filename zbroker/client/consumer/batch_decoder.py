@@ -6,9 +6,17 @@ from typing import Any
 
 from zbroker.client.consumer.fetch_merger import BatchSlice
 from zbroker.client.consumer.prefetch_buffer import CompletedFetch
-from zbroker.client.records import Record
+from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.batch import APPEND_TIME, decode_payload_records
+from zbroker.protocol.unreadable import describe_unreadable, unreadable_offsets
+
+
+def with_way_past(error: ZBrokerError, tp: TopicPartition) -> ZBrokerError:
+    """Returns the error, with a note for its traceback if it is about unreadable records."""
+    if offsets := unreadable_offsets(error):
+        error.add_note(f"{describe_unreadable(*tp, offsets)}; call the consumer's skip_damaged() to go on without them")
+    return error
 
 
 def decode_batch(fetch: CompletedFetch, batch: BatchSlice) -> list[Record]:
@@ -22,7 +30,7 @@ def decode_batch(fetch: CompletedFetch, batch: BatchSlice) -> list[Record]:
         error.details.update(topic=topic, partition=partition)
         error.details.setdefault("first", base)
         error.details.setdefault("next", header.next_offset)
-        raise
+        raise with_way_past(error, fetch.tp) from None
     end = fetch.position
     if batch.first_offset > base or end < base + header.span:
         rows = rows[batch.first_offset - base : end - base]

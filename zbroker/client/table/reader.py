@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from zbroker._util.text import command_line
 from zbroker.client.admin.fetching import fetch_batches
 from zbroker.client.admin.operations import Kind, Operation, ask, find_topic
 from zbroker.client.batch_records import records_of
@@ -30,6 +31,7 @@ from zbroker.errors import (
     ZBrokerError,
 )
 from zbroker.protocol import messages
+from zbroker.protocol.unreadable import describe_unreadable, unreadable_offsets
 from zbroker.security.rights import Right
 
 CHECK_INTERVAL = 1.0
@@ -259,5 +261,22 @@ class TableReader:
     def _read(self, offset: int, **fields: Any) -> Operation[tuple[messages.FetchReply, list[Record]]]:
         """Fetches the records from an offset on."""
         message = messages.Fetch(topic=self.topic.name, topic_id=self.topic.topic_id, offset=offset, **fields)
-        reply, batches = yield from self._at_leader(fetch_batches(message))
-        return reply, [record for batch in batches for record in records_of(batch, *self.partition, offset)]
+        try:
+            reply, batches = yield from self._at_leader(fetch_batches(message))
+            return reply, [record for batch in batches for record in records_of(batch, *self.partition, offset)]
+        except ZBrokerError as error:
+            if (unreadable := unreadable_offsets(error)) is None:
+                raise
+            raise _unreadable_error(self.topic.name, unreadable, error) from None
+
+
+def _unreadable_error(name: str, offsets: range, error: ZBrokerError) -> ZBrokerError:
+    """Returns the error with the way past it. A table skips nothing, since that could give a lock two holders."""
+    save = command_line("consume", name, **{"from": "earliest"}, json=True)
+    delete = command_line("topic delete-records", name, partition=0, before=offsets.stop, yes=True)
+    return type(error)(
+        f"{describe_unreadable(name, 0, offsets)} ({error}), and may have changed any key of the table; use `{save}` "
+        f"to save the earlier records, delete them and the unreadable records with `{delete}`, and put the missing "
+        "keys again",
+        **error.details,
+    )

@@ -18,6 +18,7 @@ from zbroker.errors import AppFailed, Diverged, InvalidRecord, OffsetOutOfRange,
 from zbroker.protocol.batch import APPEND_TIME, PayloadRecord
 from zbroker.protocol.chunks import Batch, complete_end
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
+from zbroker.protocol.unreadable import unreadable_offsets
 from zbroker.streams.codec import unpack
 from zbroker.streams.events import NO_TIME, Events, Origin
 from zbroker.streams.functions import Function, event_time
@@ -148,7 +149,9 @@ class Input:
 
     def _fail(self, error: ZBrokerError) -> None:
         details, advice = error.details, ""
-        resume = details.get("end" if isinstance(error, Diverged | OffsetOutOfRange) else "next")
+        resume = details.get("end") if isinstance(error, Diverged | OffsetOutOfRange) else None
+        if unreadable := unreadable_offsets(error, self.fetched):
+            resume = unreadable.stop
         if isinstance(error, OffsetOutOfRange) and self.fetched < details["start"]:
             resume, advice = details["start"], '; with on_out_of_range="earliest" an app passes over deleted records'
         skip = None if resume is None else Skip("input", self.name, resume)

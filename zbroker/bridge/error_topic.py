@@ -1,0 +1,76 @@
+"""Writes to the topic of `--errors-to`, for all kinds of bridge."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from zbroker import Delivery, Producer, Record
+from zbroker.bridge.endpoint import BridgeError
+from zbroker.client.records import Headers
+from zbroker.errors import BufferFull, InvalidTimestamp, MessageTooLarge, WaitTimedOut, ZBrokerError
+from zbroker.protocol.timestamps import check_timestamp
+
+
+class Message(NamedTuple):
+    """A message of a source that is not a topic."""
+
+    key: bytes | None
+    value: bytes | None
+    headers: Headers
+    timestamp: int
+
+
+class ErrorTopic:
+    """Stores what a sink does not take, with its original time. Retention counts from the write, not from that time.
+
+    A `problem` says what is set aside. It begins the `BridgeError` that is raised if this topic refuses that too.
+    """
+
+    def __init__(self, name: str, producer: Producer) -> None:
+        self.name = name
+        self._producer = producer
+
+    def send(self, original: Record | Message, reason: str, problem: str) -> Delivery | None:
+        """Sends a record with the reason and its origin in headers. Returns None if the buffer is full."""
+        # The header keeps the time also in a topic with `timestamp: append`.
+        facts: dict[str, object] = {"timestamp": original.timestamp}
+        if isinstance(original, Record):
+            facts |= {"topic": original.topic, "partition": original.partition, "offset": original.offset}
+        facts["error"] = reason
+        headers = [*original.headers, *((f"zbroker.{name}", str(fact).encode()) for name, fact in facts.items())]
+        timestamp = original.timestamp if _is_valid(original.timestamp) else None
+        try:
+            return self._producer.send(self.name, original.value, original.key, timestamp=timestamp, headers=headers)
+        except BufferFull:
+            return None
+        except ZBrokerError as error:
+            raise self._failure(problem, error) from None
+
+    def wait(self, delivery: Delivery, timeout: float, problem: str) -> bool:
+        """Returns whether a record is stored within the timeout."""
+        try:
+            delivery.result(timeout)
+        except WaitTimedOut:
+            return False
+        except ZBrokerError as error:
+            raise self._failure(problem, error) from None
+        return True
+
+    def close(self) -> None:
+        """Gives up what is not stored."""
+        self._producer.close(0)
+
+    def _failure(self, problem: str, error: ZBrokerError) -> BridgeError:
+        message = f"{problem}, and cannot be written to {self.name!r} either: {error}"
+        if isinstance(error, MessageTooLarge):
+            message += f"; allow more with `zbroker topic alter {self.name} --set max_batch=SIZE`"
+        return BridgeError(message)
+
+
+def _is_valid(timestamp: int) -> bool:
+    """Returns whether a producer takes a timestamp. Other clients may have stored seconds, or a time before 1970."""
+    try:
+        check_timestamp(timestamp, now=0)
+    except InvalidTimestamp:
+        return False
+    return timestamp >= 0
