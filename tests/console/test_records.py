@@ -12,12 +12,10 @@ import msgpack
 import pytest
 from console.visitors import Visitor
 from support.patience import PATIENCE
-from support.rawclient import RawClient
+from support.unreadable import store_undecodable
 
 from zbroker import Admin, Consumer, Producer
 from zbroker.client.producer.partitioner import partition_of
-from zbroker.protocol.batch import encode_batch
-from zbroker.protocol.messages import Produce
 from zbroker.testing.nodes import wait_for
 
 pytestmark = pytest.mark.slow
@@ -143,8 +141,7 @@ def test_a_malformed_batch_is_named_and_fails_an_export(
     visitor: Visitor, servers: str, producer: Producer, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(producer, topic, range(1))
-    with RawClient(servers) as raw:
-        raw.ask(Produce(topic=topic), bytes(encode_batch(["no record"], base_timestamp=0, max_timestamp=0)))
+    store_undecodable(servers, topic, timestamp=0)
     fill(producer, topic, range(2, 3))
     with visitor.records(topic) as events:
         assert "offsets 1 to 1 are damaged" in events.next("note")

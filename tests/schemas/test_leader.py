@@ -97,7 +97,7 @@ def test_conditional_writes_and_malformed_records_are_checked():
     set_schema(scenario)
     assert send(scenario, batch_of([b"x"]), ProduceIf(topic="t")).details["reason"] == "schema"
     assert send(scenario, batch_of([reading(1)]), ProduceIf(topic="t")).base_offset == 0
-    assert "cannot be checked" in str(send(scenario, batch_of([{"n": 1}])))
+    assert "no reader could decode" in str(send(scenario, batch_of([{"n": 1}])))
     assert scenario.end() == 1
 
 

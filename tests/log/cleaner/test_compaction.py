@@ -126,10 +126,10 @@ def test_a_batch_that_is_malformed_inside_stays_as_it_is(keyed: Keyed) -> None:
 
 
 def test_what_no_reader_gets_takes_nothings_place(keyed: Keyed) -> None:
-    """A record with the key `a` whose value is text: the batch is malformed, and says nothing of `a`."""
+    """A record with the key `a` whose value is a number: the batch is malformed, and says nothing of `a`."""
     keyed.put((b"a", b"1"))
     batch = batches.finish_batch(
-        bytearray(batches.HEADER_SIZE) + b"\x91\x94\x00\xc4\x01a\xa3odd\x90",
+        bytearray(batches.HEADER_SIZE) + b"\x91\x94\x00\xc4\x01a\x11\x90",
         1,
         base_timestamp=0,
         max_timestamp=0,

@@ -38,8 +38,9 @@ from zbroker.cli.parsing import (
     separator_option,
 )
 from zbroker.cli.terminal import log_to_stderr, on_terminal, print_error, print_info
-from zbroker.errors import DataDamaged, InvalidRecord, MemberFenced, RequestTimedOut, TopicChanged, ZBrokerError
+from zbroker.errors import MemberFenced, RequestTimedOut, TopicChanged, ZBrokerError
 from zbroker.formats.times import Start, now_ms, parse_past_time, parse_start
+from zbroker.protocol.unreadable import unreadable_offsets
 
 if TYPE_CHECKING:
     from zbroker import Admin, Consumer, Record
@@ -239,12 +240,13 @@ def _naming_unreadable_records(group: str | None) -> Iterator[None]:
     """Adds to an error about unreadable records their partition, and the command that continues after them."""
     try:
         yield
-    except (DataDamaged, InvalidRecord) as error:
-        if not {"topic", "partition", "next"} <= error.details.keys():
+    except ZBrokerError as error:
+        unreadable = unreadable_offsets(error)
+        if unreadable is None or not {"topic", "partition"} <= error.details.keys():
             raise
         topic = error.details["topic"]
         partition = error.details["partition"]
-        offset = error.details["next"]
+        offset = unreadable.stop
         if group is None:
             command = command_line("consume", topic, partition=partition, **{"from": offset})
             advice = f"read the later records with `{command}`"

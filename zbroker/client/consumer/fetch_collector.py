@@ -11,7 +11,7 @@ from itertools import islice
 from typing import NoReturn
 
 from zbroker.client.consumer import fast_path
-from zbroker.client.consumer.batch_decoder import decode_batch
+from zbroker.client.consumer.batch_decoder import decode_batch, with_way_past
 from zbroker.client.consumer.fetch_merger import BatchSlice
 from zbroker.client.consumer.offset_committer import OffsetAndEpoch
 from zbroker.client.consumer.prefetch_buffer import CompletedFetch, PrefetchBuffer
@@ -163,7 +163,7 @@ class FetchCollector:
         self.raised.add(fetch.tp)
         self.last_error = fetch
         self._remove_first()
-        raise clone_error(error)
+        raise with_way_past(clone_error(error), fetch.tp)
 
     def put_back_error(self) -> None:
         """The call was interrupted before the application had its error: the next one raises it."""

@@ -25,6 +25,7 @@ from zbroker.kafka.read_ahead import ReadAhead, Reader
 from zbroker.kafka.wire import Fields, Message
 from zbroker.protocol import messages
 from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches
+from zbroker.protocol.unreadable import unreadable_offsets
 
 RESPONSE_MAX, RESPONSE_SHORT = 8 << 20, 256 << 10
 """Bytes of records in a response, and while memory is short. The first batch always fits."""
@@ -280,7 +281,7 @@ class _Fetch:
                 self._unpacked += header.uncompressed_size
                 self._add(part, batch)
         except ZBrokerError as error:
-            self._fail(part, CorruptBatch(str(error)))
+            self._fail(part, CorruptBatch(str(error)), error)
             return
         part.offset = max(part.offset, reply.next_offset)
         if part.offset < part.end:
@@ -318,12 +319,13 @@ class _Fetch:
         if self._session.gateway.is_short_of_memory:
             self._max_bytes, self._is_urgent = min(self._max_bytes, RESPONSE_SHORT), True
 
-    def _fail(self, part: _Part, error: Refusal) -> None:
+    def _fail(self, part: _Part, error: Refusal, cause: ZBrokerError | None = None) -> None:
         self._is_urgent = True
         if not part.batches:  # else the next fetch meets the error
             part.code = code_of(error, Code.NOT_LEADER_OR_FOLLOWER)
         if part.code in (Code.CORRUPT_MESSAGE, Code.UNKNOWN_SERVER_ERROR):
-            self._session.warn("unreadable", f"{part.name}/{part.number} cannot be read: {error}")
+            advice = _way_past(part, cause or error)
+            self._session.warn("unreadable", f"{part.name}/{part.number} cannot be read: {error}{advice}")
 
     async def _wait(self, seconds: float) -> None:
         tails = [(part, tail) for part in self._parts if (tail := self._tail(part)) is not None]
@@ -339,3 +341,12 @@ class _Fetch:
             timer.cancel()
             for _, tail in tails:
                 tail.waiters.discard(moved.set)
+
+
+def _way_past(part: _Part, error: Refusal) -> str:
+    """Returns the advice for an error about unreadable records. Kafka's response has no room for a message."""
+    offsets = unreadable_offsets(error) if isinstance(error, ZBrokerError) else None
+    if offsets is None:
+        return ""
+    reset = f"zbroker group reset GROUP --topic {part.name} --partition {part.number} --to {offsets.stop} --yes"
+    return f"; seek to offset {offsets.stop}, or stop the group's members and run `{reset}`"
