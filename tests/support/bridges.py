@@ -161,6 +161,14 @@ class Mosquitto:
         wait_for(lambda: subscribed, PATIENCE, "the subscription")
         return got
 
+    @contextlib.contextmanager
+    def subscription(self, topic):
+        """Like `subscribe`, for the length of a block."""
+        yield self.subscribe(topic)
+        client = self._clients.pop()
+        client.disconnect()
+        client.loop_stop()
+
 
 class Postgres:
     """A server with the user `ada`, whose password is `s3cret`. It refuses to run as root, so then `nobody` runs it."""

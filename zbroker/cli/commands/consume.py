@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from zbroker._util.extras import missing_extra
-from zbroker._util.text import command_line
 from zbroker.cli import terminal
 from zbroker.cli.parsing import (
     GroupName,
@@ -38,9 +37,9 @@ from zbroker.cli.parsing import (
     separator_option,
 )
 from zbroker.cli.terminal import log_to_stderr, on_terminal, print_error, print_info
+from zbroker.cli.unreadable_records import UnreadableRecords
 from zbroker.errors import MemberFenced, RequestTimedOut, TopicChanged, ZBrokerError
 from zbroker.formats.times import Start, now_ms, parse_past_time, parse_start
-from zbroker.protocol.unreadable import unreadable_offsets
 
 if TYPE_CHECKING:
     from zbroker import Admin, Consumer, Record
@@ -117,6 +116,9 @@ def _read_start(text: str) -> Start:
 @click.option("--max", "max_records", metavar="N", type=WholeNumber(1), help="Stop after N records.")
 @click.option("--until-end", is_flag=True, help="Stop at the end that the topic has now.")
 @click.option(
+    "--skip-unreadable", is_flag=True, help="Skip damaged or malformed records with a warning, and exit with 1 if any."
+)
+@click.option(
     "--isolation",
     type=click.Choice(["committed", "uncommitted"]),
     default="committed",
@@ -153,6 +155,7 @@ def consume(
     group: str | None,
     max_records: int | None,
     until_end: bool,
+    skip_unreadable: bool,
     isolation: Isolation,
     separator: bytes | None,
     null: bool,
@@ -206,7 +209,7 @@ def consume(
         elif as_csv:
             output = _to_csv(fields, _may_be_several(topics), flatten, schema_of)
     has_end = until_end or until is not None
-    with _naming_unreadable_records(group), output as format_records:
+    with UnreadableRecords(group, skips=skip_unreadable) as unreadable, output as format_records:
         loop = ConsumeLoop(
             format_records,
             max_records,
@@ -214,11 +217,12 @@ def consume(
             idle_timeout=timeout,
             has_end=has_end,
             topics=topics,
+            unreadable=unreadable,
         )
         begin: Any = "latest" if start is None else start
         if last is not None:
             starts = {one: part.start_offset or 0 for one, part in partitions.items()}
-            records, begin = read_last(servers, starts, last, timeout, isolation, waits=has_end)
+            records, begin = read_last(servers, starts, last, timeout, isolation, unreadable, waits=has_end)
             loop.write(records)
             if has_end or loop.remaining == 0:
                 return
@@ -235,28 +239,6 @@ def consume(
             isolation=isolation,
         ) as consumer:
             loop.run(consumer, commit=group is not None)
-
-
-@contextmanager
-def _naming_unreadable_records(group: str | None) -> Iterator[None]:
-    """Adds to an error about unreadable records their partition, and the command that continues after them."""
-    try:
-        yield
-    except ZBrokerError as error:
-        unreadable = unreadable_offsets(error)
-        if unreadable is None or not {"topic", "partition"} <= error.details.keys():
-            raise
-        topic = error.details["topic"]
-        partition = error.details["partition"]
-        offset = unreadable.stop
-        if group is None:
-            command = command_line("consume", topic, partition=partition, **{"from": offset})
-            advice = f"read the later records with `{command}`"
-        else:
-            # --from would not help, since the group's committed offset counts.
-            command = command_line("group reset", group, topic=topic, partition=partition, to=offset, yes=True)
-            advice = f"stop the group's members, and skip these records with `{command}`"
-        raise click.ClickException(f"partition {partition} of {topic}: {error}; {advice}") from error
 
 
 def _choose_format(separator: bytes | None, null: bool, as_json: bool, form: str | None) -> FormatRecords:
@@ -393,7 +375,9 @@ class ConsumeLoop:
         idle_timeout: float,
         has_end: bool,
         topics: Sequence[str],
+        unreadable: UnreadableRecords | None = None,
     ) -> None:
+        self._unreadable = unreadable or UnreadableRecords()
         self.remaining = max_records
         self._format = format_records
         self._check_servers = check_servers
@@ -453,7 +437,7 @@ class ConsumeLoop:
     def _poll(self, consumer: Consumer) -> list[Record]:
         limit = POLL_MAX_RECORDS if self.remaining is None else min(self.remaining, POLL_MAX_RECORDS)
         try:
-            return consumer.poll(POLL_TIMEOUT_S, limit)
+            return self._unreadable.poll(consumer, POLL_TIMEOUT_S, limit)
         except MemberFenced as error:
             if error.details.get("reason") == "replaced":
                 raise
@@ -488,7 +472,14 @@ def _commit_at_exit(consumer: Consumer, offsets: dict[TopicPartition, int]) -> N
 
 
 def read_last(
-    servers: str, starts: Mapping[TopicPartition, int], count: int, timeout: float, isolation: Isolation, *, waits: bool
+    servers: str,
+    starts: Mapping[TopicPartition, int],
+    count: int,
+    timeout: float,
+    isolation: Isolation,
+    unreadable: UnreadableRecords,
+    *,
+    waits: bool,
 ) -> tuple[list[Record], dict[TopicPartition, int]]:
     """The last `count` records of all partitions together, and the offset behind the last one in each partition.
 
@@ -512,7 +503,7 @@ def read_last(
         with Consumer(
             servers, *topics, start=("last", distance), partitions=partitions, until_end=True, isolation=isolation
         ) as consumer:
-            for record in _read_to_end(consumer, len(partitions), servers, timeout, waits=waits):
+            for record in _read_to_end(consumer, len(partitions), servers, timeout, unreadable, waits=waits):
                 last[record.topic, record.partition].append(record)
             ends.update(consumer.position())
         partitions = [one for one in partitions if len(last[one]) < count and ends[one] - distance > starts[one]]
@@ -520,10 +511,12 @@ def read_last(
     return merge_last(last.values(), count), ends
 
 
-def _read_to_end(consumer: Consumer, partitions: int, servers: str, timeout: float, *, waits: bool) -> Iterator[Record]:
+def _read_to_end(
+    consumer: Consumer, partitions: int, servers: str, timeout: float, unreadable: UnreadableRecords, *, waits: bool
+) -> Iterator[Record]:
     silent, poll_timeout = 0, min(timeout, LAST_POLL_TIMEOUT_S)
     while not consumer.ended:
-        records = consumer.poll(poll_timeout)
+        records = unreadable.poll(consumer, poll_timeout, POLL_MAX_RECORDS)
         yield from records
         lags = consumer.lag()
         is_held_back = len(lags) == partitions and not any(lags.values())

@@ -1,0 +1,53 @@
+"""What `zbroker consume` does at damaged or malformed records."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from zbroker._util.text import command_line, format_count
+from zbroker.cli.terminal import print_error
+from zbroker.errors import ZBrokerError
+from zbroker.protocol.unreadable import describe_unreadable
+
+if TYPE_CHECKING:
+    from zbroker import Consumer, Record, TopicPartition
+
+
+class UnreadableRecords:
+    """Stops with advice, or skips with a warning. As a context manager, it fails a command that has skipped records."""
+
+    def __init__(self, group: str | None = None, *, skips: bool = False) -> None:
+        self._group = group
+        self._skips = skips
+        self._skipped: set[tuple[TopicPartition, range]] = set()
+
+    def __enter__(self) -> UnreadableRecords:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is None and self._skipped:
+            raise click.ClickException(f"the output lacks {format_count(len(self._skipped), 'range')} of offsets")
+
+    def poll(self, consumer: Consumer, timeout: float, max_records: int) -> list[Record]:
+        """Returns a consumer's next records."""
+        from zbroker.client.consumer.skipping import poll_skipping
+
+        return poll_skipping(consumer, timeout, max_records, self._on_unreadable)
+
+    def _on_unreadable(self, tp: TopicPartition, offsets: range, error: ZBrokerError) -> None:
+        if not self._skips:
+            advice = f"add --skip-unreadable, or {self._other_way(tp, offsets.stop)}"
+            raise click.ClickException(f"partition {tp.partition} of {tp.topic}: {error}; {advice}") from error
+        if (tp, offsets) not in self._skipped:  # --last can read them several times
+            self._skipped.add((tp, offsets))
+            print_error(f"{describe_unreadable(*tp, offsets)} ({error}), and are skipped", kind="warning")
+
+    def _other_way(self, tp: TopicPartition, offset: int) -> str:
+        if self._group is None:
+            command = command_line("consume", tp.topic, partition=tp.partition, **{"from": offset})
+            return f"read the later records with `{command}`"
+        # --from would not help, since the group's committed offset counts.
+        command = command_line("group reset", self._group, topic=tp.topic, partition=tp.partition, to=offset, yes=True)
+        return f"stop the group's members, and skip these records with `{command}`"
