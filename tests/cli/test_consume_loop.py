@@ -12,6 +12,7 @@ from click.testing import CliRunner
 from zbroker import Record
 from zbroker.cli.commands import consume
 from zbroker.cli.commands.consume import ConsumeLoop, merge_last
+from zbroker.cli.unreadable_records import UnreadableRecords
 from zbroker.errors import DataDamaged, InvalidRecord, MemberFenced, ServersUnreachable, TopicChanged, ZBrokerError
 
 
@@ -25,6 +26,9 @@ class Consumer:
     @property
     def ended(self) -> bool:
         return not self.polls
+
+    def position(self, _topic, _partition):
+        return None
 
     def poll(self, _timeout: float, most: int) -> list[Record]:
         self.asked.append(most)
@@ -45,6 +49,7 @@ def follow(
     most: int | None = None,
     ends: bool = False,
     answers: Iterable[Any] = (),
+    group: str | None = None,
 ) -> tuple[str, str]:
     """What is written and what is said."""
     outcomes = iter(answers)
@@ -58,7 +63,15 @@ def follow(
         return b"".join((one.value or b"") + b"\n" for one in records)
 
     with CliRunner().isolation() as (out, err, _):
-        follower = ConsumeLoop(write, most, check_servers=ask, idle_timeout=0, has_end=ends, topics=["t"])
+        follower = ConsumeLoop(
+            write,
+            most,
+            check_servers=ask,
+            idle_timeout=0,
+            has_end=ends,
+            topics=["t"],
+            unreadable=UnreadableRecords(group),
+        )
         follower.run(Consumer(*polls), commit=False)  # type: ignore[arg-type]
         return out.getvalue().decode(), err.getvalue().decode()
 
@@ -98,8 +111,8 @@ def test_a_bounded_consumer_does_not_mix_two_topics_of_one_name() -> None:
 def test_an_error_about_unreadable_records_says_how_to_continue(
     kind: type[ZBrokerError], group: str | None, command: str
 ) -> None:
-    with pytest.raises(click.ClickException) as raised, consume._naming_unreadable_records(group):
-        follow(1, kind("unreadable", topic="t", partition=0, first=53, next=100))
+    with pytest.raises(click.ClickException) as raised:
+        follow(1, kind("unreadable", topic="t", partition=0, first=53, next=100), group=group)
     assert raised.value.message.startswith("partition 0 of t: unreadable; ")
     assert raised.value.message.endswith(f"`{command}`")
 

@@ -96,7 +96,11 @@ def stream_app(setting):
         said = str(error)
         setting.run(*_advised_command(said), "--yes")
         app.run(setting.servers, until_end=True)
-    rows = [{"key": record.key.decode(), "number": None} for record in stored(setting.servers, errors)]
+    rows = []
+    for record in stored(setting.servers, errors):
+        # An app that expects JSON reports a map in MessagePack, although that value has a number.
+        is_map = deserializer == "json" and record.value.startswith(b"\x82")
+        rows.append({"key": record.key.decode()} | ({"value": record.value} if is_map else {"number": None}))
     for record in stored(setting.servers, results):
         rows.append({"key": record.key.decode(), **from_content(json.loads(record.value)[0])})
     return rows, said

@@ -143,12 +143,11 @@ def _decode_text(raw: bytes) -> str:
 
 def _repaired(raw: bytes) -> bytes:
     """Returns a device's JSON as Python writes it. Other values stay as they are, so that errors describe them."""
-    raw = without_mark(raw)
     try:
         text = repaired_json(raw)
         json.loads(text)
     except (ValueError, RecursionError):
-        return raw
+        return without_mark(raw)
     return text.encode()
 
 
