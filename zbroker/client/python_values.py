@@ -25,11 +25,18 @@ def from_numpy(value: Any) -> Any:
     """A scalar of NumPy as Python's own, and an array as a list. Any other value stays as it is."""
     if not is_numpy(type(value)):
         return value
-    if value.dtype.kind in "Mm":  # nanoseconds would become bare numbers
-        value = value.astype(f"{value.dtype.kind}8[us]")
-    elif value.dtype.kind == "f":
-        value = value.astype(float)
+    if value.dtype.kind in "Mmf" or value.dtype.names:
+        value = value.astype(_python_dtype(value.dtype))
     return value.tolist()
+
+
+def _python_dtype(dtype: Any) -> Any:
+    """Returns the dtype from which `tolist` makes Python's times and floats, also in a structured array's fields."""
+    if dtype.names:
+        return [(name, _python_dtype(dtype[name])) for name in dtype.names]
+    if dtype.kind in "Mm":  # nanoseconds would become bare numbers
+        return f"{dtype.kind}8[us]"
+    return float if dtype.kind == "f" else dtype
 
 
 def from_pandas(value: Any) -> Any:

@@ -5,6 +5,7 @@
 - `typed_decoder`: a faster check for plain schemas.
 - `mistakes`: misspelt keywords, which JSON Schema would ignore.
 - `fields`: a schema's fields as columns.
+- `encodings`: whether a client's encoding contradicts a schema.
 - `inference`: a schema from values.
 
 Importing these modules does not import `jsonschema_rs`. The first `Checker` does.

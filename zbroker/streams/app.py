@@ -27,7 +27,7 @@ from zbroker.streams.state_view import StateReader, StateView
 from zbroker.streams.stream import Builder, Stream, Table
 from zbroker.streams.task.progress import TaskSettings
 from zbroker.streams.topology import Pipeline, Source, Step, check_app_name
-from zbroker.streams.values import decoder
+from zbroker.streams.values import decoder, encoding_of
 from zbroker.streams.windows import Duration, milliseconds
 from zbroker.streams.worker.host import log
 from zbroker.streams.worker.signals import INTERRUPT_AFTER, ended_by_signals, stopped_by_signals
@@ -161,15 +161,17 @@ class App:
         """
         nullable = type(None) in get_args(value_type)
         read_time = None if time is None else Function(getter(time)).check(1)
+        decode = self._decoder(value_type, deserializer)
         return Stream(
             self._builder,
             Source(
                 check_name(topic),
-                self._decoder(value_type, deserializer),
+                decode,
                 nullable,
                 read_time,
                 time_field=field_name(time),
                 value_type=f"{_name_of(value_type)} from {_name_of(deserializer)}",
+                encoding=encoding_of(decode, deserializer),
             ),
         )
 
@@ -186,7 +188,9 @@ class App:
                 table can be partitioned in any way. Use this for small tables.
         """
         decode = self._decoder(value_type, deserializer)
-        return Table(Source(check_name(topic), decode, nullable=True, is_table=True, broadcast=broadcast))
+        encoding = encoding_of(decode, deserializer)
+        source = Source(check_name(topic), decode, nullable=True, is_table=True, broadcast=broadcast, encoding=encoding)
+        return Table(source)
 
     def each(
         self,

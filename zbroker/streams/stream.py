@@ -84,6 +84,7 @@ class Builder:
         pipeline = Pipeline(
             self._app, name, optional_topic(topic), serialize, optional_topic(on_error) or self._on_error, self._late
         )
+        pipeline.encoding = serializer if isinstance(serializer, str) else None
         plan(pipeline, root)
         taken = {stage.name.lower() for other in self.pipelines for stage in other.stages}
         if any(stage.name.lower() in taken for stage in pipeline.stages):

@@ -43,6 +43,8 @@ class Source(msgspec.Struct, frozen=True, eq=False):
     """Whether the program has called it a table, and an as-of join reads it as a stream."""
     value_type: str = ""
     """The names of the type and the deserializer, to tell that the program has changed them."""
+    encoding: str | None = None
+    """`"json"` or `"msgpack"`, if `decode` assumes that encoding."""
 
 
 class Step(msgspec.Struct, frozen=True, eq=False):
@@ -155,6 +157,8 @@ class Pipeline(msgspec.Struct, eq=False):
     on_error: str | None
     late: str | None
     stages: list[Stage] = []
+    encoding: str | None = None
+    """`"json"` or `"msgpack"`, if `serialize` writes that encoding."""
 
     @property
     def sources(self) -> list[Source]:

@@ -131,6 +131,11 @@ def decoder(value_type: Any, deserializer: Deserializer) -> Callable[[bytes], An
         raise InvalidApp(f"values cannot be decoded as {value_type!r}: {error}{advice}") from None
 
 
+def encoding_of(decode: Callable[[bytes], Any], deserializer: Deserializer) -> str | None:
+    """Returns the encoding that a result of `decoder` assumes; None for bytes, text and the application's function."""
+    return deserializer if isinstance(deserializer, str) and decode not in (bytes, _decode_text) else None
+
+
 def without_mark(raw: bytes) -> bytes:
     """Returns text as UTF-8 without a byte order mark, with which programs on Windows begin their files."""
     encoding = _MARKS.get(raw[:3]) or _MARKS.get(raw[:2])

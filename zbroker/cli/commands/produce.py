@@ -223,6 +223,7 @@ def produce(
     from zbroker import Producer, job_headers
     from zbroker.formats.record_format import RecordSplitter
     from zbroker.formats.text_input import TextDecoder
+    from zbroker.schemas.encodings import has_packed_numbers
 
     headers = job_headers(**(delay or not_before or {}))
     log_to_stderr()
@@ -252,6 +253,12 @@ def produce(
             timeout,
         )
         return
+    if has_packed_numbers(described.schema):
+        print_error(
+            f"the schema of topic {topic} reads values as MessagePack, so the line 5 means 53; to send numbers, use "
+            '--json with lines such as {"value": 5}',
+            kind="warning",
+        )
     # A record that the splitter cuts must still be too large without its separator.
     splitter = RecordSplitter(b"\0" if null else b"\n", limit + len(separator or b""))
     prepare = TextDecoder().feed if text else None if null else _warn_of_surprises()

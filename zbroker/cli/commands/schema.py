@@ -10,7 +10,7 @@ import click
 from zbroker._util.text import command_line, format_count
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.parsing import TopicName, epilog, json_option, with_admin
-from zbroker.cli.terminal import print_info, print_json
+from zbroker.cli.terminal import log_to_stderr, print_info, print_json
 from zbroker.errors import Forbidden
 
 if TYPE_CHECKING:
@@ -82,6 +82,7 @@ def set_schema(
         if found.misfits and mode == "refuse":
             raise click.ClickException(f"{found}; correct the schema, begin with --mode warn, or use --force")
         print_info(str(found))
+    log_to_stderr()
     admin.set_schema(name, document, encoding=encoding, mode=mode, force=True)
     if mode == "warn":
         print_info(f"topic {name} stores records that do not fit, and `zbroker cluster status` names their writers")
@@ -140,6 +141,7 @@ def check(admin: Admin, name: str, file: str, encoding: SchemaEncoding | None, a
 @with_admin
 def remove(admin: Admin, name: str) -> None:
     """Remove a topic's schema, so that it accepts any value."""
+    log_to_stderr()
     admin.remove_schema(name)
     print_info(f"topic {name} has no schema now")
 

@@ -13,14 +13,16 @@ from zbroker.client.admin.operations import Operation, ask, find_topic, new_requ
 from zbroker.client.admin.requests import AdminRequest
 from zbroker.client.base_client import require
 from zbroker.client.batch_records import records_of
+from zbroker.client.logger import log
 from zbroker.client.network.network_client import Body
 from zbroker.client.records import Record, SchemaCheck, SchemaMisfit, TopicPartition
-from zbroker.errors import InvalidSchema, OffsetOutOfRange
+from zbroker.errors import InvalidSchema, OffsetOutOfRange, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.chunks import ChunkReader
 from zbroker.protocol.messages import SchemaEncoding, SchemaMode, TopicSchema
 from zbroker.schemas import inference
 from zbroker.schemas.checker import VALUE_BYTES_MAX, checker_of, parse_document
+from zbroker.schemas.encodings import has_packed_numbers
 from zbroker.schemas.mistakes import check_mistakes
 
 RECENT_RECORDS = 1000
@@ -67,6 +69,7 @@ def set_schema(name: str, schema: TopicSchema, force: bool) -> Operation[None]:
             )
     message = messages.AlterTopic(name=name, topic_id=topic.topic_id, request_id=new_request_id(), schema=schema)
     yield from ask(message, messages.AlterTopicReply)
+    yield from _warn_of_changed_numbers(name, topic.schema, schema)
 
 
 def remove_schema(name: str) -> Operation[None]:
@@ -74,6 +77,29 @@ def remove_schema(name: str) -> Operation[None]:
     _, topic = yield from find_topic(name, "manage")
     message = messages.AlterTopic(name=name, topic_id=topic.topic_id, request_id=new_request_id(), remove_schema=True)
     yield from ask(message, messages.AlterTopicReply)
+    yield from _warn_of_changed_numbers(name, topic.schema, None)
+
+
+def _warn_of_changed_numbers(name: str, old: TopicSchema | None, new: TopicSchema | None) -> Operation[None]:
+    """Warns if stored numbers may have another meaning now. They fit either schema, so no check finds them."""
+    is_packed = has_packed_numbers(new)
+    if is_packed == has_packed_numbers(old) or (yield from _is_known_empty(name)):
+        return
+    if is_packed:
+        change = "any of the numbers 0 to 9 that were written as text or JSON are now read as 48 to 57"
+    else:
+        change = "plain numbers that were written as MessagePack are not decoded, and 48 to 57 are now read as 0 to 9"
+    undo = "remove the schema" if old is None else f"set the former schema again, with the encoding {old.encoding}"
+    log.warning("in topic %s, %s; if it has such records, %s, and use a new topic", name, change, undo)
+
+
+def _is_known_empty(name: str) -> Operation[bool]:
+    try:
+        starts = yield from operations.offsets(name, "earliest", None)
+        ends = yield from operations.offsets(name, "latest", None)
+    except ZBrokerError:  # changing a schema needs neither leaders nor the right to read
+        return False
+    return starts == ends
 
 
 def get_schema(name: str) -> Operation[dict[str, Any] | None]:

@@ -165,6 +165,7 @@ class BaseConsumer(BaseClient):
             deserializer,
             key_deserializer,
             Period.between(default_start, ("time", settings.until)) if settings.whole_period else None,
+            metadata.schema_of,
         )
         self._waiter = self._new_waiter()
         self._group = None

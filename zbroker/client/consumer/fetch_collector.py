@@ -21,6 +21,8 @@ from zbroker.client.records import Record, TopicPartition
 from zbroker.client.serializers import Deserializer, deserializer
 from zbroker.errors import Diverged, OffsetOutOfRange, SerializationError, ZBrokerError, clone_error
 from zbroker.protocol.chunks import Batch
+from zbroker.protocol.messages import TopicSchema
+from zbroker.schemas.encodings import check_encoding, contradicts
 
 MAX_UNPACKED_BYTES = 8 << 20
 """Bytes, decompressed, after which a call unpacks no further batch: records may take a thousand times what their topic
@@ -35,6 +37,7 @@ class FetchCollector:
         clock: seconds as the session's end is counted in them.
         values, keys: deserializers.
         period: only its records are handed out.
+        schema_of: returns a topic's schema, whose encoding `values` must not contradict.
     """
 
     def __init__(
@@ -46,6 +49,7 @@ class FetchCollector:
         values: Deserializer = None,
         keys: Deserializer = None,
         period: Period | None = None,
+        schema_of: Callable[[str], TopicSchema | None] = lambda _: None,
     ) -> None:
         self._period = None if period == ALWAYS else period
         self.skippable: ZBrokerError | None = None
@@ -58,6 +62,8 @@ class FetchCollector:
         self._buffer = buffer
         self._make_room = make_room
         self._clock = clock
+        self._schema_of = schema_of
+        self._encoding = values
         self._value_of = deserializer(values)
         self._key_of = deserializer(keys)
         self._unpacked_bytes = 0
@@ -254,9 +260,13 @@ class FetchCollector:
         """The records with what the application's deserializers make of them, up to the first that they refuse."""
         value_of, key_of = self._value_of or bytes, self._key_of or bytes  # these are bytes already
         found: list[Record] = []
+        schema = self._schema_of(records[0].topic) if records else None
+        may_misread = contradicts(self._encoding, schema)
         for record in records:
             topic, partition, offset = record.topic, record.partition, record.offset
             try:
+                if may_misread:
+                    check_encoding(record.value, self._encoding, schema, "deserializer")
                 value = None if record.value is None else value_of(record.value)
                 key = None if record.key is None else key_of(record.key)
             except Exception as problem:

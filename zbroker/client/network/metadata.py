@@ -79,6 +79,7 @@ class TopicView(msgspec.Struct, frozen=True):
     append_time: bool
     refuses_misfits: bool = False
     ancestors: tuple[messages.Ancestor, ...] = ()
+    schema: messages.TopicSchema | None = None
 
 
 class MetadataCache:
@@ -93,7 +94,10 @@ class MetadataCache:
         all_topics: bool = False,
         follow_changes: bool = True,
         right: Right = "read",
+        on_schema: Callable[[str, messages.TopicSchema], None] | None = None,
     ) -> None:
+        self._on_schema = on_schema
+        """Called with a topic's name and schema when the client first sees that schema."""
         self._right = right
         """The right that the client needs on its topics, for errors."""
         self.bootstrap_servers = tuple(bootstrap_servers)
@@ -253,6 +257,11 @@ class MetadataCache:
         if view is None or not 0 <= partition < len(view.leaders):
             return None
         return view.leaders[partition]
+
+    def schema_of(self, topic: str) -> messages.TopicSchema | None:
+        """Returns a topic's schema, or None if no schema is known. Any thread may call this."""
+        view = self.topics.get(topic)
+        return None if view is None else view.schema
 
     def addresses(self) -> list[Address]:
         """The addresses of all known nodes."""
@@ -483,6 +492,8 @@ class MetadataCache:
         for name, topic in found.items():
             if not self._all_topics and name not in self._tracked:
                 continue
+            if self._on_schema and topic.schema and topic.schema != self.schema_of(name):
+                self._on_schema(name, topic.schema)
             self.topics[name] = self._view(topic, self.topics.get(name), now)
             self.unknown_topics.pop(name, None)
             if name in self._tracked:
@@ -524,6 +535,7 @@ class MetadataCache:
             append_time=topic.settings.get("timestamp") == "append",
             refuses_misfits=topic.schema is not None and topic.schema.mode == "refuse",
             ancestors=ancestors_of(topic),
+            schema=topic.schema,
         )
 
     def describe_failures(self) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import random
 from collections.abc import Collection, Iterable
 from datetime import datetime
+from functools import partial
 from time import monotonic
 from types import TracebackType
 from typing import Any, Literal
@@ -24,6 +25,7 @@ from zbroker.client.base_client import (
 )
 from zbroker.client.consumer.consumer import Consumer
 from zbroker.client.latch import check_timeout, wait_timed_out
+from zbroker.client.logger import log
 from zbroker.client.network.connection import Connection
 from zbroker.client.network.metadata import DEFAULT_MAX_BATCH, MetadataCache
 from zbroker.client.network.network_client import NetworkClient
@@ -43,6 +45,8 @@ from zbroker.client.serializers import Serializer, checked_headers, make_seriali
 from zbroker.client.waiter import run, thread_waiter
 from zbroker.errors import BufferFull, InvalidRequest, InvalidTopic, WaitTimedOut, ZBrokerError
 from zbroker.protocol.compression import CODECS, Compression
+from zbroker.protocol.messages import TopicSchema
+from zbroker.schemas.encodings import contradicts
 from zbroker.security.keys import KeyOption, find_key
 
 BATCH_BYTES = 512 * 1024
@@ -146,7 +150,8 @@ class Producer(BaseClient):
             first_partition=int(random_float() * 4096),
         )  # fmt: skip
         network = NetworkClient()
-        metadata = MetadataCache(addresses, network, random_float, right="write")
+        on_schema = partial(_warn_of_other_encoding, serializer) if isinstance(serializer, str) else None
+        metadata = MetadataCache(addresses, network, random_float, right="write", on_schema=on_schema)
         settings = SenderSettings(
             acks,
             CODECS.index(compression),
@@ -478,6 +483,16 @@ def check_destination(
         None if partition is None else checked_partition(partition),
         None if timestamp is None else checked_timestamp(timestamp),
     )
+
+
+def _warn_of_other_encoding(serializer: str, topic: str, schema: TopicSchema) -> None:
+    """Warns if numbers would be misread. `send` cannot refuse them, because it does not wait for the schema."""
+    if contradicts(serializer, schema):
+        log.warning(
+            'the producer has serializer="%s", but the schema of topic %r needs serializer="%s"; some plain numbers '
+            "fit anyway and are misread, because 5 in JSON is 53 in MessagePack",
+            serializer, topic, schema.encoding,
+        )  # fmt: skip
 
 
 def _is_int(value: Any) -> bool:

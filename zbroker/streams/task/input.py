@@ -19,6 +19,7 @@ from zbroker.protocol.batch import APPEND_TIME, PayloadRecord
 from zbroker.protocol.chunks import Batch, complete_end
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
 from zbroker.protocol.unreadable import unreadable_offsets
+from zbroker.schemas.encodings import check_encoding, contradicts
 from zbroker.streams.codec import unpack
 from zbroker.streams.events import NO_TIME, Events, Origin
 from zbroker.streams.functions import Function, event_time
@@ -27,7 +28,7 @@ from zbroker.streams.task.progress import Position, Skip, StateFormat, failure
 from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
 from zbroker.streams.task.sink import SERIAL_HEADER, Serial
 from zbroker.streams.task.watermarks import Marker
-from zbroker.streams.topology import StageInput
+from zbroker.streams.topology import Source, StageInput
 from zbroker.streams.values import decode_all
 
 FETCH_WAIT_MS = 2000
@@ -302,7 +303,7 @@ class Input:
 
     def _decode(self, rows: Events, errors: dict[Origin, Exception]) -> Events:
         source = self.planned.source
-        values = source and decode_all(source.decode, [origin.value for origin in rows.origins])
+        values = source and decode_all(self._decoder_of(source), [origin.value for origin in rows.origins])
         rows.values, rows.unchanged, rows.isolated = values or self._decode_each(rows, errors), True, True
         if source is None:
             rows.watermarks = [origin.watermark for origin in rows.origins]
@@ -311,10 +312,22 @@ class Input:
         self.has_gaps = (not values or bool(errors)) and any(map(is_, rows.values, repeat(NO_VALUE)))
         return rows
 
+    def _decoder_of(self, source: Source) -> Callable[[bytes], Any]:
+        """Returns the source's decoder, with a check if its encoding contradicts the topic's schema."""
+        schema = self.partition.topic.schema
+        if not contradicts(source.encoding, schema):
+            return source.decode
+
+        def decode(raw: bytes) -> Any:
+            check_encoding(raw, source.encoding, schema, "deserializer")
+            return source.decode(raw)
+
+        return decode
+
     def _decode_each(self, rows: Events, errors: dict[Origin, Exception]) -> list[Any]:
         source, decoders = self.planned.source, self._decoders
         null = None if source is None or source.nullable else NO_VALUE
-        decode = source and source.decode
+        decode = source and self._decoder_of(source)
         values: list[Any] = []
         for origin in rows.origins:
             try:

@@ -14,11 +14,13 @@ import msgspec
 
 from zbroker.client.producer.partitioner import crc32
 from zbroker.client.records import Headers
+from zbroker.client.serializers import ToBytes
 from zbroker.errors import InvalidRecord, MessageTooLarge
 from zbroker.protocol import messages
 from zbroker.protocol.batch import HEADER_SIZE, PayloadRecord, encode_batch
 from zbroker.protocol.timestamps import TIMESTAMP_MAX
 from zbroker.schemas.checker import checker_of
+from zbroker.schemas.encodings import check_encoding, contradicts
 from zbroker.streams.codec import Partial, new_packer, unpack
 from zbroker.streams.events import NO_TIME, Events, EventsFailed, Origin, apply
 from zbroker.streams.task.causes import describe_cause
@@ -79,10 +81,25 @@ class Sink:
         if self._stage.repartitions:
             self._add(self._output, events, list(map(_encode, self._origins_to_send(events))), None)
         else:
-            serialize = self._stage.pipeline.serialize
+            serialize = self._serializer_for(self._output)
             values = all_to_json(events.values) if serialize is to_json else None
             values = values or apply(serialize, events.values, events.origins)
             self._add(self._output, events, values, [origin.headers for origin in events.origins])
+
+    def _serializer_for(self, topic: str) -> ToBytes:
+        """Returns the pipeline's serializer, with a check if its encoding contradicts the topic's schema."""
+        pipeline = self._stage.pipeline
+        schema = self._topics[topic].schema
+        if not contradicts(pipeline.encoding, schema):
+            return pipeline.serialize
+
+        def serialize(result: Any) -> bytes | None:
+            value = pipeline.serialize(result)
+            if type(result) is not bytes:  # the application has encoded such a result itself
+                check_encoding(value, pipeline.encoding, schema, "serializer")
+            return value
+
+        return serialize
 
     def _origins_to_send(self, events: Events) -> list[Origin]:
         replace, origins = msgspec.structs.replace, events.origins
