@@ -13,7 +13,10 @@ import contextlib
 import ipaddress
 import re
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from datetime import datetime
 
 INT64_MAX = 2**63 - 1
 """The largest size and duration: both are stored as signed 64-bit integers."""
@@ -282,3 +285,8 @@ def _quoted(text: str | int) -> str:
     """The text in quotes, shortened to 60 characters."""
     shown = str(text)
     return repr(shown if len(shown) <= 60 else shown[:57] + "...")
+
+
+def to_milliseconds(moment: datetime) -> int:
+    """Returns the millisecond since the epoch in which a moment lies. A naive moment is local."""
+    return round(moment.timestamp() * 1_000_000) // 1000

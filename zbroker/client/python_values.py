@@ -6,7 +6,6 @@ Their types are known by their modules, if the program has imported those. zbrok
 from __future__ import annotations
 
 import sys
-from datetime import datetime
 from typing import Any
 
 FRAME_ADVICE = (
@@ -61,8 +60,3 @@ def to_python(value: Any) -> Any:
 def is_frame(value: object) -> bool:
     """Returns whether a value is a table of pandas, Polars or Arrow. Iterating over such a table yields no rows."""
     return hasattr(type(value), "columns") and hasattr(type(value), "shape")
-
-
-def to_milliseconds(moment: datetime) -> int:
-    """Returns the millisecond since the epoch in which a moment lies. A naive moment is local."""
-    return round(moment.timestamp() * 1_000_000) // 1000

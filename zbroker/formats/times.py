@@ -11,9 +11,8 @@ import time
 from datetime import datetime, timedelta, tzinfo
 from typing import Literal
 
-from zbroker.client.python_values import to_milliseconds
 from zbroker.formats.zones import first_moment, parse_zone
-from zbroker.units import UnitError, parse_duration
+from zbroker.units import UnitError, parse_duration, to_milliseconds
 
 Start = Literal["earliest", "latest"] | int | tuple[Literal["time"], int]
 """Where to start in a partition, as the client takes it: an offset, or a time in ms since the epoch, or an end."""

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 from zbroker._util.extras import missing_extra
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.client.python_values import from_pandas, to_milliseconds
+from zbroker.client.python_values import from_pandas
 from zbroker.errors import InvalidRequest
 from zbroker.formats.times import now_ms, parse_time
 from zbroker.formats.zones import parse_zone
 from zbroker.history.locations import check_location
 from zbroker.security.keys import KeyOption
-from zbroker.units import parse_size
+from zbroker.units import parse_size, to_milliseconds
 
 if TYPE_CHECKING:
     import duckdb

@@ -7,10 +7,11 @@ from datetime import datetime
 from time import time_ns
 from typing import Any
 
-from zbroker.client.python_values import FRAME_ADVICE, is_frame, to_milliseconds, to_python
+from zbroker.client.python_values import FRAME_ADVICE, is_frame, to_python
 from zbroker.client.serializers import ToBytes, to_bytes
 from zbroker.errors import InvalidRequest
 from zbroker.protocol.timestamps import LIKELY_SECONDS, check_timestamp
+from zbroker.units import to_milliseconds
 
 
 def checked_partition(given: Any) -> int:
