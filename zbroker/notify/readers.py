@@ -20,7 +20,7 @@ from zbroker.notify.sender import Sender
 from zbroker.notify.shared_ledger import SavedSilences, ledger_topic
 from zbroker.notify.silence import KEYS_MAX, SAVE_EVERY_S, SilenceDetector
 from zbroker.protocol.messages import TopicSchema
-from zbroker.protocol.unreadable import unreadable_offsets
+from zbroker.protocol.unreadable import describe_unreadable, unreadable_offsets
 
 RETRY_S = 2.0
 HISTORY_RECORDS = 100_000
@@ -68,11 +68,17 @@ class TopicReader:
             self._context.warn(str(error))
             on_moved()
         except ZBrokerError as error:
-            if unreadable_offsets(error) is None:
+            offsets = unreadable_offsets(error)
+            if offsets is None:
                 raise
             place = f"{error.details['topic']}/{error.details['partition']}"
             self._context.warn(f"records that cannot be read are skipped: {place}: {error}")
             consumer.skip_damaged()
+            return self._in_place_of(error.details["topic"], error.details["partition"], offsets)
+        return []
+
+    def _in_place_of(self, _topic: str, _partition: int, _offsets: range, /) -> list[Record]:
+        """Returns the records that stand for unreadable records."""
         return []
 
 
@@ -109,6 +115,11 @@ class AlarmReader(TopicReader):
                     sender.add_records(records)
                 self._count += len(records)
                 self._commit_delivered(consumer)
+
+    def _in_place_of(self, topic: str, partition: int, offsets: range) -> list[Record]:
+        """Returns a record that names the offsets. They may be alarms, and recipients do not see the log."""
+        text = f"{describe_unreadable(topic, partition, offsets)}, and may be alarms"
+        return [Record(topic, partition, offsets.start, int(time.time() * 1000), None, text.encode(), ())]
 
     def _find_schema(self, topic: str) -> TopicSchema | None:
         """Returns a topic's schema. An alarm does not wait long for it."""
