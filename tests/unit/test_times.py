@@ -9,9 +9,12 @@ from zoneinfo import TZPATH
 import duckdb
 import pytest
 
+from zbroker.bridge.sql import rows
+from zbroker.formats.fields import as_time
 from zbroker.formats.times import parse_start, parse_time
 from zbroker.formats.zones import parse_zone
 from zbroker.history.zone_names import set_time_zone
+from zbroker.streams.functions import event_time
 
 RULE = "CET-1CEST,M3.5.0,M10.5.0/3"
 
@@ -82,3 +85,16 @@ def test_sql_has_a_local_zone_that_has_no_name(set_local_zone, tmp_path):
 
 def test_a_zone_that_duckdb_lacks_is_reported():
     assert "no such time zone" in clocks_in_sql("AAA-1BBB,M2.1.0,M8.1.0")[1][0]
+
+
+@pytest.mark.parametrize(
+    "text", ["1.1.2017 01:00+01:00", "2017-01-01 00:00 UTC", "2016-12-31t23:59:60z", "2016-12-31T24:00Z"]
+)
+def test_options_and_fields_take_the_same_times(text):
+    found = {parse_time(text, 0), as_time(text), event_time(text), rows._time(text).timestamp() * 1000}
+    assert found == {1_483_228_800_000}
+
+
+def test_a_version_or_a_number_in_a_field_is_no_date():
+    assert as_time("1.2.2024") is None
+    assert rows._time("1701011200000") is None

@@ -9,6 +9,7 @@ modules                             own
 `fields`, `filters`                 the fields of a value, and the filter language
 `record_format`, `text_input`       records as lines and as JSON Lines, in and out
 `times`, `zones`, `escapes`         times, zones and escapes as people write them
+`datetimes`                         the one parser of a date and time in text
 `file_text`, `rows`, `row_times`    a file's text, its rows, and the time of each row
 `csv_…`, `cells`, `columns`         CSV, in and out
 `json_input`, `json_splitter`       JSON objects in a file

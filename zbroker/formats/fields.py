@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from zbroker.formats import record_json, values
+from zbroker.formats.datetimes import parse_datetime
 from zbroker.formats.record_json import VALUE
 from zbroker.formats.values import MESSAGEPACK_MAPS, UNREADABLE, escaped_text
 from zbroker.protocol.messages import TopicSchema
@@ -27,7 +28,8 @@ MISSING: Any = object()
 WHOLE = "value"
 
 _NUMBER = re.compile(r"[-+]?(?:[0-9]{1,40}(\.[0-9]{0,40})?|(\.[0-9]{1,40}))([eE][-+]?[0-9]{1,3})?")
-_ISO_TIME = re.compile(r"\d{4}-\d\d-\d\d(?:[T ]\d\d:\d\d[\d:.,]{0,13} ?(?:Z|[+-]\d\d(?::?\d\d)?)?)?", re.ASCII)
+_TIME_SHAPE = re.compile(r"\d{4}-\d\d-\d\d|.{8,30}[ Tt]\d\d?:\d\d.{0,30}", re.ASCII)
+"""Only a time of day tells other dates from versions and codes, such as 1.2.2024."""
 _WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 _TIME_WORDS = frozenset(
     {
@@ -142,9 +144,9 @@ def as_number(value: Any) -> int | float | None:
 
 
 def parse_time(text: str) -> datetime | None:
-    """A date or a time in ISO 8601, with or without a zone."""
+    """Returns the time in a text that is an ISO 8601 date, or any date with a time of day."""
     try:
-        return datetime.fromisoformat(text) if _ISO_TIME.fullmatch(text) else None
+        return parse_datetime(text) if _TIME_SHAPE.fullmatch(text) else None
     except ValueError:
         return None
 

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 
+from zbroker.formats.datetimes import parse_written
 from zbroker.formats.rows import DIGITS_AS_ZEROS, ReadOptions, shown
-from zbroker.formats.times import parse_written
 from zbroker.formats.zones import both_readings, parse_zone
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
 

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import re
 import time
-from datetime import datetime, timedelta, tzinfo
+from datetime import datetime, tzinfo
 from typing import Literal
 
 from zbroker.client.python_values import to_milliseconds
-from zbroker.formats.zones import first_moment, parse_zone
+from zbroker.formats.datetimes import parse_datetime
+from zbroker.formats.zones import first_moment
 from zbroker.units import UnitError, parse_duration
 
 Start = Literal["earliest", "latest"] | int | tuple[Literal["time"], int]
@@ -24,19 +25,6 @@ START_EXPECTED = (
 )
 
 _WHOLE = re.compile(r"[0-9]{1,18}", re.ASCII)
-_COMPACT_DATE = re.compile(r"(19|20)[0-9]{6}")
-_MONTHS = "january february march april may june july august september october november december"
-_MONTH_NUMBERS = {name[:size]: at for at, name in enumerate(_MONTHS.split(), 1) for size in (3, 4, 9)}
-_ISO = re.compile(r"\d{4}-\d\d-\d\d(?:[T ]\d\d:\d\d(?::\d\d(?:[.,]\d+)?)?(?:Z|[+-]\d\d(?::?\d\d)?)?)?|\d{8}T\d{6}Z?")
-_WRITTEN = re.compile(
-    r"(?:(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*,? )?"
-    r"(?P<a>\d{1,4}|[a-z]{3,9})(?P<mark>[-/. ]) ?(?P<b>\d\d?|[a-z]{3,9})(?:[-/. ]|[,.] )(?P<c>\d{1,4})"
-    r"(?:(?:,? |t)(?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d)(?:[.,](?P<fraction>\d+))?)?"
-    r"(?: ?(?P<half>[ap])m)? ?(?P<zone>z|utc|gmt|[+-]\d\d(?::?\d\d)?)?)?",
-    re.ASCII,
-)
-_END_OF_DAY = re.compile(r"(?<=[T ])24(?=:00(?::00(?:[.,]0+)?)?(?![\d:.,]| ?[AaPp]))")
-"""The hour of 24:00, which ISO 8601 allows and data loggers write for the midnight that ends a day."""
 
 
 def parse_start(text: str, now_ms: int) -> Start:
@@ -74,12 +62,7 @@ def _read_time(text: str, now_ms: int, zone: tzinfo | None) -> int:
 
 def parse_moment(text: str, zone: tzinfo | None = None) -> datetime:
     """Returns the moment at which something begins or ends. A text without a zone is in `zone`; None is local."""
-    if text.isdigit() and not _COMPACT_DATE.fullmatch(text):  # `fromisoformat` takes 1701011200000 for the year 1701
-        raise ValueError(f"found {text!r}, {_TIME_EXPECTED}")
-    try:
-        moment = datetime.fromisoformat(text)
-    except ValueError:
-        moment = parse_written(text)
+    moment = parse_datetime(text)
     return moment if moment.tzinfo else first_moment(moment, zone)
 
 
@@ -118,47 +101,3 @@ def parse_past_time(text: str, now_ms: int) -> int:
 def now_ms() -> int:
     """The current time, in ms since the epoch."""
     return int(time.time() * 1000)
-
-
-def parse_written(text: str) -> datetime:
-    """Returns a time in ISO 8601 or as people write it, which is naive unless the text has a zone."""
-    if _END_OF_DAY.search(text):
-        return parse_written(_END_OF_DAY.sub("00", text)) + timedelta(days=1)
-    if _ISO.fullmatch(text):
-        return datetime.fromisoformat(text)
-    parts = _WRITTEN.fullmatch(" ".join(text.lower().split()))
-    day = parts and _day_of(parts)
-    if not parts or not day:
-        raise ValueError(
-            "expected a time such as 2026-04-03T12:00:00Z; give another form with --time-format, such as "
-            "'%d/%m/%y %H:%M'"
-        )
-    hour = int(parts["hour"] or 0)
-    if parts["half"] and hour <= 12:
-        hour %= 12
-        if parts["half"] == "p":
-            hour += 12
-    micros = int((parts["fraction"] or "")[:6].ljust(6, "0"))
-    zone = parse_zone(parts["zone"]) if parts["zone"] else None
-    return datetime(*day, hour, int(parts["minute"] or 0), int(parts["second"] or 0), micros, zone)
-
-
-def _day_of(parts: re.Match[str]) -> tuple[int, int, int] | None:
-    """Year, month and day. None for a year of two digits, or a word that is no month."""
-    a, b, c = (int(part) if part.isdigit() else _MONTH_NUMBERS.get(part, 0) for part in parts.group("a", "b", "c"))
-    if not (a and b) or max(a, c) < 1000:
-        return None
-    if a >= 1000:
-        return a, b, c
-    if parts["a"].isalpha() or (b > 12 and parts["mark"] != "."):
-        return c, a, b
-    if parts["b"].isalpha() or parts["mark"] == "." or a > 12 or a == b:
-        return c, b, a
-    mark = parts["mark"]
-    clock = " %I:%M" if parts["half"] else " %H:%M" if parts["hour"] else ""
-    for name, form in (("second", ":%S"), ("fraction", ".%f"), ("half", " %p"), ("zone", "%z")):
-        clock += form if parts[name] else ""
-    raise ValueError(
-        f"the day or the month may come first; give --time-format '%d{mark}%m{mark}%Y{clock}' or "
-        f"'%m{mark}%d{mark}%Y{clock}'"
-    )

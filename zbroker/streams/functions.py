@@ -14,6 +14,7 @@ import msgspec
 
 from zbroker.client.records import Record
 from zbroker.errors import InvalidApp, InvalidTimestamp
+from zbroker.formats.datetimes import parse_datetime
 from zbroker.protocol.timestamps import check_timestamp
 from zbroker.streams.events import Events
 from zbroker.streams.values import from_numpy
@@ -86,7 +87,7 @@ def event_time(time: Any) -> int:
     time = from_numpy(time)
     if isinstance(time, str):
         with contextlib.suppress(ValueError):
-            time = datetime.fromisoformat(time)
+            time = parse_datetime(time)
     if isinstance(time, datetime):
         if time.tzinfo is None:  # workers in different zones would disagree
             raise InvalidTimestamp(f"the time {time} has no time zone; add one, as with .replace(tzinfo=datetime.UTC)")

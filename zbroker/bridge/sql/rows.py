@@ -16,6 +16,7 @@ from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
+from zbroker.formats.datetimes import parse_datetime
 from zbroker.formats.record_json import NAME_MAX, VALUE, fields_of, flatten, rename_reserved
 from zbroker.formats.record_table import SchemaOf
 from zbroker.formats.values import depends_on_schema
@@ -43,7 +44,6 @@ _KINDS: dict[type, Kind] = {bool: "boolean", int: "number", float: "float"}
 _SCHEMA_KINDS: dict[ColumnType, Kind] = {"boolean": "boolean", "integer": "integer", "float": "float", "time": "time"}
 """The others are text."""
 _HOLDS = {"boolean": "true and false", "integer": "whole numbers of 64 bits"}
-_LEAP_SECOND = re.compile(r"(?<=T[0-9]{2}:[0-9]{2}:)60")
 _WORD = re.compile(rb"(\s*[-+]?[a-z]+\s*)\0*")
 _FRACTION = re.compile(r"[.,]([0-9]+)")
 
@@ -352,28 +352,21 @@ def _shown(value: Any) -> str:
 
 
 def _time(value: Any) -> datetime | None:
-    """Reads milliseconds since the epoch, or ISO 8601. A time with a zone is converted to UTC."""
+    """Reads milliseconds since the epoch, or a time in text. A time with a zone is converted to UTC."""
     try:
         if type(value) is int:
             return EPOCH + timedelta(milliseconds=value)
-        time = _parse_time(value)
+        if not isinstance(value, str):
+            return None
+        time = parse_datetime(value)
         return time if time.tzinfo is None else time.astimezone(UTC)
     except (TypeError, ValueError, OverflowError):
         return None
 
 
-def _parse_time(text: str) -> datetime:
-    """Also reads what RFC 3339 allows and Python does not: a small `z`, and a leap second, as the second after it."""
-    try:
-        return datetime.fromisoformat(text)
-    except ValueError:
-        usual, leap_seconds = _LEAP_SECOND.subn("59", text.upper(), count=1)
-        return datetime.fromisoformat(usual) + timedelta(seconds=leap_seconds)
-
-
 def _has_time_of_day(text: str) -> bool:
     try:
-        time = datetime.fromisoformat(text)
+        time = parse_datetime(text)
     except ValueError:
         return False
     return time.time() != datetime.min.time()

@@ -44,7 +44,7 @@ INTERRUPTS_MAX = 10
 @click.option(
     "--time-zone",
     metavar="ZONE",
-    help="Read and show times in this zone: a name such as Europe/Berlin, or whole hours such as +01:00.  "
+    help="Read and show times in this zone: a name such as Europe/Berlin, or an offset such as +05:30.  "
     "[default: local]",
 )
 @click.option("--all-versions", is_flag=True, help="Show all records of a compacted topic, not each key's newest.")
