@@ -2,14 +2,18 @@
 
 import asyncio
 import json
+from contextlib import ExitStack
 
 import pytest
 from click.testing import CliRunner
+from support.unreadable import store_undecodable
 
-from zbroker import Consumer
+import zbroker
+from zbroker import Consumer, Producer
 from zbroker.cli import terminal
 from zbroker.cli.commands import consume
 from zbroker.client.consumer import late_records
+from zbroker.client.consumer.consumer import PeriodConsumer
 from zbroker.client.logger import log
 from zbroker.console.client import ConsoleClient
 from zbroker.console.query import Query
@@ -118,3 +122,63 @@ def test_a_consumer_warns_only_if_its_stop_may_hide_records(servers, untidy, cap
     assert warnings(START + 2, END - 1) == ""
     monkeypatch.setattr(late_records, "SEARCH_BYTES_MAX", 1)
     assert "it is not known" in warnings(START + 2, END)
+
+
+def read_period(kind, servers, topic):
+    with kind(servers, topic, start=("time", START), until=("time", END)) as reader:
+        found = [record.offset for record in reader]
+    log.flush(30)
+    return found
+
+
+def test_a_period_from_before_append_time_stays_whole(caller, admin, servers, untidy, caplog):
+    admin.alter_topic(untidy, timestamp="append")
+    assert read_pages(caller, untidy, **PERIOD)[0] == WANTED
+    assert read_period(PeriodConsumer, servers, untidy) == WANTED
+    assert read_period(Consumer, servers, untidy) == []
+    assert f"the first at offset {WANTED[0]};" in caplog.text
+    rows = zbroker.query(
+        f'select _offset from "{untidy}"', servers=servers, start=PERIOD["from_"], until=PERIOD["until"]
+    )
+    assert sorted(offset for (offset,) in rows.fetchall()) == WANTED
+
+
+def test_a_stamped_record_ends_a_period_before_an_open_transaction(caller, admin, producer, servers, topic, caplog):
+    producer.send(topic, b"x", partition=0, timestamp=START).result()
+    admin.alter_topic(topic, timestamp="append")
+    producer.send(topic, b"x", partition=0).result()
+    with Producer(servers, transactional_id=topic) as other, other.transaction() as transaction:
+        transaction.send(topic, b"x", partition=0).result()
+        assert not caller.page(topic, **PERIOD)["more"]
+        assert read_period(PeriodConsumer, servers, topic) == [0]
+        assert read_period(Consumer, servers, topic) == [0]
+    assert "stops at" not in caplog.text
+
+
+def test_a_period_does_not_end_at_an_open_transaction(caller, producer, servers, topic, caplog):
+    producer.send_many(topic, [b"x"] * 2, partition=0, timestamps=[START, END]).result()
+    with Producer(servers, transactional_id=topic) as other, ExitStack() as streams:
+        with other.transaction() as transaction:
+            transaction.send(topic, b"x", partition=0, timestamp=END).result()
+            assert read_period(Consumer, servers, topic) == [0]
+            assert "stops at" not in caplog.text
+            producer.send(topic, b"late", partition=0, timestamp=START).result()
+            assert read_period(Consumer, servers, topic) == [0]
+            assert "the first at offset 3;" in caplog.text
+            page = caller.page(topic, limit=1, **PERIOD)
+            assert page["more"]
+            stream = streams.enter_context(caller.follow(topic, **PERIOD))
+            assert stream.next().data["offset"] == 0
+        assert stream.next().data["offset"] == 3
+        assert stream.next().name == "end"
+    assert read_pages(caller, topic, from_=page["next"], until=PERIOD["until"])[0] == [3]
+
+
+@pytest.mark.parametrize(("timestamp", "gaps"), [(END, 0), (START, 1)])
+def test_only_malformed_records_of_the_period_are_a_gap(caller, producer, servers, topic, caplog, timestamp, gaps):
+    producer.send(topic, b"x", partition=0, timestamp=START).result()
+    store_undecodable(servers, topic, count=2, timestamp=timestamp)
+    assert len(caller.page(topic, **PERIOD)["gaps"]) == gaps
+    zbroker.query(f'from "{topic}"', servers=servers, until=PERIOD["until"])
+    log.flush(30)
+    assert caplog.text.count("are damaged") == gaps

@@ -13,7 +13,7 @@ import msgspec
 
 from zbroker.client.records import Record
 from zbroker.errors import ZBrokerError
-from zbroker.protocol.batch import APPEND_TIME
+from zbroker.protocol.batch import APPEND_TIME, BatchHeader, Buffer, iter_batches
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.messages import Topic
 
@@ -77,6 +77,21 @@ class Period(msgspec.Struct, frozen=True):
                     return offset
         return None
 
+    def ends_at(self, header: BatchHeader) -> bool:
+        """Returns whether no record of the period lies in or behind a batch of a topic with `timestamp=append`.
+
+        The setting alone does not tell, because the topic may have records from before it was set.
+        """
+        is_stamped = bool(header.stamp_attributes & APPEND_TIME)
+        return is_stamped and not header.is_control and header.append_time >= self.until
+
+    def ends_at_first(self, batches: Buffer) -> bool:
+        """Returns `ends_at` for the first of some fetched batches, or False if there is no valid batch."""
+        try:
+            return next((self.ends_at(header) for _, header in iter_batches(batches)), False)
+        except ZBrokerError:
+            return False
+
     def needs(self, batch: Batch) -> bool:
         """Returns whether a reader has to decode a batch. An unreadable batch is needed, so that it is reported."""
         try:
@@ -88,8 +103,8 @@ class Period(msgspec.Struct, frozen=True):
 ALWAYS = Period()
 
 
-def is_in_time_order(topic: Topic) -> bool:
-    """Returns whether a period of a topic ends at the first later record."""
+def stamps_records(topic: Topic) -> bool:
+    """Returns whether a topic's leaders set the timestamps of new records."""
     return topic.settings.get("timestamp") == "append"
 
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.batch_records import records_of
+from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import Record
 from zbroker.errors import DataDamaged, OffsetOutOfRange, ZBrokerError
 from zbroker.protocol import messages
@@ -25,6 +26,7 @@ class LogReader:
     Args:
         on_damage: gets the offsets of damaged or malformed records, which are skipped.
         stops_at_damage: stop before damaged offsets that follow a record, instead of skipping them.
+        period: batches without a record of this period are passed over.
 
     Attributes:
         offset: all records before it have been yielded.
@@ -43,6 +45,7 @@ class LogReader:
         on_damage: Callable[[range], None],
         *,
         stops_at_damage: bool = False,
+        period: Period = ALWAYS,
     ) -> None:
         self.offset = offset
         self.size = 0
@@ -52,6 +55,7 @@ class LogReader:
         self._stops_at_damage = stops_at_damage
         self._has_records = False
         self._client = client
+        self._period = period
         self._topic = topic
         self._partition = partition
         self._on_damage = on_damage
@@ -107,7 +111,10 @@ class LogReader:
             if header.base_offset >= end:
                 break
             self.offset = max(first, header.base_offset)
-            records = records_of(Batch(fetched.batches, at, header), self._topic.name, self._partition, first)
+            batch = Batch(fetched.batches, at, header)
+            if not self._period.needs(batch):
+                continue
+            records = records_of(batch, self._topic.name, self._partition, first)
             if header.next_offset > end:
                 records = [record for record in records if record.offset < end]
             self.size += header.size

@@ -17,10 +17,10 @@ import msgspec
 from zbroker._util.text import format_count
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
-from zbroker.client.periods import Period, is_in_time_order
+from zbroker.client.periods import Period, stamps_records
 from zbroker.client.positions import find_resumption
 from zbroker.client.records import Record
-from zbroker.errors import Diverged, OffsetOutOfRange, TopicChanged
+from zbroker.errors import DataDamaged, Diverged, OffsetOutOfRange, TopicChanged
 from zbroker.history.archive import TopicArchive
 from zbroker.history.columns import ColumnType, Layout, declared_types
 from zbroker.history.continuation import ArchiveEnd
@@ -224,9 +224,15 @@ class TableLoader:
     def _find_end(self, history: PartitionHistory) -> int:
         """Returns the end of the read. Where producers set the times, an older record may follow any record."""
         until = self._selection.until
-        if until is None or not is_in_time_order(history.topic):
+        if until is None or not stamps_records(history.topic):
             return history.end
-        return min(history.end, history.first_newer(until - 1))
+        assert self._client is not None
+        stop = min(history.end, history.first_newer(until - 1))
+        with contextlib.suppress(DataDamaged, OffsetOutOfRange):
+            fetched = self._client.read(history.topic, history.partition, stop, size=1)
+            if Period(until=until).ends_at_first(fetched.batches):
+                return stop
+        return history.end
 
     def _before_until(self, records: list[Record]) -> list[Record]:
         """Leaves out later records. An earlier record stays, because it can replace its key's record of the period."""
@@ -241,7 +247,8 @@ class TableLoader:
         def note_damage(damaged: range) -> None:
             table.notes.append(f"offsets {damaged.start} to {damaged.stop - 1} of {place} are damaged, and left out")
 
-        reader = LogReader(self._client, topic, partition, offsets.start, note_damage)
+        period = Period.between(None, ("time", self._selection.until))
+        reader = LogReader(self._client, topic, partition, offsets.start, note_damage, period=period)
         yield from reader.pieces(offsets.stop)
         if reader.offset < offsets.stop:
             table.notes.append(f"an open transaction holds back the records of {place} from offset {reader.offset} on")

@@ -9,8 +9,9 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
-from zbroker.client.periods import is_in_time_order
+from zbroker.client.periods import ALWAYS, stamps_records
 from zbroker.errors import InvalidRequest, OffsetOutOfRange, UnknownPartition
+from zbroker.formats.times import Start
 from zbroker.protocol.messages import Topic
 from zbroker.protocol.timestamps import LIKELY_SECONDS
 from zbroker.serving.reading import aside, together
@@ -18,7 +19,7 @@ from zbroker.web.bookmarks import NONE, Position, Progress
 from zbroker.web.login import Login
 from zbroker.web.parameters import Choices
 from zbroker.web.partitions import FETCH_BYTES, PartitionReader
-from zbroker.web.skipping import skip_to_period
+from zbroker.web.skipping import period_ends_at, skip_to_period
 from zbroker.web.spans import Selection, Span
 
 T = TypeVar("T")
@@ -77,8 +78,7 @@ class Cursor:
         progress = self.progress
         choices = self._choices
         if choices.until is not None and progress.end == NONE:
-            reads_on = isinstance(choices.until, tuple) and not is_in_time_order(self.reader.topic)
-            progress.end = await self.reader.offset_of("latest" if reads_on else choices.until)
+            progress.end = await self._find_end(choices.until)
         if self._passed_from is not None and progress.position is not None:
             first_passed = await self.reader.offset_of(("time", self._passed_from))
             if first_passed < progress.position.offset:
@@ -92,26 +92,49 @@ class Cursor:
         else:
             progress.position = await self.reader.position_at(await self.reader.offset_of(choices.start))
 
-    async def read(self, count_max: int, size: int = FETCH_BYTES) -> Span:
+    async def _find_end(self, until: Start) -> int:
+        reader = self.reader
+        if not isinstance(until, tuple):
+            return await reader.offset_of(until)
+        if stamps_records(reader.topic):
+            stop = await reader.offset_of(until)
+            if await period_ends_at(self._login.client, reader.topic, reader.partition, stop, self._period):
+                return stop
+        ends = await reader.ends()
+        if self._choices.ends_in_future or self._choices.last is not None:
+            return ends.high_watermark
+        # Records of a finished period may lie in or behind an open transaction.
+        return max(ends.high_watermark, ends.replicated_end)
+
+    async def read(self, count_max: int, size: int = FETCH_BYTES, *, wait: bool = False) -> Span:
         """Returns the next wanted records. The cursor stays where it is until `move_to`."""
         if self.progress.snapshot_end != NONE:
             last_values = self._login.last_values(self.reader.topic, self.reader.partition)
             span = await last_values.between(self.position.offset, self.progress.snapshot_end)
         else:
-            span = await self.read_at(self.position, size)
+            span = await self.read_at(self.position, size, wait=wait)
+        if span.is_last and span.position.offset < self.progress.end:
+            ends = await self.reader.ends()  # a log that has lost its tail may never reach the end
+            self.progress.end = min(self.progress.end, max(ends.high_watermark, ends.replicated_end))
         schema = self.reader.topic.schema
         return await aside(partial(self.within_end(span).select, self._choices.selection, schema, count_max))
 
     async def read_at(self, position: Position, size: int = FETCH_BYTES, *, wait: bool = False) -> Span:
         """Reads once from a position on, and returns the records of the period."""
-        reader = self.reader
-        if self._is_outside_period:
-            later = await skip_to_period(self._login.client, reader.topic, reader.partition, position, self._period)
-            if later.offset > position.offset:
-                return Span([], later)
-        span = await reader.read(position, size, wait=wait)
+        if self._is_outside_period and (skipped := await self._skip(position)):
+            return skipped
+        span = await self.reader.read(position, size, wait=wait)
+        is_unreadable = any(gap.reason == "damaged" for gap in span.gaps)
+        if is_unreadable and self._period != ALWAYS and (skipped := await self._skip(position)):
+            return skipped
         self._is_outside_period = bool(span.entries) and span.entries[-1].record.timestamp not in self._period
         return span.within(self._period)
+
+    async def _skip(self, position: Position) -> Span | None:
+        """Returns an empty span over the next batches, if they have no record of the period."""
+        reader = self.reader
+        later = await skip_to_period(self._login.client, reader.topic, reader.partition, position, self._period)
+        return Span([], later) if later.offset > position.offset else None
 
     def within_end(self, span: Span) -> Span:
         """Returns the part of a span that lies in the period and before the cursor's end."""

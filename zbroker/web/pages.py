@@ -74,14 +74,18 @@ class _Source:
         self._span: Span | None = None
 
     @property
+    def _is_at_log_end(self) -> bool:
+        return self._span is not None and self._span.is_last
+
+    @property
     def must_read(self) -> bool:
         """Whether the partition's next match is not known, although there may be one."""
-        is_at_end = self.cursor.is_finished or (self._span is not None and self._span.is_last)
+        is_at_end = self._is_at_log_end if self.cursor.progress.end == NONE else self.cursor.is_finished
         return not self.entries and not is_at_end
 
     async def read(self, count_max: int, size: int, gaps: list[Gap]) -> None:
-        """Reads once."""
-        self._span = await self.cursor.read(count_max, size)
+        """Reads once. Waits a while if an open transaction lies before the cursor's end."""
+        self._span = await self.cursor.read(count_max, size, wait=self._is_at_log_end)
         gaps += self._span.gaps
         self.entries.extend(self._span.entries)
         if not self.entries:
@@ -135,7 +139,7 @@ async def read_whole(login: Login, name: str, choices: Choices) -> Page:
     if page.is_full:
         cause = f"there are more records than the {RECORDS_MAX:,} and {PAGE_BYTES_MAX >> 20} MiB of one answer"
     else:
-        cause = f"the search has not reached the topic's end after {WHOLE_SEARCH_S:.0f} s"
+        cause = f"the search has not reached the topic's end after {WHOLE_SEARCH_S:.0f} s, or a transaction is open"
     raise HttpError(
         413,
         f"{cause}, and a spreadsheet would not notice the missing rest; ask for less with `from` and `until`, or pass "

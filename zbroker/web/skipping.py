@@ -32,6 +32,16 @@ async def skip_to_period(
     return position.moved_to(needed, reply.last_fetched_epoch) if needed > offset else position
 
 
+async def period_ends_at(client: WebClient, topic: Topic, partition: int, offset: int, period: Period) -> bool:
+    """Returns `Period.ends_at` for the batch at an offset, or False if there is no readable batch."""
+    fetch = Fetch(topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=offset, max_bytes=1)
+    try:
+        _, batches = await client.run(fetch_batches(fetch, timeout=client.timeout))
+    except (OffsetOutOfRange, DataDamaged, InvalidRecord):
+        return False
+    return bool(batches) and period.ends_at(batches[0].header)
+
+
 def _first_needed(batches: list[Batch], period: Period, end: int) -> int:
     size = 0
     for batch in batches:

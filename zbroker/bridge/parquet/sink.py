@@ -21,7 +21,7 @@ from zbroker.bridge.topic_reader import COMMIT_INTERVAL_S, membership, wait_for_
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.consumer.late_records import LateRecordSearch
-from zbroker.client.periods import Period, is_in_time_order
+from zbroker.client.periods import Period, stamps_records
 from zbroker.client.topic_patterns import matches
 from zbroker.errors import (
     DataDamaged,
@@ -133,19 +133,19 @@ class ParquetSink:
 
     def _warn_of_late_records(self, tp: TopicPartition, stop: int) -> None:
         topic = find_topic(self._admin, tp.topic)
-        if is_in_time_order(topic):
-            return
         period = Period.between(self._job.settings.start, ("time", self._job.settings.until))
-        search = LateRecordSearch(tp, period, stop, PartitionHistory(self._admin, topic, tp.partition).end)
+        end = PartitionHistory(self._admin, topic, tp.partition).end
+        search = LateRecordSearch(tp, period, stop, end, stamps_records=stamps_records(topic))
         while not search.is_done:
             try:
                 fetched = self._admin.read(topic, tp.partition, search.offset, size=FETCH_BYTES)
             except (DataDamaged, OffsetOutOfRange) as error:
                 search.give_up(str(error))
                 return
-            if fetched.next_offset <= search.offset:  # an open transaction
+            if fetched.next_offset <= search.offset:
+                search.give_up("an open transaction holds them back")
                 return
-            search.on_fetch(fetched.batches, fetched.next_offset)
+            search.on_fetch(fetched.batches, fetched.next_offset, fetched.high_watermark)
 
     def _archive_to(self, tp: TopicPartition, end: int) -> int:
         archiver = self._archiver(tp)

@@ -202,8 +202,7 @@ class ConsumerCoordinator:
         self.fetcher.check_ended()
         if self.fetcher.is_spare and self.fetcher.ended:
             log.warning(
-                "the other members of group %s have every partition: this member reads nothing more, and ends "
-                "(until_end)",
+                "the other members of group %s have every partition: this member has nothing to read (until_end)",
                 self.settings.group,
             )
 

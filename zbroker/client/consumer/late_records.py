@@ -8,6 +8,7 @@ from zbroker.client.records import TopicPartition
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.batch import Buffer, iter_batches
 from zbroker.protocol.chunks import Batch
+from zbroker.protocol.messages import Isolation
 
 SEARCH_BYTES_MAX = 256 << 20
 """The consumer's end waits for the search, which yields no more than a warning."""
@@ -16,37 +17,48 @@ SEARCH_BYTES_MAX = 256 << 20
 class LateRecordSearch:
     """The search in one partition, from the consumer's stop to the end of the log.
 
+    Args:
+        stamps_records: whether the topic has `timestamp=append`.
+
     Attributes:
         stop: the offset of the first record that is not before `until`.
         offset: where to fetch next.
+        isolation: how to fetch next. The search looks behind an open transaction instead of waiting for it.
     """
 
-    def __init__(self, tp: TopicPartition, period: Period, stop: int, end: int) -> None:
+    def __init__(self, tp: TopicPartition, period: Period, stop: int, end: int, *, stamps_records: bool) -> None:
+        self._stamps_records = stamps_records
         self.offset = stop
         self._tp = tp
         self._period = period
         self.stop = stop
         self._end = end
         self._size = 0
+        self.isolation: Isolation = "committed"
 
     @property
     def is_done(self) -> bool:
         """Whether nothing is left to fetch."""
         return self.offset >= self._end
 
-    def on_fetch(self, chunk: Buffer, next_offset: int) -> None:
-        """Searches the batches that were fetched from `offset` on."""
+    def on_fetch(self, chunk: Buffer, next_offset: int, stable_end: int) -> None:
+        """Searches the batches that were fetched from `offset` on. Transactions before `stable_end` have ended."""
         try:
             for at, header in iter_batches(chunk):
+                if self._stamps_records and self._period.ends_at(header):
+                    self.offset = self._end
+                    return
                 self._size += header.uncompressed_size
                 found = self._period.first_offset_in(Batch(chunk, at, header), self.offset)
                 if found is not None:
-                    self._end_with_warning(f"records of the period lie behind it, the first at offset {found}")
+                    verb = "lie" if self.isolation == "committed" else "may lie"
+                    self._end_with_warning(f"records of the period {verb} behind it, the first at offset {found}")
                     return
         except ZBrokerError as error:
             self.give_up(str(error))
             return
         self.offset = max(self.offset, next_offset)
+        self.isolation = "committed" if self.offset < stable_end else "uncommitted"
         if self._size >= SEARCH_BYTES_MAX and not self.is_done:
             self.give_up(f"only {SEARCH_BYTES_MAX >> 20} MiB are searched")
 

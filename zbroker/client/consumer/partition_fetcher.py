@@ -114,17 +114,17 @@ class FetchContext(msgspec.Struct):
     nowhere is an error, because the person who has just set the consumer up can still correct it.
     """
 
-    def is_in_time_order(self, topic: str) -> bool:
+    def stamps_records(self, topic: str) -> bool:
         """Returns whether a topic's leaders set its timestamps."""
         view = self.metadata.topics.get(topic)
         return view is not None and view.append_time
 
-    def late_record_search(self, tp: TopicPartition, stop: messages.ListOffsetsReply) -> LateRecordSearch | None:
-        """Returns the search behind the first record that is not before `until`, if a search is needed."""
-        if self.is_in_time_order(tp.topic):
-            return None
+    def late_record_search(self, tp: TopicPartition, stop: messages.ListOffsetsReply) -> LateRecordSearch:
+        """Returns the search behind the first record that is not before `until`."""
         period = Period.between(self.settings.starts.get(tp, self.settings.start), ("time", self.settings.until))
-        return LateRecordSearch(tp, period, stop.offset, stop.high_watermark)
+        has_later_record = stop.offset < stop.high_watermark
+        end = max(stop.high_watermark, stop.replicated_end) if has_later_record else stop.offset
+        return LateRecordSearch(tp, period, stop.offset, end, stamps_records=self.stamps_records(tp.topic))
 
 
 class PartitionFetcher:
@@ -162,6 +162,8 @@ class PartitionFetcher:
         self.last_batch = LastBatch(context.network)
         self.end_offset: int | None = None
         """Where to stop, with `until_end`."""
+        self._has_unstamped_end = False
+        """Whether the first record that is not before `until` is older than the topic's `timestamp=append`."""
         self._late_records: LateRecordSearch | None = None
         self.awaited_end = -1
         """The replicated end when the end was first asked for, if an open transaction lay before it; else -1.
@@ -249,6 +251,7 @@ class PartitionFetcher:
         self.truncated_from = None
         self.start = "earliest"
         self.end_offset, self.awaited_end = None, -1
+        self._late_records = None
         self.state = "starting"
         self.emitted_position = -1
         topic, partition = self.tp
@@ -291,7 +294,7 @@ class PartitionFetcher:
             return None
         if self.state == "live":
             silent_at = (self.last_push_at or now) + PUSH_TIMEOUT
-            if now >= silent_at or self.last_batch.is_in_doubt:
+            if now >= silent_at or self.last_batch.is_in_doubt or self._due_search() is not None:
                 self.state = "fetching"
             elif self.merger.is_validated and not self.merger.is_lagging:
                 return silent_at
@@ -369,7 +372,8 @@ class PartitionFetcher:
             isolation=None if settings.isolation == "committed" else settings.isolation,
         )  # fmt: skip
         on_reply = self._on_start_offset
-        reads_on = settings.whole_period and not self._context.is_in_time_order(self.tp.topic)
+        may_end_early = self._context.stamps_records(self.tp.topic) and not self._has_unstamped_end
+        reads_on = settings.whole_period and not may_end_early
         if self.end_offset is None and settings.until is not None and not reads_on:
             request.at, request.timestamp = "time", settings.until
             on_reply = self._on_end_offset
@@ -397,10 +401,33 @@ class PartitionFetcher:
         if reply.offset == reply.high_watermark < min(self.awaited_end, reply.replicated_end):
             self.merger.on_high_watermark(reply.leader_epoch, reply.high_watermark)
             self.retry_at = now + FETCH_MAX_WAIT  # the search has ended at an open transaction
+        elif self._context.settings.whole_period and reply.offset < reply.high_watermark:
+            self._check_period_ends_at(reply.offset, request.address, now)
         else:
             self.end_offset = reply.offset
             self._late_records = self._context.late_record_search(self.tp, reply)
             self.awaited_end = min(self.awaited_end, reply.offset)
+
+    def _check_period_ends_at(self, offset: int, address: Address, now: float) -> None:
+        """Takes an offset as the end if a leader has stamped its record. Otherwise the whole log is read."""
+        settings = self._context.settings
+        period = Period.between(None, ("time", settings.until))
+
+        def on_reply(request: InFlightRequest, outcome: ReplyOrError, body: Body, at: float) -> None:
+            if isinstance(outcome, OffsetOutOfRange | DataDamaged):
+                self.request = None
+            elif self._check_reply(request, outcome, messages.FetchReply, at) is None:
+                return
+            if period.ends_at_first(body or b""):
+                self.end_offset = offset
+                self.awaited_end = min(self.awaited_end, offset)
+            else:
+                self._has_unstamped_end = True
+
+        fetch = messages.Fetch(
+            topic=self.tp.topic, topic_id=self.topic_id, partition=self.tp.partition, offset=offset, max_bytes=1
+        )
+        self.request = self._context.network.send(address, fetch, on_reply, now=now, timeout=settings.request_timeout)
 
     def _note_end(self, reply: messages.ListOffsetsReply, now: float) -> None:
         if self.awaited_end < 0 and reply.replicated_end > reply.high_watermark:
@@ -491,8 +518,7 @@ class PartitionFetcher:
 
     def _send_fetch(self, address: Address, now: float) -> None:
         merger, settings = self.merger, self._context.settings
-        search = self._late_records
-        if search is not None and not search.is_done and merger.high_watermark >= merger.position >= search.stop:
+        if (search := self._due_search()) is not None:
             self._search_late_records(search, address, now)
             return
         if not merger.is_lagging and self.subscribed_to is None:
@@ -511,6 +537,13 @@ class PartitionFetcher:
             address, request, self._on_fetch, now=now, timeout=settings.request_timeout + wait
         )
 
+    def _due_search(self) -> LateRecordSearch | None:
+        """Returns the unfinished search for late records, once reading has reached its stop."""
+        search = self._late_records
+        if search is None or search.is_done:
+            return None
+        return search if self.merger.high_watermark >= self.merger.position >= search.stop else None
+
     def _search_late_records(self, search: LateRecordSearch, address: Address, now: float) -> None:
         def on_reply(request: InFlightRequest, outcome: ReplyOrError, body: Body, at: float) -> None:
             if isinstance(outcome, OffsetOutOfRange | DataDamaged):
@@ -518,7 +551,7 @@ class PartitionFetcher:
                 search.give_up(str(outcome))
             elif (reply := self._check_reply(request, outcome, messages.FetchReply, at)) is not None:
                 self._on_success()
-                search.on_fetch(body or b"", reply.next_offset)
+                search.on_fetch(body or b"", reply.next_offset, reply.high_watermark)
             if search.is_done:
                 self._check_end()
 
@@ -530,7 +563,7 @@ class PartitionFetcher:
             offset=search.offset,
             max_bytes=settings.fetch_bytes,
             max_wait=int(FETCH_MAX_WAIT * 1000),
-            isolation=settings.isolation,
+            isolation=search.isolation if settings.isolation == "committed" else settings.isolation,
         )
         timeout = settings.request_timeout + FETCH_MAX_WAIT
         self.request = self._context.network.send(address, fetch, on_reply, now=now, timeout=timeout)
