@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from math import inf
 from time import monotonic
 from typing import Any
@@ -20,6 +21,7 @@ from zbroker.bridge.pacing import Pace
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.shared_group import client_id_of
 from zbroker.client.consumer.consumer import PeriodConsumer
+from zbroker.client.consumer.skipping import poll_skipping
 from zbroker.errors import (
     Diverged,
     InvalidRequest,
@@ -31,7 +33,7 @@ from zbroker.errors import (
     TopicChanged,
     ZBrokerError,
 )
-from zbroker.protocol.unreadable import describe_unreadable, unreadable_offsets
+from zbroker.protocol.unreadable import describe_unreadable
 
 POLL_RECORDS = 5000
 COMMIT_INTERVAL_S = 1.0
@@ -99,17 +101,7 @@ def report_deleted(job: BridgeRun, topic: str, partition: int, offset: int, star
 
 def poll_readable(job: BridgeRun, consumer: Consumer, timeout: float) -> list[Record]:
     """Returns the next records. Unreadable records end the bridge, or are dropped with `--skip-unreadable`."""
-    try:
-        return consumer.poll(timeout, POLL_RECORDS)
-    except ZBrokerError as error:
-        if unreadable_offsets(error) is None:
-            raise
-        tp = TopicPartition(error.details["topic"], error.details["partition"])
-        if offsets := unreadable_offsets(error, consumer.position(*tp)):
-            _drop_unreadable(job, tp, offsets, error)
-        with contextlib.suppress(InvalidRequest):  # the group may take a partition at any time
-            consumer.skip_damaged()
-        return []
+    return poll_skipping(consumer, timeout, POLL_RECORDS, partial(_drop_unreadable, job))
 
 
 def _drop_unreadable(job: BridgeRun, tp: TopicPartition, offsets: range, error: ZBrokerError) -> None:
