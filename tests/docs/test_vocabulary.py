@@ -49,7 +49,9 @@ NOT_OURS = {
     "CONTRIBUTING.md": "mypy smoke timed tox",
     "alternatives.md": "sync_interval",
     "bridges.md": "autosave_on_changes ERROR OK persistence persistence_location plant SSL_CERT_FILE",
-    "clients.md": "asyncio.timeout datetime monkey.patch_all multiprocessing os._exit Pool ProcessPoolExecutor thread timedelta",
+    "clients.md": """
+        asyncio.timeout datetime monkey.patch_all multiprocessing os._exit Pool ProcessPoolExecutor thread timedelta
+    """,
     "console.md": "auto celsius created_at HttpOnly oven SameSite",
     "docker.md": "logging network_mode ports stop_grace_period volumes",
     "groups.md": "SuccessExitStatus",
@@ -72,7 +74,7 @@ NOT_OURS = {
         ZMQ_IDENTITY ZMQ_LINGER ZMQ_ROUTING_ID ZMQ_ZAP_DOMAIN ZMQ_ZAP_ENFORCE_DOMAIN
     """,
     "queues.md": "concurrent.futures.Future ConnectionFailed max_retries",
-    "records.md": "NA NaT",
+    "records.md": "NA NaT Timestamp to_dict",
     "replication.md": "nil",
     "running.md": "copytruncate nohup setsid",
     "security.md": "export lab2.x Lab2.X ZMQ_CURVE_PUBLICKEY ZMQ_CURVE_SECRETKEY ZMQ_CURVE_SERVERKEY",
