@@ -10,10 +10,13 @@ from system.test_lying_disks import LossIsExpected, kept_by, lose_power
 from zbroker.broker.partitions.partition import partition_folder
 from zbroker.errors import DataDamaged
 from zbroker.log import file_names
+from zbroker.log.cleaner.state import CleanerState
 from zbroker.log.flushed_ends import FlushedEnd, SaveFlushedEnds
+from zbroker.log.kept_tails import KeptTails
 from zbroker.log.segment import ScanCursor, scan_file
 from zbroker.metadata.controller import log_comparison
-from zbroker.protocol.messages import DeleteRecords, Fetch, FetchReply
+from zbroker.protocol.batch import encode_batch
+from zbroker.protocol.messages import DeleteRecords, Fetch, FetchReply, Produce
 from zbroker.replication import follower
 
 BATCHES = 6
@@ -218,6 +221,49 @@ def test_replicas_with_different_damage_repair_each_other(numbers, min_insync):
     site.takes()
 
 
+class CompactedSite(Site):
+    """Compaction has left every other record, each behind a gap."""
+
+    def __init__(self, **topic):
+        super().__init__(cleanup="compact", min_dirty=1, **topic)
+
+    def takes(self, key=b"last"):
+        data = encode_batch([(0, key, key * 50, ())], base_timestamp=1, max_timestamp=1)
+        found = self.ask(self.leader.name, Produce(topic="t", topic_id=self.topic_id, timeout=2000), data)
+        self.cluster.run_until(lambda: found, 5, "an answer")
+        return found[0].base_offset
+
+    def fill(self):
+        for number in range(24):
+            self.takes(b"key%d" % (number // 2))
+        logs = [each.broker.replica_manager.find(self.topic_id, 0).log for each in self.cluster.up]
+        self.cluster.run_until(lambda: all(log.cleaner.state.first_dirty_offset > 16 for log in logs), 60, "compaction")
+
+
+@pytest.mark.parametrize("numbers", [(1, 3, 5), (1, 5, 3), (5, 3, 1)])
+def test_compacted_replicas_with_different_damage_repair_each_other(numbers):
+    site = CompactedSite(replicas=3, min_insync=2)
+    values = site.values()
+    damage_batches(site, numbers)
+    for offset in range(16):
+        while not isinstance(answer := fetch(site, offset), FetchReply):
+            assert not isinstance(answer, DataDamaged)
+            site.cluster.run(0.1)
+    site.cluster.run_until(site.in_sync, 20, "all in sync")
+    assert site.values() == values
+    assert not any(map(kept_by, site.cluster.up))
+
+
+def test_a_tail_that_may_lack_tombstones_gives_no_compacted_batches():
+    tails = KeptTails()
+    tails.add(30, CleanerState(compacted_below=20, tombstones_removed_below=10))
+    assert [tails.usable_compacted_below(offset) for offset in (9, 10)] == [0, 20]
+    restarted = KeptTails()
+    restarted.ends = [30]
+    restarted.add(30, CleanerState(compacted_below=20))
+    assert restarted.usable_compacted_below(10) == 0
+
+
 def test_a_kept_tail_survives_a_restart_and_is_set_aside_if_the_leader_cannot_deliver(monkeypatch):
     monkeypatch.setattr(follower, "STALLS_MAX", 3)
     site = Site(replicas=2, min_insync=1)
@@ -231,3 +277,6 @@ def test_a_kept_tail_survives_a_restart_and_is_set_aside_if_the_leader_cannot_de
     site.cluster.run_until(lambda: kept_by(site.harmed), 15, "the tail is set aside")
     assert kept_by(site.harmed).endswith(last)
     assert not has_kept_tail(site, site.harmed)
+    [finding] = [each for each in site.leader.broker.health.findings() if each.code == "records_damaged"]
+    assert f"look for intact copies on {site.harmed.name}" in finding.sentence
+    assert not finding.command

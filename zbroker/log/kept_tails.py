@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import Any, ClassVar
 
 from zbroker.log import file_names, os_errors, set_aside
+from zbroker.log.cleaner.state import CleanerState
 from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.lost_offsets import LostOffsets
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, read_leniently, scan_file
@@ -48,13 +49,18 @@ class KeepTail(StorageRequest):
 
 
 class ReadTails(StorageRequest):
-    """Reads intact batches of one epoch that continue a log at `offset`, and begin below `limit`."""
+    """Reads intact batches of one epoch that continue a log at `offset`, and begin below `limit`.
+
+    Attributes:
+        compacted_below: from this offset on, a batch is not used if compaction has changed it or left a gap before it.
+    """
 
     token: Any
     ends: list[int]
     offset: int
     limit: int
     epoch: int
+    compacted_below: int = 0
 
     disk_evidence: ClassVar[DiskEvidence] = "work"
 
@@ -65,10 +71,10 @@ class ReadTails(StorageRequest):
         size = 0
         with os_errors.raising_limits(self.owner):
             for end in self.ends:
-                for path, position, header in _iter_headers(files, self.owner, end):
+                for path, position, gap_start, header in _iter_headers(files, self.owner, end):
                     if offset >= self.limit or size >= READ_BYTES:
                         return batches
-                    if header.base_offset != offset or header.leader_epoch != self.epoch or header.is_compacted:
+                    if offset < gap_start or not self._is_next(header, offset):
                         continue
                     data = read_leniently(files, path, position, header.size)
                     if payload_intact(data, 0, header):
@@ -76,6 +82,11 @@ class ReadTails(StorageRequest):
                         offset = header.next_offset
                         size += header.size
         return batches
+
+    def _is_next(self, header: BatchHeader, offset: int) -> bool:
+        if header.is_compacted and offset >= self.compacted_below:
+            return False
+        return header.continues(offset) and header.base_offset < self.limit and header.leader_epoch == self.epoch
 
 
 class ReleaseTails(StorageRequest):
@@ -101,7 +112,7 @@ class ReleaseTails(StorageRequest):
         with os_errors.raising_limits(self.owner):
             for end in self.ends:
                 folder = file_names.path(self.owner, end, file_names.KEPT_TAIL)
-                if any(self._is_missing(header) for _, _, header in _iter_headers(files, self.owner, end)):
+                if any(self._is_missing(header) for *_, header in _iter_headers(files, self.owner, end)):
                     target = set_aside.new_folder(files, self.owner, "damaged")
                     files.make_folder(set_aside.FOLDER)
                     files.flush_folder("")
@@ -119,14 +130,23 @@ class ReleaseTails(StorageRequest):
         return not is_in_log and header.leader_epoch < self.below_epoch
 
 
-def _iter_headers(files: Files, log_folder: str, end: int) -> Iterator[tuple[str, int, BatchHeader]]:
-    """Yields the path, position and header of each batch that a tail answers for."""
+def _iter_headers(files: Files, log_folder: str, end: int) -> Iterator[tuple[str, int, int, BatchHeader]]:
+    """Yields the path, position, gap start and header of each batch that a tail answers for.
+
+    Only compaction, and no damage, has removed the offsets between the gap start and the batch.
+    """
     folder = file_names.path(log_folder, end, file_names.KEPT_TAIL)
     for base in file_names.offsets(files.list(folder), file_names.LOG):
         path = file_names.path(folder, base, file_names.LOG)
+        gap_start: int | None = base
         for found in scan_file(files, path, 0, ScanCursor(base), payloads=False):
-            if not isinstance(found, DamagedRange) and found[1].base_offset < end:
-                yield path, *found
+            if isinstance(found, DamagedRange):
+                gap_start = None
+                continue
+            position, header = found
+            if header.base_offset < end:
+                yield path, position, header.base_offset if gap_start is None else gap_start, header
+            gap_start = header.next_offset
 
 
 class KeptTails:
@@ -140,3 +160,24 @@ class KeptTails:
     def __init__(self) -> None:
         self.ends: list[int] = []
         self.batches: list[tuple[Buffer, BatchHeader]] = []
+        self._compaction: dict[int, tuple[int, int]] = {}
+        """`compacted_below` and `tombstones_removed_below` of the tails that were made since the start, by end."""
+
+    def add(self, end: int, state: CleanerState) -> None:
+        """Notes a new tail, and how far its log was compacted."""
+        known = {each: self._compaction[each] for each in self.ends if each in self._compaction}
+        if end in known or end not in self.ends:
+            compacted, removed = known.get(end, (0, 0))
+            known[end] = (max(compacted, state.compacted_below), max(removed, state.tombstones_removed_below))
+        self._compaction = known
+        self.ends = sorted({*self.ends, end})
+
+    def usable_compacted_below(self, offset: int) -> int:
+        """Returns how far the tails are compacted, or 0 if their compacted batches must not continue a log at `offset`.
+
+        If a tail may lack a later tombstone, the log could keep the value that this tombstone has deleted.
+        """
+        known = self._compaction.values()
+        if len(known) < len(self.ends) or any(removed > offset for _, removed in known):
+            return 0
+        return max((compacted for compacted, _ in known), default=0)

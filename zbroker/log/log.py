@@ -734,7 +734,7 @@ class Log:
         if error is None and isinstance(request, SaveCleanerState):
             self.cleaner.state = request.state
         elif error is None and isinstance(request, KeepTail):
-            self.kept_tails.ends = sorted({*self.kept_tails.ends, request.end})
+            self.kept_tails.add(request.end, self.cleaner.state)
         elif error is None and isinstance(request, ReadTails):
             self.kept_tails.batches = completion.result
         elif error is None and not isinstance(request, SetAside):
@@ -780,7 +780,7 @@ class Log:
         """Reads kept batches that continue the log in its last epoch. Ends in `LogTruncated`, as `set_aside` does."""
         request = ReadTails(
             owner=self.folder, lane="write", token=token, ends=self.kept_tails.ends, offset=self.end_offset,
-            limit=limit, epoch=self.last_epoch,
+            limit=limit, epoch=self.last_epoch, compacted_below=self.kept_tails.usable_compacted_below(self.end_offset),
         )  # fmt: skip
         self._truncate_once_still(lambda: request, discards=False)
 

@@ -220,8 +220,13 @@ class Follower:
         end = log.end_offset
         self._stalls += 1
         self._accepted_at = -1
-        if end < message.compacted_below:  # a kept batch could bring back a deleted key
+        if end < message.tombstones_removed_below:  # a kept batch could bring back a deleted key
             self._agree(message)
+            return
+        compacted_below = log.kept_tails.usable_compacted_below(end)
+        if compacted_below > max(end, log.cleaner.state.compacted_below):
+            self._wait_for_log(message)
+            log.record_compacted_below(self, compacted_below)  # the next stall reads the batches
             return
         # A probe that names no later epoch vouches only for the next batch.
         limit = 1 << 62 if log.last_epoch == self.epoch else end + 1

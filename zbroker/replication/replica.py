@@ -181,6 +181,8 @@ class Replica:
         if before is not None and leader_and_isr.epoch < before.epoch:
             return
         self.leader_and_isr = leader_and_isr
+        if before is not None and set(before.isr) != set(leader_and_isr.isr):
+            self._resigned_for = []  # the next election may choose a replica that has not led yet, or is repaired
         same = before is not None and leader_and_isr.epoch == before.epoch
         if same and before is not None and leader_and_isr.leader == before.leader:
             if self.leader is not None:
@@ -255,7 +257,7 @@ class Replica:
     def should_resign(self) -> bool:
         """Whether records are damaged here that another in-sync replica has: that one is to lead, and to mend this.
 
-        Only once for the same damage. A replica that is elected again leads all the same, as others may be damaged too.
+        Only once for the same damage and ISR. A replica that is elected again leads, as others may be damaged too.
         """
         leader_and_isr, log = self.leader_and_isr, self.log
         return (

@@ -206,7 +206,11 @@ class HealthMonitor:
                 if topic is not None:
                     # A log that has lost only segments still knows their epochs.
                     is_folder_lost = ranges[0][1] <= log.first_offset and log.epoch_at(log.first_offset - 1) < 0
-                    yield DamagedPartition(topic.name, partition.number, ranges[0][0], ranges[-1][1], is_folder_lost)
+                    replicas = topic.partitions[partition.number].replicas
+                    others = tuple(node for node in replicas if node != self.facts.node)
+                    yield DamagedPartition(
+                        topic.name, partition.number, ranges[0][0], ranges[-1][1], is_folder_lost, other_replicas=others
+                    )
 
     def _lost_partitions(self) -> Iterator[DamagedPartition]:
         run_time = self._quorum.cluster_clock.run_time

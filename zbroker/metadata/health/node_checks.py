@@ -39,6 +39,7 @@ class DamagedPartition(NamedTuple):
     behind: int
     is_folder_lost: bool = False
     is_reused: bool = False
+    other_replicas: tuple[str, ...] = ()
 
 
 class OtherClusterNode(NamedTuple):
@@ -284,13 +285,20 @@ def records_damaged(facts: NodeFacts) -> Iterator[Problem]:
         reuse = ""
         if each.is_folder_lost:
             reuse = f"The partition's folder was lost. {_describe_reuse(each)} "
-        yield Problem(
-            f"{each.topic}/{each.number}",
-            f"{_describe_damage(facts.node, each)} Otherwise these records are lost, unless a backup has them (see "
-            f"docs/recovery.md). {reuse}The finding ends when they are deleted, by retention or together with all "
-            "earlier records",
-            f"zbroker topic delete-records {each.topic} --partition {each.number} --before {each.behind}",
+        copies = ""
+        if each.other_replicas:
+            copies = (
+                f"Before you delete anything, look for intact copies on {', '.join(each.other_replicas)} with "
+                "`zbroker log show`, also in the folder set-aside: a repair may be under way, or impossible. "
+            )
+        detail = (
+            f"{_describe_damage(facts.node, each)} {copies}Otherwise these records are lost, unless a backup has them "
+            f"(see docs/recovery.md). {reuse}The finding ends when they are deleted, by retention or together with all "
+            "earlier records"
         )
+        subject = f"{each.topic}/{each.number}"
+        deletion = f"zbroker topic delete-records {each.topic} --partition {each.number} --before {each.behind}"
+        yield Problem(subject, f"{detail} (`{deletion}`)") if copies else Problem(subject, detail, deletion)
 
 
 def state_damaged(facts: NodeFacts) -> Iterator[Problem]:
