@@ -102,3 +102,14 @@ def test_a_kafka_member_cannot_commit_before_its_first_heartbeat_after_a_crash_o
         harness.coordinator.commit(
             0, CommitOffsets(group="g", member_id="m", member_epoch=epoch, offsets=offsets), 0, 0
         )
+
+
+@pytest.mark.parametrize(("member", "kafka_member"), [("0f" * 16, None), ("q3Zr+8m_QeW1/xk-Lp0aBg", KafkaMember())])
+def test_a_change_of_coordinator_after_a_crash_spares_no_kafka_member(member, kafka_member):
+    harness = CoordinatorHarness(t=2)
+    epoch = harness.beat(member, 0, "t", kafka_member=kafka_member).member_epoch
+    crash_all(harness)
+    harness.tick(100)
+    before = harness.coordinator
+    harness.coordinator = GroupCoordinator(before.state, before.targets.catalog, harness.now)
+    assert isinstance(harness.beat(member, epoch, kafka_member=kafka_member), MemberFenced) == bool(kafka_member)

@@ -488,7 +488,7 @@ class GroupCoordinator:
                 self.result.answer(requester, refusal)
             return
         if self._doubted is not None:
-            self._doubted.end_classic_generations(run_time)
+            self._doubted.remove_recognized(run_time)
         for session in self.sessions.expired():
             self._expel(session, "silent", run_time)
         for session in self.sessions.overdue_releases():

@@ -6,6 +6,7 @@ A member that is removed drops its positions, and cannot commit them. zbroker's 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 
 from zbroker.groups import classic
@@ -16,10 +17,16 @@ from zbroker.groups.state import GroupsState
 from zbroker.protocol.messages import CommitOffsets, GroupHeartbeat
 
 REASON = "all nodes have crashed, so Kafka's consumers return to their committed offsets"
+KAFKA_MEMBER_ID = re.compile(r"[A-Za-z0-9+/_-]{22}(==)?")
+"""A UUID in base64, as Kafka's clients make their ids. zbroker's consumers use 32 hexadecimal digits."""
 
 
 class DoubtedMembers:
-    """The members from before the crash. The records do not say which are Kafka's, so their next requests decide."""
+    """The members from before the crash.
+
+    A later coordinator does not know of the crash, so members that the records show to be Kafka's are removed at once.
+    For the other members, their next requests decide.
+    """
 
     def __init__(
         self,
@@ -35,9 +42,14 @@ class DoubtedMembers:
         groups = state.groups.values()
         self._members = {(group.name, member) for group in groups for member in group.members}
         self._classic = [group.name for group in groups if group.classic_generation or classic.gateway_of(group)]
+        self._with_kafka_ids = sorted(key for key in self._members if KAFKA_MEMBER_ID.fullmatch(key[1]))
 
-    def end_classic_generations(self, run_time: int) -> None:
-        """Removes the members of the classic protocol, as soon as records can be written."""
+    def remove_recognized(self, run_time: int) -> None:
+        """Removes the members with Kafka's ids or the classic protocol, as soon as records can be written."""
+        while self._with_kafka_ids and self._result.refusal is None:
+            key = self._with_kafka_ids.pop()
+            self._members.discard(key)
+            self._remove(*key, run_time)
         while self._classic and self._result.refusal is None:
             group = self._state.groups.get(self._classic.pop())
             if group is None:
@@ -49,7 +61,7 @@ class DoubtedMembers:
 
     def before_request(self, request: GroupHeartbeat | CommitOffsets, run_time: int) -> None:
         """Removes a request's member if its positions cannot be checked. Raises the result's `refusal`."""
-        self.end_classic_generations(run_time)
+        self.remove_recognized(run_time)
         if (request.group, request.member_id) not in self._members:
             return
         if _is_kafkas(request):
