@@ -372,3 +372,9 @@ def test_a_forgotten_member_cannot_commit_its_positions_without_its_id(raw, conn
     assert raw.ask("Heartbeat", group_id=topic, member_id="m", generation_id=3).error_code == Code.UNKNOWN_MEMBER_ID
     assert raw.commit(topic, 5, group_id=topic) == Code.UNKNOWN_MEMBER_ID
     assert connect().commit(topic, 0, group_id=topic) == Code.NONE
+
+
+def test_the_log_names_a_forgotten_member_without_a_committed_offset(node, raw, topic):
+    assert raw.ask("Heartbeat", group_id=topic, member_id="m", generation_id=3).error_code == Code.UNKNOWN_MEMBER_ID
+    raw.ask("OffsetFetch", 7, group_id=topic, topics=[{"name": topic, "partition_indexes": [0]}])
+    wait_for(lambda: "skips the records that arrived meanwhile" in node.said(), PATIENCE, "the warning")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from unittest.mock import Mock
 
 import aiokafka
 import confluent_kafka
@@ -16,6 +17,7 @@ from support.patience import PATIENCE
 from zbroker import errors
 from zbroker.client.network.node_features import too_old
 from zbroker.kafka import records
+from zbroker.kafka.apis.transactions import end_txn
 from zbroker.kafka.errors import Code, transaction_failure
 from zbroker.kafka.sequences import Sequences
 from zbroker.testing.nodes import wait_for
@@ -282,3 +284,22 @@ def test_sequences_are_kept_for_a_producer_and_not_for_each_of_its_transactions(
     sequences.settle((0, "t", 0, 1, 1), 0, 1, Code.NONE)
     assert not sequences.begin((0, "t", 0, 1, 2), 1, is_only_gateway=True)
     assert len(sequences._writers) == 1
+
+
+@pytest.mark.parametrize(
+    ("version", "software", "client_id", "code"),
+    [
+        (5, "apache-kafka-java", "producer-1", Code.TRANSACTION_ABORTABLE),
+        (5, "apache-kafka-java", "app-StreamThread-1-producer", Code.PRODUCER_FENCED),
+        (3, "apache-kafka-java", "producer-1", Code.UNKNOWN_PRODUCER_ID),
+        (1, "librdkafka", "rdkafka", Code.UNKNOWN_PRODUCER_ID),
+        (3, "kafka-python", "mine", Code.INVALID_TXN_STATE),
+        (0, "", "aiokafka", Code.INVALID_TXN_STATE),
+    ],
+)
+def test_a_commit_of_lost_records_gets_the_code_that_its_client_survives(version, software, client_id, code):
+    session = Mock(version=version, software=software, client_id=client_id)
+    session.client.ask.side_effect = errors.TransactionAborted("lost", reason="records_lost")
+    request = Mock(transactional_id="x", committed=True, producer_id=1, producer_epoch=0)
+    assert asyncio.run(end_txn(session, request))["error_code"] == code
+    assert session.client.ask.call_args.args[0].cannot_retry == (code == Code.INVALID_TXN_STATE)

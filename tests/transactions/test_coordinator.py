@@ -339,3 +339,10 @@ def test_a_commit_that_may_be_about_a_lost_transaction_is_reported(bench):
     bench.c.doubt_transactions()
     assert bench.end(bench.first, True, keep_epoch=True) == bench.first
     assert bench.events == [("transaction_unchecked", {"transactional_id": "x"})]
+
+
+def test_a_producer_that_cannot_retry_commits_after_a_crash_with_a_warning(bench):
+    bench.c.add("x", bench.first, [A])
+    bench.c.doubt_transactions()
+    assert bench.end(bench.first, True, keep_epoch=True, cannot_retry=True) == bench.first
+    assert bench.events == [("transaction_unchecked", {"transactional_id": "x"})]

@@ -77,6 +77,7 @@ class Code(IntEnum):
     UNSUPPORTED_ASSIGNOR = 112
     STALE_MEMBER_EPOCH = 113
     MISMATCHED_ENDPOINT_TYPE = 114
+    TRANSACTION_ABORTABLE = 120
     INVALID_RECORD_STATE = 121
     SHARE_SESSION_NOT_FOUND = 122
     INVALID_SHARE_SESSION_EPOCH = 123
@@ -179,8 +180,6 @@ def transaction_failure(
     is_forbidden = (error.details.get("right"), error.details.get("name")) == ("group", transactional_id)
     if is_forbidden or isinstance(error, UnknownOperation | UnsupportedVersion):  # librdkafka repeats on other codes
         fields["error_code"] = Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-    if error.details.get("reason") == "records_lost":  # librdkafka can abort and go on, which fencing would not allow
-        fields["error_code"] = Code.INVALID_PRODUCER_ID_MAPPING
     if error.outcome_unknown or fields["error_code"] == Code.UNKNOWN_SERVER_ERROR:
         fields["error_code"] = temporary
     return fields

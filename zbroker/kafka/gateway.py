@@ -151,9 +151,11 @@ class Session:
     Attributes:
         login: the user's client; None until it has logged in.
         version: that of the request that is being handled.
+        software: the name of its library; empty if it has not said.
         is_librdkafka: the client has named that library, or a binding of it, as its software.
         has_joined: it has sent JoinGroup.
         lost_group: the classic group that no longer knows its member from an earlier connection; empty after a join.
+        rejoining_group: the group in which its member had to drop its positions; empty once it has fetched offsets.
         has_mechanism: SaslHandshake has succeeded.
         closing: why the connection is closed after this response; empty if it is not.
         repeats: one for each of its batches with acks=0 that a node has refused; done once that is settled.
@@ -168,10 +170,12 @@ class Session:
         self.login = None if gateway.settings.key else gateway.client
         self.client_id = ""
         self.version = 0
+        self.software = ""
         self.is_librdkafka = False
         self.has_mechanism = self.is_expected = False
         self.has_joined = False
         self.lost_group = ""
+        self.rejoining_group = ""
         self.closing = ""
         self.repeats: set[asyncio.Future[None]] = set()
         self.share: ShareSession | None = None
@@ -187,6 +191,8 @@ class Session:
         """Remembers that a member from an earlier connection is out, so that its positions may be from a lost time."""
         if code in (Code.UNKNOWN_MEMBER_ID, Code.ILLEGAL_GENERATION) and not self.has_joined:
             self.lost_group = group
+        if self.lost_group == group or (code == Code.REBALANCE_IN_PROGRESS and not self.has_joined):
+            self.rejoining_group = group
 
     def abandon_share(self) -> None:
         """Ends a share session that was not closed. The jobs in hand have failed: one may have killed the consumer."""

@@ -784,6 +784,9 @@ class EndTransaction(Message, tag_field="op", tag="end_transaction"):
     min_targets: Annotated[
         Uint, Meta(description="a commit is refused if the transaction has fewer partitions and groups")
     ] = 0
+    cannot_retry: Annotated[
+        bool, Meta(description="a refused commit would end the producer, so only a proven loss refuses it")
+    ] = False
 
 
 class EndTransactionReply(Message, tag_field="op", tag="end_transaction"):

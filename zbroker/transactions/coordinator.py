@@ -389,7 +389,8 @@ def _describe_loss(old: Transaction, request: EndTransaction, *, lacks_topic: bo
         return f"a topic was deleted while the transaction of {name!r} had records in it; repeat the transaction"
     if len(old.targets()) < request.min_targets:
         return f"the cluster has lost a part of the transaction of {name!r}, as after a start from an old disk image"
-    if _is_unchecked(old, request) and old.timeout <= REPEATABLE_TIMEOUT_MS:
+    can_retry = old.timeout <= REPEATABLE_TIMEOUT_MS and not request.cannot_retry
+    if _is_unchecked(old, request) and can_retry:
         return (
             f"all nodes have crashed or were put back to disk images, and the producer {name!r} cannot check that its "
             "transaction is still whole; abort the transaction, and repeat it"

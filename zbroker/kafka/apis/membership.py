@@ -258,6 +258,8 @@ async def consumer_group_heartbeat(session: Session, request: Message) -> Fields
         if isinstance(error, KafkaError) or not error.retriable:
             session.gateway.subscriptions.forget(key)
         response = group_failure(error)
+        if response["error_code"] in (Code.UNKNOWN_MEMBER_ID, Code.FENCED_MEMBER_EPOCH):
+            session.rejoining_group = request.group_id
         return response | {"error_code": HEARTBEAT_CODES.get(response["error_code"], response["error_code"])}
     session.gateway.subscriptions.on_reply(key, beat.owned, reply.assignment)
     topics = [{"topic_id": topic.topic_id, "partitions": topic.partitions} for topic in reply.assignment or ()]

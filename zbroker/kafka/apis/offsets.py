@@ -212,6 +212,20 @@ def _tell_expiry(wanted: Message, reply: FetchOffsetsReply) -> dict[tuple[str, i
     return {(topic.topic, number): GroupOffset(metadata=EXPIRED) for topic in expired for number in topic.partitions}
 
 
+def _warn_of_reset(session: Session, by_topic: dict[str, list[Fields]]) -> None:
+    """Logs that a member which had to join again has no committed offset to continue from."""
+    group = session.rejoining_group
+    session.rejoining_group = ""
+    for topic, partitions in by_topic.items():
+        if any(each["committed_offset"] < 0 for each in partitions):
+            session.warn(
+                "position_reset",
+                f"a member of group {group!r} had to join again, and a partition of {topic[:255]!r} has no committed "
+                "offset. With auto.offset.reset=latest, the member skips the records that arrived meanwhile; "
+                "`zbroker group reset` rewinds the group",
+            )
+
+
 async def _committed(session: Session, wanted: Message, require_stable: bool) -> Fields:
     offsets, unstable, code = {}, {}, Code.NONE
     try:
@@ -237,4 +251,6 @@ async def _committed(session: Session, wanted: Message, require_stable: bool) ->
             }
         )
     topics = [{"name": name, "partitions": partitions} for name, partitions in by_topic.items()]
+    if session.rejoining_group == wanted.group_id and code == Code.NONE and not unstable:
+        _warn_of_reset(session, by_topic)
     return {"group_id": wanted.group_id, "error_code": code, "topics": topics}

@@ -60,6 +60,7 @@ def load_schemas() -> None:
 
 async def _api_versions(session: Session, request: Message) -> Fields:
     software = f"{request.client_software_name} {request.client_software_version}"
+    session.software = request.client_software_name[:255]
     session.is_librdkafka = "rdkafka" in software or "confluent-kafka" in software
     return offered()
 

@@ -31,9 +31,23 @@ def _refuse(session: Session, name: str, error: Refusal, fenced_since: int = 2) 
     fields = transaction_failure(error, name)
     if fields["error_code"] != Code.COORDINATOR_NOT_AVAILABLE:
         session.warn("transaction", f"the producer {name[:255]!r} is refused: {error}")
+    is_lost = isinstance(error, ZBrokerError) and error.details.get("reason") == "records_lost"
+    if fields["error_code"] == Code.INVALID_PRODUCER_EPOCH and is_lost:
+        fields["error_code"] = _code_for_retry(session) or Code.INVALID_TXN_STATE
     if fields["error_code"] == Code.INVALID_PRODUCER_EPOCH and session.version >= fenced_since:
         fields["error_code"] = Code.PRODUCER_FENCED
     return fields
+
+
+def _code_for_retry(session: Session) -> Code | None:
+    """Returns the EndTxn error after which this client repeats its transaction; None if every error is fatal."""
+    if "-StreamThread-" in session.client_id:  # Kafka Streams recovers from fencing, but stops at an abortable error
+        return Code.INVALID_PRODUCER_EPOCH
+    if session.version >= 5:
+        return Code.TRANSACTION_ABORTABLE
+    if session.version == 0 or session.software == "kafka-python":  # aiokafka sends version 0
+        return None
+    return Code.UNKNOWN_PRODUCER_ID
 
 
 async def init_producer_id(session: Session, request: Message) -> Fields:
@@ -115,7 +129,8 @@ async def end_txn(session: Session, request: Message) -> Fields:
     try:
         message = messages.EndTransaction(
             transactional_id=transactional_id(request.transactional_id), commit=request.committed,
-            keep_epoch=session.version < 5, **producer_of(request.producer_id, request.producer_epoch),
+            keep_epoch=session.version < 5, cannot_retry=_code_for_retry(session) is None,
+            **producer_of(request.producer_id, request.producer_epoch),
         )  # fmt: skip
         reply = await session.client.ask(message)
     except REFUSALS as error:
