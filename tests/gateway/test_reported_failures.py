@@ -5,15 +5,15 @@ from __future__ import annotations
 from time import monotonic
 
 import pytest
-import zmq
 from gateway.kafka_clients import NOW, batch, batches_in, member, stored, values_in
 from support.patience import PATIENCE
+from support.rawclient import RawClient
+from support.unreadable import skip_record_check
 
 from zbroker import Producer
 from zbroker.kafka.errors import Code
-from zbroker.protocol import frames, messages
+from zbroker.protocol import messages
 from zbroker.protocol.batch import encode_batch, set_producer
-from zbroker.security.keys import find_key
 from zbroker.testing.nodes import wait_for
 
 
@@ -259,15 +259,12 @@ def use_up_sequences(node, topic, producer_id):
     """Writes all but the last 1024 of Kafka's sequences, as compressed batches of removed records."""
     span = 2**21 - 1
     data = encode_batch([None] * span, base_timestamp=NOW, max_timestamp=NOW, codec=2)
-    with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
-        dealer.linger, dealer.rcvtimeo = 0, PATIENCE * 1000
-        if key := find_key(node.key):
-            key.connect(dealer, key.cluster[0])
-        dealer.connect(f"tcp://{node.servers}")
+    with RawClient(node.servers, node.key or None) as client:
+        skip_record_check(client)  # or the leader would decode two billion records
         for number in range(1024):
             set_producer(data, producer_id, 0, number * span)
-            dealer.send_multipart([frames.encode(messages.Produce(topic=topic)), data])
-            assert isinstance(frames.decode_reply(dealer.recv()), messages.ProduceReply)
+            reply = client.ask(messages.Produce(topic=topic), data, timeout=PATIENCE)
+            assert isinstance(reply, messages.ProduceReply)
 
 
 @pytest.mark.slow
