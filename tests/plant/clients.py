@@ -8,7 +8,7 @@ from typing import ClassVar
 
 from gateway.kafka_clients import rdkafka
 from plant.outcomes import GOES_ON, Event, Outcome, Promise, Round
-from plant.part import LOSES_UNSAVED, PROGRAMS, ZBROKER, Part, Reader, Relay, Writer, number_in
+from plant.part import LOSES_UNSAVED, PROGRAMS, REPORTS_LOST_WRITES, ZBROKER, Part, Reader, Relay, Writer, number_in
 
 CLIENTS = PROGRAMS / "clients.py"
 
@@ -212,6 +212,7 @@ class TransactionalLoop(Relay):
     name = "loop"
     title = "transactional loop"
     promise = Promise.EXACTLY_ONCE
+    outcomes: ClassVar = {Event.RESTORE: REPORTS_LOST_WRITES}
 
     def command(self):
         return [CLIENTS, "transform", self.name]
@@ -223,6 +224,7 @@ class StreamApp(Relay):
     promise = Promise.EXACTLY_ONCE
     group_expires = False
     outcomes: ClassVar = {
+        Event.RESTORE: REPORTS_LOST_WRITES,
         Event.NEW_TOPIC: Outcome(
             "The app stops because the old topic may have had unprocessed records. After `zbroker app skip`, the app "
             "continues and keeps its state.",

@@ -52,6 +52,10 @@ class Lineage:
         """Whether the topic has ancestors."""
         return len(self.shared_ends) > 1
 
+    def has_lost(self, topic_id: str, offset: int) -> bool:
+        """Returns whether the topic was restored without an offset that an earlier topic of its name had."""
+        return self.is_restored and offset >= self.shared_ends.get(topic_id, 0)
+
     def first_written_in(self, offset: int) -> str:
         """Returns the id of the topic in which a record was first written. No restore changes it."""
         for topic_id, end in self._known_ends:

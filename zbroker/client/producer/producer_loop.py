@@ -22,7 +22,7 @@ from zbroker.client.producer.late_attempts import LateAttempts
 from zbroker.client.producer.partitioner import crc32
 from zbroker.client.producer.producer_identity import ProducerIdentity
 from zbroker.client.producer.sender import Sender, SenderContext, SenderSettings
-from zbroker.client.producer.transaction_manager import TransactionManager, abort_reason
+from zbroker.client.producer.transaction_manager import TransactionManager, TransactionState, abort_reason
 from zbroker.client.records import TopicPartition
 from zbroker.errors import ClientClosed, KeyRefused, TransactionAborted, UnknownPartition, ZBrokerError, clone_error
 from zbroker.protocol.messages import ProduceReply
@@ -63,7 +63,7 @@ class ProducerLoop(LoopHandler):
         accumulator.on_unreported = self._failure_reporter.add
         self._winding_down = False
         if self.transactions is not None:
-            self.transactions.on_end = self.queues.clear  # a new epoch has new sequences
+            self.transactions.on_end = self._end_senders
         self.direct_sender: DirectSender | None = None
         if settings.idempotent and not accumulator.linger and self.transactions is None:
             self.direct_sender = DirectSender(self._context, self.queues, self._active)
@@ -104,6 +104,15 @@ class ProducerLoop(LoopHandler):
             manager.notify()
         is_flushed = is_complete and len(self._context.finished) == len(accumulator.incomplete)
         return manager.step(now, is_flushed=is_flushed, partitions=len(self.queues))
+
+    def _end_senders(self, transaction: TransactionState) -> None:
+        """Forgets a transaction's senders, because a new epoch has new sequences."""
+        for queue in self.queues.values():
+            if transaction.outcome == "committed":
+                self._remember(queue)
+            elif queue.tp in self._forgotten and self._forgotten[queue.tp][0] != queue.topic_id:
+                del self._forgotten[queue.tp]  # the sender has compared it with the new topic
+        self.queues.clear()
 
     def _is_calm(self) -> bool:
         """Whether nothing waits for metadata or for a partition, and the newest metadata are taken into account."""
@@ -239,9 +248,14 @@ class ProducerLoop(LoopHandler):
             if topic in unknown:
                 queue = self.queues.pop((topic, partition))
                 self._first_epoch = max(self._first_epoch, queue.epoch + 1)
-                if queue.last_acknowledged is not None:
-                    self._forgotten[queue.tp] = (queue.topic_id, queue.last_acknowledged)
-        while len(self._forgotten) > FORGOTTEN_MAX:
+                self._remember(queue)
+
+    def _remember(self, queue: Sender) -> None:
+        """Keeps the last acknowledgement of a sender that ends, for the partition's next sender."""
+        self._forgotten.pop(queue.tp, None)
+        if queue.last_acknowledged is not None:
+            self._forgotten[queue.tp] = (queue.topic_id, queue.last_acknowledged)
+        if len(self._forgotten) > FORGOTTEN_MAX:
             del self._forgotten[next(iter(self._forgotten))]
 
     def _assign_partitions(self, unknown: dict[str, ZBrokerError], now: float) -> float | None:
@@ -275,7 +289,7 @@ class ProducerLoop(LoopHandler):
             queue = self.queues[tp] = Sender(tp, view.topic_id, self._context)
             queue.epoch = self._first_epoch
             if tp in self._forgotten:
-                queue.topic_id, queue.last_acknowledged = self._forgotten.pop(tp)
+                queue.topic_id, queue.last_acknowledged = self._forgotten[tp]
         queue.add(batch)
         self._active[queue] = None
 

@@ -512,7 +512,7 @@ class Sender:
         for topic in metadata.topics:
             if topic.topic_id == new_topic_id:
                 lineage = Lineage(topic, self.tp.partition)
-                if lineage.is_restored and last.base_offset >= lineage.shared_ends.get(self.topic_id, 0):
+                if lineage.has_lost(self.topic_id, last.base_offset):
                     self._warn_of_loss(last, "The topic was restored from an older backup")
 
     def _warn_of_loss(self, lost: messages.ProduceReply, cause: str) -> None:

@@ -105,7 +105,7 @@ class TransactionManager:
         self.fenced: ProducerFenced | None = None
         self.listeners: set[Callable[[], None]] = set()
         """Called when a transaction may have opened or ended."""
-        self.on_end: Callable[[], None] = lambda: None
+        self.on_end: Callable[[TransactionState], None] = lambda _: None
         self.last_batches = LastBatches(network, metadata, random, attempt_timeout)
         self._timeout = max(1, round(transaction_timeout * 1000))
         self._attempt_timeout = attempt_timeout
@@ -261,7 +261,7 @@ class TransactionManager:
             self._pop()
 
     def _pop(self) -> None:
-        self.on_end()
+        self.on_end(self.line[0])
         self.last_batches.clear()
         self.line.popleft().done = True
         self.notify()

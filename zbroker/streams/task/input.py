@@ -47,6 +47,7 @@ class Input:
     Attributes:
         name: its key in `Progress.positions` and `Progress.clocks`.
         position: where the last transaction has ended.
+        last_processed: the offset of the last record that this owner has processed, or -1.
         fetched: the offset behind the buffered records. `end`: the high watermark; -1 until it is known.
         limit: records from this offset on may not be taken yet.
         required: a table is read up to this offset before any stream.
@@ -69,6 +70,7 @@ class Input:
         self.partition = partition
         self.position = position
         self.fetched, self._fetched_epoch = position.offset, position.epoch
+        self.last_processed = -1
         self.end = -1
         self.limit: float = inf
         self.required = 0
@@ -223,6 +225,8 @@ class Input:
         """Ends the transaction: moves the position behind the records that were taken."""
         position = self.position
         position.offset = self.offset
+        if self._taken:
+            self.last_processed = self._rows.values[self._taken - 1]
         while self._epochs and self._epochs[0][0] < position.offset:
             position.epoch = self._epochs.popleft()[1]
         if position.offset == self.fetched:

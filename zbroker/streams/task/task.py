@@ -35,6 +35,7 @@ from zbroker.streams.task.outbox import Outbox, Outputs
 from zbroker.streams.task.partition import RemotePartition, describe, max_batch
 from zbroker.streams.task.pending_store import PendingStore
 from zbroker.streams.task.placement import SEARCH_INTERVAL, Placement, way_to_route
+from zbroker.streams.task.processed_inputs import ProcessedInputs
 from zbroker.streams.task.processor import Processor
 from zbroker.streams.task.progress import (
     FORMAT,
@@ -111,6 +112,7 @@ class Task:
         starts: Offsets,
         app: Sequence[Pipeline],
         halt: Halt,
+        processed: ProcessedInputs,
     ) -> None:
         """`starts` says by topic id where a new task begins; other partitions begin at their first record."""
         self.stage, self.number = stage, number
@@ -135,6 +137,7 @@ class Task:
         self._side_error: ZBrokerError | None = None
         """What has gone wrong beside the work."""
         self._halt = halt
+        self._processed = processed
         self._table_writers = [TableWriter(self.scheduler, writer) for writer in table_writers(app, stage)]
         self._awaited_writer = "", inf
         self._fills_table = any(stage.pipeline in table_writers(app, other) for one in app for other in one.stages)
@@ -165,6 +168,7 @@ class Task:
     def close(self) -> None:
         """Ends the task at once, as a crash would."""
         self.scheduler.close()
+        self._processed.add(self.inputs)
         if self._local is not None:
             self._local.close()
             self._local = None
@@ -212,6 +216,8 @@ class Task:
         topics = await self._find_topics(
             [stage.commit_log, *senders, *(planned.topic for planned in stage.inputs), *stage.outputs]
         )
+        for warning in self._processed.take_losses(topics):
+            self._host.warn(warning)
         self._local = self._host.open_store(f"{stage.name}-{self.number}")
         self._log = CommitLog(
             self.scheduler, RemotePartition(self.scheduler, topics[stage.commit_log], self.number), self._local

@@ -11,6 +11,7 @@ from zbroker.errors import AppFailed
 from zbroker.streams.operators.base import Halt
 from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.partition import RemotePartition, partitions_of
+from zbroker.streams.task.processed_inputs import ProcessedInputs
 from zbroker.streams.task.progress import Goal, Offsets, TaskSettings
 from zbroker.streams.task.scheduler import Host, Scheduler
 from zbroker.streams.task.task import WARN_INTERVAL, Task, goal_of
@@ -45,6 +46,7 @@ class TaskManager:
         self._assigned: Collection[TaskId] = ()
         self._open_at: dict[TaskId, float] = {}
         self._ends: dict[str, Offsets] = {}
+        self._processed = ProcessedInputs()
         self._scheduler = Scheduler(host)
         self._scheduler.spawn(self._report_outages())
         for reader in pipelines:
@@ -94,7 +96,7 @@ class TaskManager:
             stage = self._stages[task_id[0]]
             starts = self._starts.get(stage.pipeline.name, {})
             self.tasks[task_id] = Task(
-                stage, task_id[1], self._host, self._settings, starts, self._pipelines, self.halt
+                stage, task_id[1], self._host, self._settings, starts, self._pipelines, self.halt, self._processed
             )
         if self._scheduler.wake_at <= now:
             self._scheduler.step()

@@ -1,0 +1,42 @@
+"""Remembers how far a worker's closed tasks had got, because a restore takes their commit logs back too."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from zbroker.client.lineage import Lineage
+from zbroker.protocol import messages
+from zbroker.streams.task.input import Input
+from zbroker.streams.topology import is_app_topic
+
+
+class ProcessedInputs:
+    """The offset of the last processed record in each input partition.
+
+    Outputs and internal topics prove no loss: a restore omits their newest records, and the app computes them again.
+    """
+
+    def __init__(self) -> None:
+        self._offsets: dict[tuple[str, str, int], int] = {}
+
+    def add(self, inputs: Iterable[Input]) -> None:
+        """Remembers how far a task has got. Its positions do not tell, since they also pass aborted records."""
+        for source in inputs:
+            position = source.position
+            if source.last_processed >= 0 and not is_app_topic(position.topic):
+                key = (position.topic, position.topic_id, position.partition)
+                self._offsets[key] = max(source.last_processed, self._offsets.get(key, 0))
+
+    def take_losses(self, topics: Mapping[str, messages.Topic]) -> list[str]:
+        """Returns a warning for each partition that was restored without processed records, only once."""
+        warnings = []
+        for name, topic_id, partition in list(self._offsets):
+            if name not in topics or topics[name].topic_id == topic_id:
+                continue
+            offset = self._offsets.pop((name, topic_id, partition))
+            if Lineage(topics[name], partition).has_lost(topic_id, offset):
+                warnings.append(
+                    f"{name}/{partition} has lost acknowledged records that the app had processed, up to offset "
+                    f"{offset}. The topic was restored from an older backup"
+                )
+        return warnings
