@@ -29,6 +29,7 @@ subscription ended; it is fetched later.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from math import inf
 from typing import Any, Literal, TypeVar
 
@@ -42,7 +43,7 @@ from zbroker.client.consumer.consumer_settings import (
 )
 from zbroker.client.consumer.fetch_merger import BatchSlice, FetchMerger
 from zbroker.client.consumer.last_batch import LastBatch
-from zbroker.client.consumer.late_records import LateRecordSearch
+from zbroker.client.consumer.period_end import PeriodEnd
 from zbroker.client.consumer.prefetch_buffer import CompletedFetch, PrefetchBuffer
 from zbroker.client.consumer.subscription import FetchPosition
 from zbroker.client.held_back import open_transaction
@@ -57,7 +58,6 @@ from zbroker.client.network.network_client import (
     SubjectSubscription,
 )
 from zbroker.client.network.node_features import has_feature
-from zbroker.client.periods import Period
 from zbroker.client.records import TopicPartition
 from zbroker.errors import (
     CorruptBatch,
@@ -71,6 +71,7 @@ from zbroker.errors import (
     ZBrokerError,
 )
 from zbroker.protocol import messages
+from zbroker.protocol.batch import Buffer
 from zbroker.protocol.chunks import complete_end
 from zbroker.protocol.frames import subject
 from zbroker.protocol.markers import is_blank
@@ -90,6 +91,7 @@ HELD_BACK_WARNING = 2.0
 STALL_WARNING = 5.0
 """The same for a consumer without an end, to which short transactions are normal."""
 
+FetchOutcome = messages.FetchReply | ZBrokerError
 Reply = TypeVar("Reply", messages.FetchReply, messages.ListOffsetsReply)
 
 
@@ -113,18 +115,6 @@ class FetchContext(msgspec.Struct):
     From then on the consumer keeps trying, whatever becomes of the nodes' addresses. Until then an address that leads
     nowhere is an error, because the person who has just set the consumer up can still correct it.
     """
-
-    def stamps_records(self, topic: str) -> bool:
-        """Returns whether a topic's leaders set its timestamps."""
-        view = self.metadata.topics.get(topic)
-        return view is not None and view.append_time
-
-    def late_record_search(self, tp: TopicPartition, stop: messages.ListOffsetsReply) -> LateRecordSearch:
-        """Returns the search behind the first record that is not before `until`."""
-        period = Period.between(self.settings.starts.get(tp, self.settings.start), ("time", self.settings.until))
-        has_later_record = stop.offset < stop.high_watermark
-        end = max(stop.high_watermark, stop.replicated_end) if has_later_record else stop.offset
-        return LateRecordSearch(tp, period, stop.offset, end, stamps_records=self.stamps_records(tp.topic))
 
 
 class PartitionFetcher:
@@ -162,9 +152,7 @@ class PartitionFetcher:
         self.last_batch = LastBatch(context.network)
         self.end_offset: int | None = None
         """Where to stop, with `until_end`."""
-        self._has_unstamped_end = False
-        """Whether the first record that is not before `until` is older than the topic's `timestamp=append`."""
-        self._late_records: LateRecordSearch | None = None
+        self._period_end = PeriodEnd(context.settings, context.metadata, tp, topic_id)
         self.awaited_end = -1
         """The replicated end when the end was first asked for, if an open transaction lay before it; else -1.
 
@@ -251,7 +239,7 @@ class PartitionFetcher:
         self.truncated_from = None
         self.start = "earliest"
         self.end_offset, self.awaited_end = None, -1
-        self._late_records = None
+        self._period_end = PeriodEnd(self._context.settings, self._context.metadata, self.tp, topic_id)
         self.state = "starting"
         self.emitted_position = -1
         topic, partition = self.tp
@@ -372,9 +360,7 @@ class PartitionFetcher:
             isolation=None if settings.isolation == "committed" else settings.isolation,
         )  # fmt: skip
         on_reply = self._on_start_offset
-        may_end_early = self._context.stamps_records(self.tp.topic) and not self._has_unstamped_end
-        reads_on = settings.whole_period and not may_end_early
-        if self.end_offset is None and settings.until is not None and not reads_on:
+        if self.end_offset is None and settings.until is not None and self._period_end.may_stop_early:
             request.at, request.timestamp = "time", settings.until
             on_reply = self._on_end_offset
         elif isinstance(start, int):
@@ -401,33 +387,18 @@ class PartitionFetcher:
         if reply.offset == reply.high_watermark < min(self.awaited_end, reply.replicated_end):
             self.merger.on_high_watermark(reply.leader_epoch, reply.high_watermark)
             self.retry_at = now + FETCH_MAX_WAIT  # the search has ended at an open transaction
-        elif self._context.settings.whole_period and reply.offset < reply.high_watermark:
-            self._check_period_ends_at(reply.offset, request.address, now)
+        elif (fetch := self._period_end.on_first_later(reply)) is not None:
+            self._fetch_aside(request.address, fetch, partial(self._on_first_later_batch, reply.offset), now)
         else:
-            self.end_offset = reply.offset
-            self._late_records = self._context.late_record_search(self.tp, reply)
-            self.awaited_end = min(self.awaited_end, reply.offset)
+            self._end_at(reply.offset)
 
-    def _check_period_ends_at(self, offset: int, address: Address, now: float) -> None:
-        """Takes an offset as the end if a leader has stamped its record. Otherwise the whole log is read."""
-        settings = self._context.settings
-        period = Period.between(None, ("time", settings.until))
+    def _on_first_later_batch(self, offset: int, _outcome: FetchOutcome, batches: Buffer) -> None:
+        if self._period_end.confirm_stop(batches):
+            self._end_at(offset)
 
-        def on_reply(request: InFlightRequest, outcome: ReplyOrError, body: Body, at: float) -> None:
-            if isinstance(outcome, OffsetOutOfRange | DataDamaged):
-                self.request = None
-            elif self._check_reply(request, outcome, messages.FetchReply, at) is None:
-                return
-            if period.ends_at_first(body or b""):
-                self.end_offset = offset
-                self.awaited_end = min(self.awaited_end, offset)
-            else:
-                self._has_unstamped_end = True
-
-        fetch = messages.Fetch(
-            topic=self.tp.topic, topic_id=self.topic_id, partition=self.tp.partition, offset=offset, max_bytes=1
-        )
-        self.request = self._context.network.send(address, fetch, on_reply, now=now, timeout=settings.request_timeout)
+    def _end_at(self, offset: int) -> None:
+        self.end_offset = offset
+        self.awaited_end = min(self.awaited_end, offset)
 
     def _note_end(self, reply: messages.ListOffsetsReply, now: float) -> None:
         if self.awaited_end < 0 and reply.replicated_end > reply.high_watermark:
@@ -519,7 +490,7 @@ class PartitionFetcher:
     def _send_fetch(self, address: Address, now: float) -> None:
         merger, settings = self.merger, self._context.settings
         if (search := self._due_search()) is not None:
-            self._search_late_records(search, address, now)
+            self._fetch_aside(address, search, self._on_searched, now)
             return
         if not merger.is_lagging and self.subscribed_to is None:
             self._subscribe(address)
@@ -537,35 +508,27 @@ class PartitionFetcher:
             address, request, self._on_fetch, now=now, timeout=settings.request_timeout + wait
         )
 
-    def _due_search(self) -> LateRecordSearch | None:
-        """Returns the unfinished search for late records, once reading has reached its stop."""
-        search = self._late_records
-        if search is None or search.is_done:
-            return None
-        return search if self.merger.high_watermark >= self.merger.position >= search.stop else None
+    def _due_search(self) -> messages.Fetch | None:
+        return self._period_end.due_search(self.merger.position, self.merger.high_watermark, FETCH_MAX_WAIT)
 
-    def _search_late_records(self, search: LateRecordSearch, address: Address, now: float) -> None:
+    def _on_searched(self, outcome: FetchOutcome, batches: Buffer) -> None:
+        self._period_end.on_searched(outcome, batches)
+        self._check_end()
+
+    def _fetch_aside(
+        self, address: Address, fetch: messages.Fetch, on_outcome: Callable[[FetchOutcome, Buffer], None], now: float
+    ) -> None:
+        """Fetches batches that are not for the application, which gets no error if they are deleted or damaged."""
+
         def on_reply(request: InFlightRequest, outcome: ReplyOrError, body: Body, at: float) -> None:
-            if isinstance(outcome, OffsetOutOfRange | DataDamaged):
+            if self.request is request and isinstance(outcome, OffsetOutOfRange | DataDamaged):
                 self.request = None
-                search.give_up(str(outcome))
+                on_outcome(outcome, b"")
             elif (reply := self._check_reply(request, outcome, messages.FetchReply, at)) is not None:
                 self._on_success()
-                search.on_fetch(body or b"", reply.next_offset, reply.high_watermark)
-            if search.is_done:
-                self._check_end()
+                on_outcome(reply, body or b"")
 
-        settings = self._context.settings
-        fetch = messages.Fetch(
-            topic=self.tp.topic,
-            topic_id=self.topic_id,
-            partition=self.tp.partition,
-            offset=search.offset,
-            max_bytes=settings.fetch_bytes,
-            max_wait=int(FETCH_MAX_WAIT * 1000),
-            isolation=search.isolation if settings.isolation == "committed" else settings.isolation,
-        )
-        timeout = settings.request_timeout + FETCH_MAX_WAIT
+        timeout = self._context.settings.request_timeout + fetch.max_wait / 1000
         self.request = self._context.network.send(address, fetch, on_reply, now=now, timeout=timeout)
 
     def _fetch_last_batch(self, address: Address, now: float) -> None:
@@ -738,7 +701,7 @@ class PartitionFetcher:
 
     def _check_end(self) -> None:
         if self.end_offset is not None and self.merger.position >= self.end_offset:
-            if self._late_records is not None and not self._late_records.is_done:
+            if self._period_end.is_searching:
                 self._unsubscribe()
                 return
             self.close()
