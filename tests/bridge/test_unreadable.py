@@ -121,6 +121,28 @@ def test_archives_and_queries_leave_them_out(run, servers, kind, name, tmp_path,
         assert (f"2 offsets of {kind}/0, the first at 1" if options else "offsets 1 to 2") in caplog.text
 
 
+@pytest.fixture
+def bad_tail(servers, admin, name):
+    """A topic that ends with two unreadable records."""
+    topic = admin.create_topic(f"{name}-tail", 1).name
+    fill(servers, topic, GOOD[:1])
+    store_undecodable(servers, topic, count=2)
+    return topic
+
+
+def test_consume_counts_an_unreadable_tail_once(command, bad_tail, name):
+    line = f"consume {bad_tail} --until-end --skip-unreadable"
+    assert [command(f"{line} --from earliest --group {name}").exit_code for _ in range(2)] == [1, 0]
+    assert "lacks 1 range of" in command(f"{line} --last 1").stderr
+
+
+def test_an_archive_counts_an_unreadable_tail_once(run, servers, bad_tail, name, tmp_path):
+    line = [f"topic:{bad_tail}", f"parquet:{tmp_path}/archive", "--group", name, "--until-end"]
+    assert [run(*line)[0] for _ in range(2)] == [1, 0]
+    store_undecodable(servers, bad_tail, count=2)
+    assert run(*line)[0] == 1
+
+
 def test_a_table_is_usable_again_as_advised(servers, command, kind):
     with KeyValueTable(servers, f"{kind}-table") as table:
         with pytest.raises((DataDamaged, InvalidRecord), match="offsets 1 to 2") as caught:

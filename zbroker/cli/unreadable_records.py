@@ -21,7 +21,8 @@ class UnreadableRecords:
     def __init__(self, group: str | None = None, *, skips: bool = False) -> None:
         self._group = group
         self._skips = skips
-        self._skipped: set[tuple[TopicPartition, range]] = set()
+        self._skipped: dict[tuple[TopicPartition, int], int] = {}
+        """The first offset of each range, by its end. `--last` reads a range several times, from ever further back."""
 
     def __enter__(self) -> UnreadableRecords:
         return self
@@ -40,9 +41,10 @@ class UnreadableRecords:
         if not self._skips:
             advice = f"add --skip-unreadable, or {self._other_way(tp, offsets.stop)}"
             raise click.ClickException(f"partition {tp.partition} of {tp.topic}: {error}; {advice}") from error
-        if (tp, offsets) not in self._skipped:  # --last can read them several times
-            self._skipped.add((tp, offsets))
-            print_error(f"{describe_unreadable(*tp, offsets)} ({error}), and are skipped", kind="warning")
+        unreported = range(offsets.start, self._skipped.get((tp, offsets.stop), offsets.stop))
+        if unreported:
+            self._skipped[tp, offsets.stop] = offsets.start
+            print_error(f"{describe_unreadable(*tp, unreported)} ({error}), and are skipped", kind="warning")
 
     def _other_way(self, tp: TopicPartition, offset: int) -> str:
         if self._group is None:

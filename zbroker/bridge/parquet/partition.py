@@ -167,8 +167,9 @@ class PartitionArchiver:
 
     def _known_offset(self) -> int | None:
         """Returns how far this bridge or its group has dealt with the partition."""
-        if self.offset is not None:
-            return self.offset
+        return self._committed_offset() if self.offset is None else self.offset
+
+    def _committed_offset(self) -> int | None:
         assert self._job.settings.group is not None
         with contextlib.suppress(UnknownGroup):
             for one in self._admin.committed(self._job.settings.group):
@@ -255,5 +256,7 @@ class PartitionArchiver:
     def _report_damage(self, offsets: range) -> None:
         warning = f"offsets {offsets.start} to {offsets.stop - 1} of {self._place} are damaged, and are not archived"
         if warning not in self._warnings:
-            self._job.dropped += len(offsets)
+            # No file covers an unreadable tail, so every run meets it again.
+            counted_end = self._committed_offset() or 0
+            self._job.dropped += len(range(max(offsets.start, counted_end), offsets.stop))
         self._warn_once(warning)

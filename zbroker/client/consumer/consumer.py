@@ -372,7 +372,11 @@ class BaseConsumer(BaseClient):
         topic, partition, after = (details.get(name) for name in ("topic", "partition", "next"))
         if not isinstance(topic, str) or not isinstance(partition, int) or not isinstance(after, int):
             raise InvalidRequest("there is nothing to skip: the last error named no damaged records")
+        tp = TopicPartition(topic, partition)
+        is_in_log = after <= self.high_watermarks().get(tp, -1)
         self.seek(topic, partition, after)
+        if is_in_log:  # so a commit need not wait for a later record
+            self._subscription.set_position(tp, after)
 
     def position(self, topic: str | None = None, partition: int | None = None) -> Any:
         """Returns the offset of the next record that the consumer will return from a partition.
