@@ -17,6 +17,7 @@ from zbroker.formats import row_times as times
 from zbroker.formats.csv_input import CsvReader
 from zbroker.formats.row_times import TimeReader
 from zbroker.formats.rows import BadInput, ReadOptions
+from zbroker.protocol.messages import TopicSchema
 
 LIMIT = 4000
 NAMED = {"key_field": "sensor", "time_fields": ("time",)}
@@ -212,6 +213,8 @@ def test_what_a_column_holds(text, expected):
         ("a,,c\n1,2,3\n4,5,6\n", {}, "line 2: found '2' in column 2, which has no name"),
         ("a,,c\nu,v,w\nx,y,z\n", {}, "line 2: found 'v' in column 2, which has no name"),
         ("Title\na,b,\nr,,t\nu,v,w\nx,y,z\n", {}, "line 3: found 't' in column 3, which has no name"),
+        ("a,b\nu,v,w\nx,y,z\n", {}, "line 2: found 'w' in column 3.* --header-line"),
+        ("a,,\nu,v,w\nx,y,z\n", {}, "line 2: found 'v' in column 2.* --header-line"),
         ("a,\nu,v\nx,y\n", {}, "line 2: found 'v' in column 2, which has no name"),
         ("a,b\nu,v,w\nx,v,z\n", {}, "line 2: found 'w' in column 3"),
         ("a,,c\nu,v,none\nx,y,3\nq,r,4\n", {}, "line 2: "),
@@ -562,3 +565,11 @@ def test_half_a_surrogate_pair_is_refused_with_its_cause():
 )
 def test_possessive_groups_give_back_a_failed_repetition_before_python_3_11_5(pattern, matches, others):
     assert [text for text in (*matches, *others) if pattern.fullmatch(text)] == matches
+
+
+def test_rows_get_the_encoding_of_the_schema():
+    schema = TopicSchema("{}", "msgpack")
+    assert read("a\n5\n", schema=schema).records == [(None, None, b"\x81\xa1a\x05")]
+    sink = read(f'[{{"a":1}},{{"a":{2**70}}},{{"a":3}}]', is_csv=False, skips=True, schema=schema, key_field="a")
+    assert sink.records == [(b"1", None, b"\x81\xa1a\x01"), (b"3", None, b"\x81\xa1a\x03")]
+    assert "cannot hold it" in sink.problems[1]

@@ -9,7 +9,7 @@ import pytest
 from support.bridges import values
 from support.patience import PATIENCE
 
-from zbroker import Consumer, Producer
+from zbroker import Consumer, Producer, QueueWorker
 from zbroker.client.admin import schema_operations
 from zbroker.client.serializers import make_serializer
 from zbroker.errors import SerializationError
@@ -37,6 +37,17 @@ def test_a_consumer_needs_the_schemas_encoding(admin, servers, plain, encoding, 
         assert list(consumer) == []
     with Consumer(servers, plain, start="earliest", until_end=True, deserializer=encoding) as consumer:
         assert [record.value for record in consumer] == [number]
+
+
+@pytest.mark.parametrize(("deserializer", "expected"), [("json", []), ("msgpack", [53])])
+def test_a_worker_rejects_what_it_would_misread(admin, servers, plain, deserializer, expected):
+    admin.set_schema(plain, NUMBER, encoding="msgpack")
+    send(servers, plain, [b"5"])
+    found = []
+    with QueueWorker(servers, plain, queue=plain, deserializer=deserializer) as worker:
+        worker.run(lambda job: found.append(job.value), until_empty=True)
+    assert found == expected
+    assert admin.describe_queue(plain).dead == 1 - len(expected)
 
 
 def test_a_producer_warns_of_another_encoding(admin, servers, plain, caplog):

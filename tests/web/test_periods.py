@@ -182,3 +182,17 @@ def test_only_malformed_records_of_the_period_are_a_gap(caller, producer, server
     zbroker.query(f'from "{topic}"', servers=servers, until=PERIOD["until"])
     log.flush(30)
     assert caplog.text.count("are damaged") == gaps
+
+
+def test_last_finds_the_newest_records_before_an_old_timestamp(caller, admin, producer, topic):
+    name = admin.create_topic(f"{topic}.two", 2).name
+    for partition, numbers in enumerate([[50, 51, 1], [11, 12]]):
+        times = [START + number for number in numbers]
+        producer.send_many(name, list(map(str, numbers)), partition=partition, timestamps=times).result()
+    assert caller.values(name, last=2) == [51, 1]
+    assert caller.values(name, last=1, filter="value > 1") == [51]
+
+
+def test_a_period_can_reach_the_ends_of_the_calendar(caller, producer, topic):
+    producer.send(topic, b"1").result()
+    assert caller.values(topic, from_="0001-01-01T00:00", until="9999-12-31T23:59") == [1]

@@ -13,6 +13,8 @@ from zbroker.formats.csv_input import CsvReader
 from zbroker.formats.file_text import read_text
 from zbroker.formats.json_input import JsonLinesReader
 from zbroker.formats.rows import BadInput, ReadOptions, Rows
+from zbroker.formats.values import encode
+from zbroker.protocol.messages import TopicSchema
 
 READ_SIZE = 1 << 18
 PIPE_CHECKED = 4 << 20
@@ -80,7 +82,7 @@ def load(
     texts = read_text(_counted(chunks, advance), options.encoding, sender.note)
     is_empty = True
     for rows in reader.read(texts, is_checked=is_checked):
-        _send(rows, sender)
+        _send(rows, sender, options.schema)
         sender.count_done()
         advance(0, len(rows.values))
         is_empty = is_empty and not (rows.values or rows.problems)
@@ -94,13 +96,28 @@ def _check(findings: Iterable[dict[int, str]], sender: Sender) -> None:
             raise BadInput(*min(problems.items()))
 
 
-def _send(rows: Rows, sender: Sender) -> None:
+def _send(rows: Rows, sender: Sender, schema: TopicSchema | None) -> None:
     """Sends the good rows and rejects the bad ones, in the order of their lines."""
-    for part in rows.split():
+    for part in chain.from_iterable(_encoded(run, schema) for run in rows.split()):
         if part.values:
             sender.send_many(part.lines, part.values, part.keys, part.times)
         for line, problem in part.problems.items():
             sender.reject(line, problem)
+
+
+def _encoded(rows: Rows, schema: TopicSchema | None) -> Iterator[Rows]:
+    """Yields a part from `Rows.split` in the topic's encoding, and separately each row that has no such encoding."""
+    if schema is None or schema.encoding == "json" or rows.problems:
+        yield rows
+        return
+    values = list(rows.values)
+    problems = {}
+    for at, text in enumerate(rows.values):
+        try:
+            values[at] = encode(text, schema)
+        except ValueError as error:
+            problems[at] = str(error)
+    yield from Rows(range(len(values)), values, rows.keys, rows.times, problems).by_line(rows.lines)
 
 
 def _is_file(source: BinaryIO) -> bool:

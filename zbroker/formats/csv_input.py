@@ -277,7 +277,7 @@ class CsvReader:
         for at, cell in enumerate(cells):
             if cell and (at >= width or not names[at]):
                 advice = (
-                    f"is a cell with {delimiter!r} not quoted?"
+                    f"is a cell with {delimiter!r} not quoted? If not, name the column, or check --header-line"
                     if at >= width
                     else "give it one, or check --header-line"
                 )

@@ -232,10 +232,12 @@ def _with_unnamed_column(rows: list[Row], full: Row) -> Row:
     if is_above_values(full, rows[at + 1 :]) and not (has_failed_reading and lacks_one_name):
         return full
     header = full
-    repeats_below = bool(recurs(full, rows[at:]))
+    below = rows[at + 1 :]
+    is_mostly_text = 2 * sum(map(is_data, below)) < len(below)
+    resembles_data = is_mostly_text or bool(recurs(full, rows[at:]))
     for above in reversed(rows[:at]):
         is_title = len(above.cells) < len(full.cells) or (filled(above) == {0} and len(above.cells) > 2)
-        may_be_names = not is_title or (repeats_below and header is full and len(above.cells) > 1)
+        may_be_names = not is_title or (resembles_data and header is full and len(above.cells) > 1)
         if not may_be_names or is_data(above) or above.end + 1 < header.line:
             break
         header = above

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
 from itertools import chain
 from operator import attrgetter
 
@@ -56,7 +55,7 @@ class JsonLinesReader:
                 rows.problems |= {
                     n: problem for n, value in zip(rows.lines, rows.values, strict=True) if len(value) > self._limit
                 }
-            yield from _by_line(rows, pieces.lines)
+            yield from rows.by_line(pieces.lines)
 
     def _with_fields(self, rows: Rows, times: TimeReader, *, only_problems: bool) -> Rows:
         texts: dict[str, Sequence[str | None]]
@@ -105,16 +104,6 @@ def _by_index(pieces: Pieces) -> Rows:
         return Rows(indexes, pieces.objects)
     good = [at for at in indexes if at not in pieces.problems]
     return Rows(good, [pieces.objects[at] for at in good], problems=dict(pieces.problems))
-
-
-def _by_line(rows: Rows, lines: list[int]) -> Iterator[Rows]:
-    """Yields the runs of good objects and each bad object separately, with their lines."""
-    if not rows.problems:
-        yield replace(rows, lines=lines)
-        return
-    for part in rows.split():
-        problems = {lines[at]: problem for at, problem in part.problems.items()}
-        yield replace(part, lines=[lines[at] for at in part.lines], problems=problems)
 
 
 def _scalar(name: str, raw: bytes) -> str | None:

@@ -1,6 +1,6 @@
 """A value in the JSON of a page, and its way back when that page is posted. Pure.
 
-`value` has the content. Where a JSON parser would lose what was stored, `value_text` or `value_base64` is beside it.
+`value` has the content. Where a JSON parser would lose what was stored, the stored bytes are beside it.
 """
 
 from __future__ import annotations
@@ -40,9 +40,8 @@ def show(value: bytes, schema: TopicSchema | None) -> tuple[bytes | None, bool]:
     if text is None or is_deeper(text, DEPTH_MAX):  # the reader's parser would fail on the whole page
         return None, False
     if text[:1] == b"{":
-        # Readers take `value_base64` to mean that there is no object.
-        is_repaired_text = not is_standard and value[:1] not in MESSAGEPACK_MAPS and _is_utf8(value)
-        return text, is_repaired_text or looks_like_bytes(text)
+        is_exact = is_standard or (value[:1] in MESSAGEPACK_MAPS and _has_same_content(value, text))
+        return text, not is_exact or looks_like_bytes(text)
     survives = is_standard and (text[:1] == b"[" or _SURVIVES_PARSING.fullmatch(value))
     return text, not survives
 
@@ -58,6 +57,11 @@ def looks_like_bytes(text: bytes) -> bool:
     if not _LIKE_BASE64.search(text):
         return False
     return any(name.lower().startswith("base6") for name in _decode_fields(text))
+
+
+def _has_same_content(packed: bytes, text: bytes) -> bool:
+    """Returns False if a MessagePack map has what its JSON lacks: bytes, times, NaN, or keys that are not text."""
+    return bool(msgspec.msgpack.decode(packed) == msgspec.json.decode(text))
 
 
 def _compacted(value: bytes) -> bytes | None:

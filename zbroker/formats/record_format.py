@@ -19,6 +19,7 @@ from zbroker.formats.escapes import escape_bytes, escape_json, unescape
 from zbroker.formats.page_values import DEPTH_MAX, is_deeper, is_shown_as, looks_like_bytes
 from zbroker.formats.record_json import Base64Bytes, Text, record_to_json
 from zbroker.protocol.messages import TopicSchema
+from zbroker.schemas.encodings import warning_for_text
 
 BOM = b"\xef\xbb\xbf"
 """UTF-8's byte order mark, with which some programs begin a file."""
@@ -138,17 +139,19 @@ class PageRecord(JsonRecord):
     value: msgspec.Raw = msgspec.Raw()  # type: ignore[assignment]
     value_text: str | None = None
     value_base64: bytes | None = None
+    object_base64: bytes | None = None
     key_base64: bytes | None = None
 
 
 class InputRecord(msgspec.Struct, frozen=True):
-    """A record to be sent."""
+    """A record to be sent. `warning` is for its author."""
 
     key: bytes | None
     value: bytes | None
     headers: Headers = ()
     timestamp: int | None = None
     partition: int | None = None
+    warning: str = ""
 
 
 _decode = msgspec.json.Decoder(JsonRecord).decode
@@ -161,7 +164,7 @@ def parse_json(line: bytes, schema: TopicSchema | None = None) -> InputRecord:
     r"""Returns the record of a JSON object. A value that is no text gets the encoding of the topic's schema.
 
     >>> parse_json(b'{"key": null, "value": {"base64": "/w=="}, "headers": [["unit", "EUR"]]}')
-    InputRecord(key=None, value=b'\xff', headers=(('unit', b'EUR'),), timestamp=None, partition=None)
+    InputRecord(key=None, value=b'\xff', headers=(('unit', b'EUR'),), timestamp=None, partition=None, warning='')
 
     Raises:
         ValueError: the line is no such object. The sentence names the field.
@@ -176,6 +179,7 @@ def parse_json(line: bytes, schema: TopicSchema | None = None) -> InputRecord:
             headers=_to_headers(record.headers) if record.headers else (),
             timestamp=record.timestamp,
             partition=record.partition,
+            warning=warning_for_text(value, schema) if schema is not None and _has_string(record) else "",
         )
     except (msgspec.DecodeError, UnicodeError, RecursionError) as problem:
         raise ValueError(_describe_problem(problem, line)) from None
@@ -184,6 +188,13 @@ def parse_json(line: bytes, schema: TopicSchema | None = None) -> InputRecord:
     if found.partition is not None:
         _check_range("partition", found.partition, 0, 2**31 - 1)
     return found
+
+
+def _has_string(record: JsonRecord) -> bool:
+    """Returns whether a record's `value` is a JSON string."""
+    if isinstance(record, PageRecord):
+        return bytes(record.value).startswith(b'"')
+    return isinstance(record.value, str)
 
 
 def _to_headers(headers: list[tuple[str, Text]] | dict[str, Text]) -> Headers:
@@ -226,7 +237,7 @@ def _value_of(record: PageRecord, schema: TopicSchema | None) -> bytes | None:
     content = bytes(record.value)
     if is_deeper(content, DEPTH_MAX):
         raise ValueError(f"value: nested too deeply, more than {DEPTH_MAX} levels")
-    stored = record.value_base64
+    stored = record.object_base64 or record.value_base64
     if record.value_text is not None:
         if stored is not None:
             raise ValueError("found both 'value_text' and 'value_base64'; remove either field")

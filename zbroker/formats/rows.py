@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from unicodedata import normalize
 
 from zbroker.protocol.messages import TopicSchema
@@ -65,6 +65,15 @@ class Rows:
             if line is not None:
                 yield Rows(problems={line: self.problems[line]})
                 start = bisect_right(self.lines, line)
+
+    def by_line(self, lines: Sequence[int]) -> Iterator[Rows]:
+        """Yields the parts of rows that are numbered by their indexes in `lines`. A line can have several objects."""
+        if not self.problems:
+            yield replace(self, lines=lines)
+            return
+        for part in self.split():
+            problems = {lines[at]: problem for at, problem in part.problems.items()}
+            yield replace(part, lines=[lines[at] for at in part.lines], problems=problems)
 
 
 Note = Callable[[str], None]

@@ -14,6 +14,8 @@ _POSIX_RULE = re.compile(r"(?!(?:UTC|GMT)[^,]*$)(?:[A-Z]{3,6}|<[-+\w]{3,6}>)[-+]
 """`UTC+1` is left out: people mean the east by it, and POSIX the west."""
 _EMPTY_TZIF = struct.pack(">5s15x6llBB4s", b"TZif3", 0, 0, 0, 0, 1, 4, 0, 0, 0, b"UTC") * 2
 """A zone file without transitions (RFC 8536). `zoneinfo` reads a POSIX rule only as the footer of such a file."""
+_MARGIN = timedelta(days=3)
+"""Closer to the first or last day of `datetime`, a conversion between zones can overflow."""
 
 
 def parse_zone(name: str) -> tzinfo | None:
@@ -62,7 +64,10 @@ def both_readings(naive: datetime, zone: tzinfo | None) -> tuple[float, float]:
 
 def first_moment(naive: datetime, zone: tzinfo | None) -> datetime:
     """Returns when a zone's clocks first showed a time or passed it, so that adjacent periods never overlap."""
-    first, second = both_readings(naive, zone)
+    nearest = min(max(naive, datetime.min + _MARGIN), datetime.max - _MARGIN)
+    first, second = both_readings(nearest, zone)
+    if nearest != naive:
+        return naive.replace(tzinfo=timezone(offset_at(int(first), zone)))
     if first > second:
         first = change_between(int(second), int(first), zone)
     return datetime.fromtimestamp(first, UTC)

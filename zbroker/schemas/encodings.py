@@ -10,10 +10,12 @@ from zbroker.errors import SerializationError
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.fields import WHOLE_VALUE, allows_integer, schema_fields
 
+ENCODINGS = ("json", "msgpack")
+
 
 def contradicts(serializer: object, schema: TopicSchema | None) -> bool:
     """Returns whether a serializer or deserializer gives plain numbers another meaning than a schema does."""
-    if schema is None or serializer not in ("json", "msgpack"):
+    if schema is None or serializer not in ENCODINGS:
         return False
     return serializer != schema.encoding and allows_integer(schema)
 
@@ -21,6 +23,16 @@ def contradicts(serializer: object, schema: TopicSchema | None) -> bool:
 def has_packed_numbers(schema: TopicSchema | None) -> bool:
     """Returns whether a schema is meant for plain numbers in MessagePack. Schemas of objects often omit `type`."""
     return contradicts("json", schema) and schema_fields(schema).keys() <= {WHOLE_VALUE}
+
+
+def warning_for_text(text: bytes | None, schema: TopicSchema | None) -> str:
+    """Returns a warning if a value that was sent as text is read as another number, and else an empty string."""
+    if text is None or len(text) != 1 or not text.isdigit() or not contradicts("json", schema):
+        return ""
+    return (
+        "the topic's schema has the encoding MessagePack, so the texts 0 to 9 are read as 48 to 57; send a number as "
+        '{"value": 5} to `produce --json` or POST /topics/T/records'
+    )
 
 
 def check_encoding(value: bytes | None, serializer: object, schema: TopicSchema | None, argument: str) -> None:

@@ -226,7 +226,8 @@ class WebApp:
         (outcome,) = await writing.write(login, topic, [record])
         if isinstance(outcome, ZBrokerError):
             raise outcome
-        return _json(writing.describe(outcome))
+        warning = writing.warning_for_body(login, topic, record.value, request.headers.get("content-type", ""))
+        return _json(writing.report(topic, outcome, warning))
 
     async def _post_records(self, topic: str, request: _Request) -> Response:
         login = await self._log_in(request)
@@ -235,7 +236,8 @@ class WebApp:
         body = await request.body.read()
         records = await writing.parse_records(body, await login.schema_of(topic))
         outcomes = await writing.write(login, topic, records)
-        answer = {"outcomes": list(map(writing.describe, outcomes))}
+        warnings = [record.warning if isinstance(record, InputRecord) else "" for record in records]
+        answer = {"outcomes": [writing.report(topic, *pair) for pair in zip(outcomes, warnings, strict=True)]}
         errors = [outcome for outcome in outcomes if isinstance(outcome, ZBrokerError)]
         if not errors:
             return _json(answer)
@@ -319,7 +321,8 @@ class WebApp:
         conditions = Conditions(request.headers.get("if-match"), request.headers.get("if-none-match"))
         revision = await table.write(key, value, conditions)
         headers = {} if value is None else {"etag": etag_of(revision, value)}
-        return _json({"partition": 0, "offset": revision}, headers=headers)
+        warning = writing.warning_for_body(login, name, value, request.headers.get("content-type", ""))
+        return _json(writing.report_place(name, 0, revision, warning), headers=headers)
 
     # Without a login ---
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import heapq
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
-from zbroker.client.periods import ALWAYS, stamps_records
+from zbroker.client.last_records import rank_last
+from zbroker.client.periods import ALWAYS, LATEST, stamps_records
 from zbroker.errors import InvalidRequest, OffsetOutOfRange, UnknownPartition
 from zbroker.formats.times import Start
 from zbroker.protocol.messages import Topic
@@ -194,7 +193,6 @@ class _BackwardSearch:
 
     Attributes:
         matches: the newest first.
-        reached: the timestamp of the oldest record that was read. Records before it are taken to be no newer.
     """
 
     def __init__(self, cursor: Cursor, count: int, selection: Selection) -> None:
@@ -202,7 +200,7 @@ class _BackwardSearch:
         self.matches: list[_Match] = []
         self.end = NONE
         self.searched = 0
-        self.reached = 2**63
+        self._has_only_older_left = False
         self._count = count
         self._selection = selection
         self._first = NONE
@@ -210,8 +208,15 @@ class _BackwardSearch:
 
     @property
     def is_complete(self) -> bool:
-        """Whether it has enough matches, or has read everything."""
-        return len(self.matches) >= self._count or self._first <= self.cursor.position.offset
+        """Whether it has enough matches, or has read everything that can count."""
+        has_read_all = self._first <= self.cursor.position.offset
+        return len(self.matches) >= self._count or has_read_all or self._has_only_older_left
+
+    async def end_unless_newer(self, timestamp: int) -> None:
+        """Ends the search if no unread record is newer than a time. Timestamps can go back, so it asks the leader."""
+        if not self.is_complete:
+            first_newer = await self.cursor.reader.offset_of(("time", min(timestamp + 1, LATEST)))
+            self._has_only_older_left = first_newer >= self._first
 
     async def read_window(self) -> None:
         """Reads the offsets before those that were read."""
@@ -222,14 +227,12 @@ class _BackwardSearch:
             self._first = self.end
         first = max(self.cursor.position.offset, self._first - self._window)
         position = Position(first)
-        found: deque[_Match] = deque(maxlen=self._count)
+        found: deque[_Match] = deque(maxlen=self._count - len(self.matches))
         while position.offset < self._first:
             span = (await self.cursor.read_at(position, wait=True)).ending_at(self._first)
             if any(gap.reason == "diverged" for gap in span.gaps):
                 raise OffsetOutOfRange(span.gaps[0].detail)
             found += await aside(partial(self._matches_in, span))
-            if span.entries and position.offset == first:
-                self.reached = span.entries[0].record.timestamp
             self.searched += len(span.entries)
             position = span.position
         self.matches += reversed(found)
@@ -246,20 +249,22 @@ async def _move_to_last(cursors: list[Cursor], count: int, selection: Selection)
     """Moves the cursors so that only the newest `count` matches of all partitions lie ahead."""
     searches = [_BackwardSearch(cursor, count, selection) for cursor in cursors]
     unfinished = searches
-    newest: list[_Match] = []
+    newest: list[tuple[int, _Match]] = []
     while unfinished:
         if sum(search.searched for search in searches) > SEARCHED_MAX:
+            if len(newest) == count:  # a single old record with a future timestamp must not fail every request
+                break
             raise InvalidRequest(
                 f"last: the newest {SEARCHED_MAX:,} records have only {len(newest)} matches; say with `from` how far "
                 "back to look, as in from=-1h"
             )
         await for_each(unfinished, _BackwardSearch.read_window)
-        lists = (search.matches for search in searches)
-        newest = list(islice(heapq.merge(*lists, key=lambda match: match.timestamp, reverse=True), count))
-        unfinished = [search for search in unfinished if not search.is_complete]
+        newest = rank_last((reversed(search.matches) for search in searches), count)
         if len(newest) == count:
-            unfinished = [search for search in unfinished if search.reached > newest[-1].timestamp]
-    starts = {search: search.end for search in searches} | {match.search: match.offset for match in newest}
+            await for_each(unfinished, partial(_BackwardSearch.end_unless_newer, timestamp=newest[0][0]))
+        unfinished = [search for search in unfinished if not search.is_complete]
+    starts = {search: search.end for search in searches}
+    starts |= {match.search: match.offset for _, match in reversed(newest)}
 
     async def move(search: _BackwardSearch) -> None:
         search.cursor.move_to(await search.cursor.reader.position_at(starts[search]))

@@ -361,6 +361,7 @@ components:
             - {type: [number, boolean, array]}
         value_text: {type: [string, "null"], description: "Stored in place of `value`, unless `value` was changed"}
         value_base64: {type: [string, "null"], description: "Like `value_text`, for other bytes"}
+        object_base64: {type: [string, "null"], description: "Like `value_text`, for the bytes of an object"}
         key_base64: {type: [string, "null"], description: In place of `key`}
         key: {$ref: "#/components/schemas/Text"}
         headers:
@@ -384,6 +385,7 @@ components:
         value: {description: "JSON and MessagePack as JSON, other text as a string, null for a tombstone"}
         value_text: {type: string, description: "The stored text, where parsing `value` may change it, as for 1.10"}
         value_base64: {type: string, description: In place of `value` or `value_text` for bytes that are not UTF-8}
+        object_base64: {type: string, description: The stored bytes of an object that JSON cannot show exactly}
         headers: {$ref: "#/components/schemas/Headers"}
     Place:
       type: object
@@ -391,6 +393,7 @@ components:
       properties:
         partition: {type: integer}
         offset: {type: integer}
+        warning: {type: string, description: Why the stored value may not mean what was intended}
     Gap:
       type: object
       required: [topic, partition, reason, detail]

@@ -44,8 +44,10 @@ def encode_record(record: Record, schema: TopicSchema | None = None, *, as_text:
     else:
         _put_text(fields, "value", "value_base64", record.value)
     fields["headers"] = [(name, to_text(value)) for name, value in record.headers]
-    if needs_stored:
-        _put_text(fields, "value_text", "value_base64", record.value)
+    if structure and needs_stored:
+        # Readers take `value_base64` to mean that there is no object.
+        binary_name = "object_base64" if structure.startswith(b"{") else "value_base64"
+        _put_text(fields, "value_text", binary_name, record.value)
     return _without_line_breaks(_encode(fields))
 
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from functools import partial
+import re
+from functools import lru_cache, partial
 from typing import Any
 
 import msgspec
 
 from zbroker.client.aio.producer import AsyncDelivery
+from zbroker.client.logger import log
 from zbroker.client.records import RecordMetadata
 from zbroker.errors import (
     ClientClosed,
@@ -23,6 +25,7 @@ from zbroker.formats.record_format import BOM, InputRecord
 from zbroker.formats.text_input import JsonReader
 from zbroker.formats.values import UNREADABLE
 from zbroker.protocol.messages import TopicSchema
+from zbroker.schemas.encodings import warning_for_text
 from zbroker.serving.reading import aside
 from zbroker.web import misfits
 from zbroker.web.bodies import BODY_BYTES_MAX
@@ -36,6 +39,8 @@ WRITES_MAX = 1000
 """Requests of one user that wait for their records to be committed, as they do above the user's rate."""
 PARSED_BYTES = 64 << 10
 """Of a body, before other requests get a turn."""
+
+_BINARY_TYPE = re.compile("msgpack|messagepack|octet-stream", re.IGNORECASE)
 
 
 async def write(login: Login, topic: str, records: list[InputRecord | ZBrokerError]) -> list[Outcome]:
@@ -146,8 +151,29 @@ def _reworded(problem: str) -> str:
     return problem.replace("without --json, each whole line is", "without /records, the whole body is")
 
 
-def describe(outcome: Outcome) -> dict[str, Any]:
+def warning_for_body(login: Login, topic: str, body: bytes | None, content_type: str) -> str:
+    """Returns a warning if a body that is not declared as binary is read as another number than its text."""
+    found = login.topics.get(topic)
+    warning = warning_for_text(body, None if found is None else found.schema)
+    return warning if warning and not _BINARY_TYPE.search(content_type) else ""
+
+
+def report(topic: str, outcome: Outcome, warning: str) -> dict[str, Any]:
     """Returns an outcome as an answer has it."""
     if isinstance(outcome, ZBrokerError):
         return {"error": problem_of(outcome)}
-    return {"partition": outcome.partition, "offset": outcome.offset}
+    return report_place(topic, outcome.partition, outcome.offset, warning)
+
+
+def report_place(topic: str, partition: int, offset: int, warning: str) -> dict[str, Any]:
+    """Returns the answer for a stored record. A warning is also logged, because few devices read their answers."""
+    place: dict[str, Any] = {"partition": partition, "offset": offset}
+    if warning:
+        _log_once(topic, warning)
+        place["warning"] = warning
+    return place
+
+
+@lru_cache(1000)
+def _log_once(topic: str, warning: str) -> None:
+    log.warning("a value was posted to topic %r as text, but %s", topic, warning)

@@ -6,7 +6,6 @@ written: each poll tells the consumer that the records of the poll before are do
 
 from __future__ import annotations
 
-import heapq
 import sys
 import time
 from collections import deque
@@ -532,13 +531,6 @@ def _read_to_end(
 
 def merge_last(partitions: Iterable[Iterable[Record]], count: int) -> list[Record]:
     """The last `count` records in the order of their timestamps. The order within a partition stays the same."""
-    merged = heapq.merge(*map(_with_latest_time, partitions), key=lambda one: one[0])
-    return [record for _, record in deque(merged, maxlen=count)]
+    from zbroker.client.last_records import rank_last
 
-
-def _with_latest_time(records: Iterable[Record]) -> Iterator[tuple[int, Record]]:
-    """Each record with the highest timestamp up to it, which never goes back as a producer's clock may."""
-    latest = -1
-    for record in records:
-        latest = max(latest, record.timestamp)
-        yield latest, record
+    return [record for _, record in rank_last(partitions, count)]

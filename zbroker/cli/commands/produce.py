@@ -524,6 +524,8 @@ class RecordSender:
 
     def send(self, number: int, record: InputRecord) -> None:
         """Sends a record."""
+        if record.warning:
+            self.note(f"warning: {record.warning}")
         headers: Sequence[tuple[str, bytes | None]] = record.headers
         if self._headers:
             headers = [*(pair for pair in headers if pair[0] not in JOB_HEADERS), *self._headers]

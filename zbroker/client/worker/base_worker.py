@@ -29,6 +29,7 @@ from zbroker.client.worker.job import Job, error_text
 from zbroker.client.worker.worker_loop import CLOSE_TIMEOUT, Demand, OnDone, WorkerLoop
 from zbroker.errors import ClientClosed, InvalidRequest, ZBrokerError, clone_error
 from zbroker.queue_settings import QUEUE_TOPICS_MAX, check_queue_name, settings_to_send
+from zbroker.schemas.encodings import ENCODINGS, check_encoding
 from zbroker.security.keys import KeyFile, KeyOption, find_key
 from zbroker.topics import check_name
 from zbroker.units import Address
@@ -66,8 +67,9 @@ class BaseWorker(BaseClient):
         require(job_timeout != 0, "a job_timeout of 0 would fail every job; use None for no limit")
         options = WorkerSettings(
             check_queue_name(queue), tuple(dict.fromkeys(topics)), settings_to_send(settings or {}), job_timeout,
-            request_timeout, client_id[:255], wait_for_cluster,
+            request_timeout, client_id[:255], wait_for_cluster, needs_schemas=deserializer in ENCODINGS,
         )  # fmt: skip
+        self._encoding = deserializer
         chosen = {"key": make_deserializer(key_deserializer), "value": make_deserializer(deserializer)}
         self._deserializers = [(field, decode) for field, decode in chosen.items() if decode is not None]
         self._loop, connection = self._connect(options, addresses, key_file)
@@ -167,6 +169,8 @@ class BaseWorker(BaseClient):
         for field, decode in self._deserializers:
             try:
                 if (data := getattr(job, field)) is not None:
+                    if len(data) == 1 and field == "value":
+                        check_encoding(data, self._encoding, self._loop.metadata.schema_of(job.topic), "deserializer")
                     setattr(job, field, decode(data))
             except Exception as error:
                 text = f"the {field} cannot be deserialized: {error_text(error)}"

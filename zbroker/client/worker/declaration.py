@@ -31,6 +31,8 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     request_timeout: float = 10.0
     client_id: str = ""
     wait_for_cluster: bool = False
+    needs_schemas: bool = False
+    """Whether to keep the metadata of all topics. A queue can get another topic while its workers run."""
 
 
 class Declaration:
@@ -53,7 +55,8 @@ class Declaration:
         self._deadline = now + settings.request_timeout
         self.queue = messages.Queue()
         """The queue as a node has described it; empty if none has."""
-        self.request = self._ask(messages.Metadata(topics=[], include_queues=True), HEDGE_DELAY, now)
+        topics: list[str] | None = None if settings.needs_schemas else []
+        self.request = self._ask(messages.Metadata(topics=topics, include_queues=True), HEDGE_DELAY, now)
 
     def _ask(self, message: messages.Request, hedge_delay: float, now: float) -> RoutedRequest:
         return RoutedRequest(
@@ -76,6 +79,8 @@ class Declaration:
             self._on_complete(outcome)
 
     def _on_metadata(self, reply: messages.MetadataReply, now: float) -> None:
+        if self._settings.needs_schemas:
+            self._metadata.track_all(now)
         self._metadata.update(reply, now)
         wanted = self._settings
         found = next((queue for queue in reply.queues if queue.name == wanted.queue), messages.Queue())
