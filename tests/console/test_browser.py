@@ -59,7 +59,8 @@ def test_a_schema_is_shown_and_names_columns_and_axes(
 ) -> None:
     page = person.page
     title = "<img src=x>Oven"
-    admin.set_schema(topic, {"properties": {"celsius": {"type": "number", "title": title, "unit": "°C"}}})
+    celsius = {"type": "number", "title": title, "unit": "°C", "maximum": 8944500102198304826}
+    admin.set_schema(topic, {"properties": {"celsius": celsius}})
     producer.send_many(topic, [b'{"celsius": 21.5}', b'{"celsius": 22}']).result(PATIENCE)
     page.goto(console.link())
     person.sees("node1", ".node")
@@ -68,7 +69,8 @@ def test_a_schema_is_shown_and_names_columns_and_axes(
     assert page.locator("main img").count() == 0
     person.follow("Plot")
     page.get_by_role("img", name=f"{title} (°C) over time").wait_for()
-    person.follow("Partitions")
+    person.follow("Schema")
+    person.sees("8944500102198304826", "pre")
     person.sees('"unit": "°C"', "pre")
 
 

@@ -113,6 +113,7 @@ class ClusterView:
             "user": self.newest.user,
             "nodes": nodes, "links": _links(own), "topics": [_summary(topic) for topic in topics],
             "topic": chosen, "fields": _labels(chosen.schema) if chosen else [],
+            "schema_text": _indented(chosen.schema) if chosen and chosen.schema else "",
             "findings": measured.cluster.findings, "can_lose": measured.cluster.can_lose,
             "limited_by": measured.cluster.limited_by, "settings": measured.settings, "measured_at": self._measured_at,
         }  # fmt: skip
@@ -160,6 +161,12 @@ def _labels(schema: TopicSchema | None) -> list[dict[str, str]]:
     """Returns the fields for which a schema has a title or a unit."""
     fields = schema_fields(schema).items()
     return [{"name": name, "title": one.title, "unit": one.unit} for name, one in fields if one.title or one.unit]
+
+
+@lru_cache(maxsize=16)
+def _indented(schema: TopicSchema) -> str:
+    """Returns a schema's text with indentation. A browser that parsed the text would round its numbers."""
+    return msgspec.json.format(schema.text)
 
 
 def _summary(topic: TopicDescription) -> dict[str, Any]:

@@ -17,7 +17,7 @@ export function SchemaCard({ schema }) {
     <${Card} title="Schema">
       <div class="body">
         <p>Values are ${schema.encoding === "json" ? "JSON" : "MessagePack"}. Those that do not fit ${MODES[schema.mode]}.</p>
-        <pre tabindex="0">${JSON.stringify(JSON.parse(schema.text), null, 2)}</pre>
+        <pre tabindex="0">${state.cluster.schema_text}</pre>
       </div>
     <//>`;
 }

@@ -236,8 +236,7 @@ function PartitionsCard({ name, topic }) {
     <//>
     <${Card} title="Settings">
       <dl class="settings">${Object.entries(topic.settings).map(([setting, value]) => html`<div><dt>${setting}</dt><dd>${value}</dd></div>`)}</dl>
-    <//>
-    <${SchemaCard} schema=${topic.schema} />`;
+    <//>`;
 }
 
 export function TopicPage({ query }) {
@@ -257,6 +256,7 @@ export function TopicPage({ query }) {
         <a href=${tab === "plot" ? tabOf(query) : address("/topic", { name })} aria-current=${tab ? null : "page"}>Records</a>
         <a href=${tabOf(query, { tab: "plot" })} aria-current=${tab === "plot" ? "page" : null}>Plot</a>
         <a href=${address("/topic", { name, tab: "partitions" })} aria-current=${tab === "partitions" ? "page" : null}>Partitions</a>
+        ${topic?.schema && html`<a href=${address("/topic", { name, tab: "schema" })} aria-current=${tab === "schema" ? "page" : null}>Schema</a>`}
       </nav>
       ${summary && html`
         <span class="buttons">
@@ -264,5 +264,6 @@ export function TopicPage({ query }) {
         </span>`}
     </div>
     ${tab === "plot" ? html`<${PlotCard} query=${query} />`
+      : tab === "schema" && topic?.schema ? html`<${SchemaCard} schema=${topic.schema} />`
       : tab ? html`<${PartitionsCard} name=${name} topic=${topic} />` : html`<${RecordsCard} query=${query} partitions=${partitions} />`}`;
 }
