@@ -5,18 +5,28 @@ from __future__ import annotations
 import os
 import re
 import stat
+from functools import lru_cache
 from pathlib import Path
+from urllib.parse import quote
 
+from starlette.responses import RedirectResponse, Response
 from starlette.staticfiles import StaticFiles
+from starlette.types import Scope
 
 from zbroker.security.keys import FILE_SIZE_MAX
 from zbroker.security.rights import KEY
 
 _SECRET = re.compile(
-    rf"""secret["']?\s*:[^"'\n]{{0,4}}["']{KEY.pattern}["']|^\s*secret\s*:\s*{KEY.pattern}\s*$"""
-    r"|^-----BEGIN [A-Z ]*PRIVATE KEY-----",
+    rf"""secret["']?\s*:[^"'\n]{{0,4}}["']{KEY.pattern}["']|^\s*secret\s*:\s*{KEY.pattern}\s*$""",
     re.MULTILINE,
 )
+_PRIVATE_KEY = re.compile(
+    rb"-----BEGIN [A-Z0-9 ]{0,40}PRIVATE KEY(?: BLOCK)?-----"
+    rb"(?:[ \t]*[\r\n]|(?:\\[rn]|&#\w{2,3};|<br ?/?>|\W){0,200}(?:[A-Za-z0-9+/]{32}|Proc-Type))"
+)
+"""A key's first line, also inside a string. A script that only names that line, to parse keys, does not match."""
+_BLOCK_BYTES = 1 << 20
+_OVERLAP_BYTES = 2000
 
 
 class OwnersFiles(StaticFiles):
@@ -25,23 +35,48 @@ class OwnersFiles(StaticFiles):
     def __init__(self, folder: Path) -> None:
         super().__init__(directory=folder, html=True)
 
+    async def get_response(self, path: str, scope: Scope) -> Response:
+        """Returns a file, or a redirect that adds a folder's slash. It is relative, since a proxy changes the URL."""
+        response = await super().get_response(path, scope)
+        if not isinstance(response, RedirectResponse):
+            return response
+        name = quote(scope["path"].rpartition("/")[2])
+        query = quote(scope["query_string"], safe="%&=+/:,;@?")
+        return RedirectResponse(f"./{name}/?{query}" if query else f"./{name}/")
+
     def lookup_path(self, path: str) -> tuple[str, os.stat_result | None]:
         """Finds a file, on a thread. Starlette refuses paths and links that lead out of the folder."""
         if any(part.startswith(".") for part in Path(path).parts):
             return "", None
         try:
             found, status = super().lookup_path(path)
-            if status is not None and stat.S_ISREG(status.st_mode) and _has_secret(Path(found)):
+            if status is not None and stat.S_ISREG(status.st_mode) and _has_secret(Path(found), status):
                 return "", None
         except (OSError, ValueError):
             return "", None
         return found, status
 
 
-def _has_secret(file: Path) -> bool:
+def _has_secret(file: Path, status: os.stat_result) -> bool:
     """Returns whether a file is a key file or a private key, by its content too: copies get other names."""
     if file.suffix.lower() == ".key":
         return True
     with file.open("rb") as opened:
         beginning = opened.read(FILE_SIZE_MAX)
-    return _SECRET.search(beginning.replace(b"\0", b"").decode("latin-1")) is not None  # UTF-16 has zeros
+    text = beginning.replace(b"\0", b"").lstrip(b"\xef\xbb\xbf\xfe\xff")  # UTF-16's zeros, and byte order marks
+    if _SECRET.search(text.decode("latin-1")) or _PRIVATE_KEY.search(text):
+        return True
+    version = (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+    return status.st_size > len(beginning) and _has_private_key(file, version)
+
+
+@lru_cache(maxsize=1024)
+def _has_private_key(file: Path, _version: tuple[int, ...]) -> bool:
+    """Searches a whole file, once for each version: a key may follow a long chain of certificates."""
+    text = b""
+    with file.open("rb") as opened:
+        while block := opened.read(_BLOCK_BYTES):
+            text = text[-_OVERLAP_BYTES:] + block.replace(b"\0", b"")
+            if _PRIVATE_KEY.search(text):
+                return True
+    return False
