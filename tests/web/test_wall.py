@@ -1,14 +1,17 @@
 """The example page in Chromium, while the leader and `zbroker web` are killed."""
 
 import json
+import signal
 from pathlib import Path
 
 import pytest
 from console.visitors import HOSTILE, SCREENSHOTS
+from support.nginx import running_nginx
 from support.patience import PATIENCE
 from web.callers import Caller
 
 from zbroker import Producer
+from zbroker.formats.times import now_ms
 from zbroker.testing.nodes import ClusterProcesses
 from zbroker.testing.web import WebProcess
 
@@ -63,6 +66,7 @@ def test_the_wall_shows_every_record_once_through_kills(browser, tmp_path):
         page.add_init_script(WATCH)
         page.goto(web.url)
         wait_until_shown()
+        page.locator(".current").wait_for()
 
         leader = cluster.leader_of("ovens")
         send(100)
@@ -73,7 +77,7 @@ def test_the_wall_shows_every_record_once_through_kills(browser, tmp_path):
         send(500)
         web.kill()
         send(100)
-        page.get_by_text("Not connected").wait_for()
+        page.get_by_text("Not current").wait_for()
         producer.flush()
         for name in sorted(cluster.nodes.keys() - {leader}):
             cluster.kill(name)
@@ -86,10 +90,79 @@ def test_the_wall_shows_every_record_once_through_kills(browser, tmp_path):
         wait_until_shown()
 
         assert sorted(page.evaluate("shown")) == [[number, f"{celsius_of(number)} °C"] for number in range(len(sent))]
-        assert page.locator("section span").all_text_contents() == sorted(OVENS)
+        assert sorted(page.locator("section span").all_text_contents()) == sorted(OVENS)
         assert page.locator("main img, main script").count() == 0
         assert not troubles
         page.screenshot(path=SCREENSHOTS / "wall.png")
+    assert "Traceback" not in web.said(), web.said()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_behind_nginx_the_wall_admits_each_outage_and_recovers(browser, tmp_path):
+    with (
+        ClusterProcesses(tmp_path, 3, topics={"fsync": "never"}) as cluster,
+        WebProcess(tmp_path, cluster.servers, "--behind-proxy", "--open", "--static", WALL) as web,
+        running_nginx(tmp_path / "nginx", web.port) as url,
+        Producer(cluster.servers) as producer,
+        browser.new_context(viewport={"width": 1920, "height": 1080}, locale="en-GB") as context,
+    ):
+
+        def show_ovens(count, silent):
+            for number in range(count, 0, -1):
+                timestamp = now_ms() - (number * 300_000 if number in silent else 0)
+                value = json.dumps({"celsius": 170 + number % 97 * 1.2345})
+                producer.send("ovens", value, f"oven-{number}", timestamp=timestamp)
+            page.get_by_text(f"{count - len(silent)} reporting · {len(silent)} silent").wait_for()
+            assert page.locator("span").all_text_contents() == [f"oven-{number + 1}" for number in range(count)]
+            assert page.locator("b").first.text_content() == "171.2 °C"
+            assert page.evaluate("main.scrollHeight <= main.clientHeight")
+            page.screenshot(path=SCREENSHOTS / f"wall-{count}.png")
+
+        def admits():
+            page.get_by_text("Not current").wait_for(timeout=15_000)
+
+        def recovers(celsius):
+            producer.send("ovens", json.dumps({"celsius": celsius}), "oven-1").result()
+            page.locator(".current").get_by_text(f"{celsius} °C").wait_for()
+
+        cluster.admin.create_topic("ovens", 3, 3)
+        page = context.new_page()
+        page.set_default_timeout(PATIENCE * 1000)
+        page.goto(f"{url}/")
+        troubles = []
+        page.on("pageerror", lambda error: troubles.append(error))
+        page.on("framenavigated", lambda frame: troubles.append(frame))
+        show_ovens(12, [4, 11])
+
+        with page.expect_response(lambda answer: answer.status == 502):
+            web.kill()
+            admits()
+        web.spawn()
+        recovers(301)
+
+        web.process.send_signal(signal.SIGSTOP)
+        admits()
+        page.screenshot(path=SCREENSHOTS / "wall-not-current.png")
+        web.process.send_signal(signal.SIGCONT)
+        recovers(302)
+
+        for name in ("node1", "node2"):
+            cluster.freeze(name)
+        admits()
+        assert not Caller(web.port).get("/health").json.get("current")
+        for name in ("node1", "node2"):
+            cluster.thaw(name)
+        recovers(303)
+
+        for name in cluster.nodes:
+            cluster.kill(name)
+        admits()
+        cluster.start(PATIENCE)
+        recovers(304)
+
+        show_ovens(1000, range(7, 1000, 83))
+        assert not troubles
     assert "Traceback" not in web.said(), web.said()
 
 

@@ -4,7 +4,7 @@ The text has all that is needed to go on, so any `zbroker web` of the cluster ca
 scripts keep it across upgrades: every text that a release has written has to stay readable.
 
     text = [ "t" period's start "t" period's end ] bookmark
-    bookmark = "p" (records sent | "end") { "_" hash of name, hash of topic id, { "." progress } }
+    bookmark = "p" (records sent | "end") [ "o" opened at ] { "_" hash of name, hash of topic id, { "." progress } }
     progress = [ offset [ "k" fingerprint [ "m" offsets since ] ] [ "l" epoch ] ] [ "s" snapshot's end ] [ "u" end ]
 """
 
@@ -27,7 +27,7 @@ NONE = -1
 CHECKSUM_BITS = 16
 EPOCH_MAX = 2**31 - 1
 
-_HEAD = re.compile(r"(?:t(-?[0-9]{1,19})t([0-9]{1,19}))?p([0-9]{1,18}|end)", re.ASCII)
+_HEAD = re.compile(r"(?:t(-?[0-9]{1,19})t([0-9]{1,19}))?p([0-9]{1,18}|end)(?:o([0-9]{1,15}))?", re.ASCII)
 _TAGS = re.compile(r"([0-9a-f]{10})([0-9a-f]{8})")
 _PROGRESS = re.compile(
     r"(?:([0-9]{1,18})(?:k([0-9a-f]{1,19})(?:m([0-9]{1,18}))?)?(?:l([0-9]{1,10}))?)?"
@@ -141,6 +141,7 @@ class Bookmark:
     Attributes:
         period: the times that the first request asked for. `-1h` would mean another time in each request.
         passed_from: the end of a period that the reader leaves. Its positions have passed the records from then on.
+        opened_at: the time that `latest` means, in ms since the epoch, while a stream waits for a partition's leader.
         sent: how many records a stream with a limit has sent.
         is_finished: whether a stream has reached its end or its limit.
         has_begun: whether the reader has chosen its topics. Any further topic is new, and is read from its start.
@@ -149,6 +150,7 @@ class Bookmark:
     def __init__(self) -> None:
         self.period = ALWAYS
         self.passed_from: int | None = None
+        self.opened_at: int | None = None
         self.sent = 0
         self.is_finished = False
         self.has_begun = False
@@ -161,13 +163,16 @@ class Bookmark:
         bookmark.has_begun = True
         head, *topics = text.split("_")
         try:
-            since, until, sent = _groups(_HEAD, head)
+            since, until, sent, opened_at = _groups(_HEAD, head)
             for topic in topics:
                 tags, *partitions = topic.split(".")
                 name_tag, id_tag = _groups(_TAGS, tags)
                 bookmark._topics[name_tag] = _TopicProgress(id_tag, list(map(_parse_progress, partitions)))
         except ValueError:
             raise InvalidRequest(f"{what}: found {text[:40]!r}, expected an event's id or a page's `next`") from None
+        if opened_at:
+            bookmark.opened_at = int(opened_at)
+            bookmark.has_begun = bool(topics)
         if since:
             bookmark.period = Period(int(since), int(until))
         if sent == "end":
@@ -183,6 +188,8 @@ class Bookmark:
     def format_head(self) -> bytes:
         """Returns the text before the topics."""
         head = b"pend" if self.is_finished else b"p%d" % self.sent
+        if self.opened_at is not None:
+            head += b"o%d" % self.opened_at
         if self.period == ALWAYS:
             return head
         return b"t%dt%d%b" % (self.period.since, self.period.until, head)

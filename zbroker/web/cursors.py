@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from zbroker.client.last_records import rank_last
 from zbroker.client.periods import ALWAYS, LATEST, stamps_records
@@ -13,41 +12,29 @@ from zbroker.errors import InvalidRequest, OffsetOutOfRange, UnknownPartition
 from zbroker.formats.times import Start
 from zbroker.protocol.messages import Topic
 from zbroker.protocol.timestamps import LIKELY_SECONDS
-from zbroker.serving.reading import aside, together
+from zbroker.serving.reading import aside
 from zbroker.web.bookmarks import NONE, Position, Progress
 from zbroker.web.login import Login
 from zbroker.web.parameters import Choices
-from zbroker.web.partitions import FETCH_BYTES, PartitionReader
+from zbroker.web.partitions import FETCH_BYTES, PartitionReader, for_each
 from zbroker.web.skipping import period_ends_at, skip_to_period
+from zbroker.web.snapshots import Snapshots
 from zbroker.web.spans import Selection, Span
 
-T = TypeVar("T")
-
-AT_ONCE_MAX = 32
-"""Partitions that one request asks for at a time."""
 SEARCHED_MAX = 2_000_000
 """Records among which `last` looks for matches."""
-
-
-async def for_each(items: Sequence[T], work: Callable[[T], Coroutine[Any, Any, object]]) -> None:
-    """Does some work for each item, a few at a time. The first error cancels the rest."""
-    waiting = deque(items)
-
-    async def take_turns() -> None:
-        while waiting:
-            await work(waiting.popleft())
-
-    await together(take_turns() for _ in items[:AT_ONCE_MAX])
 
 
 class Cursor:
     """One request's way through one partition. Its `progress` is a part of the request's bookmark."""
 
-    def __init__(self, login: Login, topic: Topic, partition: int, choices: Choices) -> None:
+    def __init__(self, login: Login, topic: Topic, partition: int, choices: Choices, snapshots: Snapshots) -> None:
         self.reader = PartitionReader(login.client, topic, partition)
         self.progress: Progress = choices.bookmark.partitions_of(topic)[partition]
         self._login = login
         self._choices = choices
+        self._snapshots = snapshots
+        self._has_snapshot_gaps = False
         self._period = choices.bookmark.period
         self._passed_from = choices.bookmark.passed_from
         self._is_outside_period = False
@@ -76,6 +63,8 @@ class Cursor:
         """Asks the leader where the cursor begins and ends, unless that is known."""
         progress = self.progress
         choices = self._choices
+        if self._snapshots.is_wanted(progress):
+            await self._snapshots.rest(self.reader.topic, self.reader.partition)
         if choices.until is not None and progress.end == NONE:
             progress.end = await self._find_end(choices.until)
         if self._passed_from is not None and progress.position is not None:
@@ -83,13 +72,14 @@ class Cursor:
             if first_passed < progress.position.offset:
                 progress.position = await self.reader.position_at(first_passed)
         self._passed_from = None
-        if progress.position is not None:
-            return
-        if choices.last_values:
-            progress.snapshot_end = await self.reader.offset_of("latest")
-            progress.position = Position(0)
-        else:
-            progress.position = await self.reader.position_at(await self.reader.offset_of(choices.start))
+        if progress.position is None:
+            progress.position = await self.reader.position_at(await self._find_start())
+
+    async def _find_start(self) -> int:
+        offset = await self.reader.offset_of(self._choices.start)
+        if (opened_at := self._choices.bookmark.opened_at) is not None:
+            return min(offset, await self.reader.end_at(opened_at))
+        return offset
 
     async def _find_end(self, until: Start) -> int:
         reader = self.reader
@@ -108,8 +98,10 @@ class Cursor:
     async def read(self, count_max: int, size: int = FETCH_BYTES, *, wait: bool = False) -> Span:
         """Returns the next wanted records. The cursor stays where it is until `move_to`."""
         if self.progress.snapshot_end != NONE:
-            last_values = self._login.last_values(self.reader.topic, self.reader.partition)
-            span = await last_values.between(self.position.offset, self.progress.snapshot_end)
+            span = await self._snapshots.rest(self.reader.topic, self.reader.partition)
+            if self._has_snapshot_gaps:
+                span = Span(span.entries, span.position, is_last=span.is_last)
+            self._has_snapshot_gaps = True
         else:
             span = await self.read_at(self.position, size, wait=wait)
         if span.is_last and span.position.offset < self.progress.end:
@@ -145,7 +137,8 @@ class Cursor:
     def move_to(self, position: Position) -> None:
         """Notes that the reader has everything before a position."""
         self.progress.position = position
-        if position.offset >= self.progress.snapshot_end:
+        if position.offset >= self.progress.snapshot_end != NONE:
+            self._snapshots.release(self.progress)
             self.progress.snapshot_end = NONE
 
 

@@ -14,11 +14,12 @@ from zbroker.errors import InvalidRequest
 from zbroker.formats.csv_output import CsvWriter
 from zbroker.formats.record_table import fields_of
 from zbroker.web.bookmarks import NONE, Gap
-from zbroker.web.cursors import Cursor, for_each, locate, partitions_of
+from zbroker.web.cursors import Cursor, locate, partitions_of
 from zbroker.web.login import Login
 from zbroker.web.parameters import RECORDS_MAX, Choices
-from zbroker.web.partitions import FETCH_BYTES
+from zbroker.web.partitions import FETCH_BYTES, for_each
 from zbroker.web.problems import HttpError
+from zbroker.web.snapshots import Snapshots
 from zbroker.web.spans import Entry, Span
 
 LIMIT_DEFAULT = 100
@@ -107,11 +108,13 @@ async def read_page(login: Login, name: str, choices: Choices, limit: int, searc
         raise InvalidRequest(f"from: this `next` or id belongs to another topic than {name!r}")
     bookmark.is_finished = False
     gaps = bookmark.attach(topic)
-    cursors = [Cursor(login, topic, number, choices) for number in partitions_of(topic, choices)]
+    snapshots = Snapshots(login, choices)
+    cursors = [Cursor(login, topic, number, choices, snapshots) for number in partitions_of(topic, choices)]
     if bookmark.has_begun:
         await for_each(cursors, Cursor.locate)
     else:
         await locate(cursors, choices)
+    bookmark.opened_at = None
     sources = list(map(_Source, cursors))
     entries = await _merge(sources, limit, search_s, gaps)
     has_more = any(source.entries or source.must_read for source in sources)

@@ -72,6 +72,13 @@ class Parameters:
             raise InvalidRequest(f"{name}: found {number}, expected {least} to {most}")
         return number
 
+    def flag(self, name: str) -> bool:
+        """Returns whether a parameter is `true`."""
+        text = self.text(name)
+        if text not in (None, "true", "false"):
+            raise InvalidRequest(f"{name}: found {text!r:.40}, expected true or false")
+        return text == "true"
+
     def wants_text(self) -> bool:
         """Returns whether the parameter `values` asks for the stored text."""
         form = self.text("values")
@@ -91,6 +98,8 @@ class Choices(msgspec.Struct):
         start: where it begins in a partition for which the bookmark has no position.
         last_values: whether it begins with each key's newest record.
         ends_in_future: whether `until` is a time that has not come yet.
+        asked_at: when the request arrived, in ms since the epoch.
+        wants_status: whether a stream sends the event `status`.
     """
 
     bookmark: Bookmark
@@ -102,6 +111,13 @@ class Choices(msgspec.Struct):
     partition: int | None
     selection: Selection
     ends_in_future: bool = False
+    asked_at: int = 0
+    wants_status: bool = False
+
+    def pin_latest(self) -> None:
+        """Makes `latest` mean the request's time, for a new stream that is answered before it has all positions."""
+        if self.start == "latest" and not self.bookmark.has_begun and self.bookmark.opened_at is None:
+            self.bookmark.opened_at = self.asked_at
 
 
 def parse_choices(parameters: Parameters, default: Start, now_ms: int, limit_max: int = 10**17) -> Choices:
@@ -116,6 +132,8 @@ def parse_choices(parameters: Parameters, default: Start, now_ms: int, limit_max
         limit=parameters.number("limit", 1, limit_max),
         partition=parameters.partition(),
         selection=Selection(parameters.data("key"), parameters.text("filter") or "", as_text=parameters.wants_text()),
+        asked_at=now_ms,
+        wants_status=parameters.flag("status"),
     )
     start = parameters.text("from")
     if choices.last is not None:

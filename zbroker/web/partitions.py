@@ -1,24 +1,39 @@
-"""The fetches of one partition: records from a position on, and each key's newest record."""
+"""The fetches of one partition: records from a position on."""
 
 from __future__ import annotations
 
-import asyncio
+from collections import deque
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
+from typing import Any, TypeVar
 
 from zbroker.client.admin.operations import Operation, Result, ask
 from zbroker.client.positions import Absence, Verdict, judge
 from zbroker.client.records import Record, TopicPartition
-from zbroker.errors import DataDamaged, Diverged, InvalidRequest, NotReady, OffsetOutOfRange, ZBrokerError
-from zbroker.formats.times import Start
-from zbroker.protocol.messages import Fetch, FetchReply, ListOffsetsReply, Topic
+from zbroker.errors import DataDamaged, Diverged, OffsetOutOfRange, ZBrokerError
+from zbroker.formats.times import Start, now_ms
+from zbroker.protocol.messages import Fetch, FetchReply, ListOffsets, ListOffsetsReply, Topic
 from zbroker.serving.client import Fetched, FetchingClient
-from zbroker.serving.reading import aside, fetch_next
+from zbroker.serving.reading import aside, fetch_next, together
 from zbroker.web.bookmarks import NONE, Gap, GapReason, Position
 from zbroker.web.spans import Entry, Span
 
+T = TypeVar("T")
+
+AT_ONCE_MAX = 32
+"""Partitions that one request asks for at a time."""
 FETCH_BYTES = 256 << 10
-LAST_VALUES_BYTES_MAX = 32 << 20
-"""Of the newest records of all keys in one partition."""
+
+
+async def for_each(items: Sequence[T], work: Callable[[T], Coroutine[Any, Any, object]]) -> None:
+    """Does some work for each item, a few at a time. The first error cancels the rest."""
+    waiting = deque(items)
+
+    async def take_turns() -> None:
+        while waiting:
+            await work(waiting.popleft())
+
+    await together(take_turns() for _ in items[:AT_ONCE_MAX])
 
 
 class WebClient(FetchingClient):
@@ -52,7 +67,8 @@ class PartitionReader:
         """The lost connections and the leader epoch at the last comparison. Only with them can a log change."""
 
     @property
-    def _compacts(self) -> bool:
+    def compacts(self) -> bool:
+        """Whether compaction may remove records."""
         return "compact" in str(self.topic.settings.get("cleanup"))
 
     async def ends(self, time: int | None = None) -> ListOffsetsReply:
@@ -68,6 +84,20 @@ class PartitionReader:
             return min(place, ends.high_watermark)
         return ends.offset
 
+    async def end_at(self, time: int) -> int:
+        """Returns where the partition ended at a time of this machine's clock, in ms since the epoch."""
+        topic = self.topic
+        ago = max(1, now_ms() - time) * 1000
+        request = ListOffsets(topic=topic.name, topic_id=topic.topic_id, partition=self.partition, ago=ago)
+        # A later attempt with the same `ago` would mean a later time.
+        operation = ask(request, ListOffsetsReply, TopicPartition(topic.name, self.partition), attempts=1)
+        past = await self._client.run(operation)
+        if past.is_measured:
+            return past.offset
+        # The leader was started since, and counts all that it had by then as old, so the timestamps have to tell.
+        stamped = await self.ends(time)
+        return min(past.offset, stamped.offset) if stamped.timestamp <= now_ms() else past.offset
+
     async def position_at(self, offset: int) -> Position:
         """Returns the position at an offset, with the fingerprint of the record before it if there is one."""
         if offset == 0:
@@ -78,7 +108,7 @@ class PartitionReader:
             return Position(offset)  # the log has lost its end, which the next read reports
         records = (await aside(fetched.decode)).records
         if records and records[0].offset == offset - 1:
-            return Position.behind(records[0], fetched.last_epoch if self._compacts else NONE)
+            return Position.behind(records[0], fetched.last_epoch if self.compacts else NONE)
         return Position(offset, epoch=fetched.last_epoch)
 
     async def read(self, position: Position, size: int = FETCH_BYTES, *, wait: bool = False) -> Span:
@@ -103,7 +133,7 @@ class PartitionReader:
             return Span([], Position(chunk.next_offset), (gap,))
         if chunk.records:
             position = Position.behind(chunk.records[-1])
-        epoch = fetched.last_epoch if self._compacts or position.fingerprint == NONE else NONE
+        epoch = fetched.last_epoch if self.compacts or position.fingerprint == NONE else NONE
         entries = [Entry(record, epoch) for record in chunk.records]
         position = position.moved_to(chunk.next_offset, epoch)
         return Span(entries, position, is_last=chunk.next_offset >= chunk.high_watermark)
@@ -143,7 +173,7 @@ class PartitionReader:
         found: Record | Absence = "unreadable" if chunk.problem else "empty"
         if chunk.records and chunk.records[0].offset == position.record_offset:
             found = chunk.records[0]
-        return judge(found, position.follows, compacts=self._compacts)
+        return judge(found, position.follows, compacts=self.compacts)
 
     async def _after_divergence(self, position: Position) -> Span:
         """Goes on at the first record that is newer than the last one read, or earlier if the epochs part there."""
@@ -158,64 +188,3 @@ class PartitionReader:
             f"old disk image; reading goes on at offset {offset}"
         )
         return Span([], await self.position_at(offset), (Gap(self.topic.name, self.partition, "diverged", detail),))
-
-
-class LastValues:
-    """Each key's newest record in one partition. Only the first request reads the whole partition."""
-
-    def __init__(self, reader: PartitionReader) -> None:
-        self.used_at = 0.0
-        self._reader = reader
-        self._lock = asyncio.Lock()
-        self._start_over()
-
-    def _start_over(self) -> None:
-        self._position = Position(0)
-        self._entries: dict[bytes | None, Entry] = {}
-        """In the order of their offsets."""
-        self._damage: dict[int, Gap] = {}
-        self._size = 0
-
-    async def between(self, first: int, end: int) -> Span:
-        """Returns the records between two offsets that no later record has replaced.
-
-        Raises:
-            InvalidRequest: the keys' records take more than `LAST_VALUES_BYTES_MAX`.
-        """
-        async with self._lock:
-            ends = await self._reader.ends()
-            await self._read(wait=False)  # also if nothing is new, in case the log is another by now
-            while self._position.offset < ends.high_watermark:
-                await self._read(wait=True)
-            entries = list(self._entries.values())
-            gaps = tuple(gap for offset, gap in self._damage.items() if first <= offset < end)
-        whole = Span(entries, await self._reader.position_at(end), gaps)
-        wanted = whole.starting_at(max(first, ends.log_start_offset)).ending_at(end)
-        return Span(wanted.entries, whole.position, gaps, is_last=end >= ends.high_watermark)
-
-    async def _read(self, *, wait: bool) -> None:
-        span = await self._reader.read(self._position, wait=wait)
-        for gap in span.gaps:
-            if gap.reason == "diverged":
-                self._start_over()
-                raise NotReady(gap.detail)
-            if gap.reason == "damaged":
-                self._damage[self._position.offset] = gap
-            else:  # a deleted record may have been a tombstone
-                self._start_over()
-        for entry in span.entries:
-            self._put(entry)
-        self._position = span.position
-        if self._size > LAST_VALUES_BYTES_MAX:
-            self._start_over()
-            raise InvalidRequest(
-                f"the keys of partition {self._reader.partition} have more than {LAST_VALUES_BYTES_MAX >> 20} MiB of "
-                "last values; use `last`, or `from` with a time"
-            )
-
-    def _put(self, entry: Entry) -> None:
-        if (replaced := self._entries.pop(entry.record.key, None)) is not None:
-            self._size -= replaced.size
-        if entry.record.value is not None:
-            self._entries[entry.record.key] = entry
-            self._size += entry.size

@@ -1,4 +1,4 @@
-"""The answer to `GET /events`: its status, the comments that keep it open, and its end."""
+"""The answer to `GET /events`: its status, the comments that keep it open, the event `status`, and its end."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from starlette.types import Receive, Scope, Send
 
 from zbroker.client.cluster_wait import is_cluster_away
 from zbroker.errors import Overloaded, ZBrokerError
+from zbroker.formats.times import now_ms
 from zbroker.serving.http_server import client_gone
+from zbroker.web.availability import Reason, status_fields
 from zbroker.web.login import Login
 from zbroker.web.parameters import Choices
 from zbroker.web.problems import problem_of, status_of
@@ -21,6 +23,7 @@ from zbroker.web.tails import RETRY_S
 T = TypeVar("T")
 
 COMMENT_INTERVAL_S = 15.0
+STATUS_INTERVAL_S = 2.0
 HEADERS = [(b"content-type", b"text/event-stream; charset=utf-8"), (b"x-accel-buffering", b"no")]
 
 
@@ -52,9 +55,10 @@ class StreamResponse:
         self._log_in = log_in
         self._names = names
         self._choices = choices
-        self._status_wait_s = status_wait_s
+        self._status_wait_s = min(status_wait_s, STATUS_INTERVAL_S) if choices.wants_status else status_wait_s
         self._stream: Stream | None = None
-        self._has_started = False
+        self._started = asyncio.Event()
+        self._writing = asyncio.Lock()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         streams = self._streams
@@ -65,6 +69,8 @@ class StreamResponse:
         streams.count += 1
         work = asyncio.create_task(self._serve())
         others = [client_gone(receive), streams.stopping.wait(), self._keep_open()]
+        if self._choices.wants_status:
+            others.append(self._report_status())
         tasks = [work, *map(asyncio.create_task, others)]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -78,21 +84,35 @@ class StreamResponse:
             if not work.cancelled():
                 work.result()
         except ZBrokerError as error:
-            if not self._has_started and status_of(error) < 500:
+            if not self._started.is_set() and status_of(error) < 500:
                 raise
             last = event("problem", problem_of(error))
         await self._write(last, is_last=True)
 
     async def _write(self, data: bytes, *, is_last: bool = False) -> None:
-        if not self._has_started:
-            self._has_started = True
-            await self._send({"type": "http.response.start", "status": 200, "headers": HEADERS})
-        await self._send({"type": "http.response.body", "body": data, "more_body": not is_last})
+        async with self._writing:  # a status must not overtake records that wait for a slow client
+            if not self._started.is_set():
+                self._started.set()
+                await self._send({"type": "http.response.start", "status": 200, "headers": HEADERS})
+            await self._send({"type": "http.response.body", "body": data, "more_body": not is_last})
+
+    async def _report_status(self) -> None:
+        await self._started.wait()
+        while True:
+            reason: Reason | None = "unreachable"
+            if self._stream is not None:
+                reason = await self._stream.why_not_current(self._write)
+            await self._write(event("status", status_fields(reason) | {"time": now_ms()}))
+            await asyncio.sleep(STATUS_INTERVAL_S)
 
     async def _keep_open(self) -> None:
         await asyncio.sleep(self._status_wait_s)
-        if not self._has_started:
-            await self._write(b": waiting for the cluster\nretry: %d\n\n" % RECONNECT_MS)
+        if not self._started.is_set():
+            self._choices.pin_latest()
+            bookmark = self._choices.bookmark
+            is_pinned = bookmark.opened_at is not None and not bookmark.has_begun
+            id_line = b"id: %b\n" % bookmark.format_head() if is_pinned else b""
+            await self._write(b": waiting for the cluster\n%bretry: %d\n\n" % (id_line, RECONNECT_MS))
         while not self._is_head:
             await asyncio.sleep(COMMENT_INTERVAL_S)
             await self._write(b":\n\n")

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from time import monotonic
 
 import msgspec
 
@@ -17,10 +18,13 @@ from zbroker.client.topic_patterns import is_pattern, matches
 from zbroker.errors import InvalidRequest, TopicRestoring, UnknownTopic, ZBrokerError, clone_error
 from zbroker.protocol.messages import MetadataReply, Topic, TopicSchema
 from zbroker.serving.reading import aside
+from zbroker.web.availability import Reason
 from zbroker.web.bookmarks import NONE, Gap
-from zbroker.web.cursors import Cursor, for_each, locate, partitions_of
+from zbroker.web.cursors import Cursor, locate, partitions_of
 from zbroker.web.login import Login
 from zbroker.web.parameters import Choices
+from zbroker.web.partitions import for_each
+from zbroker.web.snapshots import Snapshots
 from zbroker.web.spans import Span
 from zbroker.web.tails import RETRY_S, gathering_pause
 
@@ -34,6 +38,8 @@ READ_RECORDS_MAX = 2000
 INLINE_BYTES_MAX = 16 << 10
 """Of records that are filtered on the event loop, where that is quicker than asking a thread."""
 RECONNECT_MS = 1000
+LAG_MAX_S = 2.0
+"""A stream is current if it sends a record within this time."""
 
 
 def event(name: str, data: object) -> bytes:
@@ -70,6 +76,10 @@ class _Lane:
         self.cursor.reader.topic = topic
         self.tail.reader.topic = topic
 
+    def has_reached(self, offset: int) -> bool:
+        """Returns whether the stream has all wanted records before an offset."""
+        return self.cursor.is_finished or (self.is_in_step() and self.cursor.position.offset >= offset)
+
     def is_in_step(self) -> bool:
         """Returns whether the cursor's offsets mean the same records as the tail's."""
         if not self.cursor.is_located or self.cursor.progress.snapshot_end != NONE:
@@ -87,6 +97,8 @@ class Stream:
         self._names = names
         self._choices = choices
         self._bookmark = choices.bookmark
+        self._snapshots = Snapshots(login, choices)
+        self._is_open = False
         self._lanes: dict[tuple[str, int], _Lane] = {}
         """By topic id and partition."""
         self._planned_for: MetadataReply | None = None
@@ -116,16 +128,47 @@ class Stream:
         gaps = await self._plan()
         if is_new:
             await self._locate_new()
+            self._choices.pin_latest()
+            self._unpin_if_located()
             self._bookmark.has_begun = True
         elif self._bookmark.passed_from is not None:  # no id may have the positions that have passed records
             await for_each([lane.cursor for lane in self._lanes.values()], Cursor.locate)
         elif self._choices.until is not None:  # or its end would look as if the client had all records
             missing = [name for name in self._names if self._bookmark.has(name) and name not in self._login.topics]
             gaps += [Gap(name, None, "topic_deleted", f"topic {name!r} was deleted") for name in missing]
+            # Resumed last values can move the end of a partition that looks finished.
+            cursors = [lane.cursor for lane in self._lanes.values()]
+            await for_each([cursor for cursor in cursors if self._snapshots.is_wanted(cursor.progress)], Cursor.locate)
         # An id that lies behind a gap must not reach the client before the gap does.
         first_id = given_id if gaps else self._bookmark.format()
         self._output += b"id: %b\nretry: %d\n\n" % (first_id, RECONNECT_MS)
         self._add_gaps(gaps)
+        self._is_open = True
+
+    def _unpin_if_located(self) -> None:
+        if self._bookmark.opened_at is not None and all(lane.cursor.is_located for lane in self._lanes.values()):
+            self._bookmark.opened_at = None
+
+    async def why_not_current(self, write: Write) -> Reason | None:
+        """Returns None if all partitions serve, and the records that they had at this call have been written."""
+        was_open = self._is_open
+        topics = [topic for topic in self._login.topics.values() if matches(self._names, topic.name)]
+        readers = [lane.cursor.reader for lane in self._lanes.values()]
+        reason, ends = await self._login.availability.check([(reader.topic, reader.partition) for reader in readers])
+        if reason is not None:
+            return reason
+        is_missing = any(not is_pattern(name) and name not in self._login.topics for name in self._names)
+        if is_missing or any(topic.restoring for topic in topics):
+            return "unavailable"
+        if not was_open:
+            return "catching_up"
+        deadline = monotonic() + LAG_MAX_S
+        while not all(lane.has_reached(ends.get(place, 0)) for place, lane in self._lanes.items()):
+            if monotonic() > deadline:
+                return "catching_up"
+            await asyncio.sleep(RETRY_S)
+        await self._flush(write)
+        return None
 
     async def _locate_new(self) -> None:
         cursors = [lane.cursor for lane in self._lanes.values()]
@@ -188,7 +231,8 @@ class Stream:
             gaps += self._bookmark.attach(topic)
             for number in numbers[topic.name]:
                 if (topic.topic_id, number) not in self._lanes:
-                    lane = _Lane(self._login, Cursor(self._login, topic, number, self._choices), self._on_news)
+                    cursor = Cursor(self._login, topic, number, self._choices, self._snapshots)
+                    lane = _Lane(self._login, cursor, self._on_news)
                     self._lanes[topic.topic_id, number] = lane
                     self._on_news(lane)
                 self._lanes[topic.topic_id, number].update(topic)
@@ -244,6 +288,7 @@ class Stream:
         for place, lane in gone.items():
             del self._lanes[place]
             self._with_news.pop(lane, None)
+            self._snapshots.release(lane.cursor.progress)
             lane.close()
         detail = "topic {!r} was deleted; the stream waits for a new topic of that name"
         return [Gap(name, None, "topic_deleted", detail.format(name)) for name in names]
@@ -293,6 +338,7 @@ class Stream:
         cursor = lane.cursor
         generation = lane.tail.generation
         await cursor.locate()
+        self._unpin_if_located()
         was_in_step = lane.is_in_step()
         span = await cursor.read(READ_RECORDS_MAX)
         if cursor.progress.snapshot_end == NONE:

@@ -1,0 +1,111 @@
+"""What a wall display relies on: complete last values, the event `status`, and its static files."""
+
+import asyncio
+from itertools import takewhile
+from types import SimpleNamespace
+
+import pytest
+
+from zbroker.client.records import Record
+from zbroker.formats.times import now_ms
+from zbroker.protocol.messages import Finding, MetadataReply, Partition, Topic
+from zbroker.web.availability import has_outage
+from zbroker.web.bookmarks import Position, Progress
+from zbroker.web.last_values import Newest
+from zbroker.web.snapshots import Snapshots
+from zbroker.web.spans import Entry, Span
+from zbroker.web.static import OwnersFiles
+
+pytestmark = [pytest.mark.slow, pytest.mark.keyless("a wall display has no key")]
+
+PRESENT = {"from_": "last-values", "until": "latest"}
+PEM = f"-----BEGIN PRIVATE KEY-----\n{'A' * 64}\n-----END PRIVATE KEY-----\n"
+
+
+def values_before(stream, is_last=lambda event: event.name == "end"):
+    events = takewhile(lambda event: not is_last(event), stream.events)
+    return [event.data["value"] for event in events if event.name == "message"]
+
+
+def test_resumed_last_values_keep_a_key_that_was_overwritten(caller, topic):
+    for key in "abc":
+        caller.post(topic, f"{key}1", key=key)
+    page = caller.page(topic, limit=1, **PRESENT)
+    caller.post(topic, "b2", key="b")
+    assert caller.values(topic, from_=page["next"], until="latest") == ["b1", "c1"]
+    with caller.follow(topic, page["next"], **PRESENT) as stream:
+        assert values_before(stream) == ["b1", "c1"]
+
+
+def test_the_end_moves_if_compaction_has_removed_a_last_value():
+    newer = [Entry(Record("t", 0, 2, 0, b"b", b"b2", ()))]
+    reader = SimpleNamespace(
+        compacts=True,
+        read=lambda *_, **__: asyncio.sleep(0, Span(newer, Position(3))),
+        position_at=lambda offset: asyncio.sleep(0, Position(offset)),
+    )
+    progress = Progress(Position(1), snapshot_end=2, end=2)
+    span = asyncio.run(Snapshots(None, None)._span_of(reader, progress, Newest(newer, [], {}, Position(3))))
+    assert (span.entries, span.is_last, progress.end) == ([], False, 3)
+
+
+def test_a_key_that_has_moved_has_only_its_newest_value(caller, admin, producer, topic):
+    topic += ".moved"
+    admin.create_topic(topic, 3)
+    for key, value, partition, time in [("a", "old", 1, 1), ("b", "old", 1, 2), ("a", "new", 0, 3), ("b", None, 0, 4)]:
+        producer.send(topic, value, key, partition=partition, timestamp=time).result()
+    assert caller.values(topic, **PRESENT) == ["new"]
+    with caller.follow(topic, **PRESENT) as stream:
+        assert values_before(stream) == ["new"]
+
+
+def test_the_id_of_a_waiting_stream_continues_at_the_time_of_its_request(caller, topic):
+    waiting_id = f"p0o{now_ms() - 60_000}"
+    caller.post(topic, "fire")
+    with caller.follow(topic, waiting_id) as stream:
+        assert stream.values(1) == ["fire"]
+    assert stream.last_id.startswith("p0_")
+
+
+@pytest.mark.parametrize(("start", "count"), [("last-values", 4500), ("earliest", 4500), ("latest", 0)])
+def test_a_stream_is_current_only_after_its_records(caller, producer, topic, start, count):
+    for number in range(count):
+        producer.send(topic, "1", str(number))
+    producer.flush()
+    with caller.follow(topic, from_=start, status="true") as stream:
+        assert len(values_before(stream, lambda event: event.name == "status" and event.data["current"])) == count
+
+
+@pytest.mark.parametrize(
+    ("controller", "leader", "isr", "full", "expected"),
+    [
+        ("a", "a", "ab", "c", False),
+        (None, "a", "ab", "c", True),
+        ("a", None, "ab", "c", True),
+        ("a", "a", "a", "c", True),
+        ("a", "a", "ab", "a", True),
+    ],
+)
+def test_outages_that_the_cluster_reports(controller, leader, isr, full, expected):
+    partitions = [Partition(partition=0, leader=leader, isr=list(isr))]
+    topic = Topic(name="t", partitions=partitions, settings={"min_insync": 2})
+    cluster = MetadataReply(controller=controller, findings=[Finding("disk_full", full)])
+    assert has_outage(cluster, [(topic, 0)]) is expected
+
+
+def test_a_folders_redirect_is_relative(caller, static):
+    (static / "hall 1").mkdir()
+    (static / "hall 1/index.html").write_text("the hall")
+    assert caller.get("/hall%201?line=2").headers["location"] == "./hall%201/?line=2"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+def test_no_private_key_is_served(tmp_path, encoding):
+    def is_served(text):
+        (tmp_path / "file").write_text(text, encoding=encoding)
+        return OwnersFiles(tmp_path).lookup_path("file")[1] is not None
+
+    for text in [PEM, f"tls: |\n  {PEM}", repr(PEM), PEM.replace("\n", " "), "x" * ((1 << 20) - 9) + PEM]:
+        assert not is_served(text)
+    assert is_served(PEM.replace("PRIVATE", "PUBLIC"))
+    assert is_served('if (text.startsWith("-----BEGIN PRIVATE KEY-----")) parse(text);')
