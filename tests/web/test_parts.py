@@ -18,6 +18,7 @@ from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import free_ports
 from zbroker.web import bodies, connection, problems, stream_response
 from zbroker.web.bookmarks import Bookmark, Position
+from zbroker.web.parameters import Parameters, parse_choices
 from zbroker.web.spans import encode_record
 from zbroker.web.users import Users
 
@@ -159,9 +160,9 @@ def test_in_an_outage_a_stream_answers_200_and_sends_comments(monkeypatch):
         if len(sent) == 4:
             streams.stopping.set()
 
-    response = stream_response.StreamResponse(streams, log_in, ["t"], None, 0)
+    response = stream_response.StreamResponse(streams, log_in, ["t"], parse_choices(Parameters(b""), "latest", 17), 0)
     asyncio.run(response({"method": "GET"}, asyncio.Event().wait, send))
-    assert sent[:4] == [200, b": waiting for the cluster\nretry: 1000\n\n", b":\n\n", b":\n\n"]
+    assert sent[:4] == [200, b": waiting for the cluster\nid: p0o17\nretry: 1000\n\n", b":\n\n", b":\n\n"]
     assert streams.count == 0
 
 

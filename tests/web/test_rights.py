@@ -41,7 +41,7 @@ def test_a_request_needs_a_user_of_the_cluster(lab, visit):
             answer = visit(authorization).get(path)
             assert answer.status == 401, authorization
             assert answer.headers["www-authenticate"].startswith("Basic")
-    assert visit().get("/health").json == {"status": "ok"}
+    assert visit().get("/health").json == {"status": "ok", "current": True, "reason": None}
 
 
 def test_a_user_who_may_only_write_is_told_why_each_record_does_not_fit(lab, visit):

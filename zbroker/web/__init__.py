@@ -20,7 +20,10 @@ module            owns
 `tables`          a table's keys, with HTTP's conditions
 `bookmarks`       the positions in an event's id and in a page's `next`; pure
 `spans`           records that were read, and their JSON; pure
-`partitions`      the fetches of one partition, and each key's newest record
+`partitions`      the fetches of one partition
+`last_values`     each key's newest record in a partition
+`snapshots`       the last values of one request
+`availability`    whether partitions can be read and written now
 `cursors`         where a request begins and ends in a partition
 `skipping`        the batches that a period does not need
 `pages`           a page of records

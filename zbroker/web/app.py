@@ -29,6 +29,7 @@ from zbroker.topics import check_name
 from zbroker.units import Address
 from zbroker.version import __version__
 from zbroker.web import origins, problems, writing
+from zbroker.web.availability import status_fields
 from zbroker.web.bodies import Body, BodyMemory
 from zbroker.web.bookmarks import Bookmark
 from zbroker.web.login import Login
@@ -278,7 +279,7 @@ class WebApp:
             return Response(await aside(page.to_csv), headers=_csv_headers(topic, page, request), media_type="text/csv")
 
     async def _get_events(self, request: _Request) -> ASGIApp:
-        parameters = request.parameters("topic", *CHOICES)
+        parameters = request.parameters("topic", "status", *CHOICES)
         topics = parameters.texts("topic")
         if not topics:
             raise InvalidRequest("name a topic or a pattern, as in /events?topic=ovens&topic=sensors.*")
@@ -332,7 +333,7 @@ class WebApp:
                 await self._users.check_cluster()
         except (TimeoutError, ZBrokerError):  # anybody may ask, so the answer names no node and no file
             raise ServersUnreachable("no node of the cluster answers, or the key of zbroker web is refused") from None
-        return _json({"status": "ok"})
+        return _json({"status": "ok"} | status_fields(await self._users.why_not_serving()))
 
     async def _get_description(self, _request: _Request) -> Response:
         return Response(self._description, media_type=JSON)

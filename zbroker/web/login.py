@@ -14,7 +14,9 @@ from zbroker.errors import Forbidden, UnknownTopic, ZBrokerError, clone_error
 from zbroker.protocol.messages import MetadataReply, Topic, TopicSchema
 from zbroker.security.keys import KeyFile
 from zbroker.serving.reading import TAIL_PARTITIONS_MAX
-from zbroker.web.partitions import LastValues, PartitionReader, WebClient
+from zbroker.web.availability import Availability
+from zbroker.web.last_values import LastValues
+from zbroker.web.partitions import PartitionReader, WebClient
 from zbroker.web.problems import HttpError
 from zbroker.web.tables import Table
 from zbroker.web.tails import Tail
@@ -51,6 +53,7 @@ class Login:
             request_timeout=timeout,
             block_on_full=False,
         )
+        self.availability = Availability(self.client)
         self.metadata = MetadataReply()
         self.topics: dict[str, Topic] = {}
         self.watchers: dict[Callable[[], None], None] = {}

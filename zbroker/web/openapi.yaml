@@ -154,6 +154,10 @@ paths:
           in: query
           description: The number of records after which the stream ends
           schema: {type: integer, minimum: 1, maximum: 100000000000000000}
+        - name: status
+          in: query
+          description: Adds the event `status`, with `current`, `reason` and the server's `time`, every 2 to 8 seconds
+          schema: {type: boolean}
         - name: Last-Event-ID
           in: header
           description: The id of the last event that has arrived. It takes the place of `from` and `last`.
@@ -224,7 +228,13 @@ paths:
           description: A node has answered
           content:
             application/json:
-              schema: {type: object, required: [status], properties: {status: {const: ok}}}
+              schema:
+                type: object
+                required: [status, current, reason]
+                properties:
+                  status: {const: ok}
+                  current: {type: boolean, description: Whether the partitions can be read and written}
+                  reason: {enum: [null, unreachable, unavailable]}
         4XX: {$ref: "#/components/responses/Refused"}
         "503": {$ref: "#/components/responses/Unavailable"}
 

@@ -23,6 +23,7 @@ from zbroker.errors import ClientClosed, ConfigError, Forbidden, KeyRefused, Ser
 from zbroker.protocol.messages import MetadataReply
 from zbroker.security.keys import KeyFile
 from zbroker.units import Address
+from zbroker.web.availability import Reason
 from zbroker.web.login import Login, closing
 
 UNUSED_MAX_S = 600.0
@@ -69,6 +70,13 @@ class Users:
     async def check_cluster(self) -> None:
         """Raises `ZBrokerError` unless a node answers."""
         await self._own.refresh()
+
+    async def why_not_serving(self) -> Reason | None:
+        """Returns why some partition cannot be read or written, or None."""
+        for login in filter(None, [self._own, self._anonymous]):
+            if reason := await login.availability.check_cluster(list(login.topics.values())):
+                return reason
+        return None
 
     async def check_keys(self) -> None:
         """Raises `KeyRefused` or `ConfigError` if a key of the process is wrong, or says why no node can tell."""
