@@ -18,6 +18,7 @@ def static(tmp_path_factory):
 def web(servers, static):  # noqa: F811
     static.mkdir()
     options = ["--timeout", "30", "--static", static, "--allow-origin", "http://friend.example:8000"]
+    options += ["--ignore-parameter", "event"]
     with WebProcess(static.parent, servers, *options) as running:
         yield running
     assert "Traceback" not in running.said(), running.said()

@@ -20,9 +20,14 @@ checks.ensure_resource_availability.enabled = false
 include-operation-id = ["readPage", "followTopics"]
 checks.positive_data_acceptance.expected-statuses = ["2xx", "400", "404", "413"]
 
+# A generated Idempotency-Key can come again with another body.
+[[operations]]
+include-operation-id = ["writeValue", "writeRecords"]
+checks.positive_data_acceptance.expected-statuses = ["2xx", "404", "422"]
+
 [[operations]]
 include-operation-id = ["putKey", "deleteKey"]
-checks.positive_data_acceptance.expected-statuses = ["2xx", "404", "412"]
+checks.positive_data_acceptance.expected-statuses = ["2xx", "404", "412", "422"]
 
 [[operations]]
 include-operation-id = ["writeValue", "writeRecords", "readPage"]

@@ -40,6 +40,10 @@ class Connection(H11Protocol, asyncio.BufferedProtocol):
         _opening.pop(self, None)
         super().connection_made(transport)
 
+    def on_response_complete(self) -> None:
+        self._number = next(_numbers)  # a kept connection in use outlasts those that were abandoned
+        super().on_response_complete()
+
     def _rank(self) -> tuple[bool, bool, int]:
         """Those go first that are not being answered, and then those that do not read their answer."""
         reads = self in _opening or not self.flow.write_paused

@@ -8,6 +8,10 @@ module            owns
 `server`          the process's start and end
 `connection`      the time limits of a connection, and the habits of small devices
 `app`             the routes
+`write_routes`    the routes that write
+`request`         one request, and what it holds
+`refusals`        the log of refused requests
+`downloads`       large responses, in bounded memory
 `origins`         which pages may ask; pure
 `problems`        errors as statuses and JSON; pure
 `parameters`      the query of a request
@@ -15,6 +19,8 @@ module            owns
 `static`          the owner's files
 `users`           whom a request acts as
 `login`           one user's clients
+`login_pool`      which users' clients stay open
+`idempotency`     writes that are safe to repeat
 `writing`         posted records
 `misfits`         why a schema has refused each record
 `tables`          a table's keys, with HTTP's conditions

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gzip
+import io
+import zlib
 from collections.abc import Mapping
+from functools import partial
 
 from starlette.types import Receive
 
 from zbroker.errors import InvalidRequest, MessageTooLarge, Overloaded
+from zbroker.serving.reading import aside
 from zbroker.web.problems import HttpError
 
 BODY_BYTES_MAX = 8 << 20
@@ -16,6 +21,8 @@ ALL_BODIES_BYTES_MAX = 128 << 20
 SMALL_BYTES = 16 << 10
 """A body up to this size is always taken, so that large uploads cannot shut the devices out."""
 DISCARD_S = 10.0
+UNREAD_END = "unread_end"
+"""In a request's ASGI state: the rest of a complete body whose client has hung up."""
 
 
 class BodyMemory:
@@ -28,7 +35,10 @@ class BodyMemory:
 class Body:
     """One request's body. It counts in `memory` until `release`."""
 
-    def __init__(self, headers: Mapping[str, str], receive: Receive, memory: BodyMemory) -> None:
+    def __init__(
+        self, headers: Mapping[str, str], receive: Receive, memory: BodyMemory, state: Mapping[str, bytes] | None = None
+    ) -> None:
+        self._state = state
         self._headers = headers
         self._receive = receive
         self._memory = memory
@@ -38,10 +48,19 @@ class Body:
         self.is_unread = "transfer-encoding" in headers or headers.get("content-length", "0") != "0"
 
     async def read(self) -> bytes:
-        """Returns the whole body. Raises `ZBrokerError` as soon as it is known to be too large."""
+        """Returns the whole body, unpacked. Raises `ZBrokerError` as soon as it is known to be too large."""
         encoding = self._headers.get("content-encoding", "identity")
-        if encoding.lower() != "identity":
-            raise HttpError(415, f"found Content-Encoding {encoding[:40]!r}; send the body uncompressed")
+        if encoding.lower() == "identity":
+            return await self._read_as_sent()
+        if encoding.lower() not in ("gzip", "x-gzip"):
+            sentence = f"found Content-Encoding {encoding[:40]!r}; send the body uncompressed or with gzip"
+            raise HttpError(415, sentence, {"accept-encoding": "gzip"})
+        body = await aside(partial(_unpack, await self._read_as_sent()))
+        self.release()
+        self._count(len(body))
+        return body
+
+    async def _read_as_sent(self) -> bytes:
         if "content-length" not in self._headers and "transfer-encoding" not in self._headers:
             # HTTP takes that for an empty body, so what a device sends behind the head would be lost.
             raise HttpError(411, "the request needs Content-Length or chunks; for an empty value, use curl -d ''")
@@ -51,7 +70,9 @@ class Body:
         while True:
             message = await self._receive()
             if message["type"] == "http.disconnect":
-                raise InvalidRequest("the connection was closed before the body's end")
+                if not self._state or UNREAD_END not in self._state:
+                    raise InvalidRequest("the connection was closed before the body's end")
+                message = {"body": self._state[UNREAD_END], "more_body": False}
             self.is_unread = message["more_body"]
             parts.append(message["body"])
             self._count(len(message["body"]))
@@ -76,6 +97,17 @@ class Body:
         """Notes that the body is no longer kept."""
         self._memory.size -= self._size
         self._size = 0
+
+
+def _unpack(packed: bytes) -> bytes:
+    try:
+        with gzip.GzipFile(fileobj=io.BytesIO(packed)) as file:
+            body = file.read(BODY_BYTES_MAX + 1)
+    except (OSError, EOFError, zlib.error) as error:
+        raise HttpError(400, f"the body is not valid gzip ({error}); with curl, use --data-binary") from None
+    if len(body) > BODY_BYTES_MAX:
+        raise MessageTooLarge(f"an unpacked body has at most {BODY_BYTES_MAX >> 20} MiB; send the records in parts")
+    return body
 
 
 def _check_size(size: int) -> None:

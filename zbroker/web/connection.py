@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import sys
 from typing import Any
 
 import h11
@@ -9,7 +11,10 @@ import msgspec
 
 from zbroker.serving.connection import HEAD_LINES_MAX, Connection
 from zbroker.serving.http_server import REQUEST_HEAD_BYTES_MAX
+from zbroker.web.bodies import UNREAD_END
+from zbroker.web.downloads import PIECE_BYTES
 from zbroker.web.problems import MEDIA_TYPE, HttpError, problem_of
+from zbroker.web.refusals import refusal_log
 
 REQUEST_S = 30
 """The time for a request to arrive, to which each `SLOWEST_BYTES_A_SECOND` of it add a second."""
@@ -21,12 +26,34 @@ _RECEIVING = (h11.IDLE, h11.SEND_BODY)
 _RECEIVED = (h11.DONE, h11.MUST_CLOSE, h11.MIGHT_SWITCH_PROTOCOL)  # type: ignore[attr-defined]  # not in __all__
 """The last state is that after `Upgrade: h2c`, which Java's client sends by default."""
 _METHODS = (b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTIONS", b"PATCH")
+_NOT_ASCII = re.compile(rb"[\x80-\xff]")
+_TLS_BODY_BUFFER = memoryview(bytearray(512 << 10))
+"""Shared by all connections: asyncio fills it and hands it back in one step."""
+
+
+def _repaired_start(data: bytes) -> bytes:
+    """Returns a request's beginning without empty lines before it, and with escapes for its URL's non-ASCII bytes."""
+    data = data.lstrip(b"\r\n")
+    if data.isascii():
+        return data
+    line, newline, rest = data.partition(b"\n")
+    return _NOT_ASCII.sub(lambda found: b"%%%02X" % ord(found[0]), line) + newline + rest
 
 
 def _may_follow_body(data: bytes) -> bool:
     """Returns whether bytes are only padding, or the beginning of a request as far as it has arrived."""
     word = data.lstrip(b"\r\n \0").partition(b" ")[0]
     return any(method.startswith(word) for method in _METHODS)
+
+
+def _parse_problem(error: BaseException | None) -> str:
+    """Returns h11's complaint without the line that it quotes, which may contain a password."""
+    problem = re.split(r": (?:bytearray\(|b['\"])", str(error))[0]
+    if "request line" in problem:
+        return "expected a first line like `POST /topics/NAME HTTP/1.1`, with escapes for spaces in its URL"
+    if "Host" in problem:
+        return "it needs exactly one Host header"
+    return problem
 
 
 class WebConnection(Connection):
@@ -38,6 +65,31 @@ class WebConnection(Connection):
         self._received = 0
         self._unsent = 0
         self._unread_s = 0.0
+        self._own_buffer = self._buffer
+
+    def connection_made(self, transport: Any) -> None:
+        super().connection_made(transport)
+        transport.set_write_buffer_limits(PIECE_BYTES)  # with TLS, the default is eight times as much
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Leaves a complete body to the application. uvicorn would drop the part that was not read yet."""
+        cycle = self.cycle
+        if cycle is not None and not cycle.more_body and not cycle.disconnected:
+            cycle.scope["state"][UNREAD_END] = bytes(cycle.body)
+        super().connection_lost(exc)
+
+    def get_buffer(self, _sizehint: int) -> memoryview:
+        """Returns room for much of a body with TLS, since asyncio drops undecrypted bytes when a client hangs up."""
+        is_tls_body = self.scheme == "https" and self.conn.their_state is h11.SEND_BODY
+        is_sized = is_tls_body and b"transfer-encoding" not in dict(self.headers)  # small chunks are slow to parse
+        self._buffer = _TLS_BODY_BUFFER if is_sized else self._own_buffer
+        return self._buffer
+
+    def timeout_keep_alive_handler(self) -> None:
+        """Leaves an idle connection open. Many devices would notice its end only by losing their next request."""
+
+    def _is_between_requests(self) -> bool:
+        return self.cycle is not None and self.conn.their_state is h11.IDLE and not self.conn.trailing_data[0]
 
     def on_tick(self, seconds: float) -> None:
         """Ends the connection if its client has been too slow. So many seconds have passed since the last call."""
@@ -46,6 +98,8 @@ class WebConnection(Connection):
         self._unsent = unsent
         if self._unread_s >= UNREAD_S:
             self.transport.abort()
+        elif self._is_between_requests():
+            self._waited_s = 0
         elif self.conn.their_state in _RECEIVING and not self.transport.is_closing():
             self._waited_s += seconds
             if self._waited_s > REQUEST_S + self._received / SLOWEST_BYTES_A_SECOND:
@@ -66,12 +120,13 @@ class WebConnection(Connection):
             super().data_received(data)
 
     def handle_events(self) -> None:
-        """Skips empty lines before a request (RFC 9112, section 2.2). Devices send one behind each body."""
+        """Parses what has arrived. Devices send an empty line behind each body, and UTF-8 in URLs."""
         if self.conn.their_state is h11.IDLE and self.conn.our_state is h11.IDLE:
             pending, _ = self.conn.trailing_data
-            if pending.startswith((b"\r", b"\n")):
+            request = _repaired_start(pending)
+            if request != pending:
                 self.conn = h11.Connection(h11.SERVER, REQUEST_HEAD_BYTES_MAX)
-                if request := pending.lstrip(b"\r\n"):
+                if request:
                     self.conn.receive_data(request)
         was_receiving = self.conn.their_state in _RECEIVING
         super().handle_events()
@@ -97,13 +152,14 @@ class WebConnection(Connection):
             limits = f"{HEAD_LINES_MAX} headers and {REQUEST_HEAD_BYTES_MAX >> 10} KiB"
             self._refuse(431, f"a request's head has at most {limits}")
         else:
-            self._refuse(
-                400, "the request is not valid HTTP: it needs a Host header, and escapes for spaces in its URL"
-            )
+            cause = _parse_problem(sys.exception())
+            self._refuse(400, f"the request is not valid HTTP: {cause}")
 
     def _refuse(self, status: int, sentence: str) -> None:
         """Answers in the application's place, unless that has begun to, and closes the connection."""
         if self.conn.our_state in (h11.IDLE, h11.SEND_RESPONSE):
+            if self._received:  # browsers open connections in advance
+                refusal_log.note(self.client[0] if self.client else "", "a request", status, sentence)
             problem = problem_of(HttpError(status, sentence))
             body = msgspec.json.encode(problem) + b"\n"
             headers = [("content-type", MEDIA_TYPE), ("content-length", str(len(body))), ("connection", "close")]

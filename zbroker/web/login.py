@@ -10,16 +10,21 @@ from typing import Any
 
 from zbroker.client.admin import operations
 from zbroker.client.aio.producer import AsyncProducer
-from zbroker.errors import Forbidden, UnknownTopic, ZBrokerError, clone_error
+from zbroker.errors import ClientClosed, Forbidden, UnknownTopic, ZBrokerError, clone_error
 from zbroker.protocol.messages import MetadataReply, Topic, TopicSchema
 from zbroker.security.keys import KeyFile
 from zbroker.serving.reading import TAIL_PARTITIONS_MAX
+from zbroker.units import Address
 from zbroker.web.partitions import LastValues, PartitionReader, WebClient
 from zbroker.web.problems import HttpError
 from zbroker.web.tables import Table
 from zbroker.web.tails import Tail
 
 CLIENT_ID = "zbroker-web"
+CLIENTS = 2
+"""Of an ordinary login: an admin client and a producer."""
+KEYED_DELIVERY_S = 600.0
+"""For how long a write with an `Idempotency-Key` goes on, so that a repeated request can learn its outcome."""
 PAGES_MAX = 8
 """Pages of records that are read at a time. Further requests wait."""
 CACHED_S = 300.0
@@ -36,21 +41,15 @@ class Login:
         metadata: the cluster as the user may see it, as of the last check.
         topics: its topics by name.
         watchers: they are called when the metadata have changed, or the login has ended.
-        requests: how many requests are being answered.
+        requests: how many requests and calls need the login to stay open.
         writes: how many of them wait for their records to be committed.
     """
 
     def __init__(self, servers: list[str], timeout: float, key: KeyFile | None) -> None:
         self.client = WebClient(servers, timeout, key, CLIENT_ID)
-        self.producer = AsyncProducer(
-            servers,
-            key=key or "",
-            client_id=CLIENT_ID,
-            linger_ms=0,
-            delivery_timeout=timeout,
-            request_timeout=timeout,
-            block_on_full=False,
-        )
+        self._producers: dict[bool, AsyncProducer] = {}
+        self._key = key
+        self._is_closed = False
         self.metadata = MetadataReply()
         self.topics: dict[str, Topic] = {}
         self.watchers: dict[Callable[[], None], None] = {}
@@ -72,18 +71,47 @@ class Login:
         """Why the login has ended, such as a key that was removed."""
         return self._error or self.client.error
 
+    @property
+    def client_count(self) -> int:
+        """The number of clients for which the login needs files."""
+        return max(CLIENTS, 1 + len(self._producers))
+
+    def producer(self, *, is_keyed: bool) -> AsyncProducer:
+        """Returns the producer for writes with or without an `Idempotency-Key`, which is opened at its first use."""
+        if self._is_closed:
+            raise clone_error(self.error or ClientClosed("the user's login was closed; try again"))
+        if is_keyed not in self._producers:
+            timeout = self.client.timeout
+            self._producers[is_keyed] = AsyncProducer(
+                self._servers(),
+                key=self._key or "",
+                client_id=CLIENT_ID,
+                linger_ms=0,
+                delivery_timeout=max(timeout, KEYED_DELIVERY_S) if is_keyed else timeout,
+                request_timeout=timeout,
+                block_on_full=False,
+            )
+        return self._producers[is_keyed]
+
+    def _servers(self) -> list[str]:
+        """Returns all known addresses. The node with which the login began may be gone."""
+        nodes = [str(Address(node.host, node.port)) for node in self.metadata.nodes]
+        return list(dict.fromkeys([*self.client.servers, *nodes]))
+
     def end(self, error: ZBrokerError) -> None:
         """Notes that a client cannot go on. The next request gets a new login."""
         self._error = error
 
     def close(self) -> None:
         """Ends the clients without waiting."""
+        self._is_closed = True
         task = asyncio.create_task(self._close())
         closing.add(task)
         task.add_done_callback(closing.discard)
 
     async def _close(self) -> None:
-        await self.producer.close(0)
+        for producer in self._producers.values():
+            await producer.close(0)
         await self.client.close()
         self._tell_watchers()
 
@@ -92,9 +120,13 @@ class Login:
     async def refresh(self) -> None:
         """Gets metadata that are not older than this call. Concurrent calls share a request. Raises `ZBrokerError`."""
         called_at = monotonic()
-        while self._checked_at < called_at:
-            if error := await asyncio.shield(self._running_check()):
-                raise clone_error(error)
+        self.requests += 1
+        try:
+            while self._checked_at < called_at:
+                if error := await asyncio.shield(self._running_check()):
+                    raise clone_error(error)
+        finally:
+            self.requests -= 1
 
     def check_for_changes(self) -> None:
         """Asks a node whether the key and the metadata still hold. Nodes push nothing to a user who was removed."""

@@ -4,7 +4,8 @@ info:
   version: set when it is served
   description: >-
     Writes and reads zbroker's topics and tables. Unknown query parameters are refused, unless their names begin with an
-    underscore. If the cluster has keys, the user name and the password are `user` and `secret` of a key file.
+    underscore, or a write has a parameter of `--ignore-parameter`. A body may be compressed with gzip.
+    If the cluster has keys, the user name and the password are `user` and `secret` of a key file.
 security:
   - keyFile: []
 
@@ -39,6 +40,7 @@ paths:
       operationId: writeValue
       summary: Writes the body as one record's value, whatever its content type
       parameters:
+        - $ref: "#/components/parameters/idempotencyKey"
         - $ref: "#/components/parameters/topic"
         - {name: key, in: query, description: The record's key, schema: {type: string}}
         - name: partition
@@ -60,6 +62,8 @@ paths:
       operationId: writeRecords
       summary: Writes many records, given as a list or as JSON Lines
       description: If any record fails, the answer is an error that has `outcomes` too. The other records are stored.
+      parameters:
+        - $ref: "#/components/parameters/idempotencyKey"
       requestBody:
         content:
           application/json:
@@ -196,6 +200,7 @@ paths:
       operationId: putKey
       summary: Sets a key's value to the body
       parameters:
+        - $ref: "#/components/parameters/idempotencyKey"
         - $ref: "#/components/parameters/ifMatch"
       requestBody: {$ref: "#/components/requestBodies/Value"}
       responses:
@@ -207,6 +212,7 @@ paths:
       operationId: deleteKey
       summary: Removes a key's value, if it has one
       parameters:
+        - $ref: "#/components/parameters/idempotencyKey"
         - $ref: "#/components/parameters/ifMatch"
       responses:
         "200": {$ref: "#/components/responses/Written"}
@@ -246,6 +252,11 @@ components:
     keyFile: {type: http, scheme: basic}
 
   parameters:
+    idempotencyKey:
+      name: Idempotency-Key
+      in: header
+      description: Makes the write safe to repeat at this server for 15 minutes. The same key with another body gets 422
+      schema: {type: string, pattern: '[^"\s]'}
     topic:
       name: topic
       in: path

@@ -17,7 +17,8 @@ _DEFAULT_PORT = re.compile(r"(?:(http://.*):80|(https://.*):443)")
 PREFLIGHT_HEADERS = {
     "access-control-allow-methods": "GET, HEAD, POST, PUT, DELETE",
     "access-control-allow-headers": (
-        "Authorization, Cache-Control, Content-Type, If-Match, If-None-Match, Last-Event-ID"
+        "Authorization, Cache-Control, Content-Encoding, Content-Type, Idempotency-Key, If-Match, "
+        "If-None-Match, Last-Event-ID"
     ),
     "access-control-max-age": "600",
 }

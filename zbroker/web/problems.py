@@ -65,7 +65,8 @@ def problem_of(error: ZBrokerError) -> dict[str, Any]:
     status = status_of(error)
     detail = str(error).encode(errors="backslashreplace").decode()
     if error.outcome_unknown:
-        detail += "; the write may have been made, so repeating it can store it twice"
+        advice = error.details.get("http_advice", "the write may have been made, so repeating it can store it twice")
+        detail += f"; {advice}"
     problem = {
         "title": HTTPStatus(status).phrase,
         "status": status,

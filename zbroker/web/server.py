@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import asyncio.constants
 import socket
 from collections.abc import Callable
 from time import monotonic
@@ -13,6 +14,7 @@ from zbroker.errors import ZBrokerError
 from zbroker.serving.http_server import HttpServer, TlsFiles, open_listener
 from zbroker.web.app import WebApp, WebSettings
 from zbroker.web.connection import WebConnection
+from zbroker.web.refusals import refusal_log
 
 CONNECTIONS_MAX = 4096
 STREAMS_SHARE = 0.75
@@ -20,6 +22,8 @@ STREAMS_SHARE = 0.75
 SEND_BUFFER_BYTES = 256 << 10
 """The system would let the buffer of a client that does not read grow to megabytes."""
 TICK_S = 1.0
+TLS_CLOSE_S = 300.0
+"""The time for a slow client to read what is buffered when its connection is closed. asyncio's default is 30 s."""
 
 
 class _Server(HttpServer):
@@ -59,6 +63,8 @@ class _Server(HttpServer):
         if now >= self._tick_at:
             self._tick_at = now + TICK_S
             self._users.on_tick(now)
+            self._app.writes.keys.expire(now)
+            refusal_log.on_tick(now)
             for connection in list(self.server_state.connections):
                 assert isinstance(connection, WebConnection)
                 connection.on_tick(TICK_S)  # time in which this process stood still is not the client's fault
@@ -78,10 +84,14 @@ def serve(settings: WebSettings, tls: TlsFiles, on_ready: Callable[[], None]) ->
         ConfigError: the address, the certificate or the anonymous user cannot be used.
         KeyRefused: the cluster refuses a key, or needs one.
     """
-    WebConnection.connections_max = min(CONNECTIONS_MAX, raise_descriptor_limit(4 * CONNECTIONS_MAX) // 2)
-    server = _Server(WebApp(settings, int(WebConnection.connections_max * STREAMS_SHARE)), tls, on_ready)
+    files = raise_descriptor_limit(4 * CONNECTIONS_MAX)
+    connections = min(CONNECTIONS_MAX, files // 2)
+    WebConnection.connections_max = connections
+    asyncio.constants.SSL_SHUTDOWN_TIMEOUT = TLS_CLOSE_S  # uvicorn has no setting for it
+    server = _Server(WebApp(settings, int(connections * STREAMS_SHARE), files - connections), tls, on_ready)
     with open_listener(settings.listen, "zbroker web") as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # finds devices that were switched off
         server.run([listener])
     if server.failure is not None:
         raise server.failure

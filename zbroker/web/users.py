@@ -18,15 +18,13 @@ import asyncio
 import base64
 from time import monotonic
 
-from zbroker.client.logins import REFUSED, KeyLogins
+from zbroker.client.logins import REFUSED
 from zbroker.errors import ClientClosed, ConfigError, Forbidden, KeyRefused, ServersUnreachable, clone_error
 from zbroker.protocol.messages import MetadataReply
 from zbroker.security.keys import KeyFile
 from zbroker.units import Address
 from zbroker.web.login import Login, closing
-
-UNUSED_MAX_S = 600.0
-"""For how long a login is kept without requests. A device that posts every few minutes needs no new handshakes."""
+from zbroker.web.login_pool import LoginPool, clients_within
 
 
 def administrator_refused(key: KeyFile) -> ConfigError:
@@ -42,13 +40,22 @@ class Users:
 
     Args:
         takes_passwords: False if they would cross the network unencrypted.
+        files: how many files all logins together may open.
     """
 
     def __init__(
-        self, servers: str, timeout: float, key: KeyFile | None, anonymous: KeyFile | None, *, takes_passwords: bool
+        self,
+        servers: str,
+        timeout: float,
+        key: KeyFile | None,
+        anonymous: KeyFile | None,
+        *,
+        takes_passwords: bool,
+        files: int = 512,
     ) -> None:
         self._servers = servers.split(",")
         self._timeout = timeout
+        self._files = files
         self._key = key or anonymous
         self._anonymous_key = anonymous
         self._takes_passwords = takes_passwords
@@ -57,11 +64,14 @@ class Users:
         self._anonymous = self._open(anonymous) if anonymous else None
         self._anonymous_checked: MetadataReply | None = None
         """The metadata as of which the anonymous user is known to be no administrator."""
-        self._logins = KeyLogins(self._open, self._cluster_keys, UNUSED_MAX_S)
+        self._logins = LoginPool(self._open, self._cluster_keys, self._clients_max)
         self._by_header: dict[str, Login] = {}
 
     def _open(self, key: KeyFile | None) -> Login:
         return Login([*self._servers, *self._nodes], self._timeout, key)
+
+    def _clients_max(self) -> int:
+        return clients_within(self._files, len({*self._servers, *self._nodes}))
 
     def _cluster_keys(self) -> list[str]:
         return self._own.metadata.cluster_keys or list(self._key.cluster if self._key else ())

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import re
 from functools import lru_cache, partial
-from typing import Any
+from itertools import chain
+from typing import Any, NamedTuple
 
 import msgspec
 
-from zbroker.client.aio.producer import AsyncDelivery
+from zbroker.client.aio.producer import AsyncDelivery, AsyncProducer
 from zbroker.client.logger import log
 from zbroker.client.records import RecordMetadata
 from zbroker.errors import (
@@ -33,17 +34,29 @@ from zbroker.web.login import Login
 from zbroker.web.parameters import RECORDS_MAX
 from zbroker.web.problems import problem_of
 
-Outcome = RecordMetadata | ZBrokerError
+
+class Place(NamedTuple):
+    """Where a record is stored."""
+
+    partition: int
+    offset: int
+
+
+Outcome = Place | ZBrokerError
 
 WRITES_MAX = 1000
 """Requests of one user that wait for their records to be committed, as they do above the user's rate."""
 PARSED_BYTES = 64 << 10
 """Of a body, before other requests get a turn."""
+INLINE_BYTES = 4 << 10
+"""A body up to this size is parsed in less time than it takes to hand it to a thread."""
 
 _BINARY_TYPE = re.compile("msgpack|messagepack|octet-stream", re.IGNORECASE)
 
 
-async def write(login: Login, topic: str, records: list[InputRecord | ZBrokerError]) -> list[Outcome]:
+async def write(
+    login: Login, topic: str, records: list[InputRecord | ZBrokerError], *, is_keyed: bool
+) -> list[Outcome]:
     """Sends records in their order, and returns each one's outcome. An error in place of a record is its outcome."""
     if login.writes >= WRITES_MAX:
         raise Overloaded(f"{WRITES_MAX} writes of this user are waiting for the cluster or for the user's rate")
@@ -51,7 +64,8 @@ async def write(login: Login, topic: str, records: list[InputRecord | ZBrokerErr
     try:
         await login.wait_if_away()
         await login.check_exists(topic)
-        deliveries = [await _send(login, topic, record) for record in records]
+        producer = login.producer(is_keyed=is_keyed)
+        deliveries = [await _send(login, producer, topic, record) for record in records]
         outcomes = [await _outcome_of(login, delivery) for delivery in deliveries]
         await _explain_misfits(login, topic, records, outcomes)
         return outcomes
@@ -75,11 +89,13 @@ async def _explain_misfits(
         outcomes[index] = error
 
 
-async def _send(login: Login, topic: str, record: InputRecord | ZBrokerError) -> AsyncDelivery | ZBrokerError:
+async def _send(
+    login: Login, producer: AsyncProducer, topic: str, record: InputRecord | ZBrokerError
+) -> AsyncDelivery | ZBrokerError:
     if isinstance(record, ZBrokerError):
         return record
     try:
-        return await login.producer.send(
+        return await producer.send(
             topic,
             record.value,
             record.key,
@@ -98,7 +114,7 @@ async def _outcome_of(login: Login, delivery: AsyncDelivery | ZBrokerError) -> O
         metadata: RecordMetadata = await delivery
     except ZBrokerError as error:
         return _noted(login, error)
-    return metadata
+    return Place(metadata.partition, metadata.offset)
 
 
 def _noted(login: Login, error: ZBrokerError) -> ZBrokerError:
@@ -126,9 +142,12 @@ async def parse_records(body: bytes, schema: TopicSchema | None = None) -> list[
         except ValueError as error:
             raise InvalidRequest(f"the body cannot be read: {error}") from None
 
-    for at in range(0, len(body), PARSED_BYTES):
-        await aside(partial(parse, body[at : at + PARSED_BYTES]))
-    await aside(partial(parse, b""))
+    chunks = (body[at : at + PARSED_BYTES] for at in range(0, len(body), PARSED_BYTES))
+    for chunk in chain(chunks, [b""]):
+        if len(body) <= INLINE_BYTES:
+            parse(chunk)
+        else:
+            await aside(partial(parse, chunk))
     return records
 
 
@@ -159,15 +178,10 @@ def warning_for_body(login: Login, topic: str, body: bytes | None, content_type:
 
 
 def report(topic: str, outcome: Outcome, warning: str) -> dict[str, Any]:
-    """Returns an outcome as an answer has it."""
+    """Returns an outcome as an answer has it. A warning is also logged, because few devices read their answers."""
     if isinstance(outcome, ZBrokerError):
         return {"error": problem_of(outcome)}
-    return report_place(topic, outcome.partition, outcome.offset, warning)
-
-
-def report_place(topic: str, partition: int, offset: int, warning: str) -> dict[str, Any]:
-    """Returns the answer for a stored record. A warning is also logged, because few devices read their answers."""
-    place: dict[str, Any] = {"partition": partition, "offset": offset}
+    place: dict[str, Any] = {"partition": outcome.partition, "offset": outcome.offset}
     if warning:
         _log_once(topic, warning)
         place["warning"] = warning

@@ -76,6 +76,7 @@ def _read_settings(ctx: click.Context) -> WebSettings:
         hosts=tuple(map(host_name, options["hosts"])),
         origins=options["origins"],
         static=static,
+        ignored_parameters=options["ignored_parameters"],
     )
 
 
@@ -120,6 +121,13 @@ def _read_settings(ctx: click.Context) -> WebSettings:
     multiple=True,
     type=ParsedText(parse_origin),
     help="Allow requests from web pages of this origin (CORS), such as http://lab1:8000. May be repeated.",
+)
+@click.option(
+    "--ignore-parameter",
+    "ignored_parameters",
+    metavar="NAME",
+    multiple=True,
+    help="Ignore this query parameter in writes, for a webhook that adds it. May be repeated.",
 )
 @hosts_option
 @client_options
