@@ -1,21 +1,25 @@
 """What `zbroker web` spends on a POST and on many open pages, beside the targets.
 
-    python -m bench web [--posts 2000] [--pages 500] [--rate 100] [--seconds 10]
+    python -m bench web [--posts 2000] [--pages 500] [--rate 100] [--seconds 10] [--users 200]
 
 A POST may take 1.5 times the CPU time of an empty route on the same server, plus that of a producer for one record. The
 pages may take one core and 200 MiB, and every page has to get every record once. The node and the clients are not
 counted. The status is 1 if a target is missed. It needs Linux and the extra `web`.
+
+Users with their own keys post in turn to three nodes. For them, the server may take 1,024 files and 200 MiB.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import base64
 import contextlib
 import http.client
 import importlib.util
 import multiprocessing
 import re
+import resource
 import socket
 import statistics
 import tempfile
@@ -23,10 +27,12 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
+import yaml
+
 from bench.probes.bridges import cpu_seconds
 from zbroker import Admin, AsyncProducer
 from zbroker._util.descriptor_limit import raise_descriptor_limit
-from zbroker.testing.nodes import free_ports, running_node, wait_for
+from zbroker.testing.nodes import ClusterProcesses, free_ports, running_node, set_test_key, wait_for
 from zbroker.testing.web import WebProcess
 from zbroker.units import Address
 
@@ -36,6 +42,7 @@ TURNS = 5
 """The servers take turns, so that a busy machine weighs on all alike."""
 CORES_MAX = 1.0
 MEMORY_MIB_MAX = 200
+FILES_MAX = 1024
 
 
 def serve_empty_route(port: int, *, with_c_extensions: bool) -> None:
@@ -175,6 +182,46 @@ async def measure_pages(web: WebProcess, servers: str, count: int, rate: int, se
     return all([report(what, cores, CORES_MAX, "cores"), report(what, memory_mib, MEMORY_MIB_MAX, "MiB")])
 
 
+def measure_users(count: int) -> None:
+    """Prints what many users cost, and exits with 1 if a target is missed. It lowers its process's limit for good."""
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        set_test_key(folder / "cluster.key")
+        with contextlib.closing(ClusterProcesses(folder).start(PATIENCE_S)) as cluster:
+            key_files = [folder / f"device{number}.key" for number in range(count)]
+            with Admin(cluster.servers, PATIENCE_S) as admin:
+                admin.create_topic("posted")
+                for file in key_files:
+                    admin.add_user(file.stem, file, write="posted")
+            resource.setrlimit(resource.RLIMIT_NOFILE, (FILES_MAX, FILES_MAX))
+            with WebProcess(folder, cluster.servers) as web:
+                are_met = post_in_turn(web, key_files)
+    raise SystemExit(0 if are_met else 1)
+
+
+def post_in_turn(web: WebProcess, key_files: list[Path]) -> bool:
+    """Posts twice as each user, on a kept connection for each, and returns whether the targets are met."""
+    pid = web.process.pid
+    devices = [(file, http.client.HTTPConnection("127.0.0.1", web.port, timeout=PATIENCE_S)) for file in key_files]
+    files = 0
+    before = cpu_seconds(pid)
+    for number, (file, connection) in enumerate(devices * 2):
+        key = yaml.safe_load(file.read_text())
+        token = base64.b64encode(f"{key['user']}:{key['secret']}".encode()).decode()
+        connection.request("POST", "/topics/posted", VALUE % number, {"Authorization": f"Basic {token}"})
+        answer = connection.getresponse()
+        body = answer.read()
+        if answer.status != 200:
+            raise RuntimeError(body)
+        files = max(files, len(list(Path(f"/proc/{pid}/fd").iterdir())))
+    cost_ms = (cpu_seconds(pid) - before) / (2 * len(devices)) * 1000
+    for _, connection in devices:
+        connection.close()
+    what = f"{len(devices)} users who post in turn"
+    print(f"{what:40} {cost_ms:7.1f} ms")
+    return all([report(what, files, FILES_MAX, "files"), report(what, peak_memory_mib(pid), MEMORY_MIB_MAX, "MiB")])
+
+
 def peak_memory_mib(pid: int) -> float:
     status = Path(f"/proc/{pid}/status").read_text()
     return int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) / 1024
@@ -193,6 +240,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--pages", type=int, default=500)
     parser.add_argument("--rate", type=int, default=100, help="records a second, over four partitions")
     parser.add_argument("--seconds", type=float, default=10.0)
+    parser.add_argument("--users", type=int, default=200)
     args = parser.parse_args(argv)
     raise_descriptor_limit(4 * args.pages)
     with (
@@ -205,4 +253,7 @@ def main(argv: Sequence[str]) -> int:
             admin.create_topic("followed", 4)
         are_posts_cheap = measure_posts(web, node.servers, args.posts)
         are_pages_cheap = asyncio.run(measure_pages(web, node.servers, args.pages, args.rate, args.seconds))
-    return 0 if are_posts_cheap and are_pages_cheap else 1
+    users = multiprocessing.get_context("spawn").Process(target=measure_users, args=[args.users])
+    users.start()
+    users.join()
+    return 0 if are_posts_cheap and are_pages_cheap and users.exitcode == 0 else 1

@@ -18,9 +18,11 @@ from uvicorn.server import ServerState
 from web.callers import Caller
 
 from zbroker.errors import NotReady, Overloaded
-from zbroker.security.keys import cluster_key
+from zbroker.security.keys import cluster_key, find_key
 from zbroker.testing.nodes import wait_for
-from zbroker.web import bodies, connection, downloads, idempotency, login_pool, refusals
+from zbroker.web import bodies, connection, downloads, idempotency, login_pool, producer_ids, refusals
+from zbroker.web.login import Login, closing
+from zbroker.web.tables import Conditions
 from zbroker.web.writing import Place
 
 KEYED = {"Idempotency-Key": '"till-17"'}
@@ -110,6 +112,31 @@ def test_only_idle_logins_make_room(monkeypatch, tmp_path):
     assert (busy.close.called, idle.close.called) == (False, True)
 
 
+def test_a_users_next_login_continues_the_producer_id_and_loses_nothing(servers, admin):
+    admin.create_topic("turns", 1, cleanup="compact")
+
+    async def write(as_table):
+        login = Login([servers], PATIENCE, find_key(None))
+        await login.refresh()
+        if as_table:
+            table = await login.table("turns")
+            offset = await table.write(b"k", b"1", Conditions(None, None))
+            writer = table.writer
+        else:
+            producer = login.producer(is_keyed=False)
+            offset = (await producer.send_and_wait("turns", b"1", b"k")).offset
+            writer = producer_ids.writer_of(producer)
+            for sender in writer.queues.values():
+                sender._bump_epoch()  # as after a timeout
+            await producer.send_and_wait("turns", b"2", b"k")
+        login.close()
+        await asyncio.gather(*closing)
+        return offset, writer.last_identity()[0]
+
+    results = [asyncio.run(write(as_table)) for as_table in (False, False, True, True, False)]
+    assert results == [(offset, results[0][1]) for offset in (0, 2, 4, 5, 6)]
+
+
 def test_a_response_counts_until_it_is_sent():
     memory = downloads.Downloads()
     sent = []
@@ -166,7 +193,7 @@ def test_a_kept_connection_has_a_time_limit_only_within_a_request():
 def test_gzip_is_unpacked_within_the_limit(caller, topic):
     packed = gzip.compress(b"door ") + gzip.compress(b"open")
     too_large = gzip.compress(bytes(bodies.BODY_BYTES_MAX + 1))
-    for body, status in ((packed, 200), (packed[:-1], 400), (b"plain", 400), (too_large, 413)):
+    for body, status in ((packed, 200), (packed[:-1], 415), (b"plain", 415), (too_large, 413)):
         assert caller.ask("POST", f"/topics/{topic}", body, GZIP).status == status
     assert caller.values(topic) == ["door open"]
 

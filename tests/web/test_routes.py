@@ -132,7 +132,7 @@ def test_large_requests_are_refused(caller, admin, topic):
     head = f"POST {path} HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: {1 << 40}\r\n\r\n"
     assert caller.raw(head.encode()).startswith(b"HTTP/1.1 413")
     assert caller.raw(b"GET /topics HTTP/1.1\r\n" + b"a: b\r\n" * 300).startswith(b"HTTP/1.1 431")
-    assert caller.ask("POST", path, b"x", {"Content-Encoding": "br"}).status == 415
+    assert caller.ask("POST", path, b"x", {"Content-Encoding": "gzip"}).status == 415
     assert caller.values(topic) == []
 
 

@@ -20,6 +20,7 @@ module            owns
 `users`           whom a request acts as
 `login`           one user's clients
 `login_pool`      which users' clients stay open
+`producer_ids`    the ids that a user's next login continues
 `idempotency`     writes that are safe to repeat
 `writing`         posted records
 `misfits`         why a schema has refused each record

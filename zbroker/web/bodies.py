@@ -104,7 +104,7 @@ def _unpack(packed: bytes) -> bytes:
         with gzip.GzipFile(fileobj=io.BytesIO(packed)) as file:
             body = file.read(BODY_BYTES_MAX + 1)
     except (OSError, EOFError, zlib.error) as error:
-        raise HttpError(400, f"the body is not valid gzip ({error}); with curl, use --data-binary") from None
+        raise HttpError(415, f"the body is not valid gzip ({error}); with curl, use --data-binary") from None
     if len(body) > BODY_BYTES_MAX:
         raise MessageTooLarge(f"an unpacked body has at most {BODY_BYTES_MAX >> 20} MiB; send the records in parts")
     return body

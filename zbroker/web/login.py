@@ -15,6 +15,7 @@ from zbroker.protocol.messages import MetadataReply, Topic, TopicSchema
 from zbroker.security.keys import KeyFile
 from zbroker.serving.reading import TAIL_PARTITIONS_MAX
 from zbroker.units import Address
+from zbroker.web import producer_ids
 from zbroker.web.partitions import LastValues, PartitionReader, WebClient
 from zbroker.web.problems import HttpError
 from zbroker.web.tables import Table
@@ -91,6 +92,7 @@ class Login:
                 request_timeout=timeout,
                 block_on_full=False,
             )
+            producer_ids.lend(producer_ids.writer_of(self._producers[is_keyed]), self.metadata)
         return self._producers[is_keyed]
 
     def _servers(self) -> list[str]:
@@ -110,10 +112,22 @@ class Login:
         task.add_done_callback(closing.discard)
 
     async def _close(self) -> None:
-        for producer in self._producers.values():
+        has_failed = self.error is not None and not isinstance(self.error, ClientClosed)
+        was_idle = not self.requests and not has_failed
+        for producer in list(self._producers.values()):
             await producer.close(0)
         await self.client.close()
+        if was_idle:
+            self._return_producer_ids()
         self._tell_watchers()
+
+    def _return_producer_ids(self) -> None:
+        while self._producers:
+            _, producer = self._producers.popitem()
+            if producer_ids.has_ended(producer):
+                producer_ids.take_back(producer_ids.writer_of(producer), self.metadata)
+        while self._tables:
+            producer_ids.take_back(self._tables.popitem()[1].writer, self.metadata)
 
     # Metadata ---
 
@@ -222,7 +236,8 @@ class Login:
             with contextlib.suppress(UnknownTopic):  # the table's own error says how to create it
                 await self.check_exists(name)
         table = self._tables.get(name) or Table(self.client, name)
-        if name in self.topics:
+        if name in self.topics and name not in self._tables:
+            producer_ids.lend(table.writer, self.metadata)
             self._tables[name] = table
         table.used_at = monotonic()
         return table

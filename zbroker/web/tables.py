@@ -57,7 +57,7 @@ class Table:
         self.used_at = 0.0
         self._client = client
         self._reader = TableReader(name, client.timeout, time.monotonic, disconnects=lambda: client.disconnects)
-        self._writer = TableWriter(self._reader, time.time)
+        self.writer = TableWriter(self._reader, time.time)
         self._lock = asyncio.Lock()
 
     async def get(self, key: bytes) -> Record | None:
@@ -69,13 +69,13 @@ class Table:
         """Sets or deletes a key's value, and returns the new revision. Raises `Conflict` if a condition fails."""
         async with self._turn():
             if conditions == (None, None):
-                return await self._client.run(self._writer.write(key, value, None))
+                return await self._client.run(self.writer.write(key, value, None))
             for _ in range(ATTEMPTS_MAX):
                 record = await self._get(key)
                 conditions.check(record)
                 revision = ABSENT if record is None else record.offset
                 try:
-                    return await self._client.run(self._writer.write(key, value, revision))
+                    return await self._client.run(self.writer.write(key, value, revision))
                 except Conflict as error:
                     if error.outcome_unknown:
                         raise

@@ -132,6 +132,18 @@ class ProducerLoop(LoopHandler):
         if self.direct_sender is not None:
             self.direct_sender.reclaim(now)
 
+    def last_identity(self) -> tuple[int, int]:
+        """Returns the producer id and an epoch that no batch has exceeded. Other threads wait for the loop's end."""
+        identity = self._context.identity
+        epochs = [queue.epoch for queue in self.queues.values()]
+        return identity.producer_id, max(identity.producer_epoch, self._first_epoch, *epochs)
+
+    def continue_identity(self, producer_id: int, last_epoch: int) -> None:
+        """Continues the id of a producer that has ended, with a new epoch. Call it before the thread starts."""
+        self._first_epoch = last_epoch + 1
+        self._context.identity.producer_id = producer_id
+        self._context.identity.producer_epoch = self._first_epoch
+
     def stall_reason(self) -> str:
         """Why records wait, for an error's sentence; empty if nothing is known to be wrong."""
         return self.metadata.unreachable_reason or self._context.stalled.describe()
@@ -179,6 +191,7 @@ class ProducerLoop(LoopHandler):
         self._accumulator.close(str(error))
         reason = "; ".join(filter(None, (str(error), self.stall_reason())))
         self._fail_unfinished(refusal or ClientClosed(reason))
+        _, self._first_epoch = self.last_identity()
         self.queues.clear()  # only deliveries keep the batches alive now
         self.after_step()
         self._failure_reporter.end()

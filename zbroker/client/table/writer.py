@@ -45,6 +45,15 @@ class TableWriter:
         self._wall_clock = wall_clock
         self._producer_id, self._epoch = NO_PRODUCER, EPOCH_MAX
 
+    def last_identity(self) -> tuple[int, int]:
+        """Returns the producer id and the highest epoch that was used."""
+        return self._producer_id, self._epoch
+
+    def continue_identity(self, producer_id: int, last_epoch: int) -> None:
+        """Continues the id of a writer that has ended, with a new epoch. Call it before the first write."""
+        self._producer_id = producer_id
+        self._epoch = last_epoch
+
     def write(self, key: bytes, value: bytes | None, expected: int | None) -> Operation[int]:
         """Appends a record if the key has the expected revision, or in any case for None. Returns its offset."""
         reader, end, deadline = self._reader, -1, None
