@@ -20,11 +20,11 @@ DEPTH_MAX = 200
 CONVERTED_BYTES_MAX = 1 << 20
 """Of a value that has to be decoded to become JSON. Every few bytes can become an object."""
 
+_BRACE = ord("{")
 _STRING = re.compile(rb'"(?:[^"\\]++|\\.?)*+"?', re.DOTALL)
 _NO_BRACKETS = bytes(set(range(256)) - set(b"{}[]"))
 _SURVIVES_PARSING = re.compile(rb"true|false|(?=.{1,15}\Z)(?!-0\Z|-?0\.0000)-?[0-9]+(?:\.[0-9]*[1-9])?")
 """What a program with only doubles prints as it was written."""
-_LIKE_BASE64 = re.compile(rb'"[Bb][Aa][Ss][Ee]6')
 _decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
@@ -35,6 +35,11 @@ def show(value: bytes, schema: TopicSchema | None) -> tuple[bytes | None, bool]:
     [(b'1.1', False), (b'1.10', True), (b'[null]', True), (None, False)]
     """
     text = None if schema is not None and values.is_messagepack(value, schema) else _compacted(value)
+    if text and len(text) <= 2 * DEPTH_MAX:  # the ordinary record, which is too short to be too deep
+        if text[0] == _BRACE:
+            return text, looks_like_bytes(text)
+        if _SURVIVES_PARSING.fullmatch(value):
+            return text, False
     is_standard = text is not None
     text = text or _converted(value, schema)
     if text is None or is_deeper(text, DEPTH_MAX):  # the reader's parser would fail on the whole page
@@ -54,7 +59,7 @@ def is_shown_as(stored: bytes, content: bytes, schema: TopicSchema | None) -> bo
 
 def looks_like_bytes(text: bytes) -> bool:
     """Returns whether a JSON object may be meant as `{"base64": …}`, perhaps misspelt."""
-    if not _LIKE_BASE64.search(text):
+    if text.lower().find(b'"base6') < 0:
         return False
     return any(name.lower().startswith("base6") for name in _decode_fields(text))
 

@@ -37,7 +37,7 @@ _PADDING = " \t\r\n\0"
 _ESCAPE_OR_BYTE = re.compile(
     r"\\\\|\\ud[89ab]..\\ud[c-f]..|(?P<half>\\ud[89a-f]..)|(?P<byte>[\udc80-\udcff])", re.IGNORECASE
 )
-_JSON_START = re.compile(rb'\s*+[-+0-9{\["tfnNiIo\0\xef\xfe\xff]')
+_JSON_START = re.compile(rb'\s*+(?:[-+0-9{\["tfnNiI\0\xef\xfe\xff]|ovf)')
 _STRING_OR_NOT_FINITE = re.compile(
     r'"(?:[^"\\]++|\\.?)*+"?|(?P<sign>[-+]?)(?P<word>nan(?:\(ind\))?|inf(?:inity)?|ovf)',
     re.IGNORECASE | re.DOTALL | re.ASCII,

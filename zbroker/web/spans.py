@@ -43,7 +43,7 @@ def encode_record(record: Record, schema: TopicSchema | None = None, *, as_text:
         fields["value"] = msgspec.Raw(structure)
     else:
         _put_text(fields, "value", "value_base64", record.value)
-    fields["headers"] = [(name, to_text(value)) for name, value in record.headers]
+    fields["headers"] = [(name, to_text(value)) for name, value in record.headers] if record.headers else ()
     if structure and needs_stored:
         # Readers take `value_base64` to mean that there is no object.
         binary_name = "object_base64" if structure.startswith(b"{") else "value_base64"
