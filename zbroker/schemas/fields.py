@@ -119,8 +119,8 @@ def _types_of(document: dict[str, Any], subschema: Any) -> set[str]:
     if "type" in subschema:
         names = subschema["type"] if isinstance(subschema["type"], list) else [subschema["type"]]
         types &= {each for name in names for each in _BY_NAME.get(name, {name})}
-    if subschema.get("format") in _BY_FORMAT:
-        types -= _BY_NAME["string"] - {_BY_FORMAT[subschema["format"]]}
+    if (text_format := str(subschema.get("format", subschema.get("x-format")))) in _BY_FORMAT:
+        types -= _BY_NAME["string"] - {_BY_FORMAT[text_format]}
     if "enum" in subschema:
         types &= {_BY_CLASS[type(constant)] for constant in subschema["enum"]}
     if "const" in subschema:

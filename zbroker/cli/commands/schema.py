@@ -10,7 +10,7 @@ import click
 from zbroker._util.text import command_line, format_count
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.parsing import TopicName, epilog, json_option, with_admin
-from zbroker.cli.terminal import log_to_stderr, print_info, print_json
+from zbroker.cli.terminal import log_to_stderr, print_error, print_info, print_json
 from zbroker.errors import Forbidden
 
 if TYPE_CHECKING:
@@ -127,8 +127,12 @@ def check(admin: Admin, name: str, file: str, encoding: SchemaEncoding | None, a
 
     This changes nothing. The exit status is 1 if any records do not fit.
     """
+    from zbroker.schemas.mistakes import ignored_keywords
+
     document = _read_document(file)
     found = admin.check_schema(name, document, encoding=encoding or _present_encoding(admin, name))
+    for warning in ignored_keywords(document):
+        print_error(warning, kind="warning")
     if as_json:
         print_json(found)
     if found.misfits:

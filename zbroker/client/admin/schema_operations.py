@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, get_args
 
@@ -23,7 +22,8 @@ from zbroker.protocol.messages import SchemaEncoding, SchemaMode, TopicSchema
 from zbroker.schemas import inference
 from zbroker.schemas.checker import VALUE_BYTES_MAX, checker_of, parse_document
 from zbroker.schemas.encodings import has_packed_numbers
-from zbroker.schemas.mistakes import check_mistakes
+from zbroker.schemas.mistakes import check_mistakes, ignored_keywords
+from zbroker.schemas.models import model_schema
 
 RECENT_RECORDS = 1000
 EXAMPLES = 3
@@ -46,11 +46,8 @@ def topic_schema(schema: Any, encoding: SchemaEncoding, mode: SchemaMode = "refu
 def _document_of(schema: Any) -> dict[str, Any]:
     if isinstance(schema, Mapping):
         return dict(schema)
-    if isinstance(schema, type) and issubclass(schema, msgspec.Struct):
-        return msgspec.json.schema(schema)
-    pydantic = sys.modules.get("pydantic")
-    if pydantic is not None and isinstance(schema, type) and issubclass(schema, pydantic.BaseModel):
-        return dict(schema.model_json_schema())  # type: ignore[attr-defined]
+    if isinstance(schema, type) and (document := model_schema(schema)) is not None:
+        return document
     raise InvalidSchema(
         f"a schema is a dict, or the class of a msgspec Struct or a pydantic model, not {repr(schema)[:100]}"
     )
@@ -69,6 +66,8 @@ def set_schema(name: str, schema: TopicSchema, force: bool) -> Operation[None]:
             )
     message = messages.AlterTopic(name=name, topic_id=topic.topic_id, request_id=new_request_id(), schema=schema)
     yield from ask(message, messages.AlterTopicReply)
+    for warning in ignored_keywords(parse_document(schema.text)):
+        log.warning("in the schema of topic %s, %s", name, warning)
     yield from _warn_of_changed_numbers(name, topic.schema, schema)
 
 
