@@ -5,6 +5,7 @@ DuckDB turns the values into text, so that each of its types is shown, and times
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 from collections.abc import Callable, Iterator
@@ -29,7 +30,7 @@ _NUMBERS = ("TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT", "FLOAT", "DOU
 def write_table(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None]) -> None:
     """Writes a table for people. A long result becomes several tables."""
     names = [escape_text(name) for name in result.columns]
-    numbers = list(itertools.compress(names, _are_numbers(result)))
+    numbers = list(itertools.compress(names, are_numbers(result)))
     for rows in _filled(_pages(_as_texts(result), TABLE_ROWS_MAX, before_output), TABLE_ROWS_MAX):
         cells = [["NULL" if cell is None else cell for cell in row] for row in rows]
         terminal.print_table(names, cells, numbers=numbers)
@@ -38,7 +39,7 @@ def write_table(result: duckdb.DuckDBPyRelation, before_output: Callable[[], Non
 def write_csv(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None]) -> None:
     """Writes CSV that a spreadsheet can open safely, as `consume --csv` does."""
     as_cell = _terminal_cell if terminal.on_terminal() else text_cell
-    converters = [str if is_number else as_cell for is_number in _are_numbers(result)]
+    converters = [str if is_number else as_cell for is_number in are_numbers(result)]
     header = ",".join(map(as_cell, result.columns))
     if terminal.is_output_a_new_file():
         header = "\ufeff" + header
@@ -65,9 +66,16 @@ def write_json(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None
 
 def write_parquet(result: duckdb.DuckDBPyRelation, path: Path) -> None:
     """Writes a file, which replaces an older file only when it is whole."""
+    with replacing(path) as unfinished:
+        result.write_parquet(str(unfinished), compression="zstd")
+
+
+@contextlib.contextmanager
+def replacing(path: Path) -> Iterator[Path]:
+    """Yields a temporary path, whose file replaces `path` if the block succeeds."""
     unfinished = path.absolute().with_name(f".{path.name}.{os.getpid()}")
     try:
-        result.write_parquet(str(unfinished), compression="zstd")
+        yield unfinished
         unfinished.replace(path)
     finally:
         unfinished.unlink(missing_ok=True)
@@ -77,7 +85,8 @@ def _terminal_cell(text: str) -> str:
     return text_cell(escape_text(text))
 
 
-def _are_numbers(result: duckdb.DuckDBPyRelation) -> list[bool]:
+def are_numbers(result: duckdb.DuckDBPyRelation) -> list[bool]:
+    """Returns for each column whether it is numeric."""
     names = [str(kind).removeprefix("U") for kind in result.types]
     return [name.startswith(_NUMBERS) and not name.endswith("]") for name in names]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import sys
 import threading
 from collections.abc import Callable
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import click
 
+from zbroker._util.extras import missing_extra
 from zbroker.cli import terminal
 from zbroker.cli.parsing import LocalPath, ParsedText, check_exclusive, client_options, epilog
 from zbroker.formats.times import now_ms, parse_time
@@ -21,12 +23,14 @@ from zbroker.units import parse_size
 
 WAIT_S = 0.2
 INTERRUPTS_MAX = 10
+PLOT_SUFFIXES = (".png", ".svg", ".pdf")
 
 
 @click.command(
     epilog=epilog(
         'zbroker query "select _key, avg(celsius) from readings group by _key" --from -1h',
         "zbroker query \"select * from readings where _timestamp::date = '2026-03-03'\" --archive /mnt/nas/plant --csv",
+        'zbroker query "select _timestamp, _key, celsius from readings" --from -7d --plot week.png',
         'zbroker query "describe readings"',
     )
 )
@@ -60,6 +64,13 @@ INTERRUPTS_MAX = 10
 @click.option(
     "--parquet", metavar="FILE", type=LocalPath(dir_okay=False, readable=False), help="Write this Parquet file."
 )
+@click.option(
+    "--plot",
+    metavar="FILE",
+    type=LocalPath(dir_okay=False, readable=False),
+    help="Draw the result in this .png, .svg or .pdf file. The first column is the x axis, and each numeric column "
+    "and key gets a line.",
+)
 @client_options
 def query(
     sql: str,
@@ -73,6 +84,7 @@ def query(
     as_csv: bool,
     as_json: bool,
     parquet: Path | None,
+    plot: Path | None,
     servers: str,
     timeout: float,
 ) -> None:
@@ -83,11 +95,11 @@ def query(
     """
     from zbroker.history.query import check_extra
 
-    check_exclusive(csv=as_csv, json=as_json, parquet=parquet)
-    if parquet is not None and (str(parquet) == "-" or not parquet.parent.is_dir()):
-        raise click.BadParameter(
-            f"found {str(parquet)!r}, expected a file in a folder that exists", param_hint="'--parquet'"
-        )
+    check_exclusive(csv=as_csv, json=as_json, parquet=parquet, plot=plot)
+    if parquet is not None:
+        _check_file("--parquet", parquet)
+    if plot is not None:
+        _check_plot(plot)
     since = _read_time("--from", start, time_zone)
     before = _read_time("--until", until, time_zone)
     check_extra()
@@ -95,7 +107,7 @@ def query(
     if sql == "-":
         sql = sys.stdin.read()
 
-    from zbroker.cli import query_output
+    from zbroker.cli import query_output, query_plot
     from zbroker.client.admin.batch_client import BatchClient
     from zbroker.history.session import QuerySession, explaining_errors
     from zbroker.history.topic_table import Selection
@@ -117,6 +129,9 @@ def query(
         show_progress("running the query", 0, None)
         if parquet is not None:
             write = partial(query_output.write_parquet, result, parquet)
+        elif plot is not None:
+            note = partial(terminal.print_error, kind="note")
+            write = partial(query_plot.write_plot, result, plot, parse_zone(time_zone or "local"), note)
         elif as_csv:
             write = partial(query_output.write_csv, result, bar.close)
         elif as_json:
@@ -125,6 +140,21 @@ def query(
             write = partial(query_output.write_table, result, bar.close)
         with explaining_errors():
             _run_interruptibly(write, session.connection.interrupt)
+
+
+def _check_file(option: str, path: Path) -> None:
+    if str(path) == "-" or not path.parent.is_dir():
+        raise click.BadParameter(
+            f"found {str(path)!r}, expected a file in a folder that exists", param_hint=f"'{option}'"
+        )
+
+
+def _check_plot(path: Path) -> None:
+    _check_file("--plot", path)
+    if path.suffix.lower() not in PLOT_SUFFIXES:
+        raise click.BadParameter(f"found {str(path)!r}, expected a .png, .svg or .pdf file", param_hint="'--plot'")
+    if importlib.util.find_spec("matplotlib") is None:
+        raise click.ClickException(missing_extra("--plot", "plot"))
 
 
 def _run_interruptibly(work: Callable[[], None], interrupt: Callable[[], None]) -> None:
