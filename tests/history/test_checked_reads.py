@@ -15,6 +15,7 @@ from zbroker.cli.root import cli
 from zbroker.history import seal
 from zbroker.history.archive import TopicFiles, open_store
 from zbroker.history.checked_files import CheckedFiles
+from zbroker.history.expressions import Expressions
 from zbroker.history.file_writer import write_file
 from zbroker.history.periods import DAY_MS, period_of
 from zbroker.history.statement import syntax_nodes
@@ -128,3 +129,36 @@ def test_only_conditions_that_limit_the_whole_query_give_a_period():
         "from t where _timestamp > '2026-03-03'::date - 100",
     ):
         assert period(sql) == seal.ALL_TIMES, sql
+
+
+def test_parameters_and_the_clock_give_a_period():
+    with duckdb.connect() as connection:
+        connection.execute("set TimeZone = 'UTC'; begin")  # a transaction stops the clock
+
+        def computed(where, parameters=None, **options):
+            nodes = syntax_nodes(connection, f"from t where {where}")
+            return period_of(nodes, Expressions(connection, parameters), **options)
+
+        march_3 = computed("_timestamp::date = '2026-03-03'")
+        assert computed("v > ? and _timestamp::date = ?", [1, "2026-03-03"]) == march_3
+        assert computed("_timestamp::date = $Day::date - $n", {"day": "2026-03-05", "n": 2}) == march_3
+        ((day,),) = connection.execute("select current_date - 6").fetchall()
+        expected = computed(f"_timestamp::date = '{day}'")
+        assert computed("_timestamp::date = ?", [day]) == expected
+        for limit in ("current_date - 6", "now() - interval 6 day", "date_trunc('day', today()) - interval '6 days'"):
+            assert computed(f"_timestamp = {limit}", is_fetched_now=True) == expected
+            assert computed(f"_timestamp = {limit}") == range(expected.start, seal.ALL_TIMES.stop)
+        for limit in ("current_date - v", "to_timestamp(random() * 1e9)", "null", "'-infinity'", "?"):
+            assert computed(f"_timestamp > {limit}") == seal.ALL_TIMES
+
+
+def test_a_replay_checks_the_headers_of_pages(archive, topic, run, servers):
+    archive.record(0, 20)
+    archive.catch_up()
+    (path,) = data_files(archive.folder)
+    data = bytearray(path.read_bytes())
+    data[5] ^= 1
+    path.write_bytes(data)
+    status, said = run(f"parquet:{archive.folder}", f"topic:{topic}", "--servers", servers)
+    assert status == 1
+    assert "does not match its checksum" in said

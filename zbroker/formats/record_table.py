@@ -9,7 +9,14 @@ import msgspec
 from zbroker.client.records import Record
 from zbroker.formats import record_json
 from zbroker.formats.record_json import VALUE, RawFields
-from zbroker.formats.values import MESSAGEPACK_MAPS, UNREADABLE, depends_on_schema, escaped_text, plain_text
+from zbroker.formats.values import (
+    MESSAGEPACK_MAPS,
+    UNREADABLE,
+    depends_on_schema,
+    escaped_text,
+    plain_text,
+    repaired_json,
+)
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.fields import ColumnType, column_types, schema_fields
 
@@ -68,7 +75,10 @@ def schema_types(schema: TopicSchema | None, *, flatten: bool) -> dict[str, Colu
 def text_of(raw: bytes) -> str:
     """Returns a string's text, and the JSON of anything else."""
     if raw[:1] != b'"':
-        return escaped_text(raw)
+        try:
+            return raw.decode()
+        except UnicodeDecodeError:
+            return repaired_json(raw)
     try:
         return _text_of(raw)
     except UNREADABLE:

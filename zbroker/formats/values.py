@@ -34,9 +34,8 @@ UNREADABLE = (ValueError, TypeError, OverflowError, RecursionError, msgspec.Deco
 STANDARD_DECODER = json.JSONDecoder()
 
 _PADDING = " \t\r\n\0"
-_ESCAPE_OR_BYTE = re.compile(
-    r"\\\\|\\ud[89ab]..\\ud[c-f]..|(?P<half>\\ud[89a-f]..)|(?P<byte>[\udc80-\udcff])", re.IGNORECASE
-)
+_ESCAPE = re.compile(r"\\\\|\\ud[89ab]..\\ud[c-f]..|(?P<half>\\ud[89a-f]..)", re.IGNORECASE)
+_CONTROL_CHARACTER = re.compile(rb"[\x01-\x08\x0e-\x1f]")
 _JSON_START = re.compile(rb'\s*+[-+0-9{\["tfnNiIo\0\xef\xfe\xff]')
 _STRING_OR_NOT_FINITE = re.compile(
     r'"(?:[^"\\]++|\\.?)*+"?|(?P<sign>[-+]?)(?P<word>nan(?:\(ind\))?|inf(?:inity)?|ovf)',
@@ -50,7 +49,19 @@ _skip_msgpack = msgspec.msgpack.Decoder(msgspec.Raw).decode
 
 def escaped_text(data: bytes) -> str:
     r"""Returns bytes as text, with `\xNN` for those that are not UTF-8."""
-    return data.decode("utf-8", "backslashreplace")
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return _with_escaped_bytes(data.decode("utf-8", "surrogateescape"), rb"\x")
+
+
+def _with_escaped_bytes(text: str, prefix: bytes) -> str:
+    """Returns a text with a prefix and two digits in place of each byte that `surrogateescape` has kept.
+
+    Python has a fast path for `backslashreplace` only when it encodes.
+    """
+    parts = (part.encode("utf-8", "backslashreplace").replace(rb"\udc", prefix) for part in text.split(r"\udc"))
+    return rb"\udc".join(parts).decode()
 
 
 def depends_on_schema(value: bytes) -> bool:
@@ -131,7 +142,7 @@ def plain_text(value: bytes, schema: TopicSchema | None = None) -> str:
     """
     if value[-1:] == b"\0" or value[:3] == codecs.BOM_UTF8 or (schema is not None and is_messagepack(value, schema)):
         return json_of(value, schema) or escaped_text(value)
-    return value.decode("utf-8", "backslashreplace")
+    return escaped_text(value)
 
 
 def encode(text: bytes, schema: TopicSchema | None) -> bytes:
@@ -185,13 +196,19 @@ def repaired_json(value: bytes) -> str:
         raise ValueError("expected JSON")
     encoding = json.detect_encoding(value)
     is_utf8 = encoding.startswith("utf-8")
+    if is_utf8 and _CONTROL_CHARACTER.search(value, 0, 1024):
+        raise ValueError("expected JSON")  # binary data is slow to repair
     text = value.decode(encoding, "surrogateescape" if is_utf8 else "strict")
     text = text.rstrip(_PADDING).lstrip(" \t\r\n")
     if not is_utf8 and not text.startswith("{"):
         raise ValueError("a binary integer can look like a digit in UTF-16")
     if not text.startswith(("{", "[", '"')) and not (text.isascii() and text.islower()):
         return text  # by itself, `INF` or `Nan` is more likely a word
-    text = _ESCAPE_OR_BYTE.sub(_make_visible, text)
+    if not text.isascii() and not text.endswith(("}", "]", '"')):
+        raise ValueError("expected JSON")
+    text = _ESCAPE.sub(_make_visible, text)
+    if not text.isascii():
+        text = _with_escaped_bytes(text, rb"\\x")
     lowered = text.lower()
     if "nan" in lowered or "inf" in lowered or "ovf" in lowered:
         return _STRING_OR_NOT_FINITE.sub(_respelled, text)
@@ -216,6 +233,4 @@ def _respelled(found: re.Match[str]) -> str:
 def _make_visible(found: re.Match[str]) -> str:
     if found["half"]:  # of a surrogate pair
         return "\\" + found["half"]
-    if found["byte"]:
-        return "\\" + escaped_text(found["byte"].encode(errors="surrogateescape"))
     return found[0]

@@ -32,7 +32,7 @@ from zbroker.history.columns import ColumnType, Layout
 from zbroker.history.file_writer import write_file
 from zbroker.history.files import DataFile, Footer
 from zbroker.history.locations import is_s3
-from zbroker.history.seal import Damaged, SealedReader
+from zbroker.history.seal import Damaged, SealedFile, SealedReader
 from zbroker.history.store import ArchiveError, FolderStore, Store
 
 OWN_FOLDER = "__zbroker"
@@ -173,8 +173,8 @@ class TopicFiles:
     def reading(self, name: str) -> Iterator[pq.ParquetFile]:
         """Opens a file. The block raises `ArchiveError` if the file is damaged."""
         with self._opening(name) as source:
-            SealedReader(source.read_at, source.size())  # checks the footer
-            yield pq.ParquetFile(source, page_checksum_verification=True)
+            checked = SealedFile(source.read_at, source.size())
+            yield pq.ParquetFile(checked, page_checksum_verification=True, pre_buffer=False)
 
     @contextlib.contextmanager
     def _opening(self, name: str) -> Iterator[Any]:

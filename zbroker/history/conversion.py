@@ -93,7 +93,7 @@ class Converter:
 
     def tables(self, records: Sequence[Record], generation: int) -> Iterator[pa.Table]:
         """Yields records of one partition as tables. A table may lack columns in which it has no value."""
-        if not self.layout.columns:  # or all of the first records would take the slow path
+        if not self.layout.columns and len(records) > SAMPLE_RECORDS:  # or all records would take the slow path
             self._learn_fields(self._decode(records[:SAMPLE_RECORDS])[1])
         rows, slow = self._decode(records)
         decoded_with = self._attributes
@@ -233,5 +233,5 @@ def describe_misfits(layout: Layout, name: str, count: int) -> str:
     column_type = next(column.type for column in layout.columns if column.name == name)
     return (
         f"the column {name!r} of {layout.topic} has the type {column_type}, and is null in place of {values} of "
-        "another type, kept in _misfits"
+        "another type, kept in _misfits; if the column's type is wrong, `zbroker schema set` corrects it for queries"
     )

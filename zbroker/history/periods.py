@@ -1,4 +1,4 @@
-"""Finds the period to which a query's `where` clause limits its table, so that other files can be left out. Pure.
+"""Finds the period to which a query's `where` clause limits its table, so that other files can be left out.
 
 DuckDB has to decode each file's footer to skip the file, and through a view it skips none for `_timestamp::date`.
 A period may be too wide, since DuckDB still applies the clause. So whatever is not understood here sets no limit.
@@ -9,12 +9,10 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from datetime import date
-from typing import Any
 
+from zbroker.history.expressions import CLOCK_NAMES, Expressions, column_of, reads_clock
 from zbroker.history.seal import ALL_TIMES
-
-Node = dict[str, Any]
-"""A node of DuckDB's syntax tree."""
+from zbroker.history.statement import Node, nodes_in
 
 DAY_MS = 86_400_000
 MARGIN_MS = 2 * DAY_MS
@@ -26,20 +24,41 @@ _LEFT_IS_LATER = ("COMPARE_EQUAL", "COMPARE_GREATERTHAN", "COMPARE_GREATERTHANOR
 _LEFT_IS_EARLIER = ("COMPARE_EQUAL", "COMPARE_LESSTHAN", "COMPARE_LESSTHANOREQUALTO")
 
 
-def period_of(nodes: Sequence[Node]) -> range:
-    """Returns the timestamps that can matter to a query, in ms, given all nodes of its tree."""
-    tables = [node for node in nodes if node.get("type") in ("BASE_TABLE", "TABLE_FUNCTION")]
-    if len(tables) != 1 or tables[0]["column_name_alias"] or any(node.get("sample") for node in nodes):
-        return ALL_TIMES
-    clause = next((node.get("where_clause") for node in nodes if node.get("from_table") is tables[0]), None)
+def period_of(nodes: Sequence[Node], expressions: Expressions | None = None, *, is_fetched_now: bool = False) -> range:
+    """Returns the timestamps that can matter to a query, in ms, given all nodes of its tree.
+
+    Args:
+        expressions: computes the limits that are not literals.
+        is_fetched_now: if False, the clock gives the period no end, since the result may be computed days later.
+    """
+    if any(str(node.get("alias")).casefold() in CLOCK_NAMES for node in nodes):
+        expressions = None
     since = ALL_TIMES.start
     until = ALL_TIMES.stop
-    for earlier, later in _ordered_pairs(clause or {}):
-        if _is_timestamp(later) and (day := _day_of(earlier)) is not None:
+    for earlier, later in (pair for condition in _conditions(nodes) for pair in _ordered_pairs(condition)):
+        if _is_timestamp(later) and (day := _day_of(earlier, expressions)) is not None:
             since = max(since, day - MARGIN_MS)
-        if _is_timestamp(earlier) and (day := _day_of(later)) is not None:
+        is_fixed = is_fetched_now or not reads_clock(later)
+        if is_fixed and _is_timestamp(earlier) and (day := _day_of(later, expressions)) is not None:
             until = min(until, day + DAY_MS + MARGIN_MS)
     return range(since, until)
+
+
+def time_and_key_conditions(nodes: Sequence[Node]) -> list[Node]:
+    """Returns the conditions on `_timestamp` and `_key` that hold for each row that matters to a query."""
+    allowed = CLOCK_NAMES | {"", "_timestamp", "_key"}
+    return [one for one in _conditions(nodes) if allowed.issuperset(map(column_of, nodes_in(one)))]
+
+
+def _conditions(nodes: Sequence[Node]) -> list[Node]:
+    """Returns the parts of the `where` clause of a query's only table."""
+    tables = [node for node in nodes if node.get("type") in ("BASE_TABLE", "TABLE_FUNCTION")]
+    if len(tables) != 1 or tables[0]["column_name_alias"] or any(node.get("sample") for node in nodes):
+        return []
+    clause = next((node.get("where_clause") for node in nodes if node.get("from_table") is tables[0]), None)
+    if clause is None:
+        return []
+    return list(clause["children"]) if clause["type"] == "CONJUNCTION_AND" else [clause]
 
 
 def _ordered_pairs(condition: Node) -> Iterator[tuple[Node, Node]]:
@@ -61,11 +80,12 @@ def _is_timestamp(expression: Node) -> bool:
     return [name.lower() for name in _without_cast(expression).get("column_names", ())] == ["_timestamp"]
 
 
-def _day_of(expression: Node) -> int | None:
+def _day_of(expression: Node, expressions: Expressions | None) -> int | None:
     """Returns the start of a constant's date in UTC, in ms; None if the expression is no such constant."""
     found = _TIME.fullmatch(_without_cast(expression).get("literal", {}).get("text", ""))
     if found is None:
-        return None
+        time = None if expressions is None else expressions.time(expression)
+        return None if time is None else time - time % DAY_MS
     try:
         return (date.fromisoformat(found[1]) - date(1970, 1, 1)).days * DAY_MS
     except ValueError:

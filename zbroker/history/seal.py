@@ -14,6 +14,7 @@ Files of version 0.6.0 have no seal.
 
 from __future__ import annotations
 
+import io
 import struct
 from collections.abc import Callable
 from typing import Any
@@ -99,8 +100,8 @@ class SealedReader:
         self._size = size
         self._tail = b""
         """The file's last bytes. One read usually gets the seal and the footer."""
-        footer_size = _footer_size(self._last(_FILE_END.size))
-        end = self._last(_SEAL_END.size + footer_size)
+        footer_size = _footer_size(self.last(_FILE_END.size))
+        end = self.last(_SEAL_END.size + footer_size)
         data_size, footer_crc, since, until, magic = _SEAL_END.unpack_from(end)
         self.is_sealed: bool = magic == _MAGIC
         self.data_size: int = self._size - footer_size
@@ -112,7 +113,7 @@ class SealedReader:
             raise Damaged("its footer does not match its checksum")
         self.data_size = data_size
         self.times = range(since, until)
-        self._crcs = self._last(self._size - data_size)[:crcs_size]
+        self._crcs = self.last(self._size - data_size)[:crcs_size]
 
     def read(self, start: int, size: int) -> bytes:
         """Returns a range of the file. Raises `Damaged` if a block that the range touches has changed."""
@@ -127,7 +128,8 @@ class SealedReader:
                     raise Damaged(f"the block at byte {first + at} does not match its checksum")
         return data[start - first : stop - first]
 
-    def _last(self, size: int) -> bytes:
+    def last(self, size: int) -> bytes:
+        """Returns the file's last bytes, without a check of the blocks among them."""
         if size > self._size:
             raise Damaged("it does not end with a Parquet footer")
         if size > len(self._tail):
@@ -142,6 +144,30 @@ class SealedReader:
         if len(data) < stop - start:
             raise Damaged("it has become shorter")
         return data
+
+
+class SealedFile(io.RawIOBase):
+    """A `SealedReader` as a file for pyarrow."""
+
+    def __init__(self, read_at: Callable[[int, int], bytes], size: int) -> None:
+        self._reader = SealedReader(read_at, size)
+        self._size = size
+        self._position = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._position = offset + {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._size}[whence]
+        return self._position
+
+    def read(self, size: int = -1) -> bytes:
+        start = self._position
+        self._position = self._size if size < 0 else min(start + size, self._size)
+        if self._position < self._size:
+            return self._reader.read(start, self._position - start)
+        # pyarrow finds the footer by reading 64 KiB, of which it uses only the footer, and that is checked already.
+        return self._reader.last(self._size - start)
 
 
 def _footer_size(end: bytes) -> int:

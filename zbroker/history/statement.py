@@ -14,8 +14,11 @@ from zbroker.errors import InvalidRequest
 TablePath = tuple[str, ...]
 """A table's name as DuckDB reads it: `sensors.hall1` without quotes has two parts."""
 
+Node = dict[str, Any]
+"""A node of DuckDB's syntax tree."""
+
 _PART = r'"(?:[^"]|"")+"|\w+'
-_NAME = re.compile(rf"'(?:[^']|'')*'|((?:{_PART})(?:\.(?:{_PART}))*)")
+_NAME = re.compile(rf"--.*|/\*(?s:.*?)\*/|'(?:[^']|'')*'|((?:{_PART})(?:\.(?:{_PART}))*)")
 _QUERIES = (duckdb.StatementType.SELECT, duckdb.StatementType.EXPLAIN, duckdb.StatementType.MULTI)
 
 
@@ -49,11 +52,17 @@ def table_paths(connection: duckdb.DuckDBPyConnection, sql: str, topics: Collect
 
 def syntax_nodes(connection: duckdb.DuckDBPyConnection, sql: str) -> list[dict[str, Any]]:
     """Returns all nodes of a query's syntax tree; no nodes for PIVOT and EXPLAIN, whose trees DuckDB does not show."""
-    tree = json.loads(connection.execute("select json_serialize_sql(?)", [sql]).fetchall()[0][0])
-    return [] if tree["error"] else list(_nodes(tree))
+    tree = syntax_tree(connection, sql)
+    return [] if tree["error"] else list(nodes_in(tree))
 
 
-def _nodes(tree: Any) -> Iterator[dict[str, Any]]:
+def syntax_tree(connection: duckdb.DuckDBPyConnection, sql: str) -> Any:
+    """Returns a query's syntax tree."""
+    return json.loads(connection.execute("select json_serialize_sql(?)", [sql]).fetchall()[0][0])
+
+
+def nodes_in(tree: Any) -> Iterator[Node]:
+    """Yields a tree's nodes, each before its children."""
     waiting = [tree]
     while waiting:
         node = waiting.pop()
@@ -67,6 +76,18 @@ def _nodes(tree: Any) -> Iterator[dict[str, Any]]:
 def _names_in(sql: str) -> Iterator[TablePath]:
     for name in filter(None, _NAME.findall(sql)):
         yield tuple(part.strip('"') for part in re.findall(_PART, name))
+
+
+def rename_table(sql: str, old: TablePath, new: TablePath) -> str:
+    """Returns a query with another name for a table, also where that name qualifies a column."""
+
+    def renamed(found: re.Match[str]) -> str:
+        parts = re.findall(_PART, found[1] or "")
+        if [part.strip('"').casefold() for part in parts[: len(old)]] != [part.casefold() for part in old]:
+            return found[0]
+        return ".".join([*map(identifier, new), *parts[len(old) :]])
+
+    return _NAME.sub(renamed, sql)
 
 
 def may_use(sql: str, column: str) -> bool:

@@ -10,6 +10,7 @@ import pyarrow as pa
 from zbroker.history.archive import TopicFiles
 from zbroker.history.checked_files import CheckedFiles
 from zbroker.history.columns import FIRST_COLUMNS, LAST_COLUMNS
+from zbroker.history.expressions import CLOCK_NAMES
 from zbroker.history.files import DataFile
 from zbroker.history.locations import is_s3
 from zbroker.history.seal import ALL_TIMES
@@ -74,6 +75,8 @@ def create_view(connection: duckdb.DuckDBPyConnection, path: TablePath, rows: st
 def _needed_files(table: TopicTable, archive: TopicFiles, selection: Selection, period: range) -> list[DataFile]:
     if table.compacted and not selection.all_versions:  # a record of any time may replace a record of the period
         return table.archived
+    if any(column.name.casefold() in CLOCK_NAMES for column in table.layout.columns):
+        period = ALL_TIMES  # the query may mean that field, and not the clock
     if selection.since is not None:
         period = range(max(period.start, selection.since), period.stop)
     if selection.until is not None:

@@ -1,0 +1,115 @@
+"""Numbers in queries: `_number`, corrected types, notes about pitfalls, and the names of views."""
+
+from __future__ import annotations
+
+import json
+
+import duckdb
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from zbroker import InvalidRequest
+from zbroker.formats.record_table import text_of
+from zbroker.formats.values import escaped_text, repaired_json
+from zbroker.history.catalog import Catalog
+from zbroker.history.columns import Layout
+
+PLAIN = {"_value": "text"}
+
+
+@pytest.fixture(scope="module")
+def ask():
+    def ask(sql, values, types, declared=None, path=("t",)):
+        """Returns the rows and notes of a query. Each of the values ends with `_misfits`."""
+        catalog = Catalog(connection)
+        own = "'1' as _key, to_timestamp(0) as _timestamp"
+        rows = f"select * replace (_misfits::varchar as _misfits), {own} from (values {values})"
+        catalog.add(path, f"{rows} v({', '.join(types)}, _misfits)", Layout("t").extended(types), declared or {})
+        return catalog.bind(sql, None).to_arrow_table().to_pylist(), " ".join(catalog.notes(sql, None))
+
+    with duckdb.connect() as connection:
+        connection.execute("set TimeZone = 'Europe/London'")
+        yield ask
+
+
+def test_plain_numbers_have_a_column_only_in_a_query_that_needs_it(ask):
+    values = "('9.5', null), ('100.25\n', null), ('1_000', null)"
+    rows, notes = ask("select max(t._number) as _number from t", values, PLAIN)
+    assert rows == [{"_number": 100.25}]
+    assert "in place of 1 value" in notes
+    assert ask("select max(_number) as _number from t", values, PLAIN)[0] == rows
+    assert ask("select max(_number) from t where _timestamp > '1970-01-01 05:00'", values, PLAIN)[1] == ""
+    assert "_number" not in ask("from t", values, PLAIN)[0][0]
+    assert len(ask("select 1 as _number from t where _number = 1", values, PLAIN)[0]) == 3
+    assert ask("select _number from t", "('1', 'a', null)", PLAIN | {"_number": "text"})[0] == [{"_number": "a"}]
+    with pytest.raises(InvalidRequest, match="_number has"):
+        ask("select avg(_value) from t", values, PLAIN)
+
+
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        ("select max(_value) as _value from t", "write _number"),
+        ("select arg_max(n, r._value) from t r", "write _number"),
+        ("select _value from t order by 1", "write _number"),
+        ("from t where _value > '50'", "write _number"),
+        ("select rank() over (order by _value) from t", "write _number"),
+        ("with a as (select _value as v from t) select median(v) from a", "write _number"),
+        ("summarize select * from t", "write _number"),
+        ("summarize t", "write _number"),
+        ("select min(oven->>'c') from t", "try_cast"),
+        ("select sum(n) // 60 from t", "not rounded"),
+        ("select time_bucket(interval 1 day, _timestamp) from t", "UTC"),
+        ("select time_bucket('6 hours', _timestamp) from t", "UTC"),
+        ("select time_bucket(interval 1 hour, _timestamp), time_bucket('1 day', _timestamp::timestamp) from t", ""),
+        ("select _value::double as _value, n::bigint // 60, floor(n // 60) from t order by _value, _key", ""),
+        ("select max(oven->>'unit'), max(_number) from t where _value = '9.5'", ""),
+    ],
+)
+def test_only_pitfalls_get_a_note(sql, expected, ask):
+    values = """('9.5', 1::double, '{"c": 2, "unit": "C"}', null)"""
+    _, notes = ask(sql, values, PLAIN | {"n": "double", "oven": "json"})
+    assert expected in notes
+    assert bool(notes) == bool(expected)
+
+
+@pytest.mark.parametrize(
+    ("stored", "declared", "values", "expected"),
+    [
+        ("integer", "double", """(0, null), (null, '{"v":2.5,"w":NaN}')""", [(0, None), (2.5, '{"w":NaN}')]),
+        ("integer", "double", "(9007199254740993, null)", [(None, '{"v":9007199254740993}')]),
+        ("text", "double", "('n/a', null), ('7', null)", [(None, '{"v":"n/a"}'), (7, None)]),
+        ("text", "integer", """('7', null), (null, '{"v":2.5}')""", [(7, None), (None, '{"v":2.5}')]),
+        ("double", "text", """(7::double, null), (null, '{"v":"7a"}')""", [("7", None), ("7a", None)]),
+        ("double", "boolean", """(null::double, '{"v":true}'), (null, null)""", [(True, None), (None, None)]),
+        ("double", "integer", "(2.5::double, null)", [(2.5, None)]),
+    ],
+)
+def test_a_schema_corrects_a_type_and_loses_no_value(stored, declared, values, expected, ask):
+    rows, _ = ask("select v, _misfits from t", values, {"v": stored}, {"v": declared})
+    assert [tuple(row.values()) for row in rows] == expected
+
+
+def test_a_byte_that_is_not_utf8_leaves_nested_json_valid(ask):
+    assert json.loads(text_of(b'{"u": "\xb0C"}')) == {"u": r"\xb0C"}
+    rows, _ = ask("select o->>'u' as u from t", r"""('{"u": "\xb0\xb1 \\x \\\xb0"}', null)""", {"o": "json"})
+    assert rows == [{"u": r"\xb0\xb1 \x \\xb0"}]
+
+
+@given(st.lists(st.binary(max_size=4) | st.sampled_from([b"\\", b"udc", b"\\udc", b"\xff", "é".encode()])))
+def test_bytes_are_escaped_as_python_escapes_them(parts):
+    data = b"".join(parts)
+    assert escaped_text(data) == data.decode(errors="backslashreplace")
+
+
+@pytest.mark.parametrize("topic", ["temp.hall1", "System.cpu.hall1", "memory.hall1", "pg_catalog.hall1"])
+def test_a_topic_may_begin_with_a_name_of_duckdb(topic, ask):
+    sql = f"select hall1.n + {topic}.n as n -- it's twice\n, '{topic}' as name from {topic} where '' = ''"
+    assert ask(sql, "(1, null)", {"n": "integer"}, path=tuple(topic.split(".")))[0] == [{"n": 2, "name": topic}]
+
+
+@pytest.mark.parametrize("value", [b"{\x01\xff}", b"[\xff\xff", b'"\xf0\0\xf0'])
+def test_binary_data_is_not_repaired_as_json(value):
+    with pytest.raises(ValueError, match="expected JSON"):
+        repaired_json(value)

@@ -1,0 +1,112 @@
+"""Gives topics the names and the columns by which a query asks for them, and binds the query."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+import duckdb
+
+from zbroker._util.text import format_count
+from zbroker.errors import InvalidRequest
+from zbroker.formats.record_json import VALUE
+from zbroker.history import corrections
+from zbroker.history.columns import ColumnType, Layout
+from zbroker.history.corrections import NUMBER, has_column
+from zbroker.history.expressions import Expressions
+from zbroker.history.periods import time_and_key_conditions
+from zbroker.history.pitfalls import Pitfalls
+from zbroker.history.statement import Node, TablePath, identifier, rename_table, syntax_nodes
+from zbroker.history.views import create_view
+
+_NAMES_OF_DUCKDB = frozenset(("temp", "system", "memory", "main", "information_schema", "pg_catalog"))
+
+
+class View(NamedTuple):
+    """The query for a topic's rows, and its columns, both with the corrected types."""
+
+    rows: str
+    layout: Layout
+
+
+class Catalog:
+    """The views of one query."""
+
+    def __init__(self, connection: duckdb.DuckDBPyConnection) -> None:
+        self._connection = connection
+        self._views: dict[TablePath, View] = {}
+        self._with_number: list[TablePath] = []
+
+    def add(self, path: TablePath, rows: str, stored: Layout, declared: Mapping[str, ColumnType]) -> View:
+        """Creates a topic's view, with the types that the topic's schema declares."""
+        layout = corrections.corrected_layout(stored, declared)
+        self._views[path] = View(corrections.corrected_rows(rows, stored, layout), layout)
+        create_view(self._connection, _free_path(path), self._views[path].rows)
+        return self._views[path]
+
+    def bind(self, sql: str, parameters: Any) -> duckdb.DuckDBPyRelation:
+        """Returns a query's result.
+
+        Only a query that fails without `_number` gets that column. So the column changes neither `select *`, nor a
+        query that has a field or an alias of that name.
+        """
+        for path in self._views:
+            if _free_path(path) != path:
+                sql = rename_table(sql, path, _free_path(path))
+        try:
+            return self._bind(sql, parameters)
+        except duckdb.BinderException as error:
+            cause = str(error).partition("\n")[0]
+            if "VARCHAR" in cause and VALUE in sql and "No function matches" in cause:
+                raise InvalidRequest(f"{cause} {VALUE} is text, and {NUMBER} has its numbers") from None
+            if NUMBER not in cause.casefold():
+                raise
+        self._add_numbers()
+        return self._bind(sql, parameters)
+
+    def notes(self, sql: str, parameters: Any) -> Iterator[str]:
+        """Yields what the user has to know about the types in a bound query."""
+        layouts = {_name(path): view.layout for path, view in self._views.items()}
+        expressions = Expressions(self._connection, parameters)
+        nodes = syntax_nodes(self._connection, sql)
+        yield from Pitfalls(nodes, expressions, layouts).notes()
+        for path in self._with_number:
+            if count := _count_rows(path, f"{NUMBER} is null and {VALUE} is not null", nodes, expressions):
+                yield (
+                    f"the column {NUMBER!r} of {self._views[path].layout.topic} is null in place of "
+                    f"{format_count(count, 'value')} of another type, kept in {VALUE}"
+                )
+
+    def _bind(self, sql: str, parameters: Any) -> duckdb.DuckDBPyRelation:
+        result = self._connection.sql(sql, params=parameters)
+        _ = result.columns  # has DuckDB check all names now
+        return result
+
+    def _add_numbers(self) -> None:
+        for path, view in self._views.items():
+            is_plain = has_column(view.layout, VALUE) or not view.layout.columns
+            if is_plain and not has_column(view.layout, NUMBER):
+                create_view(self._connection, _free_path(path), corrections.with_number(view.rows, view.layout))
+                if has_column(view.layout, VALUE):
+                    self._with_number.append(path)
+
+
+def _count_rows(path: TablePath, condition: str, nodes: list[Node], expressions: Expressions) -> int:
+    """Returns how many rows of the queried times and keys meet a condition."""
+    limits = time_and_key_conditions(nodes)
+    sql = f"select count(*) from {_name(path)} where {condition}"
+    count = expressions.value(" and ".join([sql, *map(expressions.text, limits)]), limits)
+    if count is None:  # a limit uses a name that only the query has
+        count = expressions.value(sql, [])
+    return int(count or 0)
+
+
+def _free_path(path: TablePath) -> TablePath:
+    """Returns the path of a topic's view. DuckDB would look for `temp.hall1` among its temporary tables."""
+    if len(path) > 1 and path[0].casefold() in _NAMES_OF_DUCKDB:
+        return (f"topics of {path[0]}", *path[1:])
+    return path
+
+
+def _name(path: TablePath) -> str:
+    return ".".join(map(identifier, _free_path(path)))
