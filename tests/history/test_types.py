@@ -57,6 +57,7 @@ def test_plain_numbers_have_a_column_only_in_a_query_that_needs_it(ask):
         ("select rank() over (order by _value) from t", "write _number"),
         ("with a as (select _value as v from t) select median(v) from a", "write _number"),
         ("summarize select * from t", "write _number"),
+        ("select _value from t union select '1' order by 1", "write _number"),
         ("summarize t", "write _number"),
         ("select min(oven->>'c') from t", "try_cast"),
         ("select sum(n) // 60 from t", "not rounded"),
@@ -113,3 +114,9 @@ def test_a_topic_may_begin_with_a_name_of_duckdb(topic, ask):
 def test_binary_data_is_not_repaired_as_json(value):
     with pytest.raises(ValueError, match="expected JSON"):
         repaired_json(value)
+
+
+def test_padded_numbers_in_older_files_are_numbers_but_binary_integers_are_not(ask):
+    texts = ("'21.5' || chr(0)", "chr(65279) || '3'", "'7' || chr(0)", "'12' || chr(0) || chr(0)")
+    rows, _ = ask("select list(_number) as n from t", ", ".join(f"({text}, null)" for text in texts), PLAIN)
+    assert rows == [{"n": [21.5, 3, None, None]}]

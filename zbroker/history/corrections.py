@@ -28,7 +28,10 @@ def number_in(text: str) -> str:
 
 def with_number(rows: str, layout: Layout) -> str:
     """Returns rows with the column `_number`."""
-    number = number_in(VALUE) if has_column(layout, VALUE) else "null::double"
+    # Older files have the byte order mark and the NULs that `plain_text` drops. A binary integer keeps its NULs.
+    is_binary = rf"regexp_full_match({VALUE}, if(strlen({VALUE}) in (4, 8), '[-0-9\s]+\x00\x00+', '.\x00+'))"
+    text = f"if(suffix({VALUE}, chr(0)) and not {is_binary}, rtrim({VALUE}, chr(0)), {VALUE})"
+    number = number_in(f"ltrim({text}, chr(65279))") if has_column(layout, VALUE) else "null::double"
     return f"select *, {number} as {NUMBER} from ({rows})"
 
 

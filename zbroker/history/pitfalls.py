@@ -47,7 +47,7 @@ class Pitfalls:
             texts = {column.name.casefold() for column in layout.columns if column.type in ("text", "json")}
             for node in self._nodes:
                 # Keys are names, so any order suits a list of keys.
-                suspects = texts | ({"_misfits"} if "select_list" in node else {"_misfits", "_key"})
+                suspects = texts | ({"_misfits"} if "modifiers" in node else {"_misfits", "_key"})
                 for operand in map(self._expanded, _ordered_by(node, layout)):
                     if not suspects.isdisjoint(map(column_of, nodes_in(operand))):
                         yield from self._text_order(operand, view, layout)
@@ -114,9 +114,11 @@ def _ordered_by(node: Node, layout: Layout) -> list[Node]:
     if node.get("show_type") == "SUMMARY":
         selected = (node.get("query") or {}).get("select_list", ())
         return _without_stars(selected, layout)
-    if "select_list" in node:
+    if "modifiers" in node:
+        branches = [node] if "select_list" in node else [one for one in nodes_in(node) if "select_list" in one]
+        lists = [_without_stars(branch["select_list"], layout) for branch in branches]
         orders = [order["expression"] for modifier in node["modifiers"] for order in modifier.get("orders", ())]
-        return [one for order in orders for one in _sort_keys(order, _without_stars(node["select_list"], layout))]
+        return [one for order in orders for selected in lists for one in _sort_keys(order, selected)]
     if _ORDERS_ARGUMENTS.fullmatch(function_of(node)):
         return arguments_of(node)
     if _ORDERS_SECOND_ARGUMENT.fullmatch(function_of(node)):
