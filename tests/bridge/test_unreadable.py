@@ -118,7 +118,7 @@ def test_archives_and_queries_leave_them_out(run, servers, kind, name, tmp_path,
     for options in ({}, {"archive": tmp_path / "archive"}):
         caplog.clear()
         assert ask(f"select n from {kind} order by n", servers=servers, **options).fetchall() == [(0,), (3,)]
-        assert (f"2 offsets of {kind}/0, the first at 1" if options else "offsets 1 to 2") in caplog.text
+        assert f"offsets 1 to 2 of {kind}/0 are damaged" in caplog.text
 
 
 @pytest.fixture

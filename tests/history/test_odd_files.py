@@ -87,7 +87,7 @@ def test_verify_checks_the_files_of_a_compacted_topic_although_the_log_answers(a
 
 
 @pytest.mark.parametrize("damaged", [2, 3, 5])
-def test_queries_report_records_that_were_damaged_in_the_log(archive, topic, run, monkeypatch, caplog, damaged):
+def test_queries_report_records_that_were_damaged_in_the_log(archive, topic, admin, run, monkeypatch, caplog, damaged):
     archive.record(0, 2)
     archive.catch_up()
     for number in range(2, 6):
@@ -104,6 +104,8 @@ def test_queries_report_records_that_were_damaged_in_the_log(archive, topic, run
         assert f"offsets {damaged} to {damaged} of {topic}/0 are damaged" in archive.catch_up(status=1)
         archive.record(6, 7)
         run(*archive.arguments, "--until-end")
+    assert archive.numbers() == list(range(7))  # the log is readable again
+    admin.delete_records(topic, 0, 7)
     assert archive.numbers() == [number for number in range(7) if number != damaged]
     assert f"the archive lacks 1 offset of {topic}/0, the first at {damaged}" in caplog.text
 

@@ -9,11 +9,12 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from zbroker.client.admin.partition_history import PartitionHistory
+from zbroker.client.lineage import NO_END, Lineage
 from zbroker.client.positions import Position, digest_of, find_resumption, furthest, position_after
 from zbroker.client.records import Record
 from zbroker.formats.record_table import as_text
 from zbroker.history.archive import TopicFiles
-from zbroker.history.files import DataFile
+from zbroker.history.files import DataFile, Generation
 
 _NO_MATCH = "-"
 """A digest that no record has."""
@@ -32,6 +33,24 @@ class Continuation(NamedTuple):
     covered: int
     generation: int
     positions: tuple[Position, ...] = ()
+
+    def generation_up_to(self, end: int, lineage: Lineage) -> Generation:
+        """Returns the part of the generation from here to an offset."""
+        return Generation(self.generation, self.covered, end, lineage.shared_ends)
+
+
+def generations_of(folder: TopicFiles, files: Sequence[DataFile], lineage: Lineage | None = None) -> list[Generation]:
+    """Returns a partition's generations. For older files, they are inferred from the names and the log's lineage."""
+    recorded = {one.number: one for one in folder.footer(files[-1]).generations} if files else {}
+    oldest_ancestor = None if lineage is None else next(iter(lineage.shared_ends))
+    for number, run in itertools.groupby(files, lambda file: file.generation):
+        if number not in recorded:
+            found = list(run)
+            topic_id = folder.footer(found[-1]).positions[-1].topic_id
+            is_new = topic_id == oldest_ancestor and all(topic_id not in one.shared_ends for one in recorded.values())
+            first = 0 if is_new or not recorded else found[0].first
+            recorded[number] = Generation(number, first, found[-1].end, {topic_id: NO_END})
+    return [recorded[number] for number in sorted(recorded)]
 
 
 class ArchiveEnd:

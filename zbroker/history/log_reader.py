@@ -10,8 +10,9 @@ from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import Record
 from zbroker.errors import DataDamaged, OffsetOutOfRange, ZBrokerError
 from zbroker.protocol import messages
-from zbroker.protocol.batch import iter_batches
+from zbroker.protocol.batch import BatchHeader, iter_batches
 from zbroker.protocol.chunks import Batch
+from zbroker.protocol.markers import is_blank
 from zbroker.protocol.unreadable import unreadable_offsets
 
 FETCH_BYTES = 1 << 20
@@ -34,6 +35,9 @@ class LogReader:
         stable_end: where the committed records ended at the last fetch.
         damage_end: the offset after the last damaged offset that was skipped, or 0.
         is_at_damage: whether the reader has stopped before damaged offsets.
+        removed: the offsets from the first to the last record that compaction has removed.
+        compacted_below: as of the last fetch.
+        malformed: during `on_damage`, the header of the batch if only its records cannot be decoded.
     """
 
     def __init__(
@@ -52,6 +56,10 @@ class LogReader:
         self.stable_end = offset
         self.damage_end = 0
         self.is_at_damage = False
+        self.removed = range(0)
+        self.compacted_below = 0
+        self.malformed: BatchHeader | None = None
+        self._compacts = topic.settings["cleanup"] != "delete"
         self._stops_at_damage = stops_at_damage
         self._has_records = False
         self._client = client
@@ -103,25 +111,42 @@ class LogReader:
     def _fetch(self, end: int, size: int) -> Iterator[tuple[list[Record], int]]:
         """Yields the batches of one fetch. If a batch is malformed, `offset` stays at its beginning."""
         first = self.offset
+        self.malformed = None
         fetched = self._client.read(self._topic, self._partition, first, self._epoch, size=size)
         self.stable_end = fetched.high_watermark
+        self.compacted_below = fetched.compacted_below
         if fetched.next_offset <= first:
             return
+        expected = first
         for at, header in iter_batches(fetched.batches):
             if header.base_offset >= end:
                 break
             self.offset = max(first, header.base_offset)
+            self._note_removed(expected, header.base_offset)
+            expected = min(header.next_offset, end)
             batch = Batch(fetched.batches, at, header)
             if not self._period.needs(batch):
                 continue
-            records = records_of(batch, self._topic.name, self._partition, first)
+            try:
+                records = records_of(batch, self._topic.name, self._partition, first)
+            except ZBrokerError:
+                self.malformed = header
+                raise
             if header.next_offset > end:
                 records = [record for record in records if record.offset < end]
+            if len(records) < expected - self.offset and not header.is_control and not is_blank(header):
+                absent = set(range(self.offset, expected)).difference(record.offset for record in records)
+                self._note_removed(min(absent), max(absent) + 1)
             self.size += header.size
             self._has_records = self._has_records or bool(records)
             yield records, header.uncompressed_size
         self.offset = min(fetched.next_offset, end)
         self._epoch = fetched.next_epoch if fetched.next_offset <= end else -1
+        self._note_removed(expected, self.offset)
+
+    def _note_removed(self, first: int, end: int) -> None:
+        if first < end and (self._compacts or first < self.compacted_below):
+            self.removed = range(self.removed.start if self.removed else first, end)
 
 
 def append_time_at(client: BatchClient, topic: messages.Topic, partition: int, offset: int) -> int | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib.util
 import logging
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +22,8 @@ from zbroker.units import parse_size, to_milliseconds
 if TYPE_CHECKING:
     import duckdb
 
+    from zbroker.history.basis import Basis
+
 
 def query(
     sql: str,
@@ -37,6 +39,7 @@ def query(
     memory: int | str | None = None,
     key: KeyOption = None,
     timeout: float = 10.0,
+    on_basis: Callable[[Basis], object] | None = None,
 ) -> duckdb.DuckDBPyRelation:
     """Runs an SQL query on topics, and returns the result. Requires the package's `query` extra.
 
@@ -64,6 +67,9 @@ def query(
             files. Defaults to 512 MiB.
         key: the path of a key file, as for `Consumer`.
         timeout: seconds to wait for a node's answer.
+        on_basis: a function that is called once, before `query` returns, with what the answer rests on. Its argument
+            has `summary` (one line of text), `time_zone`, `notes` and `topics`. Each of the topics has `topic`,
+            `records`, `first` and `last` (timestamps in ms), `unreadable`, `misfits`, `gaps` and `is_live`.
 
     Returns:
         A DuckDB relation, with methods such as `df`, `pl`, `to_arrow_reader` and `fetchall`. It contains the records
@@ -96,10 +102,13 @@ def query(
     )
     try:
         with BatchClient(servers, timeout, key=key) as client:
-            return session.run(client, sql, parameters)
+            result = session.run(client, sql, parameters)
+        if on_basis is not None:
+            on_basis(session.find_basis())
     except BaseException:
         session.close()
         raise
+    return result
 
 
 def check_extra() -> None:

@@ -14,16 +14,20 @@ from typing import Any
 
 import duckdb
 
+from zbroker._util.text import format_count
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.errors import InvalidRequest, ServersUnreachable, UnknownTopic
+from zbroker.errors import InvalidRequest, UnknownTopic, ZBrokerError
 from zbroker.formats.zones import parse_zone
+from zbroker.history import basis
 from zbroker.history.archive import TopicArchive, archived_topics, is_archive, open_store
 from zbroker.history.checked_files import CheckedFiles
 from zbroker.history.conversion import NO_COLUMN, describe_misfits
+from zbroker.history.gaps import describe_gaps
 from zbroker.history.periods import period_of
+from zbroker.history.seal import ALL_TIMES
 from zbroker.history.statement import TablePath, literal, may_use, syntax_nodes, table_paths
 from zbroker.history.store import ArchiveError, Store
-from zbroker.history.topic_table import OnProgress, Selection, TableLoader, TopicTable
+from zbroker.history.topic_table import OnProgress, Selection, TableLoader, TopicTable, load_tables
 from zbroker.history.views import create_view, select_records
 from zbroker.history.zone_names import set_time_zone
 from zbroker.topics import closest_names
@@ -57,7 +61,10 @@ class QuerySession:
     ) -> None:
         self._store = None if archive is None else _open_archive(archive)
         self._selection = selection
-        self._note = note
+        self._on_note = note
+        self._notes: list[str] = []
+        self._rows: dict[str, str] = {}
+        """By topic, the query for its rows in the queried period."""
         self._on_progress = on_progress
         self._tables: dict[str, TopicTable] = {}
         self._folder = Path(tempfile.mkdtemp(prefix="zbroker-query-"))
@@ -90,18 +97,36 @@ class QuerySession:
             paths = {path: _topic_at(path, topics) for path in table_paths(self.connection, sql, topics)}
             _check_case(filter(None, paths.values()))
             period = period_of(syntax_nodes(self.connection, sql))
+            names = list(dict.fromkeys(filter(None, paths.values())))
+            loaders = [self._loader(topic, client, live, archived) for topic in names]
+            self._tables = dict(zip(names, load_tables(client, loaders, period), strict=True))
             for path, topic in paths.items():
                 if topic is not None:
-                    self._add_view(path, self._table(topic, client, live, archived), period)
+                    self._add_view(path, self._tables[topic], period)
             result = self._bind(sql, parameters, [path for path, topic in paths.items() if topic is None], topics)
-        for table in self._tables.values():
-            self._report(table, sql)
+            for table in self._tables.values():
+                self._report(table, sql)
         return result
+
+    def find_basis(self) -> basis.Basis:
+        """Returns what the answer rests on. This takes another scan of the period's timestamps."""
+        topics = []
+        with explaining_errors():
+            for name, table in self._tables.items():
+                records = basis.count_records(self.connection, self._rows[name])
+                unreadable = basis.count_unreadable(self.connection, self._rows[name], table.layout)
+                misfits = dict(self._count_misfits(table))
+                topics.append(basis.TopicBasis(name, *records, unreadable, misfits, tuple(table.gaps), table.is_live))
+            return basis.basis_of(self.connection, topics, self._notes)
 
     def close(self) -> None:
         """Frees everything now. Otherwise that happens when the result is no longer used."""
         self.connection.close()
         self._remove_folder()
+
+    def _note(self, note: str) -> None:
+        self._notes.append(note)
+        self._on_note(note)
 
     def _set_time_zone(self, name: str) -> None:
         try:
@@ -119,29 +144,29 @@ class QuerySession:
         """Returns the cluster's topics, or None if only the archive can answer."""
         try:
             return [topic.name for topic in client.metadata().topics]
-        except ServersUnreachable as error:
-            if self._store is None:
+        except ZBrokerError as error:
+            if self._store is None or not error.retriable:
                 raise
             self._note(f"only the archive answers, so the newest records are missing: {error}")
             return None
 
-    def _table(self, topic: str, client: BatchClient, live: list[str] | None, archived: list[str]) -> TopicTable:
+    def _loader(self, topic: str, client: BatchClient, live: list[str] | None, archived: list[str]) -> TableLoader:
         files = self._files_of(topic)
-        if topic not in self._tables:
-            is_live = live is not None and topic in live
-            if live is not None and not is_live:
-                self._note(f"only the archive answers for {topic}, which the cluster lacks or this user may not read")
-            if files is not None and topic not in archived:
-                self._note(f"the archive has no files of {topic}, so only the cluster answers")
-            folder = Path(tempfile.mkdtemp(dir=self._folder))
-            loader = TableLoader(topic, client if is_live else None, files, self._selection, folder, self._on_progress)
-            self._tables[topic] = loader.load()
-        return self._tables[topic]
+        is_live = live is not None and topic in live
+        if live is not None and not is_live:
+            self._note(f"only the archive answers for {topic}, which the cluster lacks or this user may not read")
+        if files is not None and topic not in archived:
+            self._note(f"the archive has no files of {topic}, so only the cluster answers")
+        folder = Path(tempfile.mkdtemp(dir=self._folder))
+        return TableLoader(topic, client if is_live else None, files, self._selection, folder, self._on_progress)
 
     def _add_view(self, path: TablePath, table: TopicTable, period: range) -> None:
         files = self._files_of(table.layout.topic)
         rows = select_records(self.connection, self._checked_files, table, files, self._selection, period)
         create_view(self.connection, path, rows)
+        if period != ALL_TIMES:
+            rows = f"select * from ({rows}) where epoch_ms(_timestamp) between {period.start} and {period.stop - 1}"
+        self._rows[table.layout.topic] = rows
 
     def _files_of(self, topic: str) -> TopicArchive | None:
         return None if self._store is None else TopicArchive(self._store, topic)
@@ -166,16 +191,22 @@ class QuerySession:
             raise InvalidRequest(_first_line(error).rstrip("!.") + "".join(columns)) from None
         return result
 
+    def _count_misfits(self, table: TopicTable) -> Counter[str]:
+        if not table.misfits and not any(file.has_misfits for file in table.archived):
+            return Counter()
+        return basis.count_misfits(self.connection, self._rows[table.layout.topic], table.layout)
+
     def _report(self, table: TopicTable, sql: str) -> None:
         layout = table.layout
-        for note in table.notes:
+        for note in (*table.notes, *describe_gaps(layout.topic, table.gaps)):
             self._note(note)
-        misfits = Counter(table.misfits)
-        if (files := self._files_of(layout.topic)) is not None:
-            for file in table.archived:
-                if file.has_misfits:
-                    misfits.update(files.footer(file).misfits)
-        for name, count in sorted(misfits.items()):
+        uses_fields = any(may_use(sql, name) for name in basis.field_columns(layout))
+        if uses_fields and (count := basis.count_unreadable(self.connection, self._rows[layout.topic], layout)):
+            self._note(
+                f"all fields are null in {format_count(count, 'record')} of {layout.topic} whose value cannot be read "
+                "as an object; _value has the text"
+            )
+        for name, count in sorted(self._count_misfits(table).items()):
             if name == NO_COLUMN or may_use(sql, name):
                 self._note(describe_misfits(layout, name, count))
         for column in layout.columns:

@@ -1,4 +1,4 @@
-"""Collects a topic's records for a query: the archive's files, and the log from where these files end.
+"""Collects a topic's records for a query: the archive's files, and the log wherever these files lack records.
 
 The files are listed once, and the log is read from the end of that listing. So a file that is added meanwhile changes
 nothing: its records are read from the log.
@@ -8,32 +8,37 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import msgspec
 
-from zbroker._util.text import format_count
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.log_ends import Ends, take_ends
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
-from zbroker.client.periods import Period, stamps_records
-from zbroker.client.positions import find_resumption
-from zbroker.client.records import Record
-from zbroker.errors import DataDamaged, Diverged, OffsetOutOfRange, TopicChanged
+from zbroker.client.periods import Period
+from zbroker.client.records import Record, TopicPartition
+from zbroker.errors import Diverged, OffsetOutOfRange, TopicChanged, ZBrokerError
 from zbroker.history.archive import TopicArchive
 from zbroker.history.columns import ColumnType, Layout, declared_types
-from zbroker.history.continuation import ArchiveEnd
+from zbroker.history.continuation import generations_of
 from zbroker.history.conversion import Converter
-from zbroker.history.files import DataFile, gaps
+from zbroker.history.coverage import Gap, cover
+from zbroker.history.files import DataFile
+from zbroker.history.gaps import FileGaps
 from zbroker.history.live_files import LiveFiles
+from zbroker.history.live_partition import LivePartition
 from zbroker.history.log_reader import PIECE_BYTES, LogReader
+from zbroker.history.seal import ALL_TIMES
 from zbroker.history.store import ArchiveError
 from zbroker.protocol import messages
 
 SAMPLE_RECORDS = 100
 ATTEMPTS = 3
 """How often a topic is read if its log changes under the query."""
+
+_LOG_CHANGES = (OffsetOutOfRange, Diverged, TopicChanged)
 
 OnProgress = Callable[[str, int, int | None], None]
 """Gets a text, how much is done, and of how much if that is known."""
@@ -54,6 +59,11 @@ class Selection:
     all_versions: bool = False
     verify: bool = False
 
+    @property
+    def period(self) -> Period:
+        """The period from `since` to `until`."""
+        return Period.between(("time", self.since), ("time", self.until))
+
 
 @dataclass
 class TopicTable:
@@ -63,7 +73,9 @@ class TopicTable:
         archived: the files in the archive.
         live: the temporary files.
         misfits: by column, those in the temporary files.
-        notes: what the user has to know about missing records.
+        notes: what the user has to know about missing records, apart from the gaps.
+        gaps: those of the queried period.
+        is_live: whether the cluster answered for all partitions.
     """
 
     layout: Layout
@@ -72,10 +84,31 @@ class TopicTable:
     live: list[str] = field(default_factory=list)
     misfits: Counter[str] = field(default_factory=Counter)
     notes: list[str] = field(default_factory=list)
+    gaps: list[Gap] = field(default_factory=list)
+    is_live: bool = False
 
 
 class _ListingIsOld(Exception):
     """Retention has passed the end of the listed files. The archive may have more files by now."""
+
+
+def load_tables(client: BatchClient, loaders: list[TableLoader], where: range) -> list[TopicTable]:
+    """Returns the tables of a query's topics as of one moment.
+
+    Args:
+        where: the timestamps that the query's `where` clause may select.
+    """
+
+    def load(*, is_last_attempt: bool) -> list[TopicTable]:
+        # Files that were listed after the ends were taken could have later records.
+        topics = [loader.prepare() for loader in loaders]
+        ends = take_ends(client, [topic for topic in topics if topic is not None])
+        return [loader.load(ends, where, is_last_attempt=is_last_attempt) for loader in loaders]
+
+    for _ in range(ATTEMPTS - 1):
+        with contextlib.suppress(_ListingIsOld, *_LOG_CHANGES):
+            return load(is_last_attempt=False)
+    return load(is_last_attempt=True)
 
 
 class TableLoader:
@@ -102,36 +135,61 @@ class TableLoader:
         self._selection = selection
         self._folder = folder
         self._on_progress = on_progress
+        self._topic: messages.Topic | None = None
+        self._partitions: dict[int, list[DataFile]] = {}
+        self._notes: list[str] = []
 
-    def load(self) -> TopicTable:
-        """Returns the topic's table."""
-        for _ in range(ATTEMPTS - 1):
-            with contextlib.suppress(_ListingIsOld, OffsetOutOfRange, Diverged, TopicChanged):
-                return self._load(is_last_attempt=False)
-        return self._load(is_last_attempt=True)
+    def prepare(self) -> messages.Topic | None:
+        """Lists the files. Returns the topic, if the cluster answers for it."""
+        self._topic = None
+        self._notes = []
+        try:
+            self._topic = None if self._client is None else find_topic(self._client, self._name)
+        except ZBrokerError as error:
+            self._fall_back(self._name, error)
+        self._partitions = {} if self._archive is None else self._archive.partitions()
+        return self._topic
 
-    def _load(self, *, is_last_attempt: bool) -> TopicTable:
-        topic = None if self._client is None else find_topic(self._client, self._name)
-        partitions = {} if self._archive is None else self._archive.partitions()
+    def load(self, ends: Ends, where: range, *, is_last_attempt: bool) -> TopicTable:
+        """Returns the topic's table, with the files that `prepare` has listed."""
+        try:
+            return self._load(self._topic, ends, where, is_last_attempt=is_last_attempt)
+        except ZBrokerError as error:
+            self._fall_back(self._name, error)
+            return self._load(None, ends, where, is_last_attempt=is_last_attempt)
+
+    def _fall_back(self, place: str, error: ZBrokerError) -> None:
+        """Notes that only the files answer. Raises the error unless it is an outage, and there is an archive."""
+        if self._archive is None or isinstance(error, _LOG_CHANGES) or not error.retriable:
+            raise error
+        self._notes.append(f"only the archive answers for {place}, so the newest records are missing: {error}")
+
+    def _load(self, topic: messages.Topic | None, ends: Ends, where: range, *, is_last_attempt: bool) -> TopicTable:
+        partitions = self._partitions
         table = TopicTable(self._archived_layout(has_files=bool(partitions)))
         stored = [file for found in partitions.values() for file in found]
+        logs: dict[int, LivePartition] = {}
         if topic is None:
             last = max((found[-1] for found in partitions.values()), key=lambda file: file.day, default=None)
             table.compacted = bool(last and self._archive and self._archive.footer(last).compacted)
         else:
             table.compacted = topic.settings["cleanup"] != "delete"
+            held = self._known_ends(topic, ends)
+            table.is_live = len(held) == len(topic.partitions)
             if self._is_whole_in_log(topic):
-                partitions = {}
-            self._read_log(topic, partitions, table, is_last_attempt=is_last_attempt)
-        for partition, found in partitions.items():
+                unanswered = set(range(len(topic.partitions))) - held.keys()
+                partitions = {number: found for number, found in partitions.items() if number in unanswered}
+            logs = {number: self._open_log(topic, number, held[number], partitions.get(number, [])) for number in held}
+            if not is_last_attempt and self._is_listing_old(logs):
+                raise _ListingIsOld
+            self._read_log(topic, list(logs.values()), table)
+        table.notes += self._notes
+        for found in partitions.values():
             assert self._archive is not None
             self._archive.check_no_overlap(found)
             table.archived += found
-            if missing := list(gaps(found)):
-                count = format_count(sum(map(len, missing)), "offset")
-                table.notes.append(
-                    f"the archive lacks {count} of {self._name}/{partition}, the first at {missing[0].start}"
-                )
+        for number in sorted({*partitions, *logs}):
+            table.gaps += self._find_gaps(partitions.get(number, []), logs.get(number), table, where)
         if self._archive is not None and self._selection.verify:
             for done, file in enumerate(stored):
                 self._on_progress(f"verifying {self._name}", done, len(stored))
@@ -149,22 +207,57 @@ class TableLoader:
         selection = self._selection
         return topic.settings["cleanup"] == "compact" and not selection.all_versions and selection.until is None
 
-    def _read_log(
-        self,
-        topic: messages.Topic,
-        partitions: Mapping[int, list[DataFile]],
-        table: TopicTable,
-        *,
-        is_last_attempt: bool,
-    ) -> None:
+    def _known_ends(self, topic: messages.Topic, ends: Ends) -> dict[int, range]:
+        known = {}
+        for partition in range(len(topic.partitions)):
+            found = ends[TopicPartition(topic.name, partition)]
+            if isinstance(found, ZBrokerError):
+                self._fall_back(f"{topic.name}/{partition}", found)
+            else:
+                known[partition] = found
+        return known
+
+    def _open_log(self, topic: messages.Topic, partition: int, held: range, files: list[DataFile]) -> LivePartition:
         assert self._client is not None
-        ranges = []
-        histories = [PartitionHistory(self._client, topic, partition) for partition in range(len(topic.partitions))]
-        for partition, history in enumerate(histories):
-            offset, generation = self._find_start(history, partitions.get(partition, []), table, is_last_attempt)
-            if self._selection.since is not None:
-                offset = max(offset, history.first_newer(self._selection.since - 1))
-            ranges.append((partition, range(offset, self._find_end(history)), generation))
+        history = PartitionHistory(self._client, topic, partition)
+        period = self._selection.period
+        all_versions = self._selection.all_versions
+        return LivePartition(
+            self._client, history, held, self._archive, files, period=period, all_versions=all_versions
+        )
+
+    def _is_listing_old(self, logs: Mapping[int, LivePartition]) -> bool:
+        is_overtaken = any(
+            gap.reason == "not_archived" or gap.partition not in self._partitions
+            for log in logs.values()
+            for gap in log.gaps
+        )
+        return is_overtaken and self._archive is not None and self._archive.partitions() != self._partitions
+
+    def _find_gaps(
+        self, files: list[DataFile], log: LivePartition | None, table: TopicTable, where: range
+    ) -> list[Gap]:
+        """Returns a partition's gaps in the queried period."""
+        selection = self._selection
+        finder = log or FileGaps(self._archive, files)
+        if log is None:
+            assert self._archive is not None
+            gaps = cover(files[0].partition, files, generations_of(self._archive, files), None).gaps
+            needs_versions = selection.all_versions or selection.until is not None
+        else:
+            gaps = log.gaps
+            needs_versions = log.needs_versions
+        if needs_versions:
+            gaps = [*finder.compacted(selection.period), *gaps]
+        gaps = finder.of_period(gaps, selection.period)
+        if where == ALL_TIMES or (table.compacted and not selection.all_versions):
+            return gaps
+        return finder.of_period(gaps, Period(max(where.start, selection.period.since), where.stop))
+
+    def _read_log(self, topic: messages.Topic, logs: list[LivePartition], table: TopicTable) -> None:
+        histories = [log.history for log in logs]
+        ranges = [(log, offsets, generation) for log in logs for offsets, generation in log.reads]
+        table.notes += [note for log in logs for note in log.notes]
 
         def add_columns(types: Mapping[str, ColumnType]) -> Layout:
             table.layout = table.layout.extended(types)
@@ -175,8 +268,8 @@ class TableLoader:
         total = sum(len(offsets) for _, offsets, _ in ranges)
         done = 0
         with contextlib.closing(LiveFiles(self._folder)) as live:
-            for partition, offsets, generation in ranges:
-                for records in self._pieces(topic, partition, offsets, table):
+            for log, offsets, generation in ranges:
+                for records in log.pieces(offsets, generation):
                     for part in converter.tables(self._before_until(records), generation):
                         live.add(part)
                     self._on_progress(f"reading {self._name}", done + records[-1].offset - offsets.start, total)
@@ -197,61 +290,6 @@ class TableLoader:
             for records in reader.pieces(history.end, PIECE_BYTES):
                 deque(converter.tables(records, 0), maxlen=0)
 
-    def _find_start(
-        self, history: PartitionHistory, files: list[DataFile], table: TopicTable, is_last_attempt: bool
-    ) -> tuple[int, int]:
-        """Returns the first offset that the files lack, and its generation."""
-        if self._archive is None or not files:
-            return history.start, 1
-        place = f"{self._name}/{history.partition}"
-        end = ArchiveEnd(self._archive, files, history)
-        found = find_resumption(end.positions(), history)
-        offset = None if found is None else found.offset
-        if found is not None and offset is None:
-            offset = history.first_newer(found.last.newest or 0)
-            table.notes.append(
-                f"{place} has lost records that the archive has, and it is not known where the new records begin; "
-                f"it is read from offset {offset}, behind the records that are not newer than the archive's"
-            )
-        continuation = end.continued_at(offset)
-        if offset is not None and continuation.covered < history.start:
-            if not is_last_attempt:
-                raise _ListingIsOld
-            offsets = f"offsets {continuation.covered} to {history.start - 1}"
-            table.notes.append(f"{offsets} of {place} were deleted before they were archived")
-        return max(offset or 0, history.start), continuation.generation
-
-    def _find_end(self, history: PartitionHistory) -> int:
-        """Returns the end of the read. Where producers set the times, an older record may follow any record."""
-        until = self._selection.until
-        if until is None or not stamps_records(history.topic):
-            return history.end
-        assert self._client is not None
-        stop = min(history.end, history.first_newer(until - 1))
-        with contextlib.suppress(DataDamaged, OffsetOutOfRange):
-            fetched = self._client.read(history.topic, history.partition, stop, size=1)
-            if Period(until=until).ends_at_first(fetched.batches):
-                return stop
-        return history.end
-
     def _before_until(self, records: list[Record]) -> list[Record]:
         """Leaves out later records. An earlier record stays, because it can replace its key's record of the period."""
         return Period.between(None, ("time", self._selection.until)).select(records)
-
-    def _pieces(
-        self, topic: messages.Topic, partition: int, offsets: range, table: TopicTable
-    ) -> Iterator[list[Record]]:
-        assert self._client is not None
-        place = f"{self._name}/{partition}"
-
-        def note_damage(damaged: range) -> None:
-            table.notes.append(f"offsets {damaged.start} to {damaged.stop - 1} of {place} are damaged, and left out")
-
-        period = Period.between(None, ("time", self._selection.until))
-        reader = LogReader(self._client, topic, partition, offsets.start, note_damage, period=period)
-        yield from reader.pieces(offsets.stop)
-        if reader.offset < offsets.stop:
-            table.notes.append(f"an open transaction holds back the records of {place} from offset {reader.offset} on")
-        elif table.compacted and self._selection.until is None:
-            # Compaction may have removed a record because of a record that was written during the read.
-            yield from reader.pieces(reader.stable_end)

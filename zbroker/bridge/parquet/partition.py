@@ -11,6 +11,7 @@ from math import inf
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from zbroker import PartitionDescription, TopicPartition
 from zbroker.bridge.endpoint import Away, BridgeRun, Stopped
@@ -19,14 +20,18 @@ from zbroker.bridge.resuming import find_open_topic, resume
 from zbroker.bridge.topic_reader import report_deleted
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory
+from zbroker.client.lineage import Lineage
+from zbroker.client.positions import Position
 from zbroker.errors import UnknownGroup
+from zbroker.formats.times import now_ms
 from zbroker.history import files
 from zbroker.history.archive import TopicArchive, is_archive
 from zbroker.history.columns import RAW_COLUMNS, Layout, declared_types
-from zbroker.history.continuation import ArchiveEnd, Continuation, positions_after
+from zbroker.history.continuation import ArchiveEnd, Continuation, generations_of, positions_after
 from zbroker.history.conversion import Converter, describe_misfits
+from zbroker.history.coverage import continued, deleted_behind
 from zbroker.history.file_writer import Spool
-from zbroker.history.files import DataFile, Footer
+from zbroker.history.files import DataFile, Footer, Generation
 from zbroker.history.log_reader import LogReader, append_time_at
 from zbroker.history.store import Store
 
@@ -48,6 +53,13 @@ class NextFile:
     number: int
     offset: int
     first: int
+    generations: list[Generation]
+
+    def footer(self, reader: LogReader, positions: tuple[Position, ...], misfits: Counter[str]) -> Footer:
+        """Returns the file's footer, once its records have been read."""
+        latest = self.continuation.generation_up_to(reader.offset, self.history.lineage)
+        removed = (max(reader.removed.start, self.first), reader.removed.stop)
+        return Footer(positions, self.history.compacts, dict(misfits), continued(self.generations, latest), removed)
 
 
 class PartitionArchiver:
@@ -121,6 +133,19 @@ class PartitionArchiver:
             self._since = began
         return True
 
+    def report_replaced(self, topic_id: str, waiting: range) -> None:
+        """Warns about the offsets that were waiting in an earlier topic of this name, unless they have survived."""
+        topic, partition = self._tp
+        found = self._archive.partitions().get(partition, [])
+        ends = [min(one.end, one.shared_ends.get(topic_id, 0)) for one in generations_of(self._archive, found)]
+        restored = Lineage(find_open_topic(self._admin, topic), partition).shared_ends.get(topic_id, 0)
+        if lost := deleted_behind(max(waiting.start, restored, *ends), waiting.stop):
+            self._job.dropped += len(lost)
+            self._job.warn(
+                f"{topic} was replaced by a new topic, and at least offsets {lost.start} to {lost.stop - 1} of "
+                f"{self._place} were not archived; run the bridge with --until-end before you delete a topic"
+            )
+
     @property
     def _place(self) -> str:
         return f"{self._tp.topic}/{self._tp.partition}"
@@ -142,22 +167,23 @@ class PartitionArchiver:
             self.offset = None
         offset = continuation.offset
         if offset is None:
-            offset = self._first_offset(history, is_new=not found)
+            offset = 0 if found else self._first_offset(history)
         first = max(offset, continuation.covered)
         if first < history.start:
             self._report_deleted(first, history.start)
         self.offset = max(first, history.start)
-        return NextFile(history, continuation, number, max(offset, history.start), self.offset)
+        generations = generations_of(archive, found, history.lineage)
+        return NextFile(history, continuation, number, max(offset, history.start), self.offset, generations)
 
     def _check_mounted(self) -> None:
         store = self._archive.store
         if not is_archive(store):
             raise Away(f"{store.location} no longer holds the archive; mount the share")
 
-    def _first_offset(self, history: PartitionHistory, *, is_new: bool) -> int:
-        """Returns where a topic begins of which the files have nothing."""
+    def _first_offset(self, history: PartitionHistory) -> int:
+        """Returns where the first file of a partition begins."""
         known = self._known_offset()
-        if not is_new or self._start in (None, "earliest"):
+        if self._start in (None, "earliest"):
             return history.start if known is None else min(history.start, known)
         if known is not None:
             return known
@@ -179,11 +205,8 @@ class PartitionArchiver:
 
     def _report_deleted(self, first: int, start: int) -> None:
         """Reports the records between the files and the log, but not those that were reported before."""
-        known = self._known_offset()
-        if known is not None and first < known <= start:
-            first = known
-        if first < start:
-            report_deleted(self._job, *self._tp, first, start)
+        if deleted := deleted_behind(first, start, self._known_offset()):
+            report_deleted(self._job, *self._tp, deleted.start, deleted.stop)
 
     def _age_of_backlog(self, planned: NextFile) -> float:
         """Returns for how many seconds records have waited, so that a bridge which restarts often still writes."""
@@ -214,19 +237,21 @@ class PartitionArchiver:
         schema = planned.history.topic.schema
         converter = Converter(layout, self._archive.add_columns, declared_types(schema), raw=raw, schema=schema)
         first_record = None
+        newest = 0
         count = 0
         for records in reader.pieces(end, size_max):
             if self._job.stopping.is_set():
                 raise Stopped
             for table in converter.tables(records, generation):
                 spool.add(table)
+                newest = max(newest, pc.max(table["_timestamp"]).value)
             positions = positions_after(positions, records, planned.history)
             first_record = first_record or records[0]
             count += len(records)
         if first_record is None:
             return True
         file = DataFile(
-            files.day_of(first_record.timestamp),
+            files.day_of(files.naming_time(first_record.timestamp, newest, now_ms())),
             self._tp.partition,
             planned.number,
             generation,
@@ -234,7 +259,7 @@ class PartitionArchiver:
             reader.offset,
             bool(converter.misfits),
         )
-        footer = files.encode(Footer(positions, planned.history.compacts, dict(converter.misfits)))
+        footer = files.encode(planned.footer(reader, positions, converter.misfits))
         schema = converter.layout.schema(raw=raw)
         file_layout = converter.layout
         if converter.has_ambiguous_keys:

@@ -61,6 +61,8 @@ class ParquetSink:
         """The partitions that existed at the start. `--from` is not for later partitions."""
         self._owned: dict[TopicPartition, PartitionArchiver] = {}
         self._committed: dict[TopicPartition, int] = {}
+        self._waiting: dict[TopicPartition, tuple[str, range]] = {}
+        """The topic's id and the offsets without a file, at the last look. They outlast the topic's deletion."""
         self._look_at: dict[str, float] = {}
 
     def run(self) -> None:
@@ -224,6 +226,10 @@ class ParquetSink:
         """Writes the files of a topic that are due. A partition without a leader does not hold up the others."""
         description = self._admin.describe_topic(topic)
         limits = Limits.of(description.settings, self._job.settings.every)
+        for tp, (topic_id, waiting) in list(self._waiting.items()):
+            if tp.topic == topic and topic_id != description.id:
+                self._archiver(tp).report_replaced(topic_id, waiting)
+                del self._waiting[tp]
         is_behind = False
         for part in description.partitions:
             tp = TopicPartition(topic, part.partition)
@@ -234,6 +240,7 @@ class ParquetSink:
                 raise Stopped
             if archiver.is_due(description.id, part, limits):
                 is_behind |= not archiver.write_file()
+            self._waiting[tp] = (description.id, range(archiver.offset or 0, part.high_watermark))
             self._commit(member, tp, archiver.offset)
         self._look_at[topic] = monotonic() + (0.0 if is_behind else limits.look_s)
 

@@ -18,7 +18,11 @@ from zbroker.bridge.topic_writer import TopicWriter
 from zbroker.client.periods import Period
 from zbroker.errors import ZBrokerError
 from zbroker.history.archive import TopicFiles, archived_topics, is_archive, open_store
+from zbroker.history.continuation import generations_of
+from zbroker.history.coverage import cover
 from zbroker.history.files import DataFile
+from zbroker.history.gaps import FileGaps, describe_gaps
+from zbroker.history.locations import is_s3
 from zbroker.protocol.timestamps import LIKELY_SECONDS
 from zbroker.topics import closest_names
 
@@ -35,9 +39,17 @@ class ParquetSource(Source):
         self._job = job
         self._period = Period.between(settings.start, ("time", settings.until))
         self._folder = TopicFiles(open_store(settings.source.address), "")
+        address = settings.source.address
+        self._topic = os.path.basename(address.rstrip("/") if is_s3(address) else os.path.realpath(address))
         self._writer: TopicWriter | None = None
         # All files are checked first, so that a replay does not fail halfway.
-        self._batches = self._read([(file, groups) for file in self._files() if (groups := self._row_groups(file))])
+        plan = [(file, groups) for file in self._files() if (groups := self._row_groups(file))]
+        self._batches = self._read(plan)
+        if plan and self._topic == settings.sink.address:
+            job.warn(
+                f"if {settings.sink} is archived to this folder or queried with it, the replayed records count twice; "
+                "queries read the archive without a replay, so use another topic, or give this topic a new archive"
+            )
 
     def open(self, writer: TopicWriter) -> None:
         self._writer = writer
@@ -72,6 +84,7 @@ class ParquetSource(Source):
         partitions = self._folder.partitions()
         for found in partitions.values():
             self._folder.check_no_overlap(found)
+            self._warn_of_gaps(found)
         if partitions:
             return heapq.merge(*partitions.values(), key=attrgetter("day"))
         if is_archive(store):
@@ -81,6 +94,13 @@ class ParquetSource(Source):
         if parent and not parent.endswith("/") and (topics := _closest_topics(parent, name)):
             raise BridgeError(f"{store.location} has no archived records; choose one of the archive's topics: {topics}")
         raise BridgeError(f"{store.location} has no archived records; name a topic's folder, or mount the share")
+
+    def _warn_of_gaps(self, files: list[DataFile]) -> None:
+        finder = FileGaps(self._folder, files)
+        gaps = cover(files[0].partition, files, generations_of(self._folder, files), None).gaps
+        gaps += finder.compacted(self._period)
+        for note in describe_gaps(self._topic, finder.of_period(gaps, self._period)):
+            self._job.warn(note)
 
     def _row_groups(self, file: DataFile) -> list[int]:
         """Returns the row groups of a file that may have records of the period."""

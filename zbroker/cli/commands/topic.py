@@ -38,13 +38,14 @@ from zbroker.cli.terminal import (
     Interrupted,
     confirm,
     log_to_stderr,
+    print_error,
     print_info,
     print_json,
     print_list,
     print_table,
     progress_bar,
 )
-from zbroker.errors import InvalidRequest, InvalidSetting, UnknownTopic
+from zbroker.errors import Forbidden, InvalidRequest, InvalidSetting, UnknownGroup, UnknownTopic, ZBrokerError
 from zbroker.formats.times import Start
 
 if TYPE_CHECKING:
@@ -418,6 +419,7 @@ def delete(admin: Admin, name: str, if_exists: bool, yes: bool) -> None:
     This cannot be undone. On a terminal, the command asks first.
     """
     try:
+        _warn_of_unarchived(admin, name)
         confirm(lambda: f"delete topic {name} with {_describe_content(admin.describe_topic(name))} for good?", yes=yes)
         admin.delete_topic(name)
     except UnknownTopic:
@@ -426,6 +428,27 @@ def delete(admin: Admin, name: str, if_exists: bool, yes: bool) -> None:
         print_info(f"there is no topic {name}")
         return
     print_info(f"deleted topic {name}")
+
+
+def _warn_of_unarchived(admin: Admin, name: str) -> None:
+    """Warns about the lag of archiving bridges, and of groups without members, which may be stopped bridges."""
+    admin.topics()  # without a cluster, the command fails here and does not wait twice
+    groups = []
+    try:
+        for summary in admin.groups():
+            with contextlib.suppress(Forbidden, UnknownGroup):
+                groups.append(admin.describe_group(summary.name))
+    except ZBrokerError as error:
+        print_error(f"it is not known whether an archive still lacks records of {name}: {error}", "warning")
+    for group in groups:
+        lag = sum(one.lag or 0 for one in group.offsets if one.topic == name)
+        if lag and all(" to parquet:" in member.client for member in group.members):
+            condition = "" if group.members else "if it belongs to an archive, "
+            print_error(
+                f"the group {group.name!r} has yet to read up to {format_count(lag, 'record')} of {name}; {condition}"
+                "they are not archived unless the bridge runs with --until-end before the deletion",
+                "warning",
+            )
 
 
 def _describe_content(found: TopicDescription) -> str:

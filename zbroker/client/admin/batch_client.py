@@ -53,6 +53,7 @@ class FetchedBatches(NamedTuple):
         start_offset: the partition's log start offset.
         tombstones: below this offset tombstones may be missing.
         replicated_end: the high watermark, if an open transaction lies before it; else -1.
+        compacted_below: each record that compaction has removed was replaced below this offset; 0 from older nodes.
     """
 
     batches: memoryview
@@ -64,6 +65,7 @@ class FetchedBatches(NamedTuple):
     start_offset: int
     tombstones: int
     replicated_end: int = -1
+    compacted_below: int = 0
 
 
 class BatchClient(Admin):
@@ -327,4 +329,5 @@ def read_batches(
     return FetchedBatches(
         joined(batches), records, reply.next_offset, reply.last_fetched_epoch, reply.leader_epoch,
         reply.high_watermark, reply.log_start_offset, reply.tombstones_removed_below, reply.replicated_end,
+        reply.compacted_below,
     )  # fmt: skip

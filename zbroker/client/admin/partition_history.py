@@ -28,10 +28,11 @@ STEP_BACK_MAX = 8192
 
 def find_topic(client: Admin, name: str) -> messages.Topic:
     """Returns a topic's metadata, with its ancestors. Raises `UnknownTopic`."""
-    return _run(client, lambda: operations.find_topic(name))[1]
+    return run_operation(client, lambda: operations.find_topic(name))[1]
 
 
-def _run(client: Admin, operation: Callable[[], Operation[Result]]) -> Result:
+def run_operation(client: Admin, operation: Callable[[], Operation[Result]]) -> Result:
+    """Runs an operation that only reads, and runs it again if this process was suspended meanwhile."""
     return retry_if_suspended(lambda: client._run(operation()), client._timeout)
 
 
@@ -96,7 +97,7 @@ class PartitionHistory:
         message = messages.ListOffsets(
             topic=tp.topic, topic_id=self.topic.topic_id, partition=tp.partition, at=at, timestamp=timestamp
         )
-        return _run(self._client, lambda: operations.ask(message, messages.ListOffsetsReply, tp))
+        return run_operation(self._client, lambda: operations.ask(message, messages.ListOffsetsReply, tp))
 
     def _fetch_around(self, offset: int) -> None:
         is_backwards = offset < self._fetched.start
@@ -111,7 +112,9 @@ class PartitionHistory:
         self._records = {}
         self._stamped = set()
         try:
-            fetched = _run(self._client, lambda: read_batches(self.topic, self.partition, first, -1, FETCH_BYTES))
+            fetched = run_operation(
+                self._client, lambda: read_batches(self.topic, self.partition, first, -1, FETCH_BYTES)
+            )
             for at, header in iter_batches(fetched.batches):
                 self._decode(Batch(fetched.batches, at, header), first)
         except OffsetOutOfRange as error:

@@ -1,0 +1,146 @@
+"""What queries, replays and deletions say about missing records."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+import pytest
+from support.archives import data_files
+from support.bridges import fill, wait_for_position
+from support.unreadable import store_undecodable
+
+from zbroker import Producer, ServersUnreachable
+from zbroker.cli.root import cli
+from zbroker.history import topic_table
+from zbroker.history.files import naming_time
+
+MARCH_3 = 1_772_496_000_000
+DAY = 86_400_000
+
+
+def day(number):
+    return datetime(2026, 3, 3 + number, tzinfo=UTC)
+
+
+def record_days(archive, first, end):
+    archive.record(first, end, timestamps=[MARCH_3 + number * DAY for number in range(first, end)])
+
+
+def basis(archive, /, sql="select sum(n) from T", **options):
+    found = []
+    archive.query(sql, on_basis=found.append, time_zone="UTC", **options)
+    return found[0]
+
+
+def test_a_gap_concerns_only_its_period(archive, topic, admin, run):
+    for first in (0, 4, 8):
+        record_days(archive, first, first + 4)
+        archive.catch_up()
+    data_files(archive.folder)[1].unlink()
+    assert archive.numbers() == list(range(12))
+    admin.delete_records(topic, 0, 6)
+    assert basis(archive).topics[0].gaps == ((0, 1, range(4, 6), "no_file"),)
+    assert basis(archive, until=day(3)).notes == basis(archive, start=day(7)).notes == ()
+    assert basis(archive, "from T where _timestamp::date = '2026-03-14'").notes == ()
+    said = run(f"parquet:{archive.folder}", f"topic:{topic}")[1]
+    assert "the archive lacks 4 offsets" in said
+    assert "count twice" in said
+
+
+def test_expired_records_concern_only_a_period_that_begins_earlier(archive, topic, admin):
+    record_days(archive, 0, 6)
+    admin.delete_records(topic, 0, 3)
+    assert basis(archive, archive="").notes == basis(archive, archive="", start=day(3)).notes == ()
+    assert "offsets 0 to 2 have expired" in basis(archive, archive="", start=day(2)).notes[0]
+
+
+def test_unreadable_values_and_misfits_are_counted_in_the_period(archive, topic):
+    record_days(archive, 0, 3)
+    archive.send(b'{"n": 8', {"n": "n/a"}, timestamps=[MARCH_3] * 2)
+    archive.catch_up()
+    found = basis(archive)
+    assert len(found.notes) == 2
+    assert found.summary == (
+        f"read 5 records of {topic}, 2026-03-03 00:00:00 to 2026-03-05 00:00:00, 1 unreadable, 1 misfit; times in UTC"
+    )
+    assert basis(archive, start=day(1)).notes == ()
+
+
+def test_an_older_malformed_batch_is_no_gap(archive, topic, servers):
+    future = datetime(2090, 1, 1, tzinfo=UTC)
+    archive.record(0, 1, timestamps=[int(future.timestamp() * 1000)])
+    store_undecodable(servers, topic, count=2)
+    assert basis(archive, archive="", start=future).notes == ()
+    assert basis(archive, archive="").topics[0].gaps == ((0, 1, range(1, 3), "damaged"),)
+
+
+def test_transactions_leave_no_gaps_in_a_compacted_topic(archive, name, admin, servers):
+    admin.create_topic(name, cleanup="compact")
+    with Producer(servers, transactional_id=name) as producer:
+        with pytest.raises(KeyError), producer.transaction() as transaction:  # noqa: PT012
+            transaction.send(name, b'{"n": -1}', "a").result()
+            raise KeyError
+        with producer.transaction() as transaction:
+            transaction.send(name, b'{"n": 1}', "a")
+        archive.catch_up()
+        with producer.transaction() as transaction:
+            transaction.send(name, b'{"n": 2}', "a", timestamp=day(5)).result()
+            assert basis(archive, all_versions=True, until=day(5)).notes == ()
+            assert [gap.reason for gap in basis(archive, all_versions=True).topics[0].gaps] == ["open_transaction"]
+
+
+def test_all_ends_are_taken_before_a_topic_is_read(archive, topic, admin, servers, monkeypatch):
+    other = admin.create_topic(f"{topic}_other").name
+    load = topic_table.TableLoader.load
+
+    def write_and_load(*arguments, **options):
+        for name in (topic, other):
+            fill(servers, name, [b"1"])
+        return load(*arguments, **options)
+
+    monkeypatch.setattr(topic_table.TableLoader, "load", write_and_load)
+    assert archive.query(f'select (select count(*) from T), count(*) from "{other}"', archive="") == [(0, 0)]
+
+
+def test_the_files_answer_for_a_partition_without_a_leader(archive, topic, monkeypatch):
+    archive.record(0, 3)
+    archive.catch_up()
+    monkeypatch.setattr(topic_table, "take_ends", lambda *_: {(topic, 0): ServersUnreachable("no answer")})
+    found = basis(archive)
+    assert (found.topics[0].records, found.topics[0].is_live, len(found.notes)) == (3, False, 1)
+    with pytest.raises(ServersUnreachable):
+        basis(archive, archive="")
+
+
+def test_deleting_a_topic_warns_of_unarchived_records(archive, topic, servers, capsys):
+    archive.record(0, 3)
+    archive.catch_up()
+    archive.record(3, 5)
+    with pytest.raises(SystemExit):
+        cli.main(["topic", "delete", topic, "--yes", "--servers", servers], prog_name="zbroker")
+    assert f"has yet to read up to 2 records of {topic}" in capsys.readouterr().err
+
+
+@pytest.mark.long
+def test_a_bridge_reports_what_waited_in_a_replaced_topic(archive, topic, admin, bridge):
+    archive.record(0, 3)
+    running = bridge(*archive.arguments).ready()
+    wait_for_position(admin, topic, 0)
+    admin.delete_topic(topic)
+    admin.create_topic(topic)
+    running.wait_to_say(f"offsets 0 to 2 of {topic}/0 were not archived")
+
+
+@pytest.mark.parametrize(
+    ("first", "newest", "now"),
+    [
+        (MARCH_3, MARCH_3 + DAY, MARCH_3 + 9 * DAY),
+        (5000, MARCH_3, MARCH_3 + 9 * DAY),
+        (MARCH_3 - 400 * DAY, MARCH_3, MARCH_3),
+        (5000, 6000, MARCH_3),
+        (MARCH_3, 2 * MARCH_3, MARCH_3 + DAY),
+        (MARCH_3, MARCH_3, 5000),
+    ],
+)
+def test_a_wrong_clock_does_not_name_a_file(first, newest, now):
+    assert naming_time(first, newest, now) == MARCH_3

@@ -1,0 +1,53 @@
+"""Asks where the logs of several topics end at one moment, and what open transactions hold back there."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from zbroker.client.admin.admin import Admin
+from zbroker.client.admin.fetching import fetch_batches
+from zbroker.client.admin.operations import Operation, expect_reply
+from zbroker.client.admin.partition_history import run_operation
+from zbroker.client.admin.requests import AdminRequest
+from zbroker.client.periods import ALWAYS, Period
+from zbroker.client.records import TopicPartition
+from zbroker.errors import ZBrokerError
+from zbroker.protocol import messages
+
+Ends = dict[TopicPartition, range | ZBrokerError]
+"""The offsets from each partition's last stable offset to its high watermark, or why they are not known."""
+
+
+def take_ends(client: Admin, topics: Sequence[messages.Topic]) -> Ends:
+    """Returns the ends of all partitions. All requests are sent before an answer is awaited."""
+    return run_operation(client, lambda: _take_ends(topics)) if topics else {}
+
+
+def _take_ends(topics: Sequence[messages.Topic]) -> Operation[Ends]:
+    ids = {TopicPartition(topic.name, part.partition): topic.topic_id for topic in topics for part in topic.partitions}
+    outcomes = yield [
+        AdminRequest(messages.ListOffsets(topic=tp.topic, topic_id=topic_id, partition=tp.partition), tp)
+        for tp, topic_id in ids.items()
+    ]
+    ends: Ends = {}
+    for tp, outcome in zip(ids, outcomes, strict=True):
+        try:
+            reply = expect_reply(outcome, messages.ListOffsetsReply)
+            ends[tp] = range(reply.high_watermark, reply.offset)
+        except ZBrokerError as error:
+            ends[tp] = error
+    return ends
+
+
+def may_hold_back(client: Admin, topic: messages.Topic, partition: int, held: range, period: Period) -> bool:
+    """Returns whether offsets behind an open transaction may have a record of a period, as far as one fetch shows."""
+    if period == ALWAYS:
+        return True
+    message = messages.Fetch(
+        topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=held.start, isolation="uncommitted"
+    )
+    try:
+        reply, batches = run_operation(client, lambda: fetch_batches(message))
+    except ZBrokerError:
+        return True
+    return reply.next_offset < held.stop or any(map(period.needs, batches))
