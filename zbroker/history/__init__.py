@@ -7,7 +7,8 @@
 | `files`, `file_writer`, `seal` | the names, footers, encodings and checksums of the files |
 | `archive` | a topic's files, and how bridges add a file without overlapping |
 | `continuation`, `log_reader` | where the log continues the files, and its records from there |
-| `topic_table`, `live_files`, `views` | a topic's files and live records as one table |
+| `coverage`, `gaps`, `basis` | which offsets are missing and why; what an answer rests on |
+| `topic_table`, `live_partition`, `live_files`, `views` | a topic's files and live records as one table |
 | `checked_files`, `periods` | how DuckDB reads a folder, and which files it needs |
 | `query`, `session`, `statement`, `zone_names` | DuckDB over such tables |
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import itertools
 import re
-from collections.abc import Iterator, Sequence
 from datetime import date, timedelta
 from typing import NamedTuple, TypeVar
 
@@ -16,6 +14,10 @@ from zbroker.history.store import ArchiveError
 FORMAT = 1
 FOOTER_KEY = b"zbroker"
 """The entry of a Parquet file's metadata."""
+
+CLOCK_SET_MS = 978_307_200_000
+"""The year 2001. Clocks that were never set begin in 1970, 1980 or 2000."""
+NAME_LAG_MS = 2 * 86_400_000
 
 T = TypeVar("T")
 
@@ -29,7 +31,7 @@ class DataFile(NamedTuple):
     """What a file's name says.
 
     Attributes:
-        day: the date of its first record, in UTC.
+        day: the date of `naming_time`, in UTC.
         number: counts the partition's files from 1.
         generation: counts from 1, and grows where the offsets do not continue those of the previous file.
         first, end: the offsets that the file covers, without `end`. Markers and compaction leave offsets unused.
@@ -51,6 +53,20 @@ class DataFile(NamedTuple):
         return f"{self.day}_{place}_{self.first}-{self.end - 1}{suffix}.parquet"
 
 
+class Generation(msgspec.Struct, frozen=True):
+    """A run of a partition's offsets.
+
+    Attributes:
+        first, end: the offsets that its files would cover if nothing was lost or deleted, without `end`.
+        shared_ends: those of the `Lineage` of the topic from which it was last continued.
+    """
+
+    number: int
+    first: int
+    end: int
+    shared_ends: dict[str, int]
+
+
 class Footer(msgspec.Struct, frozen=True):
     """What a file with records says about itself and its partition.
 
@@ -58,11 +74,15 @@ class Footer(msgspec.Struct, frozen=True):
         positions: how far the partition's files have got, up to this file, in each topic that has had this name. The
             last position is behind this file's last record.
         misfits: by column, how many values of this file did not fit.
+        generations: all of the partition's generations, up to this file. Empty in older files.
+        removed: the start and the end of the offsets within which compaction had removed records. None in older files.
     """
 
     positions: tuple[Position, ...]
     compacted: bool = False
     misfits: dict[str, int] = {}
+    generations: tuple[Generation, ...] = ()
+    removed: tuple[int, int] | None = None
 
 
 class _Envelope(msgspec.Struct):
@@ -97,6 +117,15 @@ def parse_name(name: str) -> DataFile | None:
     return DataFile(found[1], partition, number, generation, first, last + 1, bool(found[7]))
 
 
+def naming_time(first: int, newest: int, now: int) -> int:
+    """Returns the time in a file's name: that of its first record, unless a cleanup by name would come too early."""
+    if newest < CLOCK_SET_MS:
+        return max(newest, now)
+    if now >= CLOCK_SET_MS:
+        newest = min(newest, now)
+    return first if abs(newest - first) <= NAME_LAG_MS else newest
+
+
 def day_of(timestamp: int) -> str:
     """Returns the date of a time in ms, as a name has it."""
     days = min(max(0, timestamp // 86_400_000), _DAYS_MAX)
@@ -114,10 +143,3 @@ def columns_name(version: int) -> str:
 def is_columns_name(name: str) -> bool:
     """Returns whether `columns_name` makes such a name."""
     return _COLUMNS.fullmatch(name) is not None
-
-
-def gaps(files: Sequence[DataFile]) -> Iterator[range]:
-    """Yields the offsets that lie between a partition's files."""
-    for before, after in itertools.pairwise(files):
-        if before.generation == after.generation and before.end < after.first:
-            yield range(before.end, after.first)

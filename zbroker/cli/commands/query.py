@@ -125,6 +125,9 @@ def query(
             write = partial(query_output.write_table, result, bar.close)
         with explaining_errors():
             _run_interruptibly(write, session.connection.interrupt)
+        if sys.stderr.isatty():
+            bar.close()
+            _run_interruptibly(lambda: terminal.print_info(session.find_basis().summary), session.connection.interrupt)
 
 
 def _run_interruptibly(work: Callable[[], None], interrupt: Callable[[], None]) -> None:
