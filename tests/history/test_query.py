@@ -194,3 +194,14 @@ def test_ctrl_c_ends_a_long_query(servers, topic, tmp_path):
         finally:
             process.kill()
     assert list(tmp_path.glob("zbroker-query-*")) == []
+
+
+def test_a_query_runs_in_a_notebook_without_ipywidgets(servers):
+    cell = f"""
+import sys, types, zbroker
+sys.modules["IPython"] = types.ModuleType("IPython")
+sys.modules["IPython"].get_ipython = lambda: types.SimpleNamespace(config={{"IPKernelApp": {{}}}})
+sys.modules["ipywidgets"] = None
+assert zbroker.query("select 7", servers={servers!r}).fetchall() == [(7,)]
+"""
+    subprocess.run([sys.executable, "-c", cell], check=True, timeout=PATIENCE)

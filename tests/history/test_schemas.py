@@ -47,7 +47,7 @@ def test_the_archive_and_the_live_query_have_the_types_of_the_schema(archive, to
     admin.set_schema(topic, {"type": "object", "properties": {"count": {"type": "number"}}})
     archive.send({"count": 3.5})
     assert "'count'" in archive.catch_up()
-    assert archive.query("select count, _misfits from T order by _offset") == [(3, None), (None, '{"count":3.5}')]
+    assert archive.query("select count, _misfits from T order by _offset") == [(3, None), (3.5, None)]
 
 
 def test_a_plain_value_is_text_whatever_the_schema(archive, topic, admin):
@@ -68,3 +68,11 @@ def test_an_export_has_the_types_of_the_schema(options, nested, archive, topic, 
     found = {field.name: str(field.type) for field in pq.read_schema(path) if not field.name.startswith("_")}
     expected = {"count": "double", "celsius": "double", "at": "string", "either": "int64", "value._key": "int64"}
     assert found == expected | {"unused": "bool"} | nested
+
+
+def test_a_corrected_column_reports_the_values_that_no_longer_fit(archive, topic, admin, caplog):
+    archive.send({"mm": "n/a"}, {"mm": "1.5"})
+    archive.catch_up("--no-raw")
+    admin.set_schema(topic, {"properties": {"mm": {"type": "number"}}}, mode="warn")
+    assert archive.query("select sum(mm) from T") == [(1.5,)]
+    assert "has the type double, and is null in place of 1 value" in caplog.text

@@ -20,15 +20,18 @@ from zbroker.errors import InvalidRequest, UnknownTopic, ZBrokerError
 from zbroker.formats.zones import parse_zone
 from zbroker.history import basis
 from zbroker.history.archive import TopicArchive, archived_topics, is_archive, open_store
+from zbroker.history.catalog import Catalog
 from zbroker.history.checked_files import CheckedFiles
 from zbroker.history.conversion import NO_COLUMN, describe_misfits
+from zbroker.history.corrections import corrected_layout
+from zbroker.history.expressions import Expressions
 from zbroker.history.gaps import describe_gaps
 from zbroker.history.periods import period_of
 from zbroker.history.seal import ALL_TIMES
 from zbroker.history.statement import TablePath, literal, may_use, syntax_nodes, table_paths
 from zbroker.history.store import ArchiveError, Store
 from zbroker.history.topic_table import OnProgress, Selection, TableLoader, TopicTable, load_tables
-from zbroker.history.views import create_view, select_records
+from zbroker.history.views import select_records
 from zbroker.history.zone_names import set_time_zone
 from zbroker.topics import closest_names
 
@@ -81,10 +84,15 @@ class QuerySession:
         self._checked_files = CheckedFiles()
         self.connection.register_filesystem(self._checked_files)
         self.connection.execute("set python_enable_replacements = false")
-        self.connection.execute("set enable_progress_bar = false")
+        # In a notebook without ipywidgets, the bar is off, and DuckDB refuses to set it.
+        with contextlib.suppress(duckdb.InvalidInputException):
+            self.connection.execute("set enable_progress_bar = false")
+        self._catalog = Catalog(self.connection)
         self._set_time_zone(time_zone or "local")
 
-    def run(self, client: BatchClient, sql: str, parameters: Any = None) -> duckdb.DuckDBPyRelation:
+    def run(
+        self, client: BatchClient, sql: str, parameters: Any = None, *, is_fetched_now: bool = False
+    ) -> duckdb.DuckDBPyRelation:
         """Reads the query's topics, and returns its result, which DuckDB computes when it is fetched."""
         with explaining_errors():
             self.connection.extract_statements(sql)  # a syntax error does not wait for the cluster
@@ -96,7 +104,8 @@ class QuerySession:
         with explaining_errors():
             paths = {path: _topic_at(path, topics) for path in table_paths(self.connection, sql, topics)}
             _check_case(filter(None, paths.values()))
-            period = period_of(syntax_nodes(self.connection, sql))
+            expressions = Expressions(self.connection, parameters)
+            period = period_of(syntax_nodes(self.connection, sql), expressions, is_fetched_now=is_fetched_now)
             names = list(dict.fromkeys(filter(None, paths.values())))
             loaders = [self._loader(topic, client, live, archived) for topic in names]
             self._tables = dict(zip(names, load_tables(client, loaders, period), strict=True))
@@ -104,6 +113,8 @@ class QuerySession:
                 if topic is not None:
                     self._add_view(path, self._tables[topic], period)
             result = self._bind(sql, parameters, [path for path, topic in paths.items() if topic is None], topics)
+            for note in self._catalog.notes(sql, parameters):
+                self._note(note)
             for table in self._tables.values():
                 self._report(table, sql)
         return result
@@ -163,7 +174,7 @@ class QuerySession:
     def _add_view(self, path: TablePath, table: TopicTable, period: range) -> None:
         files = self._files_of(table.layout.topic)
         rows = select_records(self.connection, self._checked_files, table, files, self._selection, period)
-        create_view(self.connection, path, rows)
+        rows = self._catalog.add(path, rows, table.layout, table.declared).rows
         if period != ALL_TIMES:
             rows = f"select * from ({rows}) where epoch_ms(_timestamp) between {period.start} and {period.stop - 1}"
         self._rows[table.layout.topic] = rows
@@ -173,8 +184,7 @@ class QuerySession:
 
     def _bind(self, sql: str, parameters: Any, unknown: list[TablePath], topics: list[str]) -> duckdb.DuckDBPyRelation:
         try:
-            result = self.connection.sql(sql, params=parameters)
-            _ = result.columns  # has DuckDB check all names now
+            result = self._catalog.bind(sql, parameters)
         except duckdb.CatalogException as error:
             missing = [".".join(path) for path in unknown if ".".join(path) in str(error)]
             if not missing:
@@ -192,12 +202,13 @@ class QuerySession:
         return result
 
     def _count_misfits(self, table: TopicTable) -> Counter[str]:
-        if not table.misfits and not any(file.has_misfits for file in table.archived):
+        is_corrected = corrected_layout(table.layout, table.declared) != table.layout
+        if not is_corrected and not table.misfits and not any(file.has_misfits for file in table.archived):
             return Counter()
         return basis.count_misfits(self.connection, self._rows[table.layout.topic], table.layout)
 
     def _report(self, table: TopicTable, sql: str) -> None:
-        layout = table.layout
+        layout = corrected_layout(table.layout, table.declared)
         for note in (*table.notes, *describe_gaps(layout.topic, table.gaps)):
             self._note(note)
         uses_fields = any(may_use(sql, name) for name in basis.field_columns(layout))

@@ -73,6 +73,7 @@ class TopicTable:
         archived: the files in the archive.
         live: the temporary files.
         misfits: by column, those in the temporary files.
+        declared: the types in the topic's present schema.
         notes: what the user has to know about missing records, apart from the gaps.
         gaps: those of the queried period.
         is_live: whether the cluster answered for all partitions.
@@ -83,6 +84,7 @@ class TopicTable:
     archived: list[DataFile] = field(default_factory=list)
     live: list[str] = field(default_factory=list)
     misfits: Counter[str] = field(default_factory=Counter)
+    declared: dict[str, ColumnType] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     gaps: list[Gap] = field(default_factory=list)
     is_live: bool = False
@@ -274,6 +276,7 @@ class TableLoader:
                         live.add(part)
                     self._on_progress(f"reading {self._name}", done + records[-1].offset - offsets.start, total)
                 done += len(offsets)
+        table.declared = declared
         table.live = live.paths
         table.misfits = converter.misfits
         if self._selection.since is not None or self._selection.until is not None:
