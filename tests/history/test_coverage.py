@@ -12,6 +12,7 @@ from support.unreadable import store_undecodable
 from zbroker import Producer, ServersUnreachable
 from zbroker.cli.root import cli
 from zbroker.history import topic_table
+from zbroker.history.coverage import estimate_times
 from zbroker.history.files import naming_time
 
 MARCH_3 = 1_772_496_000_000
@@ -42,6 +43,14 @@ def test_a_gap_concerns_only_its_period(archive, topic, admin, run):
     assert basis(archive).topics[0].gaps == ((0, 1, range(4, 6), "no_file"),)
     assert basis(archive, until=day(3)).notes == basis(archive, start=day(7)).notes == ()
     assert basis(archive, "from T where _timestamp::date = '2026-03-14'").notes == ()
+    for where, has_gap in {
+        "::date = '2026-03-10'": False,
+        "::date > '2026-03-09'": False,
+        " < '2026-03-06'": False,
+        "::date <= '2026-03-06'": True,
+        "::date < timestamp '2026-03-06 12:00'": True,
+    }.items():
+        assert bool(basis(archive, f"from T r where r._timestamp{where}").notes) == has_gap, where
     said = run(f"parquet:{archive.folder}", f"topic:{topic}")[1]
     assert "the archive lacks 4 offsets" in said
     assert "count twice" in said
@@ -64,6 +73,41 @@ def test_unreadable_values_and_misfits_are_counted_in_the_period(archive, topic)
         f"read 5 records of {topic}, 2026-03-03 00:00:00 to 2026-03-05 00:00:00, 1 unreadable, 1 misfit; times in UTC"
     )
     assert basis(archive, start=day(1)).notes == ()
+    found = basis(archive, "select n + ? from T r where r._timestamp::date = ?", parameters=[1, "2026-03-04"])
+    assert (found.topics[0].records, found.notes) == (1, ())
+    assert "can also name _number" in basis(archive, "describe T").notes[0]
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "expected"),
+    [
+        ([3, 2, 1], [50, 51, 52], (3, 50)),
+        ([3, 2, 1], [4, 5, 50, 51], (3, 50)),
+        ([49, 3, 2, 1], [50, 51], (3, 50)),
+        ([3, -900, 2, 1], [50, 900, 51, 52], (3, 50)),
+    ],
+)
+def test_odd_times_neither_hide_nor_widen_a_gap(before, after, expected):
+    assert estimate_times(before, after) == expected
+
+
+def test_future_records_do_not_date_a_gap(archive, topic, admin):
+    archive.record(0, 2, timestamps=[MARCH_3, 3 * MARCH_3])
+    archive.catch_up()
+    archive.record(2, 5, timestamps=[MARCH_3 + DAY, 3 * MARCH_3, MARCH_3 + 2 * DAY])
+    admin.delete_records(topic, 0, 3)
+    assert "offsets 2 to 2" in basis(archive, start=day(1), until=day(2)).notes[0]
+    assert basis(archive, start=day(3)).notes == ()
+
+
+def test_a_schema_keeps_queries_for_the_stored_types_working(archive, topic, admin):
+    archive.send({"n": 1, "code": "007"}, {"n": 2}, {"n": "a"})
+    archive.catch_up()
+    fields = {"n": {"type": "string"}, "code": {"type": "integer"}}
+    admin.set_schema(topic, {"type": "object", "properties": fields}, mode="warn")
+    assert archive.query("select n, code from T order by _offset") == [("1", "007"), ("2", None), ("a", None)]
+    assert archive.query("select sum(n) from T") == [(3,)]
+    assert "in place of 1 value" in basis(archive).notes[1]
 
 
 def test_an_older_malformed_batch_is_no_gap(archive, topic, servers):

@@ -10,6 +10,8 @@
 | `coverage`, `gaps`, `basis` | which offsets are missing and why; what an answer rests on |
 | `topic_table`, `live_partition`, `live_files`, `views` | a topic's files and live records as one table |
 | `checked_files`, `periods` | how DuckDB reads a folder, and which files it needs |
+| `catalog`, `corrections` | the names of a query's views, their corrected types, and `_number` |
+| `expressions`, `pitfalls` | single expressions of a query, and notes about misleading SQL |
 | `query`, `session`, `statement`, `zone_names` | DuckDB over such tables |
 
 The bridges to and from an archive are `zbroker.bridge.parquet.sink` and `zbroker.bridge.parquet.source`.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 import duckdb
 
@@ -12,7 +13,9 @@ from zbroker.formats.record_json import VALUE
 from zbroker.history.columns import Layout
 from zbroker.history.conversion import NO_COLUMN
 from zbroker.history.coverage import Gap
-from zbroker.history.statement import identifier
+from zbroker.history.expressions import Expressions
+from zbroker.history.periods import time_and_key_conditions
+from zbroker.history.statement import Node, identifier
 
 
 @dataclass(frozen=True)
@@ -46,35 +49,55 @@ class Basis:
     summary: str
 
 
+class Rows(NamedTuple):
+    """A query, and the values for its placeholders."""
+
+    sql: str
+    parameters: dict[str, Any]
+
+
+def queried_rows(rows: str, nodes: list[Node], expressions: Expressions) -> Rows:
+    """Returns those of a topic's rows that have the times and keys which a query asks for."""
+    used: list[Node] = []
+    for condition in time_and_key_conditions(nodes):
+        # In the query, another condition may guard this condition against errors, or define its names.
+        limited = f"select * from ({rows}) where try({expressions.text(condition)})"
+        if expressions.value(f"select count(*) from ({limited} limit 0)", [*used, condition]) is not None:
+            rows = limited
+            used.append(condition)
+    return Rows(rows, expressions.parameters_of(used))
+
+
 def field_columns(layout: Layout) -> list[str]:
     """Returns the names of the columns that objects fill."""
     return [column.name for column in layout.columns if column.field != VALUE]
 
 
-def count_unreadable(connection: duckdb.DuckDBPyConnection, rows: str, layout: Layout) -> int:
+def count_unreadable(connection: duckdb.DuckDBPyConnection, rows: Rows, layout: Layout) -> int:
     """Returns how many rows of a topic of objects have a value that is no object."""
     fields = field_columns(layout)
     if len(fields) in (0, len(layout.columns)):
         return 0
     is_empty = " and ".join(f"{identifier(name)} is null" for name in (*fields, "_misfits"))
-    sql = f"select count(*) from ({rows}) where {VALUE} is not null and {is_empty}"
-    return int(connection.execute(sql).fetchall()[0][0])
+    sql = f"select count(*) from ({rows.sql}) where {VALUE} is not null and {is_empty}"
+    return int(connection.execute(sql, rows.parameters).fetchall()[0][0])
 
 
-def count_misfits(connection: duckdb.DuckDBPyConnection, rows: str, layout: Layout) -> Counter[str]:
+def count_misfits(connection: duckdb.DuckDBPyConnection, rows: Rows, layout: Layout) -> Counter[str]:
     """Returns the number of the rows' misfits by column."""
     names = {column.field: column.name for column in layout.columns}
-    fields = f"select unnest(try(json_keys(_misfits))) as field from ({rows}) where _misfits is not null"
+    fields = f"select unnest(try(json_keys(_misfits))) as field from ({rows.sql}) where _misfits is not null"
     misfits: Counter[str] = Counter()
-    for field, count in connection.execute(f"select field, count(*) from ({fields}) group by field").fetchall():
+    sql = f"select field, count(*) from ({fields}) group by field"
+    for field, count in connection.execute(sql, rows.parameters).fetchall():
         misfits[names.get(field, NO_COLUMN)] += count
     return misfits
 
 
-def count_records(connection: duckdb.DuckDBPyConnection, rows: str) -> tuple[int, int | None, int | None]:
+def count_records(connection: duckdb.DuckDBPyConnection, rows: Rows) -> tuple[int, int | None, int | None]:
     """Returns the number of rows, and their lowest and highest timestamp."""
-    sql = f"select count(*), epoch_ms(min(_timestamp)), epoch_ms(max(_timestamp)) from ({rows})"
-    [(count, first, last)] = connection.execute(sql).fetchall()
+    sql = f"select count(*), epoch_ms(min(_timestamp)), epoch_ms(max(_timestamp)) from ({rows.sql})"
+    [(count, first, last)] = connection.execute(sql, rows.parameters).fetchall()
     return count, first, last
 
 

@@ -11,12 +11,12 @@ from zbroker._util.text import format_count
 from zbroker.errors import InvalidRequest
 from zbroker.formats.record_json import VALUE
 from zbroker.history import corrections
+from zbroker.history.basis import queried_rows
 from zbroker.history.columns import ColumnType, Layout
 from zbroker.history.corrections import NUMBER, has_column
 from zbroker.history.expressions import Expressions
-from zbroker.history.periods import time_and_key_conditions
 from zbroker.history.pitfalls import Pitfalls
-from zbroker.history.statement import Node, TablePath, identifier, rename_table, syntax_nodes
+from zbroker.history.statement import TablePath, identifier, rename_table, syntax_nodes
 from zbroker.history.views import create_view
 
 _NAMES_OF_DUCKDB = frozenset(("temp", "system", "memory", "main", "information_schema", "pg_catalog"))
@@ -70,8 +70,14 @@ class Catalog:
         expressions = Expressions(self._connection, parameters)
         nodes = syntax_nodes(self._connection, sql)
         yield from Pitfalls(nodes, expressions, layouts).notes()
+        if any(node.get("show_type") == "DESCRIBE" for node in nodes):
+            for layout in layouts.values():
+                if has_column(layout, VALUE) and not has_column(layout, NUMBER):
+                    yield f"a query of {layout.topic} can also name {NUMBER}, which is {VALUE} as a double"
         for path in self._with_number:
-            if count := _count_rows(path, f"{NUMBER} is null and {VALUE} is not null", nodes, expressions):
+            rows = queried_rows(f"from {_name(path)}", nodes, expressions)
+            others = f"select count(*) from ({rows.sql}) where {NUMBER} is null and {VALUE} is not null"
+            if count := self._connection.execute(others, rows.parameters).fetchall()[0][0]:
                 yield (
                     f"the column {NUMBER!r} of {self._views[path].layout.topic} is null in place of "
                     f"{format_count(count, 'value')} of another type, kept in {VALUE}"
@@ -89,16 +95,6 @@ class Catalog:
                 create_view(self._connection, _free_path(path), corrections.with_number(view.rows, view.layout))
                 if has_column(view.layout, VALUE):
                     self._with_number.append(path)
-
-
-def _count_rows(path: TablePath, condition: str, nodes: list[Node], expressions: Expressions) -> int:
-    """Returns how many rows of the queried times and keys meet a condition."""
-    limits = time_and_key_conditions(nodes)
-    sql = f"select count(*) from {_name(path)} where {condition}"
-    count = expressions.value(" and ".join([sql, *map(expressions.text, limits)]), limits)
-    if count is None:  # a limit uses a name that only the query has
-        count = expressions.value(sql, [])
-    return int(count or 0)
 
 
 def _free_path(path: TablePath) -> TablePath:

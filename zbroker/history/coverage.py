@@ -5,6 +5,8 @@ Queries, replays and the archiving bridge all ask here.
 
 from __future__ import annotations
 
+import itertools
+import statistics
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Literal, NamedTuple
 
@@ -14,6 +16,9 @@ from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
 from zbroker.history.files import DataFile, Generation
 
 Reason = Literal["expired", "no_file", "not_archived", "damaged", "compacted", "open_transaction"]
+
+JUMP = 4
+"""A step between timestamps is a jump if it is more than this many times the usual step."""
 
 
 class Gap(NamedTuple):
@@ -91,6 +96,29 @@ def deleted_behind(covered: int, log_start: int, reported: int | None = None) ->
     if reported is not None and covered < reported <= log_start:
         return range(reported, log_start)
     return range(covered, log_start)
+
+
+def estimate_times(before: Sequence[int], after: Sequence[int]) -> tuple[int | None, int | None]:
+    """Returns the times at which a gap begins and ends, given the timestamps on both sides, the nearest first.
+
+    Missing records leave a jump in time. If a larger jump is nearby, the records up to that jump may be a late upload
+    or come from a fast clock, so the gap reaches across the jump.
+    """
+    if not before or not after or after[0] < before[0]:
+        return next(iter(before), None), next(iter(after), None)
+    across = after[0] - before[0]
+    return -_behind_jump([-time for time in before], across), _behind_jump(after, across)
+
+
+def _behind_jump(times: Sequence[int], least: int) -> int:
+    """Returns the time behind the largest lasting jump forward, if that exceeds `least`; otherwise the first time."""
+    lasting = list(itertools.accumulate(reversed(times), min))
+    steps = [(later - earlier, later) for later, earlier in itertools.pairwise(lasting)]
+    if not steps:
+        return times[0]
+    largest, behind = max(steps)
+    usual = statistics.median_low(step for step, _ in steps)
+    return max(behind, times[0]) if largest > max(least, JUMP * usual) else times[0]
 
 
 def concerns(gap: Gap, before: int | None, after: int | None, period: Period) -> bool:

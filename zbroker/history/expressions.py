@@ -44,21 +44,29 @@ class Expressions:
 
         If the failure matters, the user's own query reports it.
         """
-        used = {node["identifier"].casefold() for node in nodes_in(expression) if node.get("class") == "PARAMETER"}
-        parameters = {name: value for name, value in self._parameters.items() if name in used}
         try:
-            rows = self._connection.execute(sql, parameters).fetchall()
+            rows = self._connection.execute(sql, self.parameters_of(expression)).fetchall()
         except duckdb.InterruptException:
             raise
         except duckdb.Error:
             return None
         return rows[0][0] if rows else None
 
-    def time(self, expression: Node) -> int | None:
-        """Returns an expression's time in ms; None unless the time is known to be the same for all rows."""
+    def parameters_of(self, expression: Node | list[Node]) -> dict[str, Any]:
+        """Returns the values for an expression's placeholders."""
+        used = {node["identifier"].casefold() for node in nodes_in(expression) if node.get("class") == "PARAMETER"}
+        return {name: value for name, value in self._parameters.items() if name in used}
+
+    def time(self, expression: Node, suffix: str = "") -> int | None:
+        """Returns an expression's time in ms; None unless the time is known to be the same for all rows.
+
+        Args:
+            suffix: SQL that is applied to the expression first, such as a cast.
+        """
         if not all(map(_is_constant, nodes_in(expression))):
             return None
-        time: int | None = self.value(f"select epoch_ms(({self.text(expression)})::timestamptz)", expression)
+        sql = f"select epoch_ms((({self.text(expression)}){suffix})::timestamptz)"
+        time: int | None = self.value(sql, expression)
         return time
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -9,8 +10,9 @@ import pyarrow as pa
 
 from zbroker._util.text import format_count
 from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
+from zbroker.formats.times import now_ms
 from zbroker.history.archive import TopicFiles
-from zbroker.history.coverage import Gap, Reason, concerns
+from zbroker.history.coverage import Gap, Reason, concerns, estimate_times
 from zbroker.history.files import CLOCK_SET_MS, DataFile
 
 _NOTES: dict[Reason, str] = {
@@ -23,6 +25,10 @@ _NOTES: dict[Reason, str] = {
     "open_transaction": "an open transaction holds back the records of {place} from offset {first} on",
 }
 RANGES_SHOWN = 5
+NEIGHBOURS = 1000
+"""How many records on each side of a gap tell its times."""
+CLOCK_AHEAD_MS = 86_400_000
+"""How far in the future a believable timestamp can be."""
 
 
 def describe_gaps(topic: str, gaps: Iterable[Gap]) -> Iterator[str]:
@@ -39,9 +45,13 @@ def describe_gaps(topic: str, gaps: Iterable[Gap]) -> Iterator[str]:
         yield _NOTES[reason].format(place=place, offsets=f"offsets {offsets}", count=count, first=ranges[0].start)
 
 
-def first_real_time(timestamps: Iterable[int]) -> int | None:
-    """Returns the first timestamp that comes from a clock that was set."""
-    return next((timestamp for timestamp in timestamps if timestamp >= CLOCK_SET_MS), None)
+def _real_times(timestamps: Iterable[int], count: int) -> list[int]:
+    """Returns the first timestamps from clocks that were set. Future times count only if there are no others."""
+    limit = now_ms() + CLOCK_AHEAD_MS
+    nearest = itertools.islice((time for time in timestamps if time >= CLOCK_SET_MS), NEIGHBOURS)
+    times, fallback = itertools.tee(nearest)
+    past = list(itertools.islice((time for time in times if time < limit), count))
+    return past or list(fallback)
 
 
 class FileGaps:
@@ -82,21 +92,23 @@ class FileGaps:
     def _times_around(self, gap: Gap, period: Period) -> tuple[int | None, int | None]:
         if period == ALWAYS or (gap.reason == "expired" and period.since == EARLIEST):
             return None, None
-        return self._time_before(gap), self._time_after(gap)
+        before = _real_times(self._times_before(gap), NEIGHBOURS)
+        after = _real_times(self._times_after(gap), NEIGHBOURS if before else 1)
+        return estimate_times(before, after)
 
-    def _time_before(self, gap: Gap) -> int | None:
+    def _times_before(self, gap: Gap) -> Iterable[int]:
         for file in reversed(self._files):
             if (file.generation, file.first) < (gap.generation, gap.offsets.start):
                 end = gap.offsets.start if file.generation == gap.generation else file.end
-                return first_real_time(self._times_in(file, range(end), step=-1))
-        return None
+                return self._times_in(file, range(end), step=-1)
+        return ()
 
-    def _time_after(self, gap: Gap) -> int | None:
+    def _times_after(self, gap: Gap) -> Iterable[int]:
         for file in self._files:
             if (file.generation, file.end) > (gap.generation, gap.offsets.stop):
                 first = gap.offsets.stop if file.generation == gap.generation else 0
-                return first_real_time(self._times_in(file, range(first, file.end), step=1))
-        return None
+                return self._times_in(file, range(first, file.end), step=1)
+        return ()
 
     def _times_in(self, file: DataFile, offsets: range, step: int) -> Iterator[int]:
         assert self._folder is not None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import may_hold_back
@@ -17,11 +17,8 @@ from zbroker.history.archive import TopicFiles
 from zbroker.history.continuation import ArchiveEnd, Continuation, generations_of
 from zbroker.history.coverage import Gap, Log, cover
 from zbroker.history.files import DataFile
-from zbroker.history.gaps import FileGaps, first_real_time
+from zbroker.history.gaps import NEIGHBOURS, FileGaps
 from zbroker.history.log_reader import LogReader
-
-NEIGHBOURS = 1000
-"""How many offsets next to a gap are searched for a timestamp."""
 
 
 class LivePartition(FileGaps):
@@ -134,14 +131,14 @@ class LivePartition(FileGaps):
     def _times_around(self, gap: Gap, period: Period) -> tuple[int | None, int | None]:
         return self._known_times.get(gap) or super()._times_around(gap, period)
 
-    def _time_before(self, gap: Gap) -> int | None:
+    def _times_before(self, gap: Gap) -> Iterable[int]:
         if any(number == gap.generation and gap.offsets.start - 1 in read for read, number in self._in_log):
             records = itertools.islice(self.history.records_before(gap.offsets.start), NEIGHBOURS)
-            return first_real_time(record.timestamp for record in records)
-        return super()._time_before(gap)
+            return (record.timestamp for record in records)
+        return super()._times_before(gap)
 
-    def _time_after(self, gap: Gap) -> int | None:
+    def _times_after(self, gap: Gap) -> Iterable[int]:
         if any(number == gap.generation and gap.offsets.stop in read for read, number in self._in_log):
             found = map(self.history.record_at, range(gap.offsets.stop, self._end)[:NEIGHBOURS])
-            return first_real_time(record.timestamp for record in found if isinstance(record, Record))
-        return super()._time_after(gap)
+            return (record.timestamp for record in found if isinstance(record, Record))
+        return super()._times_after(gap)

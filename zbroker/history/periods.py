@@ -6,10 +6,12 @@ A period may be too wide, since DuckDB still applies the clause. So whatever is 
 
 from __future__ import annotations
 
+import copy
 import re
 from collections.abc import Iterator, Sequence
 from datetime import date
 
+from zbroker.client.periods import EARLIEST, LATEST, Period
 from zbroker.history.expressions import CLOCK_NAMES, Expressions, column_of, reads_clock
 from zbroker.history.seal import ALL_TIMES
 from zbroker.history.statement import Node, nodes_in
@@ -31,11 +33,11 @@ def period_of(nodes: Sequence[Node], expressions: Expressions | None = None, *, 
         expressions: computes the limits that are not literals.
         is_fetched_now: if False, the clock gives the period no end, since the result may be computed days later.
     """
-    if any(str(node.get("alias")).casefold() in CLOCK_NAMES for node in nodes):
+    if _hides_clock(nodes):
         expressions = None
     since = ALL_TIMES.start
     until = ALL_TIMES.stop
-    for earlier, later in (pair for condition in _conditions(nodes) for pair in _ordered_pairs(condition)):
+    for earlier, later, _ in _ordered_pairs(_conditions(nodes)):
         if _is_timestamp(later) and (day := _day_of(earlier, expressions)) is not None:
             since = max(since, day - MARGIN_MS)
         is_fixed = is_fetched_now or not reads_clock(later)
@@ -44,9 +46,37 @@ def period_of(nodes: Sequence[Node], expressions: Expressions | None = None, *, 
     return range(since, until)
 
 
+def asked_period(nodes: Sequence[Node], expressions: Expressions) -> Period:
+    """Returns the period that a query's `where` clause selects now, without the margin for skipping files."""
+    since = EARLIEST
+    until = LATEST
+    for earlier, later, is_strict in _ordered_pairs([] if _hides_clock(nodes) else _conditions(nodes)):
+        if _is_timestamp(later) and (equal := _equal_times(later, earlier, expressions)):
+            since = max(since, equal.stop if is_strict else equal.start)
+        if _is_timestamp(earlier) and (equal := _equal_times(earlier, later, expressions)):
+            # A date is less than its own noon.
+            is_excluded = is_strict and expressions.time(later) == equal.start
+            until = min(until, equal.start if is_excluded else equal.stop)
+    return Period(since, until)
+
+
+def _equal_times(timestamp: Node, limit: Node, expressions: Expressions) -> range | None:
+    """Returns the times at which `_timestamp` or its cast equals a limit; None if the limit is no constant."""
+    cast = _cast_of(timestamp) or "timestamptz"
+    start = expressions.time(limit, f"::{cast}")
+    if start is None:
+        return None
+    stop = expressions.time(limit, "::date + 1") if cast == "date" else start + 1
+    return None if stop is None else range(start, stop)
+
+
+def _hides_clock(nodes: Sequence[Node]) -> bool:
+    return any(str(node.get("alias")).casefold() in CLOCK_NAMES for node in nodes)
+
+
 def time_and_key_conditions(nodes: Sequence[Node]) -> list[Node]:
     """Returns the conditions on `_timestamp` and `_key` that hold for each row that matters to a query."""
-    allowed = CLOCK_NAMES | {"", "_timestamp", "_key"}
+    allowed = {"", "_timestamp", "_key", *(() if _hides_clock(nodes) else CLOCK_NAMES)}
     return [one for one in _conditions(nodes) if allowed.issuperset(map(column_of, nodes_in(one)))]
 
 
@@ -58,22 +88,28 @@ def _conditions(nodes: Sequence[Node]) -> list[Node]:
     clause = next((node.get("where_clause") for node in nodes if node.get("from_table") is tables[0]), None)
     if clause is None:
         return []
+    clause = copy.deepcopy(clause)
+    table = tables[0]["alias"] or tables[0].get("qualified_name", {}).get("path", [""])[-1]
+    for node in filter(column_of, nodes_in(clause)):
+        if [name.casefold() for name in node["column_names"][:-1]] == [table.casefold()]:
+            del node["column_names"][0]
     return list(clause["children"]) if clause["type"] == "CONJUNCTION_AND" else [clause]
 
 
-def _ordered_pairs(condition: Node) -> Iterator[tuple[Node, Node]]:
-    """Yields pairs of expressions of which the first is at most the second, wherever a condition is true."""
-    kind = condition.get("type")
-    if kind == "CONJUNCTION_AND":
-        for child in condition["children"]:
-            yield from _ordered_pairs(child)
-    if kind == "COMPARE_BETWEEN":
-        yield condition["lower"], condition["input"]
-        yield condition["input"], condition["upper"]
-    if kind in _LEFT_IS_EARLIER:
-        yield condition["left"], condition["right"]
-    if kind in _LEFT_IS_LATER:
-        yield condition["right"], condition["left"]
+def _ordered_pairs(conditions: Sequence[Node]) -> Iterator[tuple[Node, Node, bool]]:
+    """Yields pairs of expressions of which the first is at most the second, and whether the first has to be less."""
+    for condition in conditions:
+        kind = condition.get("type")
+        is_strict = kind in ("COMPARE_LESSTHAN", "COMPARE_GREATERTHAN")
+        if kind == "CONJUNCTION_AND":
+            yield from _ordered_pairs(condition["children"])
+        if kind == "COMPARE_BETWEEN":
+            yield condition["lower"], condition["input"], False
+            yield condition["input"], condition["upper"], False
+        if kind in _LEFT_IS_EARLIER:
+            yield condition["left"], condition["right"], is_strict
+        if kind in _LEFT_IS_LATER:
+            yield condition["right"], condition["left"], is_strict
 
 
 def _is_timestamp(expression: Node) -> bool:
@@ -92,9 +128,13 @@ def _day_of(expression: Node, expressions: Expressions | None) -> int | None:
         return None
 
 
+def _cast_of(expression: Node) -> str:
+    is_cast = expression["type"] == "OPERATOR_CAST"
+    return str(expression.get("type_expr", {}).get("type_name", "")).lower() if is_cast else ""
+
+
 def _without_cast(expression: Node) -> Node:
-    type_name = expression.get("type_expr", {}).get("type_name", "")
-    if expression["type"] == "OPERATOR_CAST" and type_name.lower() in _TIME_TYPES:
+    if _cast_of(expression) in _TIME_TYPES:
         child: Node = expression["child"]
         return child
     return expression

@@ -17,18 +17,19 @@ import duckdb
 from zbroker._util.text import format_count
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import InvalidRequest, UnknownTopic, ZBrokerError
+from zbroker.formats.record_json import VALUE
 from zbroker.formats.zones import parse_zone
 from zbroker.history import basis
 from zbroker.history.archive import TopicArchive, archived_topics, is_archive, open_store
-from zbroker.history.catalog import Catalog
+from zbroker.history.catalog import Catalog, View
 from zbroker.history.checked_files import CheckedFiles
+from zbroker.history.columns import ColumnType
 from zbroker.history.conversion import NO_COLUMN, describe_misfits
-from zbroker.history.corrections import corrected_layout
+from zbroker.history.corrections import has_column
 from zbroker.history.expressions import Expressions
 from zbroker.history.gaps import describe_gaps
-from zbroker.history.periods import period_of
-from zbroker.history.seal import ALL_TIMES
-from zbroker.history.statement import TablePath, literal, may_use, syntax_nodes, table_paths
+from zbroker.history.periods import asked_period, period_of
+from zbroker.history.statement import Node, TablePath, literal, may_use, syntax_nodes, table_paths
 from zbroker.history.store import ArchiveError, Store
 from zbroker.history.topic_table import OnProgress, Selection, TableLoader, TopicTable, load_tables
 from zbroker.history.views import select_records
@@ -66,8 +67,8 @@ class QuerySession:
         self._selection = selection
         self._on_note = note
         self._notes: list[str] = []
-        self._rows: dict[str, str] = {}
-        """By topic, the query for its rows in the queried period."""
+        self._views: dict[str, View] = {}
+        self._nodes: list[Node] = []
         self._on_progress = on_progress
         self._tables: dict[str, TopicTable] = {}
         self._folder = Path(tempfile.mkdtemp(prefix="zbroker-query-"))
@@ -88,6 +89,7 @@ class QuerySession:
         with contextlib.suppress(duckdb.InvalidInputException):
             self.connection.execute("set enable_progress_bar = false")
         self._catalog = Catalog(self.connection)
+        self._expressions = Expressions(self.connection)
         self._set_time_zone(time_zone or "local")
 
     def run(
@@ -104,15 +106,16 @@ class QuerySession:
         with explaining_errors():
             paths = {path: _topic_at(path, topics) for path in table_paths(self.connection, sql, topics)}
             _check_case(filter(None, paths.values()))
-            expressions = Expressions(self.connection, parameters)
-            period = period_of(syntax_nodes(self.connection, sql), expressions, is_fetched_now=is_fetched_now)
+            self._expressions = Expressions(self.connection, parameters)
+            self._nodes = syntax_nodes(self.connection, sql)
+            period = period_of(self._nodes, self._expressions, is_fetched_now=is_fetched_now)
+            asked = asked_period(self._nodes, self._expressions)
             names = list(dict.fromkeys(filter(None, paths.values())))
             loaders = [self._loader(topic, client, live, archived) for topic in names]
-            self._tables = dict(zip(names, load_tables(client, loaders, period), strict=True))
-            for path, topic in paths.items():
-                if topic is not None:
-                    self._add_view(path, self._tables[topic], period)
-            result = self._bind(sql, parameters, [path for path, topic in paths.items() if topic is None], topics)
+            self._tables = dict(zip(names, load_tables(client, loaders, asked), strict=True))
+            rows = {name: self._select(table, period) for name, table in self._tables.items()}
+            with self._explaining_names([path for path, topic in paths.items() if topic is None], topics):
+                result = self._bind(sql, parameters, {path: topic for path, topic in paths.items() if topic}, rows)
             for note in self._catalog.notes(sql, parameters):
                 self._note(note)
             for table in self._tables.values():
@@ -124,8 +127,9 @@ class QuerySession:
         topics = []
         with explaining_errors():
             for name, table in self._tables.items():
-                records = basis.count_records(self.connection, self._rows[name])
-                unreadable = basis.count_unreadable(self.connection, self._rows[name], table.layout)
+                rows = self._queried_rows(name)
+                records = basis.count_records(self.connection, rows)
+                unreadable = basis.count_unreadable(self.connection, rows, table.layout)
                 misfits = dict(self._count_misfits(table))
                 topics.append(basis.TopicBasis(name, *records, unreadable, misfits, tuple(table.gaps), table.is_live))
             return basis.basis_of(self.connection, topics, self._notes)
@@ -171,20 +175,46 @@ class QuerySession:
         folder = Path(tempfile.mkdtemp(dir=self._folder))
         return TableLoader(topic, client if is_live else None, files, self._selection, folder, self._on_progress)
 
-    def _add_view(self, path: TablePath, table: TopicTable, period: range) -> None:
+    def _select(self, table: TopicTable, period: range) -> str:
         files = self._files_of(table.layout.topic)
-        rows = select_records(self.connection, self._checked_files, table, files, self._selection, period)
-        rows = self._catalog.add(path, rows, table.layout, table.declared).rows
-        if period != ALL_TIMES:
-            rows = f"select * from ({rows}) where epoch_ms(_timestamp) between {period.start} and {period.stop - 1}"
-        self._rows[table.layout.topic] = rows
+        return select_records(self.connection, self._checked_files, table, files, self._selection, period)
+
+    def _queried_rows(self, topic: str) -> basis.Rows:
+        return basis.queried_rows(self._views[topic].rows, self._nodes, self._expressions)
 
     def _files_of(self, topic: str) -> TopicArchive | None:
         return None if self._store is None else TopicArchive(self._store, topic)
 
-    def _bind(self, sql: str, parameters: Any, unknown: list[TablePath], topics: list[str]) -> duckdb.DuckDBPyRelation:
+    def _bind(
+        self, sql: str, parameters: Any, paths: dict[TablePath, str], rows: dict[str, str]
+    ) -> duckdb.DuckDBPyRelation:
+        """Returns a query's result. If the corrected types do not suit the query, tries the stored and the declared."""
+
+        def bind(types: Callable[[TopicTable], dict[str, ColumnType]]) -> duckdb.DuckDBPyRelation:
+            self._catalog = Catalog(self.connection)
+            for path, topic in paths.items():
+                table = self._tables[topic]
+                self._views[topic] = self._catalog.add(path, rows[topic], table.layout, types(table))
+            return self._catalog.bind(sql, parameters)
+
         try:
-            result = self._catalog.bind(sql, parameters)
+            return bind(lambda table: table.corrections)
+        except (duckdb.BinderException, InvalidRequest) as error:
+            if any(table.corrections for table in self._tables.values()):
+                with contextlib.suppress(duckdb.BinderException, InvalidRequest):
+                    result = bind(lambda _table: {})
+                    self._note(
+                        f"the query uses the archive's types, since the schema's do not fit: {_first_line(error)}"
+                    )
+                    return result
+            if any(table.declared for table in self._tables.values()):
+                return bind(lambda table: table.declared)
+            raise
+
+    @contextlib.contextmanager
+    def _explaining_names(self, unknown: list[TablePath], topics: list[str]) -> Iterator[None]:
+        try:
+            yield
         except duckdb.CatalogException as error:
             missing = [".".join(path) for path in unknown if ".".join(path) in str(error)]
             if not missing:
@@ -199,20 +229,20 @@ class QuerySession:
                 for topic, table in self._tables.items()
             ]
             raise InvalidRequest(_first_line(error).rstrip("!.") + "".join(columns)) from None
-        return result
 
     def _count_misfits(self, table: TopicTable) -> Counter[str]:
-        is_corrected = corrected_layout(table.layout, table.declared) != table.layout
+        is_corrected = self._views[table.layout.topic].layout != table.layout
         if not is_corrected and not table.misfits and not any(file.has_misfits for file in table.archived):
             return Counter()
-        return basis.count_misfits(self.connection, self._rows[table.layout.topic], table.layout)
+        return basis.count_misfits(self.connection, self._queried_rows(table.layout.topic), table.layout)
 
     def _report(self, table: TopicTable, sql: str) -> None:
-        layout = corrected_layout(table.layout, table.declared)
+        layout = self._views[table.layout.topic].layout
         for note in (*table.notes, *describe_gaps(layout.topic, table.gaps)):
             self._note(note)
         uses_fields = any(may_use(sql, name) for name in basis.field_columns(layout))
-        if uses_fields and (count := basis.count_unreadable(self.connection, self._rows[layout.topic], layout)):
+        may_miss = uses_fields and has_column(layout, VALUE)
+        if may_miss and (count := basis.count_unreadable(self.connection, self._queried_rows(layout.topic), layout)):
             self._note(
                 f"all fields are null in {format_count(count, 'record')} of {layout.topic} whose value cannot be read "
                 "as an object; _value has the text"

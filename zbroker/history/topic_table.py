@@ -17,20 +17,20 @@ import msgspec
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import Ends, take_ends
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
-from zbroker.client.periods import Period
+from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import Diverged, OffsetOutOfRange, TopicChanged, ZBrokerError
 from zbroker.history.archive import TopicArchive
 from zbroker.history.columns import ColumnType, Layout, declared_types
 from zbroker.history.continuation import generations_of
 from zbroker.history.conversion import Converter
+from zbroker.history.corrections import corrected_layout
 from zbroker.history.coverage import Gap, cover
 from zbroker.history.files import DataFile
 from zbroker.history.gaps import FileGaps
 from zbroker.history.live_files import LiveFiles
 from zbroker.history.live_partition import LivePartition
 from zbroker.history.log_reader import PIECE_BYTES, LogReader
-from zbroker.history.seal import ALL_TIMES
 from zbroker.history.store import ArchiveError
 from zbroker.protocol import messages
 
@@ -74,6 +74,7 @@ class TopicTable:
         live: the temporary files.
         misfits: by column, those in the temporary files.
         declared: the types in the topic's present schema.
+        corrections: those of the declared types that differ from the type of a column with misfits.
         notes: what the user has to know about missing records, apart from the gaps.
         gaps: those of the queried period.
         is_live: whether the cluster answered for all partitions.
@@ -85,6 +86,7 @@ class TopicTable:
     live: list[str] = field(default_factory=list)
     misfits: Counter[str] = field(default_factory=Counter)
     declared: dict[str, ColumnType] = field(default_factory=dict)
+    corrections: dict[str, ColumnType] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     gaps: list[Gap] = field(default_factory=list)
     is_live: bool = False
@@ -94,7 +96,7 @@ class _ListingIsOld(Exception):
     """Retention has passed the end of the listed files. The archive may have more files by now."""
 
 
-def load_tables(client: BatchClient, loaders: list[TableLoader], where: range) -> list[TopicTable]:
+def load_tables(client: BatchClient, loaders: list[TableLoader], where: Period) -> list[TopicTable]:
     """Returns the tables of a query's topics as of one moment.
 
     Args:
@@ -152,7 +154,7 @@ class TableLoader:
         self._partitions = {} if self._archive is None else self._archive.partitions()
         return self._topic
 
-    def load(self, ends: Ends, where: range, *, is_last_attempt: bool) -> TopicTable:
+    def load(self, ends: Ends, where: Period, *, is_last_attempt: bool) -> TopicTable:
         """Returns the topic's table, with the files that `prepare` has listed."""
         try:
             return self._load(self._topic, ends, where, is_last_attempt=is_last_attempt)
@@ -166,7 +168,7 @@ class TableLoader:
             raise error
         self._notes.append(f"only the archive answers for {place}, so the newest records are missing: {error}")
 
-    def _load(self, topic: messages.Topic | None, ends: Ends, where: range, *, is_last_attempt: bool) -> TopicTable:
+    def _load(self, topic: messages.Topic | None, ends: Ends, where: Period, *, is_last_attempt: bool) -> TopicTable:
         partitions = self._partitions
         table = TopicTable(self._archived_layout(has_files=bool(partitions)))
         stored = [file for found in partitions.values() for file in found]
@@ -237,7 +239,7 @@ class TableLoader:
         return is_overtaken and self._archive is not None and self._archive.partitions() != self._partitions
 
     def _find_gaps(
-        self, files: list[DataFile], log: LivePartition | None, table: TopicTable, where: range
+        self, files: list[DataFile], log: LivePartition | None, table: TopicTable, where: Period
     ) -> list[Gap]:
         """Returns a partition's gaps in the queried period."""
         selection = self._selection
@@ -251,10 +253,11 @@ class TableLoader:
             needs_versions = log.needs_versions
         if needs_versions:
             gaps = [*finder.compacted(selection.period), *gaps]
-        gaps = finder.of_period(gaps, selection.period)
-        if where == ALL_TIMES or (table.compacted and not selection.all_versions):
+        period = selection.period
+        gaps = finder.of_period(gaps, period)
+        if where == ALWAYS or (table.compacted and not selection.all_versions):
             return gaps
-        return finder.of_period(gaps, Period(max(where.start, selection.period.since), where.stop))
+        return finder.of_period(gaps, Period(max(where.since, period.since), where.until))
 
     def _read_log(self, topic: messages.Topic, logs: list[LivePartition], table: TopicTable) -> None:
         histories = [log.history for log in logs]
@@ -279,10 +282,22 @@ class TableLoader:
         table.declared = declared
         table.live = live.paths
         table.misfits = converter.misfits
+        with_misfits = set(converter.misfits)
         if self._selection.since is not None or self._selection.until is not None:
             learner = Converter(table.layout, add_columns, declared, raw=False, schema=topic.schema)
             self._learn_newest_fields(histories, learner)
+            with_misfits.update(learner.misfits)
         add_columns(declared)  # so that a field without values is no error
+        # A column into which all values fit gives right answers, and programs rely on its type.
+        for column in corrected_layout(table.layout, declared).columns:
+            is_changed = column not in table.layout.columns
+            if is_changed and (column.name in with_misfits or self._has_archived_misfits(column.name)):
+                table.corrections[column.field] = column.type
+
+    def _has_archived_misfits(self, column: str) -> bool:
+        archive = self._archive
+        files = (file for found in self._partitions.values() for file in reversed(found) if file.has_misfits)
+        return archive is not None and any(column in archive.footer(file).misfits for file in files)
 
     def _learn_newest_fields(self, histories: list[PartitionHistory], converter: Converter) -> None:
         """Gives the fields of the newest records columns, so that a period without records is no error."""

@@ -45,7 +45,7 @@ from zbroker.cli.terminal import (
     print_table,
     progress_bar,
 )
-from zbroker.errors import Forbidden, InvalidRequest, InvalidSetting, UnknownGroup, UnknownTopic, ZBrokerError
+from zbroker.errors import InvalidRequest, InvalidSetting, UnknownTopic
 from zbroker.formats.times import Start
 
 if TYPE_CHECKING:
@@ -432,23 +432,24 @@ def delete(admin: Admin, name: str, if_exists: bool, yes: bool) -> None:
 
 def _warn_of_unarchived(admin: Admin, name: str) -> None:
     """Warns about the lag of archiving bridges, and of groups without members, which may be stopped bridges."""
-    admin.topics()  # without a cluster, the command fails here and does not wait twice
-    groups = []
-    try:
-        for summary in admin.groups():
-            with contextlib.suppress(Forbidden, UnknownGroup):
-                groups.append(admin.describe_group(summary.name))
-    except ZBrokerError as error:
-        print_error(f"it is not known whether an archive still lacks records of {name}: {error}", "warning")
-    for group in groups:
-        lag = sum(one.lag or 0 for one in group.offsets if one.topic == name)
-        if lag and all(" to parquet:" in member.client for member in group.members):
+    overview = admin.overview(groups=True)
+    if all(one.name != name for one in overview.topics):
+        return
+    is_unknown = overview.groups_missing
+    for group in overview.groups or ():
+        if any(" to parquet:" not in member.client for member in group.members):
+            continue
+        lags = [one.lag for one in group.offsets if one.topic == name and one.offset is not None]
+        is_unknown |= None in lags
+        if lag := sum(filter(None, lags)):
             condition = "" if group.members else "if it belongs to an archive, "
             print_error(
                 f"the group {group.name!r} has yet to read up to {format_count(lag, 'record')} of {name}; {condition}"
                 "they are not archived unless the bridge runs with --until-end before the deletion",
                 "warning",
             )
+    if is_unknown:
+        print_error(f"the lag of some groups is not known, so an archive may still lack records of {name}", "warning")
 
 
 def _describe_content(found: TopicDescription) -> str:
