@@ -12,7 +12,7 @@ def test_an_expired_offset_is_answered_as_none_with_the_reason_and_logged(caplog
         expired = [TopicPartitions(topic_id=name, topic=name, partitions=[1]) for name in ("orders", "others")]
         return FetchOffsetsReply(offsets=[GroupOffset(topic="orders", offset=7)], expired=expired)
 
-    session = SimpleNamespace(version=7, client=SimpleNamespace(ask=ask))
+    session = SimpleNamespace(version=7, rejoining_group="", client=SimpleNamespace(ask=ask))
     topics = [SimpleNamespace(name="orders", partition_indexes=[0, 1, 2])]
     request = SimpleNamespace(group_id="billing", topics=topics, require_stable=False)
     (topic,) = asyncio.run(offset_fetch(session, request))["topics"]
