@@ -6,6 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from zbroker import Producer
+from zbroker.client.producer.partitioner import partition_of
 from zbroker.client.records import Record
 from zbroker.formats.times import now_ms
 from zbroker.protocol.messages import Finding, MetadataReply, Partition, Topic
@@ -49,14 +51,46 @@ def test_the_end_moves_if_compaction_has_removed_a_last_value():
     assert (span.entries, span.is_last, progress.end) == ([], False, 3)
 
 
-def test_a_key_that_has_moved_has_only_its_newest_value(caller, admin, producer, topic):
-    topic += ".moved"
+def test_a_key_in_several_partitions_has_all_values_and_the_newest_last(caller, admin, producer, topic):
+    topic += ".shared"
     admin.create_topic(topic, 3)
-    for key, value, partition, time in [("a", "old", 1, 1), ("b", "old", 1, 2), ("a", "new", 0, 3), ("b", None, 0, 4)]:
-        producer.send(topic, value, key, partition=partition, timestamp=time).result()
-    assert caller.values(topic, **PRESENT) == ["new"]
+    start = now_ms()
+    for number, (key, partition) in enumerate(zip("aaabbb", [2, 1, 0, 0, 1, 2], strict=True)):
+        producer.send(topic, str(number), key, partition=partition, timestamp=start + number).result()
+    assert caller.values(topic, **PRESENT) == [0, 1, 2, 3, 4, 5]
+    last_id = None
+    for number in range(6):
+        with caller.follow(topic, last_id, from_="last-values") as stream:
+            assert stream.values(1) == [number]
+            last_id = stream.last_id
+            assert [stream.next().data["value"] for _ in range(5 - number)] == list(range(number + 1, 6))
+    with caller.follow(topic, limit=2, **PRESENT) as stream:
+        assert values_before(stream) == [0, 1]
+
+
+def test_a_moved_keys_old_value_never_comes_last(caller, admin, producer, topic):
+    topic += ".moved"
+    admin.create_topic(topic, 2)
+    keys = (key for key in map(str, range(99)) if partition_of(key.encode(), 2) == 1)
+    now = now_ms()
+    for old_time, new_time, value in [(now - 1, now, None), (2 * now, now, "a"), (now - 1, now, "b"), (now, 5, "c")]:
+        key = next(keys)
+        producer.send(topic, "old", key, partition=0, timestamp=old_time).result()
+        producer.send(topic, value, key, timestamp=new_time).result()
+    assert caller.values(topic, **PRESENT) == ["a", "b", "c"]
     with caller.follow(topic, **PRESENT) as stream:
-        assert values_before(stream) == ["new"]
+        assert values_before(stream) == ["a", "b", "c"]
+
+
+@pytest.mark.long
+def test_a_stream_behind_an_open_transaction_is_not_current(caller, servers, topic):
+    with Producer(servers, transactional_id=topic) as holder, caller.follow(topic, status="true") as stream:
+        with holder.transaction() as transaction:
+            transaction.send(topic, "open", partition=0)
+            holder.flush()
+            caller.post(topic, "held", partition=0)
+            assert any(stream.next().data["reason"] == "catching_up" for _ in range(8))
+        assert values_before(stream, lambda event: event.name == "status" and event.data["current"]) == ["open", "held"]
 
 
 def test_the_id_of_a_waiting_stream_continues_at_the_time_of_its_request(caller, topic):

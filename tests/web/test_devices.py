@@ -21,6 +21,7 @@ from zbroker.errors import NotReady, Overloaded
 from zbroker.security.keys import cluster_key, find_key
 from zbroker.testing.nodes import wait_for
 from zbroker.web import bodies, connection, downloads, idempotency, login_pool, producer_ids, refusals
+from zbroker.web.file_budget import FileBudget
 from zbroker.web.login import Login, closing
 from zbroker.web.tables import Conditions
 from zbroker.web.writing import Place
@@ -99,7 +100,7 @@ def test_only_idle_logins_make_room(monkeypatch, tmp_path):
         fields = {"error": None, "requests": 1, "client_count": 2, "used_at": 0}
         return Mock(metadata=Mock(user=key.user), refresh=lambda: asyncio.sleep(0), **fields)
 
-    pool = login_pool.LoginPool(open_login, list, lambda: 4)
+    pool = login_pool.LoginPool(open_login, list, lambda may_borrow: (4 if may_borrow else 2) - pool.client_count())
 
     def log_in():
         return asyncio.run(pool.authenticate("u", cluster_key(tmp_path / "key").pair._fields()["secret"], ""))
@@ -110,6 +111,24 @@ def test_only_idle_logins_make_room(monkeypatch, tmp_path):
     idle.requests = 0
     log_in()
     assert (busy.close.called, idle.close.called) == (False, True)
+
+
+def test_busy_users_borrow_the_files_that_connections_do_not_need():
+    budget = FileBudget(1024)
+    budget.count_connections = lambda: 30
+    assert (budget.connections_max(), budget.streams_max()) == (512, 384)
+    assert (budget.free_for_clients(may_borrow=False), budget.free_for_clients(may_borrow=True)) == (500, 964)
+    budget.count_client_files = lambda: 964
+    assert (budget.connections_max(), budget.streams_max()) == (48, 36)
+
+
+def test_the_slowest_streams_are_dropped_when_their_memory_is_full():
+    streams = [
+        Mock(blocked_s=seconds, scope={"path": "/events"}, client=None, transport=Mock(get_write_buffer_size=int))
+        for seconds in range(100)
+    ]
+    connection.drop_slowest_streams(streams)
+    assert [stream.blocked_s for stream in streams if stream.transport.abort.called] == [98, 99]
 
 
 def test_a_users_next_login_continues_the_producer_id_and_loses_nothing(servers, admin):
@@ -123,7 +142,7 @@ def test_a_users_next_login_continues_the_producer_id_and_loses_nothing(servers,
             offset = await table.write(b"k", b"1", Conditions(None, None))
             writer = table.writer
         else:
-            producer = login.producer(is_keyed=False)
+            producer = await login.producer(is_keyed=False)
             offset = (await producer.send_and_wait("turns", b"1", b"k")).offset
             writer = producer_ids.writer_of(producer)
             for sender in writer.queues.values():

@@ -149,7 +149,7 @@ def test_large_bodies_do_not_shut_small_ones_out():
 
 def test_in_an_outage_a_stream_answers_200_and_sends_comments(monkeypatch):
     monkeypatch.setattr(stream_response, "COMMENT_INTERVAL_S", 0)
-    streams = stream_response.OpenStreams(1)
+    streams = stream_response.OpenStreams(lambda: 1)
     sent = []
 
     async def log_in():
@@ -164,6 +164,16 @@ def test_in_an_outage_a_stream_answers_200_and_sends_comments(monkeypatch):
     asyncio.run(response({"method": "GET"}, asyncio.Event().wait, send))
     assert sent[:4] == [200, b": waiting for the cluster\nid: p0o17\nretry: 1000\n\n", b":\n\n", b":\n\n"]
     assert streams.count == 0
+
+
+def test_a_stream_is_refused_if_there_is_no_room_for_its_user():
+    async def log_in():
+        raise Overloaded("18 other users")
+
+    choices = parse_choices(Parameters(b""), "latest", 17)
+    response = stream_response.StreamResponse(stream_response.OpenStreams(lambda: 1), log_in, ["t"], choices, 30)
+    with pytest.raises(Overloaded, match="other users"):
+        asyncio.run(response({"method": "GET"}, asyncio.Event().wait, None))
 
 
 def test_a_password_without_tls_is_refused(tmp_path):

@@ -1,5 +1,6 @@
 """Logins at a cluster with keys, and the options that an address needs."""
 
+import asyncio
 import ssl
 import time
 
@@ -10,9 +11,11 @@ from web.callers import Caller, basic
 
 from zbroker import Admin
 from zbroker.cli.commands.web import web as command
-from zbroker.security.keys import cluster_key
+from zbroker.security.keys import cluster_key, read_key
 from zbroker.testing.nodes import wait_for
 from zbroker.testing.web import WebProcess
+from zbroker.web.availability import status_fields
+from zbroker.web.users import Users
 
 pytestmark = pytest.mark.keyless("it has keys of its own")
 
@@ -42,6 +45,20 @@ def test_a_request_needs_a_user_of_the_cluster(lab, visit):
             assert answer.status == 401, authorization
             assert answer.headers["www-authenticate"].startswith("Basic")
     assert visit().get("/health").json == {"status": "ok", "current": True, "reason": None}
+
+
+def test_health_is_unknown_without_a_readable_topic(lab):
+    async def health(key):
+        users = Users(lab.servers, 30, read_key(key), None, takes_passwords=False)
+        try:
+            await users.check_cluster()
+            return status_fields(await users.why_not_serving())
+        finally:
+            await users.close()
+
+    topic = lab.topic()
+    assert asyncio.run(health(lab.user(write=topic))) == {"current": None, "reason": "unknown"}
+    assert asyncio.run(health(lab.user(read=topic))) == {"current": True, "reason": None}
 
 
 def test_a_user_who_may_only_write_is_told_why_each_record_does_not_fit(lab, visit):

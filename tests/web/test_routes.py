@@ -251,8 +251,7 @@ def test_the_choices_of_a_page(caller, spread):
     assert chosen(from_="2023-11-14T22:13:30Z", until="2023-11-14T22:13:33Z") == [10, 11, 12]
     assert chosen(until="2023-11-14T23:13:33 01:00", last=2) == [11, 12]
     assert chosen(from_=18, partition=1) == [55, 58]
-    assert chosen(from_="last-values") == [*range(55, 60)], "each key is in all three partitions"
-    assert chosen(from_="last-values", partition=0) == [*range(45, 60, 3)]
+    assert chosen(from_="last-values") == [*range(45, 60)], "each key is in all three partitions"
     assert chosen(from_="latest") == []
     assert {"name": spread, "partitions": 3, "cleanup": "delete"} in caller.get("/topics").json["topics"]
 

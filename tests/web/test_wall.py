@@ -166,6 +166,24 @@ def test_behind_nginx_the_wall_admits_each_outage_and_recovers(browser, tmp_path
     assert "Traceback" not in web.said(), web.said()
 
 
+def test_the_wall_does_not_trust_a_wrong_clock(browser):
+    with browser.new_page() as page:
+        page.evaluate("() => { window.EventSource = class extends EventTarget { close() {} } }")
+        page.set_content((WALL / "index.html").read_text())
+        now = now_ms()
+
+        def tile_after(time, **record):
+            if record:
+                page.evaluate("data => onRecord({ data })", json.dumps({"key": "a", **record}))
+            page.evaluate("data => onStatus({ data })", json.dumps({"current": True, "time": time}))
+            return page.locator("b").text_content(), page.locator(".silent").count()
+
+        assert tile_after(now, timestamp=2 * now, partition=0, value={"celsius": 1}) == ("1 °C", 1)
+        assert tile_after(now_ms(), timestamp=now, partition=1, value={"celsius": 2}) == ("2 °C", 0)
+        assert tile_after(now_ms(), timestamp=2 * now, partition=1, value={"celsius": 3}) == ("3 °C", 0)
+        assert tile_after(now + 600_000) == ("3 °C", 1)
+
+
 def test_a_page_of_another_origin_can_neither_read_nor_write(browser, servers, web, static, caller, topic, tmp_path):
     (static / "index.html").write_text("<p>a page")
     attempts = """async ([url, topic]) => {

@@ -20,6 +20,7 @@ module            owns
 `users`           whom a request acts as
 `login`           one user's clients
 `login_pool`      which users' clients stay open
+`file_budget`     the open files of connections and clients; pure
 `producer_ids`    the ids that a user's next login continues
 `idempotency`     writes that are safe to repeat
 `writing`         posted records
@@ -30,6 +31,7 @@ module            owns
 `partitions`      the fetches of one partition
 `last_values`     each key's newest record in a partition
 `snapshots`       the last values of one request
+`shared_keys`     last values of keys that are in several partitions; pure
 `availability`    whether partitions can be read and written now
 `cursors`         where a request begins and ends in a partition
 `skipping`        the batches that a period does not need

@@ -31,6 +31,7 @@ from zbroker.web.availability import status_fields
 from zbroker.web.bodies import BodyMemory
 from zbroker.web.bookmarks import Bookmark
 from zbroker.web.downloads import PIECE_BYTES, Downloads
+from zbroker.web.file_budget import FileBudget
 from zbroker.web.login import Login
 from zbroker.web.pages import LIMIT_DEFAULT, Page, read_page, read_whole
 from zbroker.web.parameters import CHOICES, RECORDS_MAX, choose_period, parse_choices
@@ -77,11 +78,11 @@ Handler = Callable[[Request], Awaitable[ASGIApp]]
 class WebApp:
     """The ASGI application. It serves once `start` was called on the event loop."""
 
-    def __init__(self, settings: WebSettings, streams_max: int, login_files: int) -> None:
-        self.streams = OpenStreams(streams_max)
+    def __init__(self, settings: WebSettings, budget: FileBudget) -> None:
+        self.streams = OpenStreams(budget.streams_max)
         self._settings = settings
         self._memory = BodyMemory()
-        self._login_files = login_files
+        self._budget = budget
         self._downloads = Downloads()
         self.writes = WriteRoutes(self._find_login, self._downloads, settings.ignored_parameters)
         self._files = OwnersFiles(settings.static) if settings.static else None
@@ -106,7 +107,7 @@ class WebApp:
             settings.key,
             settings.anonymous,
             takes_passwords=settings.takes_passwords,
-            files=self._login_files,
+            files=self._budget,
         )
         return self._users
 

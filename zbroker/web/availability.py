@@ -7,7 +7,7 @@ its partition's end, which it gives only after its in-sync replicas have answere
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Sequence
 from functools import partial
 from typing import Any, Literal, NamedTuple, TypeVar
 
@@ -17,7 +17,7 @@ from zbroker.protocol.messages import Metadata, MetadataReply, Topic
 from zbroker.web.partitions import WebClient, for_each
 
 T = TypeVar("T")
-Reason = Literal["unreachable", "unavailable", "catching_up"]
+Reason = Literal["unreachable", "unavailable", "catching_up", "unknown"]
 
 ANSWER_S = 4.0
 """A cluster that takes longer to answer counts as not serving."""
@@ -29,7 +29,7 @@ DISK_FINDINGS = ("disk_full", "disk_stalled")
 
 def status_fields(reason: Reason | None) -> dict[str, object]:
     """Returns the fields that `/health` and the event `status` share."""
-    return {"current": reason is None, "reason": reason}
+    return {"current": None if reason == "unknown" else reason is None, "reason": reason}
 
 
 def takes_writes(topic: Topic, number: int) -> bool:
@@ -39,7 +39,7 @@ def takes_writes(topic: Topic, number: int) -> bool:
 
 
 class Check(NamedTuple):
-    """Why partitions cannot serve, or else their readable ends by topic id and partition."""
+    """Why partitions cannot serve, or else the offsets that a current stream has reached, by topic id and partition."""
 
     reason: Reason | None
     ends: dict[tuple[str, int], int]
@@ -52,15 +52,23 @@ class Availability:
         self._client = client
         self._answers: dict[Hashable, asyncio.Task[Any]] = {}
 
-    async def check_cluster(self, topics: Sequence[Topic]) -> Reason | None:
+    async def check_cluster(
+        self, metadata: MetadataReply, read_refusal: Callable[[Topic], Awaitable[Forbidden | None]]
+    ) -> Reason | None:
         """Returns why the cluster cannot serve, or None. Partitions on the same nodes are checked only once."""
-        samples = {
-            (partition.leader, frozenset(partition.isr), takes_writes(topic, number)): (topic, number)
-            for topic in topics
-            if not topic.restoring
-            for number, partition in enumerate(topic.partitions)
-        }
-        return (await self.check(list(samples.values()))).reason
+        topics = [topic for topic in metadata.topics if topic.error is None and not topic.restoring]
+        samples = {}
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                for topic in topics:
+                    for number, partition in enumerate(topic.partitions):
+                        kind = (partition.leader, frozenset(partition.isr), takes_writes(topic, number))
+                        if kind not in samples and not await read_refusal(topic):
+                            samples[kind] = (topic, number)
+        except TimeoutError:
+            return "unavailable"
+        reason = (await self.check(list(samples.values()))).reason
+        return "unknown" if reason is None and metadata.user and not samples else reason
 
     async def check(self, partitions: Sequence[tuple[Topic, int]]) -> Check:
         """Checks partitions within `ANSWER_S`."""
@@ -87,9 +95,10 @@ class Availability:
 
     async def _end_of(self, topic: Topic, number: int) -> int:
         try:
-            return (await self._client.ends(topic, number)).high_watermark
+            ends = await self._client.ends(topic, number)
         except (Forbidden, UnknownTopic):  # no outage; a stream reports these errors by itself
             return 0
+        return max(ends.high_watermark, ends.replicated_end)  # records can wait behind an open transaction
 
     async def _shared(self, question: Hashable, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         if question not in self._answers:

@@ -13,6 +13,7 @@ from zbroker.serving.connection import HEAD_LINES_MAX, Connection
 from zbroker.serving.http_server import REQUEST_HEAD_BYTES_MAX
 from zbroker.web.bodies import UNREAD_END
 from zbroker.web.downloads import PIECE_BYTES
+from zbroker.web.file_budget import FileBudget
 from zbroker.web.problems import MEDIA_TYPE, HttpError, problem_of
 from zbroker.web.refusals import refusal_log
 
@@ -21,6 +22,11 @@ REQUEST_S = 30
 SLOWEST_BYTES_A_SECOND = 4 << 10
 UNREAD_S = 30
 """A client that has taken nothing of its answer for so long is dropped."""
+SLOW_S = 2
+"""A stream whose write has waited for so long counts as slow."""
+SLOW_STREAMS_BYTES_MAX = 96 << 20
+STREAM_BYTES = 1 << 20
+"""About what a waiting stream holds of fetched records, beside its unsent bytes and their source."""
 
 _RECEIVING = (h11.IDLE, h11.SEND_BODY)
 _RECEIVED = (h11.DONE, h11.MUST_CLOSE, h11.MIGHT_SWITCH_PROTOCOL)  # type: ignore[attr-defined]  # not in __all__
@@ -56,15 +62,31 @@ def _parse_problem(error: BaseException | None) -> str:
     return problem
 
 
+def drop_slowest_streams(connections: list[WebConnection]) -> None:
+    """Disconnects the streams that have waited longest for their clients, until the slow streams fit their memory."""
+    slow = [made for made in connections if made.blocked_s >= SLOW_S and made.scope["path"] == "/events"]
+    size = 0
+    for connection in sorted(slow, key=lambda made: made.blocked_s):
+        if size >= SLOW_STREAMS_BYTES_MAX:
+            host = connection.client[0] if connection.client else ""
+            refusal_log.note(host, "GET /events", 429, "disconnected, because too many clients read slowly")
+            connection.transport.abort()
+        size += STREAM_BYTES + 3 * connection.transport.get_write_buffer_size()
+
+
 class WebConnection(Connection):
     """See the module."""
 
+    budget = FileBudget(1024)
+
     def __init__(self, *args: Any, **options: Any) -> None:
+        self.connections_max = self.budget.connections_max()
         super().__init__(*args, **options)
         self._waited_s = 0.0
         self._received = 0
         self._unsent = 0
         self._unread_s = 0.0
+        self.blocked_s = 0.0
         self._own_buffer = self._buffer
 
     def connection_made(self, transport: Any) -> None:
@@ -96,6 +118,7 @@ class WebConnection(Connection):
         unsent = self.transport.get_write_buffer_size()
         self._unread_s = self._unread_s + seconds if 0 < self._unsent <= unsent else 0
         self._unsent = unsent
+        self.blocked_s = self.blocked_s + seconds if self.flow.write_paused else 0
         if self._unread_s >= UNREAD_S:
             self.transport.abort()
         elif self._is_between_requests():
@@ -107,6 +130,7 @@ class WebConnection(Connection):
 
     def resume_writing(self) -> None:
         self._unread_s = 0
+        self.blocked_s = 0
         super().resume_writing()
 
     def on_response_complete(self) -> None:

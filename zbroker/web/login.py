@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from time import monotonic
 from typing import Any
 
@@ -30,6 +30,8 @@ KEYED_DELIVERY_S = 600.0
 """For how long a write with an `Idempotency-Key` goes on, so that a repeated request can learn its outcome."""
 PAGES_MAX = 8
 """Pages of records that are read at a time. Further requests wait."""
+FETCHES_MAX = 16
+"""Streams that fetch older records at a time. Each fetch stays in memory until it is decoded."""
 CACHED_S = 300.0
 """For how long a table or a partition's last values stay in memory after their last use."""
 
@@ -40,6 +42,9 @@ closing: set[asyncio.Task[None]] = set()
 class Login:
     """The clients with one key.
 
+    Args:
+        make_room: waits until there are files for another client, or raises `Overloaded`.
+
     Attributes:
         metadata: the cluster as the user may see it, as of the last check.
         topics: its topics by name.
@@ -48,7 +53,14 @@ class Login:
         writes: how many of them wait for their records to be committed.
     """
 
-    def __init__(self, servers: list[str], timeout: float, key: KeyFile | None) -> None:
+    def __init__(
+        self,
+        servers: list[str],
+        timeout: float,
+        key: KeyFile | None,
+        make_room: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        self._make_room = make_room
         self.client = WebClient(servers, timeout, key, CLIENT_ID)
         self._producers: dict[bool, AsyncProducer] = {}
         self._key = key
@@ -58,6 +70,8 @@ class Login:
         self.topics: dict[str, Topic] = {}
         self.watchers: dict[Callable[[], None], None] = {}
         self.pages = asyncio.Semaphore(PAGES_MAX)
+        self.fetches = asyncio.Semaphore(FETCHES_MAX)
+        self._opening = asyncio.Lock()
         self.used_at = monotonic()
         self.requests = 0
         self.writes = 0
@@ -78,10 +92,14 @@ class Login:
     @property
     def client_count(self) -> int:
         """The number of clients for which the login needs files."""
-        return max(CLIENTS, 1 + len(self._producers))
+        return 1 + len(self._producers)
 
-    def producer(self, *, is_keyed: bool) -> AsyncProducer:
+    async def producer(self, *, is_keyed: bool) -> AsyncProducer:
         """Returns the producer for writes with or without an `Idempotency-Key`, which is opened at its first use."""
+        if is_keyed not in self._producers and self._make_room is not None:
+            async with self._opening:  # concurrent requests need room for only one producer
+                if is_keyed not in self._producers:
+                    await self._make_room()
         if self._is_closed:
             raise clone_error(self.error or ClientClosed("the user's login was closed; try again"))
         if is_keyed not in self._producers:

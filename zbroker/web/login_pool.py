@@ -20,48 +20,54 @@ FULL_WAIT_S = 1.0
 POLL_S = 0.005
 
 
-def clients_within(files: int, addresses: int) -> int:
-    """Returns how many clients the users can have, beside the server's own login and the anonymous login."""
-    files_of_client = 10 + 5 * addresses
-    return max(CLIENTS, files // files_of_client - 2 * CLIENTS)
-
-
 class LoginPool(KeyLogins[Login]):
-    """Closes the login that has been idle for longest when another user needs its files."""
+    """Closes the login that has been idle for longest when another user needs its files.
+
+    Args:
+        free_clients: returns how many more clients fit, with or without files that are borrowed from connections.
+    """
 
     def __init__(
         self,
         open_login: Callable[[KeyFile], Login],
         cluster_keys: Callable[[], Iterable[str]],
-        clients_max: Callable[[], int],
+        free_clients: Callable[[bool], int],
     ) -> None:
         super().__init__(open_login, cluster_keys, UNUSED_MAX_S)
-        self._clients_max = clients_max
+        self._free_clients = free_clients
         self._connecting = 0
         self._full_since: float | None = None
 
     def on_tick(self, in_use: Collection[Login | None], now: float) -> None:
         """Closes the logins that have ended or expired, and has the busy logins checked."""
         super().on_tick(in_use, now)
-        if self._idle():
+        if idle := self._idle():
             self._full_since = None
+        borrowed = -self._free_clients(False)
+        for public in idle:
+            if borrowed > 0:
+                borrowed -= self.clients[public].client_count
+                self._close(public)
 
     async def _connect(self, user: str, pair: KeyPair) -> Login:
-        await self._make_room()
+        await self.make_room(CLIENTS)
         self._connecting += 1
         try:
             return await super()._connect(user, pair)
         finally:
             self._connecting -= 1
 
-    async def _make_room(self) -> None:
+    async def make_room(self, clients: int) -> None:
+        """Waits until there are files for further clients. Raises `Overloaded`."""
         for public in self._idle()[:-IDLE_MAX]:
             self._close(public)
-        while self._client_count() + CLIENTS > self._clients_max():
+        while self._free_clients(False) < clients:
             if closing:
                 await asyncio.wait(closing, return_when=asyncio.FIRST_COMPLETED)
             elif idle := self._idle():
                 self._close(idle[0])
+            elif self._free_clients(True) >= clients or not self.client_count():
+                break
             else:
                 await self._wait_while_full()
         self._full_since = None
@@ -76,7 +82,8 @@ class LoginPool(KeyLogins[Login]):
             )
         await asyncio.sleep(POLL_S)
 
-    def _client_count(self) -> int:
+    def client_count(self) -> int:
+        """Returns the number of clients that are open, or are being opened or closed."""
         in_transition = self._connecting + len(closing)
         return CLIENTS * in_transition + sum(login.client_count for login in self.clients.values())
 

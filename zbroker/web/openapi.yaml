@@ -239,8 +239,8 @@ paths:
                 required: [status, current, reason]
                 properties:
                   status: {const: ok}
-                  current: {type: boolean, description: Whether the partitions can be read and written}
-                  reason: {enum: [null, unreachable, unavailable]}
+                  current: {type: [boolean, "null"], description: Whether the partitions can be read and written}
+                  reason: {enum: [null, unreachable, unavailable, unknown]}
         4XX: {$ref: "#/components/responses/Refused"}
         "503": {$ref: "#/components/responses/Unavailable"}
 

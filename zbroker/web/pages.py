@@ -19,6 +19,7 @@ from zbroker.web.login import Login
 from zbroker.web.parameters import RECORDS_MAX, Choices
 from zbroker.web.partitions import FETCH_BYTES, for_each
 from zbroker.web.problems import HttpError
+from zbroker.web.shared_keys import merge_rank
 from zbroker.web.snapshots import Snapshots
 from zbroker.web.spans import Entry, Span
 
@@ -66,8 +67,8 @@ class Page(NamedTuple):
         return writer(records) or writer.header()
 
 
-class _Source:
-    """The records of one partition that were read for a page, and are not on it yet."""
+class Source:
+    """The records of one partition that were read for a merge, and were not taken yet."""
 
     def __init__(self, cursor: Cursor) -> None:
         self.cursor = cursor
@@ -115,7 +116,7 @@ async def read_page(login: Login, name: str, choices: Choices, limit: int, searc
     else:
         await locate(cursors, choices)
     bookmark.opened_at = None
-    sources = list(map(_Source, cursors))
+    sources = list(map(Source, cursors))
     entries = await _merge(sources, limit, search_s, gaps)
     has_more = any(source.entries or source.must_read for source in sources)
     if not has_more and choices.until is None:
@@ -150,21 +151,21 @@ async def read_whole(login: Login, name: str, choices: Choices) -> Page:
     )
 
 
-async def _merge(sources: list[_Source], limit: int, search_s: float, gaps: list[Gap]) -> list[Entry]:
+async def _merge(sources: list[Source], limit: int, search_s: float, gaps: list[Gap]) -> list[Entry]:
     fetch_bytes = min(FETCH_BYTES, max(FETCH_BYTES_MIN, PAGE_BYTES_MAX // 2 // len(sources)))
     deadline = monotonic() + search_s
     entries: list[Entry] = []
     size = 0
-    oldest: list[tuple[int, int, _Source]] = []
+    oldest: list[tuple[int, int, Source]] = []
     unread = [source for source in sources if source.must_read]
 
-    def offer(source: _Source) -> None:
+    def offer(source: Source) -> None:
         if source.entries:
-            heapq.heappush(oldest, (source.entries[0].record.timestamp, source.cursor.reader.partition, source))
+            heapq.heappush(oldest, (*merge_rank(source.entries[0]), source))
         elif source.must_read:
             unread.append(source)
 
-    async def read(source: _Source) -> None:
+    async def read(source: Source) -> None:
         await source.read(limit - len(entries), fetch_bytes, gaps)
         offer(source)
 

@@ -13,12 +13,10 @@ from zbroker.client.cluster_wait import ClusterWait, is_cluster_away
 from zbroker.errors import ZBrokerError
 from zbroker.serving.http_server import HttpServer, TlsFiles, open_listener
 from zbroker.web.app import WebApp, WebSettings
-from zbroker.web.connection import WebConnection
+from zbroker.web.connection import WebConnection, drop_slowest_streams
+from zbroker.web.file_budget import CONNECTIONS_MAX, FileBudget
 from zbroker.web.refusals import refusal_log
 
-CONNECTIONS_MAX = 4096
-STREAMS_SHARE = 0.75
-"""Of the connections. The rest is left to requests that end."""
 SEND_BUFFER_BYTES = 256 << 10
 """The system would let the buffer of a client that does not read grow to megabytes."""
 TICK_S = 1.0
@@ -65,9 +63,10 @@ class _Server(HttpServer):
             self._users.on_tick(now)
             self._app.writes.keys.expire(now)
             refusal_log.on_tick(now)
-            for connection in list(self.server_state.connections):
-                assert isinstance(connection, WebConnection)
+            connections = [made for made in self.server_state.connections if isinstance(made, WebConnection)]
+            for connection in connections:
                 connection.on_tick(TICK_S)  # time in which this process stood still is not the client's fault
+            drop_slowest_streams(connections)
         return await super().on_tick(counter)
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
@@ -84,11 +83,11 @@ def serve(settings: WebSettings, tls: TlsFiles, on_ready: Callable[[], None]) ->
         ConfigError: the address, the certificate or the anonymous user cannot be used.
         KeyRefused: the cluster refuses a key, or needs one.
     """
-    files = raise_descriptor_limit(4 * CONNECTIONS_MAX)
-    connections = min(CONNECTIONS_MAX, files // 2)
-    WebConnection.connections_max = connections
+    budget = FileBudget(raise_descriptor_limit(4 * CONNECTIONS_MAX))
+    WebConnection.budget = budget
     asyncio.constants.SSL_SHUTDOWN_TIMEOUT = TLS_CLOSE_S  # uvicorn has no setting for it
-    server = _Server(WebApp(settings, int(connections * STREAMS_SHARE), files - connections), tls, on_ready)
+    server = _Server(WebApp(settings, budget), tls, on_ready)
+    budget.count_connections = lambda: len(server.server_state.connections)
     with open_listener(settings.listen, "zbroker web") as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # finds devices that were switched off

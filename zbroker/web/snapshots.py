@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
 from functools import partial
 
-from zbroker.client.producer.partitioner import partition_of
-from zbroker.client.records import Record
+from zbroker.formats.times import now_ms
 from zbroker.protocol.messages import Topic
 from zbroker.serving.reading import aside
 from zbroker.web.bookmarks import NONE, Position, Progress
@@ -15,25 +13,8 @@ from zbroker.web.last_values import LastValues, Newest
 from zbroker.web.login import Login
 from zbroker.web.parameters import Choices
 from zbroker.web.partitions import PartitionReader, for_each
+from zbroker.web.shared_keys import SharedKeys
 from zbroker.web.spans import Entry, Span
-
-
-def newest_by_key(partitions: Collection[Newest], count: int) -> dict[bytes | None, Record]:
-    """Returns each key's newest record of several partitions, in a topic with `count` partitions.
-
-    A key moves when partitions are added. For equal timestamps, the key's present partition wins.
-    """
-
-    def rank(key: bytes, record: Record) -> tuple[int, bool, int]:
-        return record.timestamp, record.partition == partition_of(key, count), record.partition
-
-    newest: dict[bytes | None, Record] = {}
-    for partition in partitions:
-        for entry in partition.values + partition.tombstones:
-            key = entry.record.key
-            if key is not None and (key not in newest or rank(key, entry.record) > rank(key, newest[key])):
-                newest[key] = entry.record
-    return newest
 
 
 class Snapshots:
@@ -44,6 +25,8 @@ class Snapshots:
         self._choices = choices
         self._lock = asyncio.Lock()
         self._spans: dict[Progress, Span] = {}
+        self.to_merge: set[Progress] = set()
+        """The unfinished snapshots that have to be merged by timestamp, because they have keys in common."""
 
     def is_wanted(self, progress: Progress) -> bool:
         """Returns whether a reader has yet to get last values from a partition."""
@@ -61,6 +44,7 @@ class Snapshots:
     def release(self, progress: Progress) -> None:
         """Frees a partition's snapshot."""
         self._spans.pop(progress, None)
+        self.to_merge.discard(progress)
 
     async def _take(self, topic: Topic, partition: int) -> None:
         progresses = self._choices.bookmark.partitions_of(topic)
@@ -73,16 +57,35 @@ class Snapshots:
             found[number] = await self._login.last_values(topic, number).now()
 
         await for_each(sorted(numbers), read)
-        newest = await aside(partial(newest_by_key, found.values(), len(topic.partitions))) if len(found) > 1 else {}
+        last = (entry for newest in found.values() for entry in newest.values + newest.tombstones)
+        shared = await aside(partial(SharedKeys, last if len(found) > 1 else (), len(topic.partitions), now_ms()))
 
         async def take(number: int) -> None:
             progress = progresses[number]
             if self.is_wanted(progress) and progress not in self._spans:
                 span = await self._span_of(PartitionReader(self._login.client, topic, number), progress, found[number])
-                entries = _drop_moved(span.entries, newest, progresses)
-                self._spans[progress] = Span(entries, span.position, span.gaps, span.is_last)
+                if shared.newest:
+                    span = await self._without_outdated(span, topic, shared)
+                    self.to_merge.add(progress)
+                self._spans[progress] = span
 
         await for_each(sorted(numbers), take)
+
+    async def _without_outdated(self, span: Span, topic: Topic, shared: SharedKeys) -> Span:
+        """Returns a span without outdated values, and moves the ends behind the records that have replaced them."""
+        progresses = self._choices.bookmark.partitions_of(topic)
+
+        def will_send(entry: Entry) -> bool:
+            position = progresses[entry.record.partition].position
+            is_ahead = position is None or position.offset <= entry.record.offset
+            return is_ahead and entry.record.value is not None and self._choices.selection.matches(entry, topic.schema)
+
+        outdated = await aside(partial(shared.outdated, span.entries, will_send))
+        for newer in outdated.values():
+            progress = progresses[newer.record.partition]
+            if progress.end != NONE:
+                progress.end = max(progress.end, newer.record.offset + 1)
+        return Span([entry for entry in span.entries if entry not in outdated], span.position, span.gaps, span.is_last)
 
     async def _span_of(self, reader: PartitionReader, progress: Progress, newest: Newest) -> Span:
         latest = newest.position.offset
@@ -102,16 +105,3 @@ class Snapshots:
                 progress.end = latest
         position = newest.position if end == latest else await reader.position_at(end)
         return Span(entries, position, gaps, is_last=end >= latest)
-
-
-def _drop_moved(entries: list[Entry], newest: dict[bytes | None, Record], progresses: list[Progress]) -> list[Entry]:
-    """Returns the entries without a newer record in another partition. Moves the ends behind such newer records."""
-    kept = []
-    for entry in entries:
-        record = newest.get(entry.record.key, entry.record)
-        progress = progresses[record.partition]
-        if record.partition == entry.record.partition:
-            kept.append(entry)
-        elif progress.end != NONE:
-            progress.end = max(progress.end, record.offset + 1)
-    return kept

@@ -30,7 +30,7 @@ HEADERS = [(b"content-type", b"text/event-stream; charset=utf-8"), (b"x-accel-bu
 class OpenStreams:
     """The streams of the whole server. `stopping` ends them all."""
 
-    def __init__(self, count_max: int) -> None:
+    def __init__(self, count_max: Callable[[], int]) -> None:
         self.count = 0
         self.count_max = count_max
         self.stopping = asyncio.Event()
@@ -62,8 +62,8 @@ class StreamResponse:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         streams = self._streams
-        if streams.count >= streams.count_max:
-            raise Overloaded(f"{streams.count_max} streams are open already; close some, or run another `zbroker web`")
+        if streams.count >= streams.count_max():
+            raise Overloaded(f"{streams.count} streams are open already; close some, or run another `zbroker web`")
         self._send = send
         self._is_head = scope["method"] == "HEAD"
         streams.count += 1
@@ -120,7 +120,7 @@ class StreamResponse:
                 self._stream.send_id_soon()
 
     async def _serve(self) -> None:
-        login = await _when_cluster_answers(self._log_in)
+        login = await _when_cluster_answers(self._log_in, unless=(Overloaded,))
         login.requests += 1
         try:
             with contextlib.closing(Stream(login, self._names, self._choices)) as self._stream:
@@ -131,11 +131,11 @@ class StreamResponse:
             login.requests -= 1
 
 
-async def _when_cluster_answers(call: Callable[[], Awaitable[T]]) -> T:
+async def _when_cluster_answers(call: Callable[[], Awaitable[T]], unless: tuple[type[ZBrokerError], ...] = ()) -> T:
     while True:
         try:
             return await call()
         except ZBrokerError as error:
-            if not is_cluster_away(error):
+            if isinstance(error, unless) or not is_cluster_away(error):
                 raise
         await asyncio.sleep(RETRY_S)

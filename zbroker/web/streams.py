@@ -22,8 +22,10 @@ from zbroker.web.availability import Reason
 from zbroker.web.bookmarks import NONE, Gap
 from zbroker.web.cursors import Cursor, locate, partitions_of
 from zbroker.web.login import Login
+from zbroker.web.pages import Source
 from zbroker.web.parameters import Choices
-from zbroker.web.partitions import for_each
+from zbroker.web.partitions import FETCH_BYTES, for_each
+from zbroker.web.shared_keys import merge_rank
 from zbroker.web.snapshots import Snapshots
 from zbroker.web.spans import Span
 from zbroker.web.tails import RETRY_S, gathering_pause
@@ -307,14 +309,43 @@ class Stream:
                 self._add_gaps(await self._plan())
             except ZBrokerError as error:
                 _repeat_if_away(error, self._woken.set)
-        lanes = list(self._with_news)
+        lanes = sorted(self._with_news, key=lambda lane: lane.cursor.progress.snapshot_end == NONE)
         self._with_news.clear()
         self._is_catching_up = False
         for lane in lanes:
             if lane.tail.refusal is not None:
                 raise clone_error(lane.tail.refusal)
             if not (lane.cursor.is_finished or self._is_at_limit()) and (span := await self._next_span(lane)):
-                await self._send(lane.cursor, span, write)
+                if lane.cursor.progress in self._snapshots.to_merge:
+                    self._add_gaps(span.gaps)
+                    await self._merge_last_values(write)
+                else:
+                    await self._send(lane.cursor, span, write)
+
+    async def _merge_last_values(self, write: Write) -> None:
+        """Sends last values in a page's order, so that a key's newest value comes last."""
+        lanes = [lane for lane in self._lanes.values() if lane.cursor.progress in self._snapshots.to_merge]
+        for lane in lanes:
+            self._on_news(lane)
+        sources = [Source(lane.cursor) for lane in lanes]
+        while sources := [source for source in sources if source.entries or await self._refill(source)]:
+            if self._is_at_limit():
+                return
+            entry = min(sources, key=lambda source: merge_rank(source.entries[0])).take()
+            if self._choices.limit is not None:
+                self._bookmark.sent += 1
+            self._output += b"id: %b\ndata: %b\n\n" % (self._bookmark.format(), entry.json)
+            if len(self._output) >= WRITE_BYTES:
+                await self._flush(write)
+                await asyncio.sleep(0)  # a write to a quick client lets no other request run
+
+    async def _refill(self, source: Source) -> bool:
+        """Reads a partition's next last values, and returns whether there are any."""
+        if source.cursor.progress in self._snapshots.to_merge:
+            gaps: list[Gap] = []
+            await source.read(READ_RECORDS_MAX, FETCH_BYTES, gaps)
+            self._add_gaps(gaps)
+        return bool(source.entries)
 
     async def _next_span(self, lane: _Lane) -> Span | None:
         """Returns the wanted records that follow a lane's position, if there are any now."""
@@ -340,7 +371,8 @@ class Stream:
         await cursor.locate()
         self._unpin_if_located()
         was_in_step = lane.is_in_step()
-        span = await cursor.read(READ_RECORDS_MAX)
+        async with self._login.fetches:
+            span = await cursor.read(READ_RECORDS_MAX)
         if cursor.progress.snapshot_end == NONE:
             lane.generation = generation
         if span.position != cursor.position or not was_in_step:

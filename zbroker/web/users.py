@@ -24,8 +24,9 @@ from zbroker.protocol.messages import MetadataReply
 from zbroker.security.keys import KeyFile
 from zbroker.units import Address
 from zbroker.web.availability import Reason
+from zbroker.web.file_budget import FileBudget, files_of_client
 from zbroker.web.login import Login, closing
-from zbroker.web.login_pool import LoginPool, clients_within
+from zbroker.web.login_pool import LoginPool
 
 
 def administrator_refused(key: KeyFile) -> ConfigError:
@@ -52,11 +53,12 @@ class Users:
         anonymous: KeyFile | None,
         *,
         takes_passwords: bool,
-        files: int = 512,
+        files: FileBudget | None = None,
     ) -> None:
         self._servers = servers.split(",")
         self._timeout = timeout
-        self._files = files
+        self._files = files or FileBudget(1024)
+        self._files.count_client_files = self._count_files
         self._key = key or anonymous
         self._anonymous_key = anonymous
         self._takes_passwords = takes_passwords
@@ -65,14 +67,24 @@ class Users:
         self._anonymous = self._open(anonymous) if anonymous else None
         self._anonymous_checked: MetadataReply | None = None
         """The metadata as of which the anonymous user is known to be no administrator."""
-        self._logins = LoginPool(self._open, self._cluster_keys, self._clients_max)
+        self._logins = LoginPool(self._open, self._cluster_keys, self._free_clients)
         self._by_header: dict[str, Login] = {}
 
     def _open(self, key: KeyFile | None) -> Login:
-        return Login([*self._servers, *self._nodes], self._timeout, key)
+        return Login([*self._servers, *self._nodes], self._timeout, key, self._make_room)
 
-    def _clients_max(self) -> int:
-        return clients_within(self._files, len({*self._servers, *self._nodes}))
+    def _files_of_client(self) -> int:
+        return files_of_client(len({*self._servers, *self._nodes}))
+
+    def _count_files(self) -> int:
+        own = sum(login.client_count for login in filter(None, [self._own, self._anonymous]))
+        return (own + self._logins.client_count()) * self._files_of_client()
+
+    def _free_clients(self, may_borrow: bool) -> int:
+        return self._files.free_for_clients(may_borrow=may_borrow) // self._files_of_client()
+
+    async def _make_room(self) -> None:
+        await self._logins.make_room(1)
 
     def _cluster_keys(self) -> list[str]:
         return self._own.metadata.cluster_keys or list(self._key.cluster if self._key else ())
@@ -83,10 +95,14 @@ class Users:
 
     async def why_not_serving(self) -> Reason | None:
         """Returns why some partition cannot be read or written, or None."""
+        is_known = False
         for login in filter(None, [self._own, self._anonymous]):
-            if reason := await login.availability.check_cluster(list(login.topics.values())):
+            reason = await login.availability.check_cluster(login.metadata, login.read_refusal)
+            if reason is None:
+                is_known = True
+            elif reason != "unknown":
                 return reason
-        return None
+        return None if is_known else "unknown"
 
     async def check_keys(self) -> None:
         """Raises `KeyRefused` or `ConfigError` if a key of the process is wrong, or says why no node can tell."""

@@ -64,7 +64,7 @@ async def write(
     try:
         await login.wait_if_away()
         await login.check_exists(topic)
-        producer = login.producer(is_keyed=is_keyed)
+        producer = await login.producer(is_keyed=is_keyed)
         deliveries = [await _send(login, producer, topic, record) for record in records]
         outcomes = [await _outcome_of(login, delivery) for delivery in deliveries]
         await _explain_misfits(login, topic, records, outcomes)

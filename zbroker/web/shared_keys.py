@@ -1,0 +1,65 @@
+"""Last values of keys that are in several partitions. Pure.
+
+A program may write a key to several partitions on purpose, and a key moves when partitions are added. Records do not
+tell which has happened. So a reader gets each partition's value, merged by timestamp, and the newest value comes last.
+A value is left out only if a move can explain it and it could otherwise remain as the key's last value.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+
+from zbroker.client.producer.partitioner import partition_of
+from zbroker.web.spans import Entry
+
+CLOCK_SET_MS = 1_420_000_000_000
+"""A timestamp before 2015 comes from a clock that was never set."""
+CLOCK_AHEAD_MS = 60_000
+
+
+class SharedKeys:
+    """Compares the last values and tombstones of a topic with `count` partitions.
+
+    Attributes:
+        newest: the newest record of each key that is in several partitions.
+    """
+
+    def __init__(self, entries: Iterable[Entry], count: int, now: int) -> None:
+        self._count = count
+        self._plausible = range(CLOCK_SET_MS, now + CLOCK_AHEAD_MS)
+        by_key: dict[bytes, list[Entry]] = defaultdict(list)
+        for entry in entries:
+            if entry.record.key is not None:
+                by_key[entry.record.key].append(entry)
+        self.newest = {key: self._newest_of(key, found) for key, found in by_key.items() if len(found) > 1}
+
+    def _newest_of(self, key: bytes, entries: list[Entry]) -> Entry:
+        if any(entry.record.timestamp not in self._plausible for entry in entries):
+            present = partition_of(key, self._count)
+            entries = [entry for entry in entries if entry.record.partition == present] or entries
+        return max(entries, key=lambda entry: (entry.record.timestamp in self._plausible, merge_rank(entry)))
+
+    def outdated(self, entries: list[Entry], will_send: Callable[[Entry], bool]) -> dict[Entry, Entry]:
+        """Returns the values of one partition that must be left out, each with the record that has replaced it."""
+        outdated = {}
+        rank = (-1, -1)
+        for entry in entries:
+            rank = max(rank, merge_rank(entry))  # a record waits for all records before it in its partition
+            key = entry.record.key
+            if key is None or key not in self.newest:
+                continue
+            newest = self.newest[key]
+            partition = entry.record.partition
+            is_followed = rank < merge_rank(newest) and will_send(newest)
+            if newest.record.partition != partition and not is_followed and self._may_have_left(key, partition):
+                outdated[entry] = newest
+        return outdated
+
+    def _may_have_left(self, key: bytes, partition: int) -> bool:
+        return any(partition_of(key, count) == partition for count in range(partition + 1, self._count))
+
+
+def merge_rank(entry: Entry) -> tuple[int, int]:
+    """Returns what decides which partition's next record comes first."""
+    return entry.record.timestamp, entry.record.partition
