@@ -12,7 +12,7 @@ from support.unreadable import store_undecodable
 from zbroker import Producer, ServersUnreachable
 from zbroker.cli.root import cli
 from zbroker.history import topic_table
-from zbroker.history.coverage import estimate_times
+from zbroker.history.coverage import estimate_expiry, estimate_times
 from zbroker.history.files import naming_time
 
 MARCH_3 = 1_772_496_000_000
@@ -51,6 +51,9 @@ def test_a_gap_concerns_only_its_period(archive, topic, admin, run):
         "::date < timestamp '2026-03-06 12:00'": True,
     }.items():
         assert bool(basis(archive, f"from T r where r._timestamp{where}").notes) == has_gap, where
+    assert basis(archive, "from T where _partition = ?", parameters=[1]).notes == ()
+    for where in ("_partition in (0, 1)", "_partition = 1 or n > 0"):
+        assert "lacks 2 offsets" in basis(archive, f"from T where {where}").notes[0]
     said = run(f"parquet:{archive.folder}", f"topic:{topic}")[1]
     assert "the archive lacks 4 offsets" in said
     assert "count twice" in said
@@ -61,6 +64,17 @@ def test_expired_records_concern_only_a_period_that_begins_earlier(archive, topi
     admin.delete_records(topic, 0, 3)
     assert basis(archive, archive="").notes == basis(archive, archive="", start=day(3)).notes == ()
     assert "offsets 0 to 2 have expired" in basis(archive, archive="", start=day(2)).notes[0]
+
+
+def test_a_late_upload_does_not_hide_expired_records(archive, topic, admin):
+    archive.record(0, 5, timestamps=[MARCH_3 + number * DAY for number in (8, 0, 9, 10, 11)])
+    admin.delete_records(topic, 0, 1)
+    assert "have expired" in basis(archive, archive="", start=day(8)).notes[0]
+    assert basis(archive, archive="", start=day(9)).notes == ()
+
+
+def test_a_pause_is_no_late_upload():
+    assert estimate_expiry([1, 2, 50, 51], arrival=1) == 1
 
 
 def test_unreadable_values_and_misfits_are_counted_in_the_period(archive, topic):
@@ -83,6 +97,8 @@ def test_unreadable_values_and_misfits_are_counted_in_the_period(archive, topic)
     [
         ([3, 2, 1], [50, 51, 52], (3, 50)),
         ([3, 2, 1], [4, 5, 50, 51], (3, 50)),
+        ([51, 49, 48], [50, 52, 53], (49, 52)),
+        ([51, 49], [2, 3], (51, 2)),
         ([49, 3, 2, 1], [50, 51], (3, 50)),
         ([3, -900, 2, 1], [50, 900, 51, 52], (3, 50)),
     ],
@@ -130,6 +146,7 @@ def test_transactions_leave_no_gaps_in_a_compacted_topic(archive, name, admin, s
         with producer.transaction() as transaction:
             transaction.send(name, b'{"n": 2}', "a", timestamp=day(5)).result()
             assert basis(archive, all_versions=True, until=day(5)).notes == ()
+            assert basis(archive, "from T where _timestamp < '2026-03-08'", all_versions=True).notes == ()
             assert [gap.reason for gap in basis(archive, all_versions=True).topics[0].gaps] == ["open_transaction"]
 
 

@@ -27,7 +27,10 @@ def test_each_numeric_column_and_key_has_a_line():
         chart = read_chart(connection.sql(rows), notes.append)
         assert chart.panels == [("c", {"a": [(1, 2)], "NULL": [(3, 4)]}), ("d", {"NULL": [(3, 5)]})]
         assert "1 point" in notes[0]
+        hours = connection.sql("select unnest([time '10:00', time '02:00']), 1")
+        assert read_chart(hours, notes.append).categories == ["02:00:00", "10:00:00"]
         for sql, cause in (
+            ("select date '9999-12-31', 1", "1,000 years"),
             ("select 1, '2'", "numeric columns"),
             ("select 1, 2 where false", "no numbers"),
             ("select 1, 2, range::varchar from range(31)", "30 keys"),
@@ -40,8 +43,8 @@ def test_each_numeric_column_and_key_has_a_line():
 def test_labels_stay_text(servers, tmp_path):
     pytest.importorskip("matplotlib")
     path = tmp_path / "plot.svg"
-    sql = r"""select now(), unnest(['$x$', '_hidden']), 1 as "$\bad$" """
+    sql = r"""select date '2026-03-31' as day, unnest(['$x$', '_hidden']), 1 as "$\bad$" """
     with pytest.raises(SystemExit, match="0"):
         cli.main(["query", sql, "--plot", str(path), "--servers", servers])
-    for label in ("$x$", "_hidden", r"$\bad$"):
+    for label in ("day, from 2026-03-31 00:00", "$x$", "_hidden", r"$\bad$"):
         assert f">{label}</text>" in path.read_text()

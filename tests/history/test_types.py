@@ -120,3 +120,20 @@ def test_padded_numbers_in_older_files_are_numbers_but_binary_integers_are_not(a
     texts = ("'21.5' || chr(0)", "chr(65279) || '3'", "'7' || chr(0)", "'12' || chr(0) || chr(0)")
     rows, _ = ask("select list(_number) as n from t", ", ".join(f"({text}, null)" for text in texts), PLAIN)
     assert rows == [{"n": [21.5, 3, None, None]}]
+
+
+def test_nan_and_rounded_integers_get_a_note(ask):
+    values = f"('nan', null), ('{2**53 + 1}', null), ('{2**60}', null), ('9.9e37', null)"
+    notes = ask("from t where _number > 100", values, PLAIN)[1]
+    assert "NaN in 1 record" in notes
+    assert "rounds 1 large integer" in notes
+    assert "NaN" not in ask("from t where isfinite(_number)", values, PLAIN)[1]
+
+
+@pytest.mark.parametrize(("selected", "count"), [("max(x.n)", 0), ("max(b.n)", 1), ("x.n // b.m", 1)])
+def test_notes_tell_the_topics_of_a_join_apart(selected, count):
+    with duckdb.connect() as connection:
+        catalog = Catalog(connection)
+        catalog.add(("a",), "select 1::double as n", Layout("a").extended({"n": "double"}), {})
+        catalog.add(("b",), "select '9' as n, 2 as m", Layout("b").extended({"n": "text"}), {})
+        assert len(list(catalog.notes(f"select {selected} from a x, b", None))) == count

@@ -20,6 +20,7 @@ DRAFT_7 = {"$schema": "http://json-schema.org/draft-07/schema#"}
         (DRAFT_7 | {"dependentRequired": {"a": ["b"]}}, {"a": 1}, "does not have"),
         ({"type": "array", "maxLength": 0}, [9], "only the type string"),
         ({"then": {"maximum": 3}}, 9, "needs 'if'"),
+        ({"type": "array", "dependencies": {"a": ["b"]}}, [{"a": 1}], "only the type object"),
         ({"format": "e-mail"}, "", "is unknown"),
     ],
 )

@@ -26,6 +26,8 @@ ROWS_MAX = 500_000
 KEYS_MAX = 30
 PANELS_MAX = 8
 LABEL_MAX = 40
+DAYS_MAX = 365_250
+"""Keeps the axis, with its margins and ticks, within the years 1 to 9999 that Matplotlib can label."""
 GAP_STEPS = 4
 """A line is interrupted where a step on the x axis is longer than this many usual steps."""
 NEIGHBOURS = 5
@@ -107,7 +109,11 @@ def read_chart(result: duckdb.DuckDBPyRelation, note: Callable[[str], None]) -> 
     columns = [x, " || ', ' || ".join(keys) or "''", *(f"#{at + 1}::double" for at in numbers)]
     rows = result.project(", ".join(columns)).limit(ROWS_MAX + 1).fetchall()
     _check_size(rows)
+    if is_time and any(math.isfinite(row[0] or 0) and abs(row[0] or 0) > DAYS_MAX for row in rows):
+        raise InvalidRequest("--plot cannot draw times that are over 1,000 years from 1970; exclude them with `where`")
     categories = list(dict.fromkeys(row[0] for row in rows if isinstance(row[0], str)))
+    if result.types[0].id == "time":
+        categories.sort()
     if categories:
         positions = {name: at for at, name in enumerate(categories)}
         rows = [(positions.get(row[0]), *row[1:]) for row in rows]
@@ -193,13 +199,16 @@ def _label_times(axes: Any, zone: tzinfo | None, *, has_zone: bool) -> None:
     if has_zone:
         shown = zone or tzlocal()
         axes.set_xlabel(f"{axes.get_xlabel()} ({zone or 'local time'})")
-    first, last = axes.dataLim.intervalx
+    first = min(panel.dataLim.x0 for panel in axes.figure.axes)
+    last = max(panel.dataLim.x1 for panel in axes.figure.axes)
+    # Matplotlib's own caption has the last tick's date, which would put the last week of March into April.
+    axes.set_xlabel(f"{axes.get_xlabel()}, from {dates.num2date(first, shown):%Y-%m-%d %H:%M}")
     if first == last:  # Matplotlib would show several years
         axes.set_xlim(first - 1, last + 1)
     locator = dates.AutoDateLocator(tz=shown)
     formats = ["%Y", "%b", "%a %d", "%H:%M", "%H:%M", "%S.%f"]
     axes.xaxis.set_major_locator(locator)
-    axes.xaxis.set_major_formatter(dates.ConciseDateFormatter(locator, tz=shown, formats=formats))
+    axes.xaxis.set_major_formatter(dates.ConciseDateFormatter(locator, tz=shown, formats=formats, show_offset=False))
 
 
 def _label(text: str) -> str:

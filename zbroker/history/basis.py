@@ -14,7 +14,7 @@ from zbroker.history.columns import Layout
 from zbroker.history.conversion import NO_COLUMN
 from zbroker.history.coverage import Gap
 from zbroker.history.expressions import Expressions
-from zbroker.history.periods import time_and_key_conditions
+from zbroker.history.periods import selecting_conditions
 from zbroker.history.statement import Node, identifier
 
 
@@ -57,9 +57,9 @@ class Rows(NamedTuple):
 
 
 def queried_rows(rows: str, nodes: list[Node], expressions: Expressions) -> Rows:
-    """Returns those of a topic's rows that have the times and keys which a query asks for."""
+    """Returns those of a topic's rows that have the times, keys and partitions which a query asks for."""
     used: list[Node] = []
-    for condition in time_and_key_conditions(nodes):
+    for condition in selecting_conditions(nodes):
         # In the query, another condition may guard this condition against errors, or define its names.
         limited = f"select * from ({rows}) where try({expressions.text(condition)})"
         if expressions.value(f"select count(*) from ({limited} limit 0)", [*used, condition]) is not None:

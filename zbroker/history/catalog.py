@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -11,7 +12,7 @@ from zbroker._util.text import format_count
 from zbroker.errors import InvalidRequest
 from zbroker.formats.record_json import VALUE
 from zbroker.history import corrections
-from zbroker.history.basis import queried_rows
+from zbroker.history.basis import Rows, queried_rows
 from zbroker.history.columns import ColumnType, Layout
 from zbroker.history.corrections import NUMBER, has_column
 from zbroker.history.expressions import Expressions
@@ -20,6 +21,11 @@ from zbroker.history.statement import TablePath, identifier, rename_table, synta
 from zbroker.history.views import create_view
 
 _NAMES_OF_DUCKDB = frozenset(("temp", "system", "memory", "main", "information_schema", "pg_catalog"))
+_TESTS_FOR_NAN = re.compile(r"\b(isnan|isfinite)\s*\(", re.IGNORECASE)
+_IS_ROUNDED = (
+    f"case when abs({NUMBER}) >= {2**53} and not regexp_matches({VALUE}, '[.eE]') "
+    f"then try_cast(regexp_extract({VALUE}, '-?[0-9]+') as hugeint) <> try_cast({NUMBER} as hugeint) end"
+)
 
 
 class View(NamedTuple):
@@ -76,12 +82,23 @@ class Catalog:
                     yield f"a query of {layout.topic} can also name {NUMBER}, which is {VALUE} as a double"
         for path in self._with_number:
             rows = queried_rows(f"from {_name(path)}", nodes, expressions)
-            others = f"select count(*) from ({rows.sql}) where {NUMBER} is null and {VALUE} is not null"
-            if count := self._connection.execute(others, rows.parameters).fetchall()[0][0]:
-                yield (
-                    f"the column {NUMBER!r} of {self._views[path].layout.topic} is null in place of "
-                    f"{format_count(count, 'value')} of another type, kept in {VALUE}"
-                )
+            yield from self._number_notes(self._views[path].layout.topic, rows, sql)
+
+    def _number_notes(self, topic: str, rows: Rows, sql: str) -> Iterator[str]:
+        conditions = (f"{NUMBER} is null and {VALUE} is not null", f"isnan({NUMBER})", _IS_ROUNDED)
+        counts = ", ".join(f"count_if({condition})" for condition in conditions)
+        found = self._connection.execute(f"select {counts} from ({rows.sql})", rows.parameters)
+        [(others, nans, rounded)] = found.fetchall()
+        column = f"the column {NUMBER!r} of {topic}"
+        if others:
+            yield f"{column} is null in place of {format_count(others, 'value')} of another type, kept in {VALUE}"
+        if nans and not _TESTS_FOR_NAN.search(sql):
+            yield (
+                f"{column} is NaN in {format_count(nans, 'record')}, and NaN counts as greater than every number; "
+                f"add `where isfinite({NUMBER})`"
+            )
+        if rounded:
+            yield f"{column} rounds {format_count(rounded, 'large integer')}; write try_cast({VALUE} as hugeint)"
 
     def _bind(self, sql: str, parameters: Any) -> duckdb.DuckDBPyRelation:
         result = self._connection.sql(sql, params=parameters)

@@ -104,10 +104,23 @@ def estimate_times(before: Sequence[int], after: Sequence[int]) -> tuple[int | N
     Missing records leave a jump in time. If a larger jump is nearby, the records up to that jump may be a late upload
     or come from a fast clock, so the gap reaches across the jump.
     """
-    if not before or not after or after[0] < before[0]:
+    if not before or not after:
         return next(iter(before), None), next(iter(after), None)
+    if after[0] < before[0]:
+        # Where several clocks differ, the gap reaches to the nearest records that are in order.
+        earlier = [time for time in before if time <= after[0]]
+        later = [time for time in after if time >= before[0]]
+        return estimate_times(earlier, later) if earlier and later else (before[0], after[0])
     across = after[0] - before[0]
     return -_behind_jump([-time for time in before], across), _behind_jump(after, across)
+
+
+def estimate_expiry(after: Sequence[int], arrival: int) -> int:
+    """Returns the time up to which records have expired, given the first kept timestamps and when the first arrived.
+
+    A jump in time follows both a late upload and a pause. But the records before a pause arrived before the jump.
+    """
+    return min(_behind_jump(after, 0), arrival) if after else arrival
 
 
 def _behind_jump(times: Sequence[int], least: int) -> int:

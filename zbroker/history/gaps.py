@@ -45,7 +45,7 @@ def describe_gaps(topic: str, gaps: Iterable[Gap]) -> Iterator[str]:
         yield _NOTES[reason].format(place=place, offsets=f"offsets {offsets}", count=count, first=ranges[0].start)
 
 
-def _real_times(timestamps: Iterable[int], count: int) -> list[int]:
+def real_times(timestamps: Iterable[int], count: int) -> list[int]:
     """Returns the first timestamps from clocks that were set. Future times count only if there are no others."""
     limit = now_ms() + CLOCK_AHEAD_MS
     nearest = itertools.islice((time for time in timestamps if time >= CLOCK_SET_MS), NEIGHBOURS)
@@ -92,8 +92,8 @@ class FileGaps:
     def _times_around(self, gap: Gap, period: Period) -> tuple[int | None, int | None]:
         if period == ALWAYS or (gap.reason == "expired" and period.since == EARLIEST):
             return None, None
-        before = _real_times(self._times_before(gap), NEIGHBOURS)
-        after = _real_times(self._times_after(gap), NEIGHBOURS if before else 1)
+        before = real_times(self._times_before(gap), NEIGHBOURS)
+        after = real_times(self._times_after(gap), NEIGHBOURS if before else 1)
         return estimate_times(before, after)
 
     def _times_before(self, gap: Gap) -> Iterable[int]:

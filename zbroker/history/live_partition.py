@@ -15,10 +15,10 @@ from zbroker.client.records import Record
 from zbroker.errors import DataDamaged, OffsetOutOfRange
 from zbroker.history.archive import TopicFiles
 from zbroker.history.continuation import ArchiveEnd, Continuation, generations_of
-from zbroker.history.coverage import Gap, Log, cover
+from zbroker.history.coverage import Gap, Log, cover, estimate_expiry
 from zbroker.history.files import DataFile
-from zbroker.history.gaps import NEIGHBOURS, FileGaps
-from zbroker.history.log_reader import LogReader
+from zbroker.history.gaps import NEIGHBOURS, FileGaps, real_times
+from zbroker.history.log_reader import LogReader, append_time_at
 
 
 class LivePartition(FileGaps):
@@ -59,10 +59,20 @@ class LivePartition(FileGaps):
         first = self._find_start()
         stop = self._find_stop()
         self.reads = [(range(max(one.start, first), min(one.stop, stop)), number) for one, number in self._in_log]
-        if held and stop == self._end and may_hold_back(client, history.topic, history.partition, held, period):
+        if held and stop == self._end:
             gap = Gap(history.partition, log.generation.number, held, "open_transaction")
             self.gaps.append(gap)
             self._known_times[gap] = (None, None)
+
+    def of_period(self, gaps: Iterable[Gap], period: Period) -> list[Gap]:
+        """Returns the gaps that may have had records of a period, or that hold such records back."""
+        topic = self.history.topic
+        return [
+            gap
+            for gap in super().of_period(gaps, period)
+            if gap.reason != "open_transaction"
+            or may_hold_back(self._client, topic, gap.partition, gap.offsets, period)
+        ]
 
     def pieces(self, offsets: range, generation: int) -> Iterator[list[Record]]:
         """Yields the records of one of `reads`."""
@@ -129,7 +139,15 @@ class LivePartition(FileGaps):
         return self._end
 
     def _times_around(self, gap: Gap, period: Period) -> tuple[int | None, int | None]:
-        return self._known_times.get(gap) or super()._times_around(gap, period)
+        before, after = self._known_times.get(gap) or super()._times_around(gap, period)
+        if gap.reason == "expired" and after is not None and after <= period.since and self._ends_in_log(gap):
+            arrival = append_time_at(self._client, self.history.topic, gap.partition, gap.offsets.stop)
+            if arrival is not None and period.since < arrival:
+                after = estimate_expiry(real_times(self._times_after(gap), NEIGHBOURS), arrival)
+        return before, after
+
+    def _ends_in_log(self, gap: Gap) -> bool:
+        return any(number == gap.generation and gap.offsets.stop in read for read, number in self._in_log)
 
     def _times_before(self, gap: Gap) -> Iterable[int]:
         if any(number == gap.generation and gap.offsets.start - 1 in read for read, number in self._in_log):
@@ -138,7 +156,7 @@ class LivePartition(FileGaps):
         return super()._times_before(gap)
 
     def _times_after(self, gap: Gap) -> Iterable[int]:
-        if any(number == gap.generation and gap.offsets.stop in read for read, number in self._in_log):
+        if self._ends_in_log(gap):
             found = map(self.history.record_at, range(gap.offsets.stop, self._end)[:NEIGHBOURS])
             return (record.timestamp for record in found if isinstance(record, Record))
         return super()._times_after(gap)

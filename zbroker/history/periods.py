@@ -74,10 +74,20 @@ def _hides_clock(nodes: Sequence[Node]) -> bool:
     return any(str(node.get("alias")).casefold() in CLOCK_NAMES for node in nodes)
 
 
-def time_and_key_conditions(nodes: Sequence[Node]) -> list[Node]:
-    """Returns the conditions on `_timestamp` and `_key` that hold for each row that matters to a query."""
-    allowed = {"", "_timestamp", "_key", *(() if _hides_clock(nodes) else CLOCK_NAMES)}
+def selecting_conditions(nodes: Sequence[Node]) -> list[Node]:
+    """Returns the conditions on time, key and partition that hold for each row that matters to a query."""
+    allowed = {"", "_timestamp", "_key", "_partition", *(() if _hides_clock(nodes) else CLOCK_NAMES)}
     return [one for one in _conditions(nodes) if allowed.issuperset(map(column_of, nodes_in(one)))]
+
+
+def excludes_partition(nodes: Sequence[Node], expressions: Expressions, partition: int) -> bool:
+    """Returns whether a query's `where` clause is known to select no row of a partition."""
+    row = f"(select {partition} as _partition)"
+    return any(
+        expressions.value(f"select count(*) from {row} where {expressions.text(condition)}", condition) == 0
+        for condition in _conditions(nodes)
+        if set(map(column_of, nodes_in(condition))) == {"", "_partition"}
+    )
 
 
 def _conditions(nodes: Sequence[Node]) -> list[Node]:

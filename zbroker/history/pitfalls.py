@@ -48,9 +48,23 @@ class Pitfalls:
             for node in self._nodes:
                 # Keys are names, so any order suits a list of keys.
                 suspects = texts | ({"_misfits"} if "modifiers" in node else {"_misfits", "_key"})
-                for operand in map(self._expanded, _ordered_by(node, layout)):
+                for written in _ordered_by(node, layout):
+                    if self._is_of_other_topic(written, layout):
+                        continue
+                    operand = self._expanded(written)
                     if not suspects.isdisjoint(map(column_of, nodes_in(operand))):
                         yield from self._text_order(operand, view, layout)
+
+    def _is_of_other_topic(self, operand: Node, layout: Layout) -> bool:
+        """Returns whether each column of an expression has the name or alias of another topic before it."""
+        others = {other.topic.casefold() for other in self._views.values() if other.topic != layout.topic}
+        for column in filter(column_of, nodes_in(operand)):
+            name = ".".join(column["column_names"][:-1]).casefold()
+            aliased = [node for node in self._nodes if name and node.get("alias", "").casefold() == name]
+            tables = [".".join(node.get("qualified_name", {}).get("path", ())).casefold() for node in aliased]
+            if not others.issuperset(tables or [name]):
+                return False
+        return True
 
     def _text_order(self, operand: Node, view: str, layout: Layout) -> Iterator[str]:
         if self._type(operand, view) not in ("VARCHAR", "JSON"):
@@ -70,7 +84,10 @@ class Pitfalls:
     def _divisions(self) -> Iterator[str]:
         rounded = [one for node in self._nodes if function_of(node) in ("floor", "trunc") for one in arguments_of(node)]
         for node in self._nodes:
-            if function_of(node) in ("//", "divide") and node not in rounded and self._has_type(node, "DOUBLE"):
+            if function_of(node) not in ("//", "divide") or node in rounded:
+                continue
+            # In a join, no single view may have both arguments.
+            if any(self._has_type(part, "DOUBLE") for part in (node, *arguments_of(node))):
                 left, right = map(self._expressions.text, arguments_of(node))
                 yield f"{left} // {right} is not rounded, because it divides doubles; write trunc({left} / {right})"
 

@@ -26,9 +26,10 @@ from zbroker.history.checked_files import CheckedFiles
 from zbroker.history.columns import ColumnType
 from zbroker.history.conversion import NO_COLUMN, describe_misfits
 from zbroker.history.corrections import has_column
+from zbroker.history.coverage import Gap
 from zbroker.history.expressions import Expressions
 from zbroker.history.gaps import describe_gaps
-from zbroker.history.periods import asked_period, period_of
+from zbroker.history.periods import asked_period, excludes_partition, period_of
 from zbroker.history.statement import Node, TablePath, literal, may_use, syntax_nodes, table_paths
 from zbroker.history.store import ArchiveError, Store
 from zbroker.history.topic_table import OnProgress, Selection, TableLoader, TopicTable, load_tables
@@ -119,6 +120,7 @@ class QuerySession:
             for note in self._catalog.notes(sql, parameters):
                 self._note(note)
             for table in self._tables.values():
+                table.gaps = self._queried_gaps(table)
                 self._report(table, sql)
         return result
 
@@ -181,6 +183,13 @@ class QuerySession:
 
     def _queried_rows(self, topic: str) -> basis.Rows:
         return basis.queried_rows(self._views[topic].rows, self._nodes, self._expressions)
+
+    def _queried_gaps(self, table: TopicTable) -> list[Gap]:
+        if table.compacted and not self._selection.all_versions:  # a key's newest value may be in any partition
+            return table.gaps
+        partitions = {gap.partition for gap in table.gaps}
+        excluded = {number for number in partitions if excludes_partition(self._nodes, self._expressions, number)}
+        return [gap for gap in table.gaps if gap.partition not in excluded]
 
     def _files_of(self, topic: str) -> TopicArchive | None:
         return None if self._store is None else TopicArchive(self._store, topic)

@@ -52,6 +52,7 @@ _CHECKED_TYPE = {
     **dict.fromkeys(("items", "prefixItems", "minItems", "maxItems", "contains"), "array"),
     **dict.fromkeys(("properties", "patternProperties", "additionalProperties", "propertyNames"), "object"),
     **dict.fromkeys(("required", "minProperties", "maxProperties", "dependentRequired", "dependentSchemas"), "object"),
+    "dependencies": "object",
 }
 
 
