@@ -68,6 +68,22 @@ def test_a_key_in_several_partitions_has_all_values_and_the_newest_last(caller, 
         assert values_before(stream) == [0, 1]
 
 
+@pytest.mark.parametrize(("before", "after", "expected"), [([None], "new", []), ([], None, ["old"])])
+def test_a_moved_key_keeps_its_state_of_the_first_page(caller, admin, producer, topic, before, after, expected):
+    topic += ".paged"
+    admin.create_topic(topic, 2)
+    key = next(key for key in map(str, range(99)) if partition_of(key.encode(), 2) == 1)
+    start = now_ms() - 10
+    producer.send(topic, "first", "a", partition=0, timestamp=start).result()
+    producer.send(topic, "old", key, partition=0, timestamp=start).result()
+    producer.send(topic, "last", "b", partition=0, timestamp=start).result()
+    for value in before:
+        producer.send(topic, value, key).result()
+    page = caller.get(f"/topics/{topic}/records", limit=1, **PRESENT).json
+    producer.send(topic, after, key).result()
+    assert caller.values(topic, from_=page["next"], until="latest") == [*expected, "last"]
+
+
 def test_a_moved_keys_old_value_never_comes_last(caller, admin, producer, topic):
     topic += ".moved"
     admin.create_topic(topic, 2)

@@ -194,6 +194,19 @@ def test_only_a_complete_body_is_read_after_a_hang_up(sent, expected):
     assert read == expected
 
 
+@pytest.mark.parametrize(("rest", "count"), [(b"\r\n", 0), (b"GET / HTTP/1.1\r\n", 0), (b"POST / HTTP/1.1\r\n", 1)])
+def test_a_write_that_a_hang_up_discards_is_logged(monkeypatch, rest, count):
+    monkeypatch.setattr(connection, "refusal_log", Mock())
+
+    async def run():
+        made = connect(Response(), b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\n1" + rest)
+        made.connection_lost(ConnectionResetError())
+        await asyncio.wait(made.tasks)
+
+    asyncio.run(run())
+    assert connection.refusal_log.note.call_count == count
+
+
 def test_a_kept_connection_has_a_time_limit_only_within_a_request():
     async def run():
         made = connect(Response(), b"GET / HTTP/1.1\r\nHost: a\r\n\r\n\r\n")

@@ -32,6 +32,7 @@ _RECEIVING = (h11.IDLE, h11.SEND_BODY)
 _RECEIVED = (h11.DONE, h11.MUST_CLOSE, h11.MIGHT_SWITCH_PROTOCOL)  # type: ignore[attr-defined]  # not in __all__
 """The last state is that after `Upgrade: h2c`, which Java's client sends by default."""
 _METHODS = (b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTIONS", b"PATCH")
+_WRITE_LINE = re.compile(rb"^(?:POST|PUT|DELETE) /", re.MULTILINE)
 _NOT_ASCII = re.compile(rb"[\x80-\xff]")
 _TLS_BODY_BUFFER = memoryview(bytearray(512 << 10))
 """Shared by all connections: asyncio fills it and hands it back in one step."""
@@ -98,6 +99,9 @@ class WebConnection(Connection):
         cycle = self.cycle
         if cycle is not None and not cycle.more_body and not cycle.disconnected:
             cycle.scope["state"][UNREAD_END] = bytes(cycle.body)
+        if _WRITE_LINE.search(self.conn.trailing_data[0]):
+            cause = "not stored, because the connection ended before the request was read; wait for each response"
+            refusal_log.note(self.client[0] if self.client else "", "a write", 400, cause)
         super().connection_lost(exc)
 
     def get_buffer(self, _sizehint: int) -> memoryview:

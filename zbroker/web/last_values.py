@@ -56,12 +56,12 @@ class LastValues:
             kept = Span(list(self._values.values()), self._position).starting_at(ends.log_start_offset)
             return Newest(kept.entries, list(self._tombstones.values()), dict(self._damage), self._position)
 
-    async def before(self, end: int) -> list[Entry]:
-        """Returns the values as of an offset that was not read yet."""
+    async def before(self, end: int) -> Newest:
+        """Returns the records as of an offset that was not read yet."""
         while self._position.offset < end:
             span = await self._reader.read(self._position, wait=True)
             self._add(span.ending_at(end))
-        return list(self._values.values())
+        return Newest(list(self._values.values()), list(self._tombstones.values()), dict(self._damage), self._position)
 
     def _add(self, span: Span) -> None:
         if self._reader.compacts and len(span.entries) < span.position.offset - self._position.offset:

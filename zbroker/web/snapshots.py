@@ -57,8 +57,7 @@ class Snapshots:
             found[number] = await self._login.last_values(topic, number).now()
 
         await for_each(sorted(numbers), read)
-        last = (entry for newest in found.values() for entry in newest.values + newest.tombstones)
-        shared = await aside(partial(SharedKeys, last if len(found) > 1 else (), len(topic.partitions), now_ms()))
+        shared = await self._shared_at_ends(topic, found)
 
         async def take(number: int) -> None:
             progress = progresses[number]
@@ -71,12 +70,35 @@ class Snapshots:
 
         await for_each(sorted(numbers), take)
 
+    async def _shared_at_ends(self, topic: Topic, found: dict[int, Newest]) -> SharedKeys:
+        """Compares the partitions as of the reader's ends. A partition that may have lost records counts as of now."""
+        shared = await _compare(topic, found)
+        if not shared.newest:
+            return shared
+        progresses = self._choices.bookmark.partitions_of(topic)
+        at_ends: dict[int, Newest] = {}
+
+        async def rewind(number: int) -> None:
+            end = progresses[number].end
+            records = (entry.record for entry in found[number].values + found[number].tombstones)
+            if end != NONE and any(record.offset >= end and record.key in shared.newest for record in records):
+                earlier = LastValues(PartitionReader(self._login.client, topic, number))
+                newest = await earlier.before(end)
+                if not earlier.has_holes:
+                    at_ends[number] = newest
+
+        await for_each(sorted(found), rewind)
+        return await _compare(topic, found | at_ends) if at_ends else shared
+
     async def _without_outdated(self, span: Span, topic: Topic, shared: SharedKeys) -> Span:
         """Returns a span without outdated values, and moves the ends behind the records that have replaced them."""
         progresses = self._choices.bookmark.partitions_of(topic)
 
         def will_send(entry: Entry) -> bool:
-            position = progresses[entry.record.partition].position
+            progress = progresses[entry.record.partition]
+            if progress.end != NONE and progress.end <= entry.record.offset:
+                return False
+            position = progress.position
             is_ahead = position is None or position.offset <= entry.record.offset
             return is_ahead and entry.record.value is not None and self._choices.selection.matches(entry, topic.schema)
 
@@ -100,8 +122,13 @@ class Snapshots:
         entries = Span(newest.values, newest.position).starting_at(first).ending_at(end).entries
         if end < latest and progress.end != NONE:  # the reader would stop before the records that have replaced others
             earlier = LastValues(reader, first)
-            entries = await earlier.before(end)
+            entries = (await earlier.before(end)).values
             if earlier.has_holes:
                 progress.end = latest
         position = newest.position if end == latest else await reader.position_at(end)
         return Span(entries, position, gaps, is_last=end >= latest)
+
+
+async def _compare(topic: Topic, found: dict[int, Newest]) -> SharedKeys:
+    last = (entry for newest in found.values() for entry in newest.values + newest.tombstones)
+    return await aside(partial(SharedKeys, last if len(found) > 1 else (), len(topic.partitions), now_ms()))
