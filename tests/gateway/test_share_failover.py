@@ -96,7 +96,11 @@ def test_no_job_is_lost_while_every_node_fails_in_turn(tmp_path, fault):
 @pytest.mark.keyless("it is about feature levels")
 def test_a_member_is_refused_beside_an_old_node_and_joins_once_it_is_upgraded(tmp_path):
     def join():
-        with RawClient(cluster.nodes["node1"].kafka) as raw:
+        return wait_for(try_joining, PATIENCE)
+
+    def try_joining():
+        # While one of the two nodes is down, the gateway has no controller, and turns its clients away.
+        with contextlib.suppress(EOFError, ConnectionError), RawClient(cluster.nodes["node1"].kafka) as raw:
             return raw.ask("ShareGroupHeartbeat", group_id="g", member_id="m", subscribed_topic_names=["jobs"])
 
     (tmp_path / "old").mkdir()

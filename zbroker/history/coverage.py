@@ -62,10 +62,20 @@ def continued(generations: Sequence[Generation], latest: Generation) -> tuple[Ge
     return (*generations, latest)
 
 
+def may_have_holes(files: Sequence[DataFile]) -> bool:
+    """Returns False if the names alone show that the files lack no offset before their end."""
+    if files and (len(files) != files[-1].number or files[0].first):
+        return True
+    return any(
+        after.first != (before.end if before.generation == after.generation else 0)
+        for before, after in itertools.pairwise(files)
+    )
+
+
 def cover(partition: int, files: Sequence[DataFile], generations: Sequence[Generation], log: Log | None) -> Coverage:
-    """Returns what has to be read from the log, and what is missing."""
+    """Returns what has to be read from the log, and what is missing. Files without holes need no `generations`."""
     shared = {one.number: _shared_offsets(one, generations, log) for one in generations}
-    taken = [_common(range(file.first, file.end), shared[file.generation]) for file in files]
+    taken = [_common(range(file.first, file.end), shared[file.generation]) for file in files if generations]
     tail = range(0) if log is None else range(max(log.resume_at, log.offsets.start), log.offsets.stop)
     taken.append(tail)
     kept = [(file.generation, file.first) for file in files[:1]]

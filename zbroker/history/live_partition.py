@@ -15,7 +15,7 @@ from zbroker.client.records import Record
 from zbroker.errors import DataDamaged, OffsetOutOfRange
 from zbroker.history.archive import TopicFiles
 from zbroker.history.continuation import ArchiveEnd, Continuation, generations_of
-from zbroker.history.coverage import Gap, Log, cover, estimate_expiry
+from zbroker.history.coverage import Gap, Log, cover, estimate_expiry, may_have_holes
 from zbroker.history.files import DataFile
 from zbroker.history.gaps import NEIGHBOURS, FileGaps, real_times
 from zbroker.history.log_reader import LogReader, append_time_at
@@ -54,7 +54,7 @@ class LivePartition(FileGaps):
         self._known_times: dict[Gap, tuple[int | None, int | None]] = {}
         self.needs_versions = not self._is_newest_only or self._first_later() < self._end
         log = self._find_log()
-        generations = [] if folder is None else generations_of(folder, files, history.lineage)
+        generations = generations_of(folder, files, history.lineage) if folder and may_have_holes(files) else []
         self._in_log, self.gaps = cover(history.partition, files, generations, log)
         first = self._find_start()
         stop = self._find_stop()
