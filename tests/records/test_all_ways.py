@@ -14,10 +14,10 @@ from random import Random
 
 import pytest
 from console.visitors import Visitor
-from records.readings import HOUR, generate
+from records.readings import HOUR, WITHOUT_NUMBER, generate
 from records.setting import Setting
 from records.ways_in import WAYS_IN, WITH_ARRIVAL_TIME, WITHOUT_TOMBSTONES, send
-from records.ways_out import PERIOD, WHOLE_TOPIC, stream_app
+from records.ways_out import PERIOD, WHOLE_TOPIC, archive_query, live_query, stream_app
 from support.bridges import Mosquitto
 from support.patience import PATIENCE
 from support.tools import missing
@@ -33,7 +33,7 @@ SEEDS = [
     *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 24)),
     *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(24, 200)),
 ]
-LOSS = re.compile("malformed|damaged|cannot be read|missing|skipp")
+LOSS = re.compile("malformed|damaged|cannot be read(?! as an object)|missing|skipp")
 
 
 @pytest.fixture(scope="module")
@@ -71,6 +71,8 @@ def test_each_answer_is_right_or_says_what_is_missing(setting, number):
     for way in (*WHOLE_TOPIC, *PERIOD):
         rows, said = way(setting)
         check_warnings(way.__name__, said, unreadable)
+        if way in (live_query, archive_query) and plant.field != "_value":
+            check_note_on_fields(said, in_period)
         if rows is None:
             assert unreadable, f"{way.__name__} is refused: {said}"
         elif way is stream_app:  # which takes an empty value for a blank line
@@ -126,6 +128,11 @@ def check_warnings(name, said, unreadable):
         assert re.search(named, said), (name, unreadable, said)
     else:
         assert not LOSS.search(said), (name, said)
+
+
+def check_note_on_fields(said, readings):
+    count = sum(each.value is not None and each.value in WITHOUT_NUMBER for each in readings)
+    assert re.findall(r"all fields are null in (\d+) record", said) == ([str(count)] if count else []), said
 
 
 def check_plot(setting, readings, unreadable):

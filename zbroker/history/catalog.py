@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import duckdb
@@ -75,7 +75,12 @@ class Catalog:
         layouts = {_name(path): view.layout for path, view in self._views.items()}
         expressions = Expressions(self._connection, parameters)
         nodes = syntax_nodes(self._connection, sql)
-        yield from Pitfalls(nodes, expressions, layouts).notes()
+        pitfalls = Pitfalls(nodes, expressions, layouts)
+        yield from pitfalls.notes()
+        for table, layout in layouts.items():
+            # A sum or a mean shows its NaN, and is spared the scan.
+            if (columns := pitfalls.compared_doubles(layout)) and not _TESTS_FOR_NAN.search(sql):
+                yield from self._nan_notes(layout.topic, queried_rows(f"from {table}", nodes, expressions), columns)
         if any(node.get("show_type") == "DESCRIBE" for node in nodes):
             for layout in layouts.values():
                 if has_column(layout, VALUE) and not has_column(layout, NUMBER):
@@ -84,19 +89,22 @@ class Catalog:
             rows = queried_rows(f"from {_name(path)}", nodes, expressions)
             yield from self._number_notes(self._views[path].layout.topic, rows, sql)
 
+    def _count(self, rows: Rows, conditions: Iterable[str]) -> tuple[int, ...]:
+        counts = ", ".join(f"count_if({condition})" for condition in conditions)
+        return tuple(self._connection.execute(f"select {counts} from ({rows.sql})", rows.parameters).fetchall()[0])
+
+    def _nan_notes(self, topic: str, rows: Rows, columns: list[str]) -> list[str]:
+        counts = self._count(rows, (f"isnan({identifier(name)})" for name in columns))
+        return [_describe_nan(topic, name, count) for name, count in zip(columns, counts, strict=True) if count]
+
     def _number_notes(self, topic: str, rows: Rows, sql: str) -> Iterator[str]:
         conditions = (f"{NUMBER} is null and {VALUE} is not null", f"isnan({NUMBER})", _IS_ROUNDED)
-        counts = ", ".join(f"count_if({condition})" for condition in conditions)
-        found = self._connection.execute(f"select {counts} from ({rows.sql})", rows.parameters)
-        [(others, nans, rounded)] = found.fetchall()
+        others, nans, rounded = self._count(rows, conditions)
         column = f"the column {NUMBER!r} of {topic}"
         if others:
             yield f"{column} is null in place of {format_count(others, 'value')} of another type, kept in {VALUE}"
         if nans and not _TESTS_FOR_NAN.search(sql):
-            yield (
-                f"{column} is NaN in {format_count(nans, 'record')}, and NaN counts as greater than every number; "
-                f"add `where isfinite({NUMBER})`"
-            )
+            yield _describe_nan(topic, NUMBER, nans)
         if rounded:
             yield f"{column} rounds {format_count(rounded, 'large integer')}; write try_cast({VALUE} as hugeint)"
 
@@ -112,6 +120,14 @@ class Catalog:
                 create_view(self._connection, _free_path(path), corrections.with_number(view.rows, view.layout))
                 if has_column(view.layout, VALUE):
                     self._with_number.append(path)
+
+
+def _describe_nan(topic: str, column: str, count: int) -> str:
+    written = column if column == NUMBER else identifier(column)
+    return (
+        f"the column {column!r} of {topic} is NaN in {format_count(count, 'record')}, and NaN counts as greater than "
+        f"every number; add `where isfinite({written})`"
+    )
 
 
 def _free_path(path: TablePath) -> TablePath:

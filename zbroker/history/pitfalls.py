@@ -42,6 +42,12 @@ class Pitfalls:
         """Returns a note for each pitfall."""
         return list(dict.fromkeys([*self._text_orders(), *self._divisions(), *self._buckets()]))
 
+    def compared_doubles(self, layout: Layout) -> list[str]:
+        """Returns the names of a topic's columns of doubles whose order decides something in the query."""
+        operands = [self._expanded(one) for node in self._nodes for one in _ordered_by(node, layout)]
+        used = set(map(column_of, nodes_in(operands)))
+        return [column.name for column in layout.columns if column.type == "double" and column.name.casefold() in used]
+
     def _text_orders(self) -> Iterator[str]:
         for view, layout in self._views.items():
             texts = {column.name.casefold() for column in layout.columns if column.type in ("text", "json")}
