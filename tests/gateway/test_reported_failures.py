@@ -268,6 +268,7 @@ def use_up_sequences(node, topic, producer_id):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_sequences_wrap(node, connect, raw, topic):
     """redpanda#4854"""
     producer = raw.new_producer()

@@ -63,6 +63,7 @@ def load(topic: str, key: Path) -> Iterator[None]:
         working.result()
 
 
+@pytest.mark.long
 def test_the_keys_of_a_user_and_of_the_cluster_are_rotated_under_load(tmp_path: Path) -> None:
     with Lab(tmp_path, 3, session_timeout="5s") as lab:
         topic, old = lab.topic(), tmp_path / "old.key"

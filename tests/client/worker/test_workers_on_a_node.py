@@ -212,6 +212,7 @@ def test_a_coroutine_whose_own_task_was_cancelled_has_failed(queue):
 
 @pytest.mark.slow
 @pytest.mark.timed
+@pytest.mark.long
 def test_a_job_of_ten_leases_runs_once_even_if_it_blocks_the_event_loop(queue):
     queue.fill(b"long", b"long", lease="1s")
     calls = []
