@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from zbroker._util.early_signals import EarlySignals
 from zbroker.node import signals
 from zbroker.node.signals import Signals
 
@@ -33,6 +34,20 @@ def into(told: Told) -> Any:
 
 def reload_into(told: Told):
     return lambda: told.append(("reload", "SIGHUP"))
+
+
+@pytest.mark.parametrize(("had_terminal", "effect"), [(False, "reload"), (True, "stopping")])
+def test_a_hangup_during_the_start_is_handled_after_it(told, terminal, had_terminal, effect):
+    early = EarlySignals()
+    early.had_terminal = had_terminal
+    before = signal.signal(signal.SIGHUP, early)
+    try:
+        os.kill(os.getpid(), signal.SIGHUP)
+        with Signals(into(told), reload_into(told)) as heard:
+            assert heard.stop_requested() == had_terminal
+    finally:
+        signal.signal(signal.SIGHUP, before)
+    assert told == [(effect, "SIGHUP")]
 
 
 def test_a_hangup_without_a_terminal_reloads(told: Told, terminal: list[bool]) -> None:

@@ -12,6 +12,13 @@ def main() -> None:
     """The console script."""
     try:
         import atexit
+        import sys
+
+        if sys.argv[1:2] == ["run"] and sys.platform != "win32":
+            # Loading a node takes a second, and a reload during that time must not end it.
+            from zbroker._util.early_signals import EarlySignals
+
+            EarlySignals().install()
 
         from zbroker.cli.root import cli
         from zbroker.cli.terminal import silence_broken_stderr

@@ -93,6 +93,8 @@ Wants=network-online.target
 After=network-online.target
 
 [Service]
+# A reload waits until the node can handle it.
+Type=notify
 User=zbroker
 # systemd gives this folder, with all that is in it, to the user.
 StateDirectory=zbroker/{name}
@@ -102,6 +104,8 @@ ExecStart=/usr/bin/env zbroker run {home}/{name}/node.yaml
 ExecReload=/usr/bin/env kill -HUP $MAINPID
 # The node stops its services itself.
 KillMode=mixed
+# A service that runs out of memory does not stop the node.
+OOMPolicy=continue
 Restart=on-failure
 RestartSec=5
 LimitNOFILE=65536

@@ -20,6 +20,7 @@ from zbroker.broker.broker import Broker
 from zbroker.broker.interfaces import BrokerSettings
 from zbroker.config import FRAME_OVERHEAD, Config
 from zbroker.errors import DataFolderError
+from zbroker.node import systemd
 from zbroker.node.disk import data_folder_info
 from zbroker.node.disk.data_folder import DataFolder
 from zbroker.node.disk.disk_monitor import DiskMonitor
@@ -81,6 +82,7 @@ def run_node(
     is_exposed = bind_address.is_exposed(config, listen)
     address = str(Address(listen, own.address.port))
     report = event_log.reporter(node=config.node, cluster=config.cluster.name, address=address, data=str(config.data))
+    systemd.report_ready(report)
     report(
         "starting",
         version=__version__,

@@ -15,13 +15,13 @@ wake the reactor, which checks `stop_requested` and does the shutdown.
 
 from __future__ import annotations
 
-import errno
 import os
 import signal
 import time
 from collections.abc import Callable
 from types import FrameType
 
+from zbroker._util.early_signals import EarlySignals, has_terminal
 from zbroker.broker.interfaces import ReportEvent
 
 CLOSING_S = 2.0
@@ -56,6 +56,10 @@ class Signals:
         }
         self._handlers_before = {number: signal.signal(number, handler) for number, handler in handlers.items()}
         self._wakeup_before = signal.set_wakeup_fd(self._signal_fd, warn_on_full_buffer=False)
+        for number, before in self._handlers_before.items():
+            if isinstance(before, EarlySignals) and number in before.received:
+                self._has_terminal = before.had_terminal
+                handlers[number](number, None)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -100,12 +104,3 @@ class Signals:
     def _on_other(self, number: int, _: FrameType | None) -> None:
         if not self._stopping:
             self._report("signal_ignored", signal=signal.Signals(number).name)
-
-
-def has_terminal() -> bool:
-    """Whether this process has a terminal that is still open."""
-    try:
-        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK | os.O_CLOEXEC))
-    except OSError as error:
-        return error.errno in (errno.EMFILE, errno.ENFILE)  # no descriptor to check it with: assume that it is open
-    return True

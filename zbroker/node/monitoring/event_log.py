@@ -96,6 +96,10 @@ EVENTS: dict[str, tuple[int, str]] = {
         "{lines} lines are missing here, because standard error was not read in time",
     ),
     "stopped": (logging.INFO, "stopped: everything is on disk"),
+    "systemd_not_told": (
+        logging.WARNING,
+        "systemd was not told that the node has started ({error}), and will stop it; remove Type=notify from the unit",
+    ),
     "stop_not_noted": (
         logging.WARNING,
         "{error}; the next start will check the logs as after a crash",

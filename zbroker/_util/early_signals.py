@@ -1,0 +1,34 @@
+"""Keeps signals for a node whose modules are still being loaded. This module must stay quick to import."""
+
+from __future__ import annotations
+
+import errno
+import os
+import signal
+from types import FrameType
+
+
+class EarlySignals:
+    """A handler that keeps the signals which must not end a node, until the node can handle them."""
+
+    def __init__(self) -> None:
+        self.had_terminal = has_terminal()
+        self.received: set[int] = set()
+
+    def install(self) -> None:
+        """Takes SIGHUP, SIGUSR1 and SIGUSR2, unless the process ignores them."""
+        for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+            if signal.getsignal(number) is signal.SIG_DFL:
+                signal.signal(number, self)
+
+    def __call__(self, number: int, _: FrameType | None) -> None:
+        self.received.add(number)
+
+
+def has_terminal() -> bool:
+    """Whether this process has a terminal that is still open."""
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK | os.O_CLOEXEC))
+    except OSError as error:
+        return error.errno in (errno.EMFILE, errno.ENFILE)  # no descriptor to check it with: assume that it is open
+    return True
