@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import re
 import signal
 import tempfile
 from collections.abc import Generator, Iterator
@@ -59,9 +60,10 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """`-m smoke` leaves out the files that have none: importing them all would take longer than most of its tests."""
-    if config.getoption("markexpr") == "smoke" and collection_path.match("test_*.py"):
-        return None if needs.may_have_smoke(collection_path) else True
+    """`-m smoke` and `-m "timed and …"` leave out files without such tests, since importing all files takes long."""
+    marker = re.fullmatch(r"(smoke|timed)( and not \([^()]*\))?", config.getoption("markexpr"))
+    if marker and collection_path.match("test_*.py"):
+        return None if needs.may_have(marker[1], collection_path) else True
     return None
 
 

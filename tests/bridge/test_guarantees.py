@@ -290,6 +290,7 @@ def test_a_copy_has_every_record_once_and_in_order(cluster, admin, name, bridge,
     assert copies(stored(cluster.servers, name)) == copies(stored(edge, name))
 
 
+@pytest.mark.long
 def test_a_copy_outlasts_the_leader_of_its_source(cluster, admin, topic, bridge):
     admin.create_topic(f"copy.{topic}")
     copier = bridge(f"topic:{topic}", "topic:copy.{topic}", "--group", topic).ready()

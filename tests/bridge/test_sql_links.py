@@ -14,6 +14,7 @@ from zbroker.testing.nodes import wait_for
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.long
 def test_each_record_is_one_row_behind_pgbouncer_whatever_is_killed(servers, topic, postgres, bridge):
     numbers = itertools.count()
 

@@ -165,6 +165,7 @@ def test_a_walk_through_the_data(person, lab, plant, width, scheme):
         thread.join()
 
 
+@pytest.mark.long
 def test_a_plot_grows_live_and_takes_any_number(person, console, producer, topic):
     person.page.goto(console.link().replace("/#", f"/topic?name={topic}&tab=plot#"))
     person.sees("The plot begins when there are some")

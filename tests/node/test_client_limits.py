@@ -89,6 +89,7 @@ while True:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_floods_with_heartbeats_that_are_killed_do_not_take_the_node_with_them(
     node: NodeProcess,
 ) -> None:

@@ -122,6 +122,7 @@ def test_producer_ids_are_never_given_twice(node: NodeProcess) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_restart_after_a_kill_checks_only_what_is_behind_the_last_checkpoint(
     tmp_path: Path,
 ) -> None:

@@ -50,6 +50,7 @@ def test_a_folder_opens_whole_and_goes_on(tmp_path, commit, case):
 
 
 @pytest.mark.keyless("the first release had none")
+@pytest.mark.long
 def test_a_node_that_was_left_on_the_first_release_is_named(tmp_path, install, monkeypatch):
     cluster = ClusterProcesses(unpack(FIRST, "3-stopped", tmp_path), 3, session_timeout="5s")
     first, second, left = cluster.nodes.values()

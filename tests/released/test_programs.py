@@ -60,6 +60,7 @@ def test_the_python_client_does_everything_and_sees_what_todays_sees(release, cl
     assert about["version"] > 0
 
 
+@pytest.mark.long_cases("450fbdc", "f7217dc")
 def test_the_command_line(release, cluster):
     name = f"cli-{release.commit}"
 

@@ -53,6 +53,7 @@ def test_the_first_queue_waits_for_the_last_old_node_and_ends_the_way_back(insta
         cluster.close()
 
 
+@pytest.mark.long
 def test_leases_outlast_both_ways_of_an_upgrade_and_new_changes_wait_for_the_last_node(install, tmp_path):
     code = install(THIRD).folder
     cluster = MixedCluster(tmp_path, session_timeout="10s")

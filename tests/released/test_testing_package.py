@@ -39,6 +39,7 @@ def run(folder, *arguments):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_command_finds_the_clone_that_the_package_was_installed_from(tmp_path):
     shutil.copytree(Path(zbroker.__file__).parent, tmp_path / "zbroker")
     (tmp_path / "zbroker-1.dist-info").mkdir()

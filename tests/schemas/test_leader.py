@@ -161,6 +161,7 @@ def test_misfits_under_faults(seed):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_simulation_notices_a_producer_that_fails_the_whole_batch(monkeypatch):
     def fail_all(sender, batch, refusal):
         sender._context.fail(batch, refusal)

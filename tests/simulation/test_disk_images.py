@@ -32,6 +32,7 @@ def test_a_controller_that_was_slow_once_is_still_asked_for_its_epochs():
     assert metadata.rollbacks == 1
 
 
+@pytest.mark.long
 def test_a_producer_id_that_is_handed_out_again_is_noticed(monkeypatch):
     monkeypatch.setattr(producer_ids, "producer_id", lambda number, _random: number)
 

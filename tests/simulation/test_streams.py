@@ -54,6 +54,7 @@ def send_outputs_under_a_new_identity(patch: pytest.MonkeyPatch) -> None:
     "mistake", [send_outputs_before_the_commit, leave_the_fence_out, send_outputs_under_a_new_identity]
 )
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_mistake_is_noticed(mistake: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     mistake(monkeypatch)
     runs = (simulate(seed, "process", streams=True, nodes=1).problems for seed in range(30))

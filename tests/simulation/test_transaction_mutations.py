@@ -310,6 +310,7 @@ MISTAKES: list[tuple[Callable[[Patch], None], str, Callable[[], None]]] = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("mistake", "rule", "script"), MISTAKES, ids=[each[0].__name__ for each in MISTAKES])
+@pytest.mark.long
 def test_a_mistake_is_noticed(monkeypatch: Patch, mistake, rule: str, script) -> None:
     mistake(monkeypatch)
     with pytest.raises(InvariantViolated, match=f"^transaction-{rule}"):

@@ -39,9 +39,9 @@ def mark(item: pytest.Function) -> None:
         item.add_marker("smoke")
 
 
-def may_have_smoke(file: Path) -> bool:
-    """Whether a test of a file may be marked `smoke`, told without importing it."""
-    return file.is_relative_to(TESTS / "docs") or b"smoke" in file.read_bytes()
+def may_have(marker: str, file: Path) -> bool:
+    """Whether a test of a file may be marked `smoke` or `timed`, told without importing it."""
+    return file.is_relative_to(TESTS / "docs") or marker.encode() in file.read_bytes()
 
 
 @cache

@@ -12,6 +12,7 @@ from zbroker.testing.nodes import ClusterProcesses, NodeProcess, wait_for
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 def test_one_node_becomes_three_and_a_twin_of_one_of_them_ends(tmp_path: Path) -> None:
     cluster = ClusterProcesses(tmp_path)
 

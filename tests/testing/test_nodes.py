@@ -66,6 +66,7 @@ def test_a_frozen_leader_is_replaced_and_thaws(tmp_path: Path) -> None:
         cluster.freeze(leader)  # and is ended all the same
 
 
+@pytest.mark.long
 def test_nodes_stop_in_order_one_after_another(tmp_path: Path) -> None:
     with ClusterProcesses(
         tmp_path, topics={"partitions": 4}, racks={"node2": "shelf-b"}, session_timeout="5s"

@@ -39,6 +39,7 @@ def celsius_of(number):
     return HOSTILE[0] if number % len(OVENS) == 4 else 180 + number % 47
 
 
+@pytest.mark.long
 def test_the_wall_shows_every_record_once_through_kills(browser, tmp_path):
     with (
         ClusterProcesses(tmp_path, 3, topics={"fsync": "never"}) as cluster,

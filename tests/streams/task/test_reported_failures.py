@@ -111,6 +111,7 @@ def test_a_state_of_ten_times_the_memory_is_restored() -> None:
 
 @pytest.mark.parametrize("end", ["killed", "killed, and its requests lost", "frozen"])
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_worker_may_end_at_every_step(end: str) -> None:
     """faust #517, #323, #177"""
     app = window_counter(tumbling("1s", grace="0"), rekey=True)
