@@ -6,10 +6,11 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from zbroker._util.service_reports import encode_report
-from zbroker.config.schedule import Schedule
+from zbroker.node.services import launch
 from zbroker.node.services.history import Exit, History
-from zbroker.node.services.last_runs import LastRun, LastRuns
+from zbroker.node.services.last_runs import LastRuns
 from zbroker.node.services.output import BURST_LINES, LINE_MAX, Output
+from zbroker.node.services.schedule import LastRun, Schedule
 
 BERLIN = ZoneInfo("Europe/Berlin")
 DAY = 86_400
@@ -19,12 +20,18 @@ def at(text, zone=UTC):
     return datetime.fromisoformat(text).replace(tzinfo=zone).timestamp()
 
 
-def runs_of(schedule, times):
+def schedule_of(expression, zone, began):
+    return Schedule(LastRun(expression, began), zone, print)
+
+
+def runs_of(schedule, times, zone=UTC):
     runs = []
     for now in times:
-        if now >= schedule.due(now):
+        schedule.on_tick(now, zone)
+        if schedule.is_due(now):
             runs.append(now)
-            schedule.on_run(now)
+            schedule.on_start(now)
+            schedule.on_outcome(now, 0)
     return runs
 
 
@@ -35,33 +42,33 @@ def minutes(start, days):
 @pytest.mark.parametrize("night", ["2027-03-28", "2027-10-31"])
 def test_summer_time_neither_drops_nor_doubles_a_run(night):
     start = at(night, BERLIN)
-    assert len(runs_of(Schedule("30 2 * * *", BERLIN, start), minutes(start, 0.5))) == 1
-    assert len(runs_of(Schedule("*/30 * * * *", BERLIN, start - 1), minutes(start, 0.5))) == 24
+    assert len(runs_of(schedule_of("30 2 * * *", BERLIN, start), minutes(start, 0.5), BERLIN)) == 1
+    assert len(runs_of(schedule_of("*/30 * * * *", BERLIN, start - 1), minutes(start, 0.5), BERLIN)) == 24
 
 
 def test_a_restart_in_the_repeated_hour_repeats_no_run():
     second_pass = at("2027-10-31T01:10")
-    assert Schedule("30 2 * * *", BERLIN, second_pass).due(second_pass) == at("2027-11-01T02:30", BERLIN)
+    assert schedule_of("30 2 * * *", BERLIN, second_pass).next_run == at("2027-11-01T02:30", BERLIN)
 
 
 def test_the_runs_of_a_holiday_are_made_up_once():
     back = at("2027-01-20T08:00")
-    schedule = Schedule("0 2 * * *", UTC, at("2027-01-01T02:00"))
+    schedule = schedule_of("0 2 * * *", UTC, at("2027-01-01T02:00"))
     assert runs_of(schedule, minutes(back, 1)) == [back, at("2027-01-21T02:00")]
 
 
 def test_a_clock_that_is_set_back_a_little_repeats_no_run():
-    schedule = Schedule("0 2 * * *", UTC, at("2027-01-01T02:00"))
+    schedule = schedule_of("0 2 * * *", UTC, at("2027-01-01T02:00"))
     assert runs_of(schedule, minutes(at("2027-01-01T01:00"), 0.5)) == []
 
 
 def test_a_boot_in_1970_adds_no_run_once_the_clock_is_set():
-    schedule = Schedule("0 2 * * *", UTC, at("2027-01-01T02:00"))
+    schedule = schedule_of("0 2 * * *", UTC, at("2027-01-01T02:00"))
     assert runs_of(schedule, [*minutes(0, 0.01), *minutes(at("2027-01-01T09:00"), 1)]) == [at("2027-01-02T02:00")]
 
 
 def test_a_run_in_the_far_future_does_not_end_the_schedule():
-    schedule = Schedule("0 2 * * *", UTC, at("2090-01-01T02:00"))
+    schedule = schedule_of("0 2 * * *", UTC, at("2090-01-01T02:00"))
     assert runs_of(schedule, minutes(at("2027-01-01T09:00"), 1)) == [at("2027-01-02T02:00")]
 
 
@@ -132,3 +139,26 @@ def test_a_flood_is_counted_and_its_last_lines_are_kept(output, logged):
 def test_the_reports_of_bridges_are_no_output(output, logged):
     output.feed(encode_report("in", has_moved=False) + encode_report("out", has_moved=True), 7)
     assert (output.bridges, logged, output.last_lines()) == ({"in": None, "out": 7}, [], [])
+
+
+def test_the_last_lines_of_a_crash_outlast_the_limit_and_the_next_process(output, logged):
+    output.feed(b"reading\n" * 1000 + b"ValueError", 0)
+    output.finish(0)
+    output.keep_last_lines("ended with status 1")
+    output.feed(b"new\n" * 1000, 0)
+    caption = "zbroker: these were the last lines of a process that ended with status 1"
+    assert logged[-2:] == ["ValueError", caption]
+    assert output.last_lines() == [*["reading"] * 49, "ValueError", caption, *["new"] * 50]
+
+
+def test_the_last_lines_of_a_quiet_crash_appear_once(output, logged):
+    output.feed(b"ValueError\n", 0)
+    output.finish(0)
+    output.keep_last_lines("ended with status 1")
+    assert logged == output.last_lines() == ["ValueError"]
+
+
+def test_a_zone_in_posix_form_has_its_summer_time(monkeypatch):
+    monkeypatch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+    for last, following in ("2026-10-24T12:00", "2026-10-25T13:00"), ("2027-03-27T13:00", "2027-03-28T12:00"):
+        assert schedule_of("0 14 * * *", launch.local_zone(), at(last)).next_run == at(following)

@@ -1,9 +1,13 @@
 """What `services:` accepts, and how the node and `zbroker config check` refuse the rest."""
 
+import os
+import threading
+
 import pytest
 from click.testing import CliRunner
 
 from zbroker import config
+from zbroker._util import path_probe
 from zbroker.cli.root import cli
 from zbroker.config.services import read_dev_services, read_env_file
 from zbroker.errors import ConfigError
@@ -46,6 +50,9 @@ def test_an_entry_is_one_of_all_nodes_and_runs_in_the_folder_of_its_file(tmp_pat
         (["command: a", "schedule: 0 2 * * *"], 1, "a schedule needs 'nodes'"),
         (["command: a", "nodes: all", "schedule: 0 25 * * *"], 2, "bad hour"),
         (["command: a", "nodes: all", "schedule: 0 2 30 2 *"], 2, "bad day"),
+        (["command: a", "timeout: 1h"], 1, "add a 'schedule'"),
+        (["command: a", "catch_up: false"], 1, "add a 'schedule'"),
+        (["command: a", "nodes: all", "schedule: '@daily'", "timeout: 0s"], 3, "at least 1s"),
         (["command: a | b"], 0, "no shell runs"),
         (["command: a >log"], 0, "no shell runs"),
         (["command: cd a; b"], 0, "no shell runs"),
@@ -140,6 +147,25 @@ def test_config_check_names_a_script_that_others_may_write(tmp_path):
     result = check(tmp_path, "command: [python3, job.py]")
     assert result.exit_code == 0
     assert f"other users may write {tmp_path / 'job.py'}" in result.output
+
+
+@pytest.mark.parametrize("line", ["folder: /nas/jobs", "env_file: /nas/$$env", "env: {PATH: /nas/bin}"])
+def test_config_check_skips_a_service_whose_share_does_not_answer(tmp_path, monkeypatch, request, line):
+    is_back = threading.Event()
+    request.addfinalizer(is_back.set)
+    stat = os.stat
+
+    def hanging_stat(path, **options):
+        if str(path).startswith("/nas/"):
+            assert threading.current_thread().name == "probe"
+            is_back.wait()
+        return stat(path, **options)
+
+    monkeypatch.setattr(os, "stat", hanging_stat)
+    monkeypatch.setattr(path_probe, "ANSWER_MAX_S", 0.05)
+    result = check(tmp_path, "command: job", line)
+    assert result.exit_code == 0
+    assert "service one is not checked" in result.output
 
 
 def test_an_env_file_is_read_as_saved_and_never_quoted(tmp_path):

@@ -1,6 +1,8 @@
 """A supervisor with real services, but without a node."""
 
 import json
+import os
+import time
 import zoneinfo
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -11,8 +13,9 @@ from support.patience import PATIENCE
 from support.processes import gone
 
 from zbroker import config
-from zbroker.node.services import service
-from zbroker.node.services.last_runs import LastRun, LastRuns
+from zbroker.node.services import launch, lifecycle
+from zbroker.node.services.last_runs import LastRuns
+from zbroker.node.services.schedule import LastRun
 from zbroker.node.services.supervisor import Supervisor
 from zbroker.testing.nodes import wait_for
 
@@ -25,6 +28,7 @@ def supervise(tmp_path):
         cluster = {"name": "plant", "nodes": {"hall": "127.0.0.1:5550"}}
         text = json.dumps({"node": "hall", "data": ".", "cluster": cluster, "services": services})
         supervisor = Supervisor(config.loads(text, tmp_path / "node.yaml"), None, lambda *_, **__: None)
+        supervisor.set_stopped(())
         supervisor.on_cluster_ready()
         stack.callback(wait_for, supervisor.stop, PATIENCE)
         return stack.enter_context(closing(supervisor))
@@ -43,7 +47,7 @@ def test_a_text_that_the_locale_cannot_encode_is_a_failure(supervise):
 
 
 def test_a_scheduled_run_that_hangs_is_a_failure_until_it_is_restarted(supervise, monkeypatch, tmp_path):
-    monkeypatch.setattr(service, "OVERDUE_S", 0)
+    monkeypatch.setattr(lifecycle, "OVERDUE_S", 0)
     hangs_once = "test -e hung && exit 0; touch hung; exec sleep 600"
     supervisor = supervise(backup={"command": ["sh", "-c", hangs_once], "schedule": "* * * * * *"})
     wait_for((tmp_path / "hung").exists, PATIENCE)
@@ -70,7 +74,9 @@ def test_a_schedule_follows_a_new_time_zone(supervise, monkeypatch, tmp_path):
 
 
 def test_a_changed_schedule_keeps_the_last_success_and_a_failure(supervise, tmp_path):
-    LastRuns(tmp_path, None).save("backup", LastRun("0 2 * * *", began=90.0, ended=99.0, status=1, succeeded=9.0))
+    LastRuns(tmp_path, None).save(
+        "backup", LastRun("0 2 * * *", began=time.time(), ended=99.0, status=1, succeeded=9.0)
+    )
     supervisor = supervise(backup={"command": "true", "schedule": "@yearly"})
     copy = copy_of(supervisor, lambda copy: copy.next_run)
     assert copy.next_run > 1e12
@@ -79,7 +85,7 @@ def test_a_changed_schedule_keeps_the_last_success_and_a_failure(supervise, tmp_
 
 def test_a_fault_in_the_thread_of_a_service_is_a_failure_and_does_not_end_the_thread(supervise, monkeypatch):
     with monkeypatch.context() as patched:
-        patched.setattr(service.launch, "environment", Mock(side_effect=MemoryError))
+        patched.setattr(launch, "environment", Mock(side_effect=MemoryError))
         supervisor = supervise(sensors={"command": "sleep 600"})
         assert "MemoryError" in copy_of(supervisor, lambda copy: copy.state == "failing").output[-1]
     copy_of(supervisor, lambda copy: copy.pid)
@@ -90,3 +96,47 @@ def test_a_schedule_that_is_put_back_into_the_file_makes_nothing_up(supervise, t
     supervise()
     supervisor = supervise(purge={"command": "sleep 600", "schedule": "@yearly"})
     assert copy_of(supervisor, lambda copy: copy.next_run).next_run > 1e12
+
+
+def test_a_start_that_hangs_is_a_failure_and_is_given_up_at_a_stop(supervise, monkeypatch, tmp_path):
+    monkeypatch.setattr(lifecycle, "START_MAX_S", 0)
+    os.mkfifo(tmp_path / "env")
+    supervisor = supervise(export={"command": "true", "env_file": "env"})
+    with (tmp_path / "env").open("w"):
+        copy = copy_of(supervisor, lambda copy: copy.output)
+        assert copy.state == "failing"
+        assert "does not answer" in copy.output[0]
+        supervisor.set_stopped(["export"])
+        wait_for(lambda: not supervisor.report().held, PATIENCE)
+
+
+@pytest.mark.parametrize("script", ["sh meter | cat", "setsid sh meter & wait", "(setsid sh meter; true) | cat"])
+def test_remaining_processes_get_sigterm_and_time(supervise, tmp_path, script):
+    meter = "trap 'sleep 0.1; touch saved; exit' TERM; echo up >&2; while :; do sleep 0.05; done"
+    (tmp_path / "meter").write_text(meter)
+    supervisor = supervise(meter={"command": ["sh", "-c", script]})
+    copy_of(supervisor, lambda copy: copy.output)
+    wait_for(supervisor.stop, PATIENCE)
+    assert (tmp_path / "saved").exists()
+
+
+@pytest.mark.parametrize("end", ["wait", "exit"])
+def test_a_remaining_process_that_ignores_sigterm_is_killed(supervise, end):
+    script = f"trap '' TERM; sleep 600 & trap - TERM; echo $!; {end}"
+    supervisor = supervise(deaf={"command": ["sh", "-c", script], "stop_timeout": "100ms"})
+    pid = int(copy_of(supervisor, lambda copy: copy.output).output[0])
+    if end == "wait":
+        supervisor.restart("deaf")
+    copy_of(supervisor, lambda copy: copy.restarts)
+    assert gone([pid])
+
+
+def test_a_service_dies_first_when_memory_runs_out(supervise):
+    supervisor = supervise(leak={"command": "cat /proc/self/oom_score_adj"})
+    assert copy_of(supervisor, lambda copy: copy.output).output[0] == "1000"
+
+
+def test_a_run_is_recorded_before_its_process_starts(supervise):
+    supervisor = supervise(reboot={"command": "cat services.json", "schedule": "@yearly"})
+    supervisor.restart("reboot")
+    assert json.loads(copy_of(supervisor, lambda copy: copy.output).output[0])["reboot"]["attempts"] == 1

@@ -22,6 +22,7 @@ from zbroker.metadata.bootstrap import ClusterBootstrap
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.metadata.raft.election import Election
 from zbroker.metadata.raft.snapshot_manager import SnapshotManager
+from zbroker.node.services.lifecycle import Lifecycle
 from zbroker.replication.follower import Follower
 from zbroker.replication.follower_progress import FollowerProgress
 from zbroker.replication.leader import Leader
@@ -29,7 +30,7 @@ from zbroker.replication.replica import Replica
 from zbroker.transactions.coordinator import TransactionCoordinator
 
 MACHINES = (
-    Broker, ClassicGroup, ClusterBootstrap, Election, Follower, GroupMembership, MetadataQuorum, Partition,
+    Broker, ClassicGroup, ClusterBootstrap, Election, Follower, GroupMembership, Lifecycle, MetadataQuorum, Partition,
     PartitionFetcher, Replica, RoutedRequest, SnapshotManager, TransactionInput,
 )  # fmt: skip
 

@@ -55,9 +55,9 @@ class Child(Protocol):
 class Keeper:
     """Starts commands, from any number of threads. Its helper process starts with the first command."""
 
-    def __init__(self) -> None:
+    def __init__(self, starts_max: int = STARTS_MAX) -> None:
         self._lock = threading.Lock()
-        self._starts = threading.Semaphore(STARTS_MAX)
+        self._starts = threading.Semaphore(starts_max)
         self._helper: tuple[subprocess.Popen[bytes], socket.socket] | None = None
         self._children: weakref.WeakSet[Child] = weakref.WeakSet()
 
@@ -72,6 +72,8 @@ class Keeper:
         folder: str | None = None,
         may_leave_children: bool = False,
         kill_after: float | None = None,
+        grace: float | None = None,
+        is_expendable: bool = False,
     ) -> Child:
         """Starts a command, without a shell and in a session of its own.
 
@@ -82,6 +84,10 @@ class Keeper:
             may_leave_children: if the command exits with 0, its descendants run on until the keeper ends. Otherwise
                 they are killed when the command ends.
             kill_after: seconds, as for `Child.kill_after`.
+            grace: when the command has ended, its descendants get SIGTERM, and are killed at the time of
+                `kill_after`. If the command has ended unasked, they have at most so many seconds. `Child.wait`
+                waits for them too.
+            is_expendable: when memory runs out, Linux kills the command or its descendants before other processes.
 
         Raises:
             OSError: the command cannot be started.
@@ -101,6 +107,8 @@ class Keeper:
                     "folder": folder and _as_sent(folder),
                     "may_leave_children": may_leave_children,
                     "deadline": deadline,
+                    "grace": grace,
+                    "is_expendable": is_expendable,
                 }
                 child = _GuardedChild(self._new_guard([stdin.fileno(), stdout, stderr]), json.dumps(spec))
         with self._lock:

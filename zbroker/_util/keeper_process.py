@@ -23,6 +23,7 @@ import contextlib
 import ctypes
 import fcntl
 import json
+import math
 import os
 import selectors
 import signal
@@ -33,6 +34,9 @@ import time
 from collections.abc import Collection, Iterator
 
 PR_SET_CHILD_SUBREAPER = 36
+OOM_SCORE_ADJ_MAX = 1000
+REMAINING_POLL = 0.1
+"""Seconds between two looks for remaining processes. Only the end of a child brings a signal."""
 WAIT_MAX = 86_400.0
 """Seconds of one wait: `poll` refuses very large timeouts."""
 
@@ -103,6 +107,7 @@ def _guard(owner: socket.socket, streams: list[int]) -> None:
             stdout=streams[1],
             stderr=streams[2],
             start_new_session=True,  # a mere process group would be stopped for ever if it asked the terminal
+            preexec_fn=_become_expendable if spec.get("is_expendable") else None,  # a guard has no threads
         )
     except OSError as error:
         _report(owner, -(error.errno or 1))
@@ -111,7 +116,10 @@ def _guard(owner: socket.socket, streams: list[int]) -> None:
         os.close(descriptor)
     with _group_ends_with_guard(process.pid):
         _report(owner, process.pid)
-        status = _watch(process.pid, owner, wakeups, spec["deadline"])
+        orders = _Orders(owner, wakeups, spec["deadline"])
+        status = _watch(process.pid, orders)
+        if spec.get("grace") and not orders.must_kill:
+            _terminate_remaining(process.pid, orders, spec["grace"])
     if status or not spec["may_leave_children"]:
         _kill_group(process.pid)
         _kill_children()
@@ -137,32 +145,93 @@ def _group_ends_with_guard(leader: int) -> Iterator[None]:
         fcntl.fcntl(end, fcntl.F_SETFL, 0)
 
 
-def _watch(command: int, owner: socket.socket, wakeups: _Wakeups, deadline: float | None) -> int:
+class _Orders:
+    """What the owner tells a guard.
+
+    Attributes:
+        must_kill: the deadline has passed, or the owner has closed its socket.
+    """
+
+    def __init__(self, owner: socket.socket, wakeups: _Wakeups, deadline: float | None) -> None:
+        self.must_kill = False
+        self._owner = owner
+        self._wakeups = wakeups
+        self._deadline = math.inf if deadline is None else deadline
+        self._received = b""
+        self._has_signalled = False
+
+    def wait(self, timeout: float = math.inf) -> list[int]:
+        """Waits for an order, for the end of a child or for the deadline. Returns the signals for the command."""
+        if not self._wakeups.wait(self._owner, min(self._deadline, time.monotonic() + timeout)):
+            self.must_kill = time.monotonic() >= self._deadline
+            return []
+        try:
+            data = self._owner.recv(4096)
+        except OSError:
+            data = b""
+        self.must_kill = not data
+        *lines, self._received = (self._received + data).split(b"\n")
+        signals = []
+        for order, number in map(bytes.split, lines):
+            if order == b"deadline":
+                self._deadline = float(number)
+            else:
+                signals.append(int(number))
+                self._has_signalled = True
+        return signals
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the owner has signalled the command, and has set the time by which it must have ended."""
+        return self._has_signalled and self._deadline < math.inf
+
+
+def _watch(command: int, orders: _Orders) -> int:
     """Follows the owner's orders until the command ends. Returns its exit status."""
-    received = b""
-    while True:
+    while not orders.must_kill:
         for pid, status in _reap():
             if pid == command:
                 return status
-        if not wakeups.wait(owner, deadline):
-            if deadline is not None and time.monotonic() >= deadline:
-                break
-            continue
-        try:
-            data = owner.recv(4096)
-        except OSError:
-            break
-        if not data:
-            break
-        *lines, received = (received + data).split(b"\n")
-        for order, number in map(bytes.split, lines):
-            if order == b"deadline":
-                deadline = float(number)
-            else:
-                with contextlib.suppress(OSError):
-                    os.kill(command, int(number))
+        for number in orders.wait():
+            _signal(command, number)
     _kill_group(command)
     return os.waitstatus_to_exitcode(os.waitpid(command, 0)[1])
+
+
+def _terminate_remaining(leader: int, orders: _Orders, grace: float) -> None:
+    """Sends SIGTERM to what a command has left behind, and waits until it has ended or is to be killed."""
+    # Each process gets one signal, since many programs take a second signal as an order to end at once.
+    for pid in _descendants(os.getpid()):
+        with contextlib.suppress(OSError):
+            if os.getpgid(pid) != leader:
+                os.kill(pid, signal.SIGTERM)
+    _signal(-leader, signal.SIGTERM)
+    give_up_at = time.monotonic() + grace
+    while not orders.must_kill and _any_remaining(leader):
+        if time.monotonic() >= give_up_at and not orders.is_stopping:
+            return
+        orders.wait(REMAINING_POLL)
+
+
+def _any_remaining(leader: int) -> bool:
+    """Returns whether a process is left that this process could kill."""
+    for _ in _reap():
+        pass
+    return any(_signal(pid, 0) for pid in (-leader, *_children(os.getpid())))
+
+
+def _signal(pid: int, number: int) -> bool:
+    """Signals a process, or a process group if the id is negative. Returns whether that was possible."""
+    try:
+        os.kill(pid, number)
+    except OSError:
+        return False
+    return True
+
+
+def _become_expendable() -> None:
+    with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "wb") as score:
+        score.write(b"%d" % OOM_SCORE_ADJ_MAX)
 
 
 def _report(owner: socket.socket, number: int) -> None:
@@ -218,7 +287,7 @@ def _kill_group(leader: int) -> None:
 def _kill_children(spared: Collection[int] = ()) -> None:
     """Kills all descendants, a generation at a time: only a child's id cannot pass to another process meanwhile."""
     unreachable = set(spared)
-    while children := [pid for pid in _children() if pid not in unreachable]:
+    while children := [pid for pid in _children(os.getpid()) if pid not in unreachable]:
         for pid in children:
             try:
                 os.kill(pid, signal.SIGKILL)
@@ -229,15 +298,28 @@ def _kill_children(spared: Collection[int] = ()) -> None:
                 os.waitpid(pid, 0)
 
 
-def _children() -> list[int]:
-    """Returns the ids of this process's children; none on a system without Linux's /proc."""
-    own = os.getpid()
-    with contextlib.suppress(OSError), open(f"/proc/{own}/task/{own}/children", "rb") as listed:
-        return [int(pid) for pid in listed.read().split()]
+def _descendants(parent: int) -> list[int]:
+    found = []
+    waiting = [parent]
+    while waiting:
+        children = _children(waiting.pop())
+        found += children
+        waiting += children
+    return found
+
+
+def _children(parent: int) -> list[int]:
+    """Returns the ids of a process's children; none on a system without Linux's /proc."""
+    with contextlib.suppress(OSError):
+        words = []
+        for thread in os.listdir(f"/proc/{parent}/task"):
+            with open(f"/proc/{parent}/task/{thread}/children", "rb") as listed:
+                words += listed.read().split()
+        return [int(word) for word in words]
     found = []  # not every kernel has that file
     for name in filter(str.isdigit, os.listdir("/proc")) if sys.platform == "linux" else ():
         with contextlib.suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb") as stat:
-            if int(stat.read().rpartition(b")")[2].split()[1]) == own:
+            if int(stat.read().rpartition(b")")[2].split()[1]) == parent:
                 found.append(int(name))
     return found
 

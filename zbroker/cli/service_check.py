@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import io
 import os
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from zbroker._util.path_probe import unanswered
 from zbroker.bridge.settings import without_passwords
 from zbroker.cli.http_options import ServerCommand
 from zbroker.cli.programs import check_program
@@ -24,6 +26,9 @@ from zbroker.units import Address
 if TYPE_CHECKING:
     from zbroker.config import Config
 
+_BEFORE_PATH = re.compile(r"^(--[\w-]+=|(\w+:)+)")
+"""As in `--config=PATH` and `parquet:PATH`."""
+
 
 def check_services(config: Config) -> list[str]:
     """Checks the services that this node may run, without starting any. Returns warnings.
@@ -32,12 +37,27 @@ def check_services(config: Config) -> list[str]:
         ConfigError: with the line of the mistake.
     """
     here = [service for service in config.services if config.node in service.nodes]
+    silent = unanswered(path for service in here for path in _possible_paths(service))
+    warnings = []
+    answering = list(config.services)
     for service in here:
-        _check_service(service, config)
-    return [
+        if hanging := [path for path in _possible_paths(service) if path in silent]:
+            warnings.append(f"service {service.name} is not checked, because {hanging[0]} does not answer")
+            answering.remove(service)
+        else:
+            _check_service(service, config)
+    return warnings + [
         f"other users may write {file}, and so run commands as the node's user; take that right away with `chmod go-w`"
-        for file in launch.writable_by_others(config.services)
+        for file in launch.writable_by_others(answering)
     ]
+
+
+def _possible_paths(service: ServiceConfig) -> list[Path]:
+    """Returns the paths that the check may touch. Any argument of a `zbroker` command may be a path."""
+    words = dict(service.env).get("PATH", "").split(os.pathsep)
+    if service.is_zbroker:
+        words += [_BEFORE_PATH.sub("", word) for word in service.words]
+    return [service.folder, *launch.needed_files(service), *(service.folder / word for word in words)]
 
 
 def _check_service(service: ServiceConfig, config: Config) -> None:

@@ -6,11 +6,13 @@ empty folder because its path is understood better.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 from pathlib import Path
 
 from zbroker._util.local_paths import remote_path_problem
+from zbroker._util.path_probe import unanswered
 from zbroker.config.yaml import YamlValue
 from zbroker.errors import ConfigError
 
@@ -18,9 +20,14 @@ _VARIABLE = re.compile(r"\$(?:\$|([A-Za-z_]\w*)|\{([A-Za-z_]\w*)\})", re.ASCII)
 
 
 def file_path(item: YamlValue, expected: str) -> Path:
-    """The path of a file; relative if that of the item's own file is."""
+    """Returns the path of a file; relative if the path of the item's own file is. It never hangs on a dead share."""
     literal = _literal(item)
-    return literal if literal is not None and os.path.isfile(literal) else _expanded(item, expected)
+    with contextlib.suppress(ConfigError):
+        if literal is not None and literal == _expanded(item, expected):
+            return literal
+    if literal is not None and not unanswered([literal]) and os.path.isfile(literal):
+        return literal
+    return _expanded(item, expected)
 
 
 def data_folder(item: YamlValue) -> tuple[Path, str]:

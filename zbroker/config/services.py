@@ -24,7 +24,10 @@ from zbroker.units import format_duration, parse_duration
 SERVICES_MAX = 200
 STOP_TIMEOUT_MS = 30_000
 STOP_TIMEOUT_MAX_MS = 3_600_000
-KEYS = ("zbroker", "command", "nodes", "one_of", "key", "env", "env_file", "folder", "schedule", "stop_timeout")
+KEYS = (
+    "zbroker", "command", "nodes", "one_of", "key", "env", "env_file", "folder", "schedule", "timeout", "catch_up",
+    "stop_timeout",
+)  # fmt: skip
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", re.ASCII)
 _VARIABLE = re.compile(r"[A-Za-z_]\w*", re.ASCII)
@@ -55,6 +58,10 @@ class ServiceConfig(msgspec.Struct, frozen=True, kw_only=True):
     env_file: Path | None = None
     folder: Path
     schedule: str = ""
+    timeout: int | None = None
+    """Milliseconds after which a scheduled run is stopped."""
+    catch_up: bool = True
+    """Whether a run that was missed or interrupted is made up."""
     stop_timeout: int = STOP_TIMEOUT_MS
     """Milliseconds from SIGTERM to SIGKILL."""
     file: Path
@@ -65,7 +72,7 @@ class ServiceConfig(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def process(self) -> tuple[object, ...]:
         """The settings whose change restarts a running copy."""
-        return (self.words, self.is_zbroker, self.key, self.env, self.env_file, self.folder, self.schedule)
+        return (self.words, self.is_zbroker, self.key, self.env, self.env_file, self.folder, bool(self.schedule))
 
     @property
     def digest(self) -> str:
@@ -178,6 +185,9 @@ def _fields(key: YamlValue, value: YamlValue, *, has_keys: bool) -> dict[str, Ya
         key.fail(f"the service {name!r} needs either 'zbroker' or 'command'")
     if "nodes" in fields and "one_of" in fields:
         fields["one_of"].fail("found both 'nodes' (a copy on each) and 'one_of' (one copy), expected one of them")
+    for setting in ("timeout", "catch_up"):
+        if setting in fields and "schedule" not in fields:
+            fields[setting].fail(f"found {setting!r}, which applies to scheduled runs; remove it, or add a 'schedule'")
     if has_keys and "key" not in fields:
         key.fail(
             f"the service {name!r} needs a 'key', since the cluster has keys; `zbroker user add` writes a key file"
@@ -239,6 +249,8 @@ def _service(
         env_file=path("env_file", "the path of a file with lines of NAME=value"),
         folder=path("folder", "the path of a folder") or file.parent,
         schedule=schedule,
+        timeout=_timeout(fields["timeout"]) if "timeout" in fields else None,
+        catch_up=fields["catch_up"].flag() if "catch_up" in fields else True,
         stop_timeout=_stop_timeout(fields["stop_timeout"]) if "stop_timeout" in fields else STOP_TIMEOUT_MS,
         file=file,
         locations={key: value.location for key, value in fields.items()},
@@ -308,6 +320,13 @@ def _env(item: YamlValue) -> tuple[tuple[str, str], ...]:
             value.fail("found a null byte in the value")
         variables.append((name, text))
     return tuple(sorted(variables))
+
+
+def _timeout(item: YamlValue) -> int:
+    duration = item.parsed(parse_duration, "a duration such as 2h")
+    if duration < 1000:
+        item.fail(f"found {item.text('')!r}, expected at least 1s; leave 'timeout' out for no limit")
+    return duration
 
 
 def _stop_timeout(item: YamlValue) -> int:

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import io
 import re
-import struct
 from bisect import bisect_left
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
+
+from zbroker._util.posix_zone import posix_zone
 
 _OFFSET = re.compile(r"([+-])([01]?\d|2[0-3])(?::?([0-5]\d))?")
 _POSIX_RULE = re.compile(r"(?!(?:UTC|GMT)[^,]*$)(?:[A-Z]{3,6}|<[-+\w]{3,6}>)[-+]?\d[-+:,./<>\w]*", re.ASCII)
 """`UTC+1` is left out: people mean the east by it, and POSIX the west."""
-_EMPTY_TZIF = struct.pack(">5s15x6llBB4s", b"TZif3", 0, 0, 0, 0, 1, 4, 0, 0, 0, b"UTC") * 2
-"""A zone file without transitions (RFC 8536). `zoneinfo` reads a POSIX rule only as the footer of such a file."""
 _MARGIN = timedelta(days=3)
 """Closer to the first or last day of `datetime`, a conversion between zones can overflow."""
 
@@ -34,9 +32,7 @@ def parse_zone(name: str) -> tzinfo | None:
         return ZoneInfo(name)
     if _POSIX_RULE.fullmatch(name):
         with contextlib.suppress(ValueError):
-            zone = ZoneInfo.from_file(io.BytesIO(b"%b\n%b\n" % (_EMPTY_TZIF, name.encode())), name)
-            offset_at(0, zone)  # refuses an offset of a day or more
-            return zone
+            return posix_zone(name)
     for known in available_timezones():
         if known.lower() == name.lower():
             return ZoneInfo(known)

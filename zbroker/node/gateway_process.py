@@ -66,7 +66,7 @@ class GatewayProcess:
     def _keep_running(self) -> None:
         keep_running(self._run_and_report, self._stopping.wait, PAUSE_MAX_S)
 
-    def _run_and_report(self) -> bool:
+    def _run_and_report(self) -> None:
         try:
             reason = self._run_once()
         except OSError as error:
@@ -74,7 +74,6 @@ class GatewayProcess:
         self._counts = DOWN
         if reason and not self._stopping.is_set():
             self._report("gateway_failed", reason=reason)
-        return True
 
     def _run_once(self) -> str:
         """Runs the gateway until it ends. Returns how it has failed; nothing if somebody has stopped it in order."""

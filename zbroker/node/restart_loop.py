@@ -1,4 +1,4 @@
-"""The loop that starts a child process again when it ends. The Kafka gateway and each service run in one."""
+"""The loop that starts a child process again when it ends. Services share its pauses with the Kafka gateway."""
 
 from __future__ import annotations
 
@@ -19,17 +19,15 @@ def next_pause(pause_s: float, ran_s: float, pause_max_s: float) -> float:
     return min(2 * pause_s + PAUSE_MIN_S, pause_max_s)
 
 
-def keep_running(run_once: Callable[[], bool], wait: Callable[[float], bool], pause_max_s: float) -> None:
+def keep_running(run_once: Callable[[], None], wait: Callable[[float], bool], pause_max_s: float) -> None:
     """Runs a process again and again.
 
     Args:
-        run_once: runs it until it ends. Returns False if that end was expected, so that no pause is needed.
+        run_once: runs it until it ends.
         wait: waits for so many seconds. Returns True if the loop is to end.
     """
     pause = 0.0
     while not wait(pause):
         started = time.monotonic()
-        if run_once():
-            pause = next_pause(pause, time.monotonic() - started, pause_max_s)
-        else:
-            pause = 0.0
+        run_once()
+        pause = next_pause(pause, time.monotonic() - started, pause_max_s)

@@ -1,7 +1,10 @@
 """The processes of `services:` on one node. `zbroker.broker.services` decides where `one_of` services run.
 
 supervisor   all services of the node: reloads, grants and the stop
-service      one service and its thread
+lifecycle    the state machine of one service
+schedule     when a scheduled service runs
+service      the thread that carries out a lifecycle's decisions
+process      the start of a process, and its pipe
 launch       a service's command line and environment
 history      when a service counts as failing
 output       its output, as lines for the log

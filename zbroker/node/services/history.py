@@ -8,21 +8,28 @@ from typing import NamedTuple
 FAILING_ENDS = 3
 FAILING_WINDOW_S = 300.0
 """So many ends are a failure, unless the service has run for this long in between. Such a run also ends the failure."""
-OVERDUE_S = 3600.0
-"""A scheduled run that has held up the next run for this long is a failure. If it hangs, no run would ever follow."""
 
 
 class Exit(NamedTuple):
     """The end of a process.
 
     Attributes:
-        status: negative for a signal; None if the process could not be started.
+        status: negative for a signal; None if the process could not be started, or if its end is unknown.
+        problem: a clause that says why a scheduled run has failed, whatever its status.
     """
 
     status: int | None
     at: float
+    problem: str = ""
+
+    @property
+    def is_success(self) -> bool:
+        """Whether a scheduled run has done its work."""
+        return self.status == 0 and not self.problem
 
     def __str__(self) -> str:
+        if self.problem:
+            return self.problem
         if self.status is None:
             return "could not be started"
         if self.status >= 0:
@@ -45,7 +52,7 @@ class History:
         """Notes an end. For a service that should always run, status 0 is an end like any other."""
         self.last_exit = end
         if is_scheduled:
-            self.is_failing = end.status != 0
+            self.is_failing = not end.is_success
             return
         self._ends += 1
         if self._ends >= FAILING_ENDS:

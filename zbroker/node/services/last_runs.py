@@ -8,66 +8,45 @@ from __future__ import annotations
 import threading
 from collections.abc import Collection
 from pathlib import Path
-from typing import Annotated
 
 import msgspec
+from msgspec.structs import replace
 
 from zbroker._util.flush import flush, flush_folder
 from zbroker.broker.interfaces import ReportEvent
+from zbroker.config.schedule import check_schedule
+from zbroker.node.services.schedule import LastRun
 
 FILE = "services.json"
 
-Time = Annotated[float, msgspec.Meta(ge=0, le=2**37)]
-
-
-class LastRun(msgspec.Struct, frozen=True):
-    """The last run that has ended by itself. Times are seconds since the epoch.
-
-    Attributes:
-        schedule: the cron expression at that time.
-        began: when the run began; before a schedule's first run, when that schedule was first seen.
-        ended: None before the first run.
-        status: the exit status; None if the process could not be started.
-        succeeded: when the last successful run ended.
-    """
-
-    schedule: str
-    began: Time
-    ended: Time | None = None
-    status: int | None = None
-    succeeded: Time | None = None
-
 
 class LastRuns:
-    """The file. It is read at the first use. For any thread that may block."""
+    """The file, which the constructor reads. Only `get` never blocks."""
 
     def __init__(self, folder: Path, report: ReportEvent) -> None:
         self._file = folder / FILE
         self._report = report
         self._lock = threading.Lock()
-        self._runs: dict[str, LastRun] | None = None
+        self._runs = self._load()
 
     def get(self, name: str) -> LastRun | None:
         """Returns a service's last run, or None if the service is new."""
-        with self._lock:
-            return self._load().get(name)
+        return self._runs.get(name)
 
-    def save(self, name: str, run: LastRun) -> None:
-        """Replaces a service's last run."""
+    def save(self, name: str, run: LastRun | None) -> None:
+        """Replaces or forgets a service's last run."""
         with self._lock:
-            runs = self._load()
-            runs[name] = run
-            self._write(runs)
+            if run is None:
+                self._runs.pop(name, None)
+            else:
+                self._runs[name] = run
+            self._write(self._runs)
 
     def keep_only(self, names: Collection[str]) -> None:
         """Forgets all other services, so that a schedule which is put back into the file makes nothing up."""
-        with self._lock:
-            runs = self._load()
-            removed = [name for name in runs if name not in names]
-            for name in removed:
-                del runs[name]
-            if removed:
-                self._write(runs)
+        for name in list(self._runs):
+            if name not in names:
+                self.save(name, None)
 
     def _write(self, runs: dict[str, LastRun]) -> None:
         partial = self._file.with_suffix(".partial")
@@ -82,12 +61,11 @@ class LastRuns:
             self._report("service_runs_unknown", file=str(self._file), error=error.strerror)
 
     def _load(self) -> dict[str, LastRun]:
-        if self._runs is None:
-            self._runs = {}
-            try:
-                self._runs = msgspec.json.decode(self._file.read_bytes(), type=dict[str, LastRun])
-            except FileNotFoundError:
-                pass
-            except (OSError, ValueError, msgspec.DecodeError) as error:
-                self._report("service_runs_unknown", file=str(self._file), error=str(error))
-        return self._runs
+        try:
+            runs = msgspec.json.decode(self._file.read_bytes(), type=dict[str, LastRun])
+            return {name: replace(run, schedule=check_schedule(run.schedule)) for name, run in runs.items()}
+        except FileNotFoundError:
+            return {}
+        except (OSError, ValueError, msgspec.DecodeError) as error:
+            self._report("service_runs_unknown", file=str(self._file), error=str(error))
+            return {}

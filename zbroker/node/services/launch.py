@@ -12,6 +12,8 @@ from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, tzinfo
 from pathlib import Path
 
+from zbroker._util.path_probe import unanswered
+from zbroker._util.posix_zone import posix_zone
 from zbroker._util.service_reports import NAME_VARIABLE, REPORTS_VARIABLE
 from zbroker.config import Config
 from zbroker.config.services import ServiceConfig, read_env_file
@@ -55,22 +57,29 @@ def environment(service: ServiceConfig, shared: Mapping[str, str]) -> dict[str, 
     return variables | dict(service.env)
 
 
+def needed_files(service: ServiceConfig) -> list[Path]:
+    """Returns the paths of a service's key, variables, program and scripts, as far as its entry shows them."""
+    keys = [] if service.key is None else [service.key]
+    return [*keys, *_code_files(service)]
+
+
 def writable_by_others(services: Iterable[ServiceConfig]) -> list[Path]:
-    """Returns the files that say what the services run, and that other users may write."""
-    files: list[Path] = []
-    for service in services:
-        files.append(service.file)
-        if service.env_file is not None:
-            files.append(service.env_file)
-        scripts = [word for word in service.words if word.endswith((".py", ".sh", ".yaml"))]
-        files += [service.folder / word for word in (service.words[0], *scripts)]
-    return [file for file in dict.fromkeys(files) if _is_writable_by_others(file)]
+    """Returns the files that say what the services run, and that other users may write. It may block."""
+    files = dict.fromkeys(file for service in services for file in (service.file, *_code_files(service)))
+    silent = unanswered(files)
+    return [file for file in files if file not in silent and _is_writable_by_others(file)]
+
+
+def _code_files(service: ServiceConfig) -> list[Path]:
+    files = [] if service.env_file is None else [service.env_file]
+    scripts = [word for word in service.words if word.endswith((".py", ".sh", ".yaml"))]
+    return files + [service.folder / word for word in (service.words[0], *scripts)]
 
 
 def _is_writable_by_others(file: Path) -> bool:
     try:
         found = file.stat()
-    except OSError:
+    except (OSError, ValueError):
         return False
     by_group = found.st_mode & stat.S_IWGRP and found.st_gid != os.getgid()
     return stat.S_ISREG(found.st_mode) and bool(by_group or found.st_mode & stat.S_IWOTH)
@@ -85,6 +94,8 @@ def local_zone() -> tzinfo:
         if not os.path.isabs(name):
             return ZoneInfo(name)
         return _parse_zone(Path(name).read_bytes())
+    with contextlib.suppress(ValueError):
+        return posix_zone(name)
     return datetime.now().astimezone().tzinfo or UTC
 
 

@@ -6,6 +6,7 @@ The work for one read is bounded, since it shares the interpreter with the node'
 from __future__ import annotations
 
 from collections import deque
+from typing import NamedTuple
 
 from zbroker._util.service_reports import Wait, decode_report
 from zbroker._util.text import escape_text
@@ -21,6 +22,14 @@ DROPPED_REPORT_S = 10.0
 BRIDGES_MAX = 200
 WAITING_SHOWN_S = 30
 """A shorter wait of a bridge, as for a new leader, does not change its service's state."""
+
+
+class _Crash(NamedTuple):
+    """The last lines of a process that has failed, a line that says so, and `Output`'s count of lines at that time."""
+
+    lines: list[bytes]
+    caption: bytes
+    position: int
 
 
 class Output:
@@ -39,14 +48,27 @@ class Output:
         self._report = report
         self._unfinished = b""
         self._last_lines: deque[bytes] = deque(maxlen=LINES_KEPT)
+        self._count = 0
+        """How many lines have passed through `_last_lines`."""
+        self._last_dropped = -LINES_KEPT
+        """The count at the last line that the log has not taken."""
+        self._count_at_end = 0
+        self._lines_of_process = 0
+        self._crash: _Crash | None = None
         self._allowance = float(BURST_LINES)
         self._allowance_at = 0.0
         self._dropped = 0
         self._dropped_since = 0.0
 
     def last_lines(self) -> list[str]:
-        """Returns the last lines, escaped, including those that the log has not taken. For any thread."""
-        return [escape_text(_decode(line)) for line in self._last_lines.copy()]
+        """Returns the last lines, escaped, after those of the last crash if they are older. For any thread."""
+        crash = self._crash
+        lines = list(self._last_lines.copy())
+        if crash is not None:
+            newer = self._count - crash.position
+            if newer + len(crash.lines) > LINES_KEPT:
+                lines = [*crash.lines, crash.caption, *lines[-newer:]]
+        return [escape_text(_decode(line)) for line in lines]
 
     def waits(self) -> dict[str, Wait]:
         """Returns the bridges of the running process that have waited for a while. For any thread."""
@@ -71,7 +93,13 @@ class Output:
 
     def add_line(self, text: str) -> None:
         """Keeps a line of the node's own, such as why the process could not be started."""
-        self._last_lines.append(text.encode(errors="backslashreplace"))
+        self._keep(text.encode(errors="backslashreplace"))
+
+    def note(self, sentence: str) -> None:
+        """Keeps and logs a sentence of the node's own."""
+        line = f"zbroker: {sentence}"
+        self.add_line(line)
+        self._report("service_output", service=self._service, line=line)
 
     def on_tick(self, now: float) -> None:
         """Says from time to time how many lines the log lacks."""
@@ -84,12 +112,29 @@ class Output:
             self.feed(b"\n", now)
         self._waits.clear()
         self._report_dropped()
+        self._lines_of_process = self._count - self._count_at_end
+        self._count_at_end = self._count
+
+    def keep_last_lines(self, how: str) -> None:
+        """Saves the last lines of the finished process from the log's limit and from its successor's output."""
+        if not self._lines_of_process:
+            return
+        lines = list(self._last_lines)[-self._lines_of_process :]
+        caption = f"zbroker: these were the last lines of a process that {how}"
+        self._crash = _Crash(lines, caption.encode(), self._count)
+        if self._count - self._last_dropped < len(lines):
+            for line in (*map(_decode, lines), caption):
+                self._report("service_output", service=self._service, line=line)
+
+    def _keep(self, line: bytes) -> None:
+        self._last_lines.append(line[: LINE_MAX + 1])
+        self._count += 1
 
     def _take(self, line: bytes, now: float) -> None:
         if self._take_report(line, now):
             return
         self._allowance -= 1
-        self._last_lines.append(line[: LINE_MAX + 1])
+        self._keep(line)
         self._report("service_output", service=self._service, line=_decode(line))
 
     def _take_report(self, line: bytes, now: float) -> bool:
@@ -109,7 +154,8 @@ class Output:
         self._dropped += lines.count(b"\n") + 1
         for line in lines.rsplit(b"\n", LINES_KEPT)[-LINES_KEPT:]:
             if not self._take_report(line, now):
-                self._last_lines.append(line[: LINE_MAX + 1])
+                self._keep(line)
+                self._last_dropped = self._count
 
     def _report_dropped(self) -> None:
         if self._dropped:

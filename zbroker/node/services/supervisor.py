@@ -6,6 +6,7 @@ The reactor's thread calls every method, and none but `close` blocks.
 from __future__ import annotations
 
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Collection, Sequence
@@ -20,6 +21,7 @@ from zbroker.errors import ConfigError
 from zbroker.metadata.health.service_checks import FailingService
 from zbroker.node.services import launch
 from zbroker.node.services.last_runs import LastRuns
+from zbroker.node.services.lifecycle import Orders
 from zbroker.node.services.service import Service, Surroundings
 from zbroker.protocol.messages import ServiceCopy
 from zbroker.protocol.peer_messages import DeclaredService, ServiceReport
@@ -32,7 +34,7 @@ KILL_WAIT_S = 5.0
 
 
 class Supervisor:
-    """Starts the services of a configuration at once, except those that wait for a grant or a schedule."""
+    """Runs the services of a configuration, once `set_stopped` has said which of them are stopped."""
 
     def __init__(self, config: Config, file: Path | None, report: ReportEvent) -> None:
         """
@@ -42,7 +44,8 @@ class Supervisor:
         self._config = config
         self._file = file and file.absolute()
         self._report = report
-        self._keeper = Keeper()
+        self._keeper = Keeper(starts_max=sys.maxsize)  # starts that hang must not hold up the others
+        self._stopped: frozenset[str] | None = None
         self._schedules_from = time.monotonic() + CLUSTER_WAIT_S
         self._surroundings = Surroundings(
             node=config.node,
@@ -50,7 +53,6 @@ class Supervisor:
             keeper=self._keeper,
             last_runs=LastRuns(config.data, report),
             report=report,
-            may_run_schedules=lambda: time.monotonic() >= self._schedules_from,
         )
         self._services: dict[str, Service] = {}
         self._declared: list[DeclaredService] = []
@@ -61,7 +63,6 @@ class Supervisor:
         self._stop_deadline: float | None = None
         self._forget_removed_schedules(config.services)
         self._apply(config.services)
-        self._warn_of_exposed_files(config.services)
 
     # For the broker ---
 
@@ -70,14 +71,25 @@ class Supervisor:
         held = [name for name, service in self._services.items() if service.is_held]
         return ServiceReport(services=self._declared, held=held, is_leaving=self._stop_deadline is not None)
 
-    def grant(self, names: Collection[str], until: int) -> None:
+    def grant(self, names: Collection[str], until: int, start_until: int) -> None:
         """See `ServiceHost`."""
         for name, service in self._services.items():
-            service.grant(until / 1000 if name in names else 0.0)
+            if name in names:
+                service.order(service.orders._replace(run_until=until / 1000, start_until=start_until / 1000))
+            else:
+                service.order(service.orders._replace(run_until=0.0, start_until=0.0))
+
+    def set_stopped(self, names: Collection[str]) -> None:
+        """See `ServiceHost`."""
+        self._stopped = frozenset(names)
+        for name, service in self._services.items():
+            service.order(service.orders._replace(is_stopped=name in names))
 
     def on_cluster_ready(self) -> None:
         """See `ServiceHost`."""
         self._schedules_from = 0.0
+        for service in self._services.values():
+            service.order(service.orders._replace(schedules_from=0.0))
 
     def copies(self, *, include_output: bool = False) -> list[ServiceCopy]:
         """See `ServiceHost`."""
@@ -128,8 +140,6 @@ class Supervisor:
                 raise ConfigError(f"{file} is the file of {config.node} now")
             if config.services:
                 _check_commands(file)
-            self._warn_of_exposed_files(config.services)
-            self._forget_removed_schedules(config.services)
             self._read.put(config.services)
         except Exception as error:  # whatever it is, the finding has to appear, and the next reload has to work
             self._read.put(str(error))
@@ -146,12 +156,16 @@ class Supervisor:
         node = self._config.node
         # A `one_of` service of other nodes may be granted to this one if the files differ.
         wanted = {config.name: config for config in configs if config.one_of or node in config.nodes}
-        for name in wanted:
-            if name not in self._services:
-                self._services[name] = Service(name, self._surroundings)
         for name, service in self._services.items():
-            service.configure(wanted.get(name))
+            service.order(service.orders._replace(config=wanted.get(name)))
+        for name, config in wanted.items():
+            if name not in self._services:
+                is_stopped = None if self._stopped is None else name in self._stopped
+                orders = Orders(config, is_stopped=is_stopped, schedules_from=self._schedules_from)
+                self._services[name] = Service(name, orders, self._surroundings)
         self._declared = [_declare(config) for config in configs]
+        if configs:
+            threading.Thread(target=self._warn_of_exposed_files, args=(configs,), name="exposed", daemon=True).start()
 
     def _forget_removed_schedules(self, configs: Sequence[ServiceConfig]) -> None:
         scheduled = [config.name for config in configs if config.schedule and self._config.node in config.nodes]
@@ -169,10 +183,11 @@ class Supervisor:
         if not services:
             return True
         if self._stop_deadline is None:
-            longest = max((each.config.stop_timeout for each in services if each.config is not None), default=0)
+            configs = [service.orders.config for service in services]
+            longest = max((config.stop_timeout for config in configs if config is not None), default=0)
             self._stop_deadline = time.monotonic() + longest / 1000 + KILL_WAIT_S
             for service in services:
-                service.close()
+                service.order(service.orders._replace(is_closing=True))
         return all(service.has_ended for service in services) or time.monotonic() >= self._stop_deadline
 
     def close(self) -> None:
@@ -194,15 +209,24 @@ def _declare(config: ServiceConfig) -> DeclaredService:
 
 def _check_commands(file: Path) -> None:
     """Has `zbroker config check` try each command's parser, which would bring the whole client into the node."""
-    done = subprocess.run(
+    check = subprocess.Popen(
         [*launch.ZBROKER, "config", "check", "--only-services", str(file)],
         stdin=subprocess.DEVNULL,
-        capture_output=True,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
         text=True,
         errors="replace",
-        timeout=CHECK_TIMEOUT_S,
-        check=False,
     )
-    if done.returncode:
-        last_line = done.stderr.strip().rpartition("\n")[2].removeprefix("zbroker: error: ")
-        raise ConfigError(last_line or f"the check ended with status {done.returncode}")
+    try:
+        _, errors = check.communicate(timeout=CHECK_TIMEOUT_S)
+    except subprocess.TimeoutExpired:
+        check.kill()
+        # A process that hangs on a share may outlast SIGKILL, and the next reload must not wait for it.
+        threading.Thread(target=check.communicate, name="hung check", daemon=True).start()
+        raise ConfigError(
+            f"the check of the services has not ended within {CHECK_TIMEOUT_S:.0f} s; look for a disk or a share that "
+            "does not answer, and reload again"
+        ) from None
+    if check.returncode:
+        last_line = errors.strip().rpartition("\n")[2].removeprefix("zbroker: error: ")
+        raise ConfigError(last_line or f"the check ended with status {check.returncode}")
