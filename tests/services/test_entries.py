@@ -1,7 +1,6 @@
 """What `services:` accepts, and how the node and `zbroker config check` refuse the rest."""
 
 import os
-import threading
 
 import pytest
 from click.testing import CliRunner
@@ -150,18 +149,21 @@ def test_config_check_names_a_script_that_others_may_write(tmp_path):
 
 
 @pytest.mark.parametrize("line", ["folder: /nas/jobs", "env_file: /nas/$$env", "env: {PATH: /nas/bin}"])
-def test_config_check_skips_a_service_whose_share_does_not_answer(tmp_path, monkeypatch, request, line):
-    is_back = threading.Event()
-    request.addfinalizer(is_back.set)
+def test_config_check_skips_a_service_whose_share_does_not_answer(tmp_path, monkeypatch, line):
+    probe = tmp_path / "probe.py"
+    probe.write_text(
+        "import os, runpy, threading\n"
+        "os.path.isfile = lambda path: path.startswith(b'/nas/') and threading.Event().wait()\n"
+        f"runpy.run_path({path_probe.__file__!r}, run_name='__main__')"
+    )
     stat = os.stat
 
-    def hanging_stat(path, **options):
-        if str(path).startswith("/nas/"):
-            assert threading.current_thread().name == "probe"
-            is_back.wait()
+    def local_stat(path, **options):
+        assert not str(path).startswith("/nas/")
         return stat(path, **options)
 
-    monkeypatch.setattr(os, "stat", hanging_stat)
+    monkeypatch.setattr(os, "stat", local_stat)
+    monkeypatch.setattr(path_probe, "__file__", str(probe))
     monkeypatch.setattr(path_probe, "ANSWER_MAX_S", 0.05)
     result = check(tmp_path, "command: job", line)
     assert result.exit_code == 0

@@ -72,7 +72,8 @@ def writable_by_others(services: Iterable[ServiceConfig]) -> list[Path]:
 
 def _code_files(service: ServiceConfig) -> list[Path]:
     files = [] if service.env_file is None else [service.env_file]
-    scripts = [word for word in service.words if word.endswith((".py", ".sh", ".yaml"))]
+    values = [word.partition("=")[2] if word.startswith("--") else word for word in service.words]
+    scripts = [value for value in values if value.endswith((".py", ".sh", ".yaml", ".yml"))]
     return files + [service.folder / word for word in (service.words[0], *scripts)]
 
 

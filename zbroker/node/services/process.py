@@ -9,12 +9,13 @@ from __future__ import annotations
 import errno
 import os
 import select
-import shutil
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import closing
 
 from zbroker._util.child_processes import Child, Keeper
+from zbroker._util.path_probe import Probe
 from zbroker.config.services import ServiceConfig
 from zbroker.errors import ConfigError
 from zbroker.node.services import launch
@@ -24,7 +25,7 @@ READ_BYTES = 1 << 16
 FLOOD_PAUSE_S = 0.05
 """The pause between two reads of a flood. A process that writes more than 1 MiB a second has to wait."""
 DRAIN_MAX_S = 1.0
-PERMIT_POLL_S = 0.1
+POLL_S = 0.1
 
 
 class Process:
@@ -110,8 +111,7 @@ class Start:
     def _work(self) -> None:
         result: Process | str | None
         try:
-            variables = self._prepare()
-            result = self._spawn_when_permitted(variables)
+            result = self._start()
         except Exception as error:  # whatever it is, the service has to fail visibly
             result = _why_not_started(self._config, error)
         with self._lock:
@@ -119,28 +119,30 @@ class Start:
             if self._abandoned.is_set() and isinstance(result, Process):
                 result.close()
 
-    def _prepare(self) -> dict[str, str]:
-        """Returns the variables. It touches each path first, so that a start hangs before it takes its permit."""
+    def _start(self) -> Process | None:
+        """Returns None if the attempt is abandoned. It probes the paths first, so that it hangs without a permit."""
         config = self._config
+        if not self._await_paths():
+            return None
         if not os.path.isdir(config.folder):
             raise ConfigError(f"there is no folder {config.folder}")
         self.waits_for = f"the env_file {config.env_file}"
         variables = launch.environment(config, self._shared)
-        for file in launch.needed_files(config):
-            self.waits_for = f"the file {file}"
-            os.path.exists(file)
-        program = launch.command(config)[0]
-        self.waits_for = f"the program {program!r}"
-        shutil.which(program, path=variables.get("PATH"))
-        return variables
-
-    def _spawn_when_permitted(self, variables: Mapping[str, str]) -> Process | None:
+        self.waits_for = f"the program {launch.command(config)[0]!r}"
         while not self._abandoned.is_set():
             kill_at = self._permit()
             if kill_at is not None:
                 return self._spawn(variables, kill_at)
-            self._abandoned.wait(PERMIT_POLL_S)
+            self._abandoned.wait(POLL_S)
         return None
+
+    def _await_paths(self) -> bool:
+        """Waits until the service's paths answer. Returns False if the attempt is abandoned before."""
+        with closing(Probe([self._config.folder, *launch.needed_files(self._config)])) as probe:
+            while (silent := probe.wait(POLL_S)) and not self._abandoned.is_set():
+                self.waits_for = str(silent[0])
+        probe.join()  # so `has_ended` tells of a probe that cannot be killed
+        return not silent
 
     def _spawn(self, variables: Mapping[str, str], kill_at: float) -> Process:
         reader, writer = os.pipe()

@@ -31,7 +31,7 @@ POLL_S = 0.25
 IDLE_S = 1.0
 """How often a waiting service looks at the clock, which may jump."""
 HUNG_STARTS_MAX = 10
-"""Abandoned starts of one entry that still hang. Each holds a thread."""
+"""Abandoned starts of one entry that still hang. Each holds a thread and a process."""
 
 
 class Surroundings(NamedTuple):
