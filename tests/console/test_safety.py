@@ -183,6 +183,8 @@ def test_a_user_sees_and_does_only_what_the_broker_allows(lab: Lab, shared: Cons
         "redrive": {"name": secret, "jobs": None},
         "discard": {"name": secret, "jobs": [[own, "0", "0"]]},
         "drain": {"name": "node1"},
+        "stop-service": {"name": "sensors"},
+        "start-service": {"name": "sensors"},
         "restart-service": {"name": "sensors", "node": "node1"},
         "change-voters": {"name": "node1", "change": "remove"},
     }

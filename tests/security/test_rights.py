@@ -60,6 +60,8 @@ NEEDS: dict[str, list[type[Any]]] = {
         m.AlterUsers,
         m.DescribeServices,
         m.RestartService,
+        m.StopService,
+        m.StartService,
     ],
 }
 

@@ -1,87 +1,18 @@
 """Where `one_of` services run, on clusters in simulated time whose processes are only names."""
 
 import pytest
+from services.simulated_plant import NODES, Plant, one_of
 from simulation.busy_machines import starve
 
-from zbroker.broker.services.directory import LEASE_MS, SETTLE_MS, STAND_IN_MS
-from zbroker.protocol.messages import DrainNode
-from zbroker.protocol.peer_messages import DeclaredService, ServiceReport
+from zbroker.broker.services.directory import JOIN_MS, SETTLE_MS, STAND_IN_MS
+from zbroker.broker.services.lease import LEASE_MS, Lease
+from zbroker.broker.services.placement import NEXT_TRY_MS, avoid_failures
+from zbroker.errors import UnsupportedVersion
+from zbroker.metadata.raft import snapshot_file
+from zbroker.protocol.features import FEATURE_LEVEL
+from zbroker.protocol.messages import DrainNode, StartService, StopService
+from zbroker.protocol.peer_messages import DeclaredService
 from zbroker.testing.simulator.clients import SimulatedAdmin
-from zbroker.testing.simulator.cluster import SimulatedCluster
-
-NODES = ["n1", "n2", "n3"]
-
-
-def one_of(name, nodes=NODES):
-    return DeclaredService(name=name, nodes=nodes, one_of=True, is_shared=True)
-
-
-class Host:
-    """A service starts with its grant, and needs `stop_ms` to end."""
-
-    def __init__(self, process, services):
-        self.services = services
-        self.is_leaving = False
-        self.stop_ms = 500
-        self.starts = 0
-        self._process = process
-        self._until = {}
-
-    @property
-    def running(self):
-        return sorted(name for name, until in self._until.items() if self._process.now < until + self.stop_ms)
-
-    def report(self):
-        return ServiceReport(services=self.services, held=self.running, is_leaving=self.is_leaving)
-
-    def grant(self, names, until):
-        self.starts += len(set(names) - set(self.running))
-        self._until = {name: min(before, self._process.now) for name, before in self._until.items()}
-        self._until |= dict.fromkeys(names, until)
-
-    def on_cluster_ready(self):
-        pass
-
-    def waiting(self):
-        return {}
-
-    def failing(self):
-        return []
-
-    def wrong_file(self):
-        return ""
-
-
-class Plant:
-    def __init__(self, files):
-        self.cluster = SimulatedCluster(1, 3)
-        self.files = files
-        self.hosts = {}
-        for node in NODES:
-            self.start(node)
-        self.cluster.run(5)
-
-    def start(self, node):
-        machine = self.cluster.machines[node]
-        machine.start()
-        self.hosts[node] = machine.broker.services.host = Host(machine.process, self.files[node])
-
-    def running(self):
-        return {machine.name: self.hosts[machine.name].running for machine in self.cluster.up}
-
-    def copies(self):
-        return sorted(name for names in self.running().values() for name in names)
-
-    def controller(self):
-        return next(machine.name for machine in self.cluster.up if machine.broker.quorum.is_controller)
-
-    def findings(self, code):
-        return {one.subject: one for one in self.cluster.up[0].broker.health.findings() if one.code == code}
-
-    def run_without_overlap(self, seconds):
-        for _ in range(int(seconds * 10)):
-            self.cluster.run(0.1)
-            assert len(self.copies()) == len(set(self.copies()))
 
 
 @pytest.fixture
@@ -183,3 +114,99 @@ def test_services_stay_where_they_are_while_all_machines_are_busy(plant):
     plant.run_without_overlap(70)
     assert plant.running() == before
     assert [host.starts for host in plant.hosts.values()] == [1, 1, 1]
+
+
+def test_services_keep_running_while_all_disks_stall(plant):
+    before = plant.running()
+    for machine in plant.cluster.up:
+        machine.stall_disk()
+    plant.cluster.run(15)
+    assert plant.running() == before
+
+
+@pytest.mark.parametrize("is_controller", [True, False])
+def test_a_node_that_resumes_does_not_start_a_service_that_has_moved(plant, is_controller):
+    node = next(node for node in NODES if (node == plant.controller()) is is_controller)
+    plant.cluster.machines[node].freeze()
+    plant.cluster.run(12)
+    plant.cluster.machines[node].thaw()
+    plant.run_without_overlap(2)
+    assert plant.hosts[node].starts == 1
+
+
+def test_grants_that_have_waited_in_a_socket_add_nothing():
+    lease = Lease()
+    lease.on_confirmed(1000)
+    lease.on_grant(["a"], 1100, allowance=0)
+    lease.on_grant(["a", "b"], 9000, allowance=0)
+    lease.on_grant(["a", "b"], 9001, allowance=0)
+    assert (lease.services, lease.start_until, lease.until) == (["a"], 3000, 11_100)
+
+
+def test_a_failing_service_tries_each_node_once_and_is_reported_until_it_has_run_for_a_while():
+    plant = Plant({node: [one_of("a")] for node in NODES})
+    plant.broken["n1"].add("a")
+    plant.broken["n2"].add("a")
+    plant.run_without_overlap(4)
+    assert plant.running() == {"n1": [], "n2": [], "n3": ["a"]}
+    assert list(plant.findings("service_failing")) == ["a@n1", "a@n2"]
+    plant.hosts["n3"].head_start = 300_000
+    plant.cluster.run(2)
+    assert plant.findings("service_failing") == {}
+    plant.broken["n3"].add("a")
+    plant.cluster.run(3)
+    assert [node for node in NODES if plant.hosts[node].wanted] == ["n3"]
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "current", "stayed_ms", "expected"),
+    [
+        (("failed", None, None), "n2", 0, ["n2", "n3"]),
+        (("failed", "failed", "failed"), "n2", NEXT_TRY_MS, ["n2"]),
+        (("failed", "failed", "failing"), "n3", NEXT_TRY_MS - 1, ["n3"]),
+        (("failed", "failed", "failing"), "n3", NEXT_TRY_MS, ["n1"]),
+        (("failed", "failed", None), "gone", 0, ["n3"]),
+        (("failed", "failed", "failed"), "gone", 0, NODES),
+    ],
+)
+def test_a_node_where_a_service_has_failed_is_the_last_choice(outcomes, current, stayed_ms, expected):
+    assert avoid_failures(dict(zip(NODES, outcomes, strict=True)), current, stayed_ms) == expected
+
+
+def test_a_stop_lasts_through_a_power_cut_and_raises_no_finding(plant):
+    admin = SimulatedAdmin("admin", plant.cluster)
+    admin.call(StopService(name="a"))
+    plant.cluster.run(1)
+    snapshot = snapshot_file.encode(plant.cluster.up[0].broker.metadata, 1, 1)
+    assert snapshot_file.decode(snapshot, "").state.stopped_services == ("a",)
+    for machine in plant.cluster.up:
+        machine.lose_power()
+    plant.start("n1")
+    plant.cluster.run_until(lambda: plant.hosts["n1"].stopped is not None, JOIN_MS / 1000 + 1, "the node's own log")
+    assert plant.hosts["n1"].stopped == ("a",)
+    plant.start("n2")
+    plant.cluster.run_until(lambda: plant.copies() == ["b", "c"], 60, "the other services")
+    plant.cluster.run(7)
+    assert plant.findings("service_not_running") == {}
+    admin.call(StartService(name="a"))
+    plant.cluster.run_until(lambda: plant.copies() == ["a", "b", "c"], 2, "the start")
+
+
+def test_a_node_that_was_down_learns_of_a_stop_before_it_starts_anything(plant):
+    plant.cluster.machines["n3"].kill()
+    SimulatedAdmin("admin", plant.cluster).call(StopService(name="a"))
+    plant.start("n3")
+    plant.cluster.run_until(lambda: plant.hosts["n3"].stopped is not None, 4, "the registration")
+    assert plant.hosts["n3"].stopped == ("a",)
+
+
+def test_a_cluster_with_an_older_node_refuses_a_stop():
+    plant = Plant({node: [one_of("a")] for node in NODES}, feature_level=7)
+    plant.cluster.settings = {**plant.cluster.settings, "feature_level": FEATURE_LEVEL}
+    for node in ("n1", "n2"):
+        plant.cluster.machines[node].kill()
+        plant.start(node)
+        plant.cluster.run(3)
+    with pytest.raises(UnsupportedVersion, match="n3 knows only level 7: upgrade it"):
+        SimulatedAdmin("admin", plant.cluster).call(StopService(name="a"), node="n1")
+    assert plant.copies() == ["a"]

@@ -415,7 +415,10 @@ class ServiceDescription(msgspec.Struct, frozen=True):
     name: str
     node: str
     state: str
-    """`running`, `waiting`, `restarting`, `failing`, `scheduled` or `standby`; `unknown` if the node did not answer."""
+    """`running`, `waiting`, `restarting`, `failing`, `scheduled`, `standby`, `stopping` or `stopped`.
+
+    It is `unknown` if the node did not answer.
+    """
     pid: int | None = None
     age: float | None = None
     """The time since the service's process started or ended."""

@@ -173,6 +173,16 @@ class RestartService(Action):
         return await client.restart_service(self.name, self.node)
 
 
+class StopService(Action):
+    async def run(self, client: ConsoleClient) -> None:
+        await client.stop_service(self.name)
+
+
+class StartService(Action):
+    async def run(self, client: ConsoleClient) -> None:
+        await client.start_service(self.name)
+
+
 ACTIONS: dict[str, type[Action]] = {
     "create-topic": CreateTopic,
     "alter-topic": AlterTopic,
@@ -185,5 +195,7 @@ ACTIONS: dict[str, type[Action]] = {
     "discard": Discard,
     "drain": Drain,
     "restart-service": RestartService,
+    "stop-service": StopService,
+    "start-service": StartService,
     "change-voters": ChangeVoters,
 }

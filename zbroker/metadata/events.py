@@ -68,6 +68,9 @@ def _describe(
             return "node_drained", node, f"{node} {what}{_new_leaders(batch)}"
         case records.NodeForgotten(node=node):
             return "node_forgotten", node, f"{node} was removed from the cluster"
+        case records.ServiceStopped(name=name):
+            what = "stopped" if record.stopped else "started"
+            return f"service_{what}", name, f"service {name} was {what}"
         case records.VotersChanged():
             return "voters_changed", "", f"the voters are now {', '.join(sorted(record.voters))}"
         case records.TopicCreated(name=name):

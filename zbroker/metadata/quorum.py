@@ -62,6 +62,7 @@ from zbroker.metadata.records import (
     LeaderChanged,
     MetadataRecord,
     RunTimeAdvanced,
+    ServiceStopped,
     VotersChanged,
 )
 from zbroker.metadata.replace_node_hint import REPLACE_NODE
@@ -251,6 +252,14 @@ class MetadataQuorum:
         """A disk's newest token in this node's log, committed or not; None if there is none."""
         unapplied = self._unapplied.disk_token(disk_id)
         return self.cluster_state.disk_tokens.get(disk_id) if unapplied is None else unapplied
+
+    def stopped_services(self) -> tuple[str, ...]:
+        """Returns the stopped services by this node's whole log, committed or not."""
+        names = self.cluster_state.stopped_services
+        for record in self._unapplied.records():
+            if isinstance(record, ServiceStopped):
+                names = record.applied_to(names)
+        return names
 
     def last_heard(self, node: str) -> int | None:
         """When this leader last received an answer from a node's present start, monotonic ms; None if never."""

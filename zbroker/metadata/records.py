@@ -326,6 +326,18 @@ class QueueDeleted(msgspec.Struct, tag_field="kind", tag="queue_deleted", frozen
     request_id: str = ""
 
 
+class ServiceStopped(msgspec.Struct, tag_field="kind", tag="service_stopped", frozen=True):
+    """An operator has stopped a service, or started it again."""
+
+    name: str
+    stopped: bool
+
+    def applied_to(self, names: tuple[str, ...]) -> tuple[str, ...]:
+        """Returns the names of the stopped services after this change."""
+        others = tuple(name for name in names if name != self.name)
+        return (*others, self.name) if self.stopped else others
+
+
 MetadataRecord = (
     ClusterCreated
     | NodeRegistered
@@ -354,9 +366,10 @@ MetadataRecord = (
     | UsersAltered
     | QueueDeclared
     | QueueDeleted
+    | ServiceStopped
 )
 
-ClientChange = TopicCreated | TopicAltered | TopicDeleted | UsersAltered | QueueDeclared | QueueDeleted
+ClientChange = TopicCreated | TopicAltered | TopicDeleted | UsersAltered | QueueDeclared | QueueDeleted | ServiceStopped
 """The changes that clients rely on once they are acknowledged."""
 
 encode = msgspec.msgpack.Encoder().encode

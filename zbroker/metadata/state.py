@@ -41,6 +41,7 @@ from zbroker.metadata.records import (
     ReplicasChanged,
     RunTimeAdvanced,
     SchemaChanged,
+    ServiceStopped,
     TopicAltered,
     TopicCreated,
     TopicDeleted,
@@ -185,6 +186,7 @@ class ClusterState:
         self.users_version = 0
         self.queues: dict[str, QueueState] = {}
         """Queues by name. A change replaces the dict, so `is` tells whether there was one."""
+        self.stopped_services: tuple[str, ...] = ()
         self.events: tuple[ClusterEvent, ...] = ()
         """The history for people. It is made from whole batches (`events`), not by `apply`."""
         self.records_applied = 0
@@ -319,6 +321,8 @@ class ClusterState:
             case QueueDeleted():
                 self._remember_deletion(record.request_id, self.queues[record.name].queue_id)
                 self.queues = {name: queue for name, queue in self.queues.items() if name != record.name}
+            case ServiceStopped():
+                self.stopped_services = record.applied_to(self.stopped_services)
             case ClusterCreated():
                 self._cluster_created(record)
             case FeatureLevelRaised():

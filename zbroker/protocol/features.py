@@ -28,6 +28,8 @@ LAZY_FILES_LEVEL = 7
 """From this level on, a partition gets its files at its first write, and a data folder has an `inventory`."""
 SERVICES_LEVEL = 7
 """Nodes of this level report their services. Reports are not stored, so the cluster's level need not be raised."""
+SERVICE_OUTCOMES_LEVEL = 8
+"""Nodes of this level also report where services have failed."""
 
 ADDED: dict[str, int] = {
     "User.rate": 3,
@@ -89,6 +91,11 @@ ADDED: dict[str, int] = {
     "DeclaredService": 7,
     "ServiceGrant": 7,
     "ServiceReport": 7,
+    "ServiceReport.outcomes": 8,
+    "ServiceStopped": 8,
+    "SnapshotState.stopped_services": 8,
+    "StartService": 8,
+    "StopService": 8,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 

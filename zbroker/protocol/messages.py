@@ -150,7 +150,7 @@ class ClusterEvent(msgspec.Struct, omit_defaults=True, frozen=True):
     offset: Annotated[int, Meta(description="offset in the metadata log, which orders the events")]
     time: Annotated[int, Meta(description="the controller's clock, ms since the epoch")]
     kind: Annotated[str, Meta(description="for programs, such as `node_down`; begins with `topic_` for a topic")]
-    subject: Annotated[str, Meta(description="the node or topic, empty for the cluster")]
+    subject: Annotated[str, Meta(description="the node, topic or service, empty for the cluster")]
     sentence: Annotated[str, Meta(description="what has happened, for people")]
     count: Annotated[int, Meta(description="how many partitions or replicas, if the event adds up small steps")] = 0
     replaces: Annotated[int, Meta(description="it includes those of its kind from this offset on; -1: none")] = -1
@@ -1388,6 +1388,12 @@ class ServiceCopy(msgspec.Struct, omit_defaults=True, kw_only=True):
     output: Annotated[list[str], Meta(description="its last lines of output, if they were asked for")] = []
     waiting: Annotated[dict[str, int], Meta(description="ms for which each waiting bridge has tried in vain")] = {}
     waiting_causes: Annotated[dict[str, str], Meta(description="why each of those bridges waits, for people")] = {}
+    stop: Annotated[str, Meta(description="after `stop_service`: `stopping`, then `stopped`; overrides `state`")] = ""
+
+    @property
+    def shown_state(self) -> str:
+        """The state for people. `stop` is a separate field because older clients refuse a new value of `state`."""
+        return self.stop or self.state
 
 
 class DescribeServices(Message, tag_field="op", tag="describe_services"):
@@ -1415,6 +1421,28 @@ class RestartServiceReply(Message, tag_field="op", tag="restart_service"):
     """The restart has begun, or there is nothing to restart."""
 
     restarted: Annotated[bool, Meta(description="false if the node does not run the service")] = False
+
+
+class StopService(Message, tag_field="op", tag="stop_service"):
+    """Stops all copies of a service until `start_service`."""
+
+    name: ServiceName = ""
+    request_id: RequestId = ""
+
+
+class StopServiceReply(Message, tag_field="op", tag="stop_service"):
+    """The stop is stored. `describe_services` shows when each copy has ended."""
+
+
+class StartService(Message, tag_field="op", tag="start_service"):
+    """Lets a stopped service run again."""
+
+    name: ServiceName = ""
+    request_id: RequestId = ""
+
+
+class StartServiceReply(Message, tag_field="op", tag="start_service"):
+    """The service is not stopped."""
 
 
 # Users ---
@@ -1506,7 +1534,7 @@ Request = (
     | DescribeGroup | ListGroups | DeleteGroup | DescribeUsers | AlterUsers
     | ProduceIf | DeclareQueue | DeleteQueue | Work | DescribeQueue | ListJobs | AlterJobs
     | AddToTransaction | EndTransaction | ListTransactions | DescribeTransaction | AbortTransaction | DescribeProducers
-    | DescribeServices | RestartService
+    | DescribeServices | RestartService | StopService | StartService
 )  # fmt: skip
 Reply = (
     HelloReply | MetadataReply | InitProducerIdReply | ProduceReply | RestoreRecordsReply
@@ -1519,5 +1547,6 @@ Reply = (
     | DescribeGroupReply | ListGroupsReply | DeleteGroupReply | DescribeUsersReply | AlterUsersReply
     | ProduceIfReply | DeclareQueueReply | DeleteQueueReply | WorkReply | DescribeQueueReply | ListJobsReply
     | AlterJobsReply | AddToTransactionReply | EndTransactionReply | ListTransactionsReply | DescribeTransactionReply
-    | AbortTransactionReply | DescribeProducersReply | DescribeServicesReply | RestartServiceReply | ErrorReply
+    | AbortTransactionReply | DescribeProducersReply | DescribeServicesReply | RestartServiceReply
+    | StopServiceReply | StartServiceReply | ErrorReply
 )  # fmt: skip

@@ -41,6 +41,8 @@ from zbroker.protocol.messages import (
     ListOffsets,
     ListOffsetsReply,
     ReassignPartitions,
+    StartService,
+    StopService,
 )
 
 PEER_VERSION = 1
@@ -523,7 +525,7 @@ ControllerRequest = (
     RegisterNode | RenewDiskToken | ChangeIsr | ReplaceLeader | ControlledShutdown | ReportLogEnds
     | AllocateProducerIds | ReadIndex | CreateInternalTopic | RaiseFeatureLevel
     | CreateTopic | AlterTopic | DeleteTopic | ReassignPartitions | DrainNode | ForgetNode | ChangeVoters | AcceptLoss
-    | FinishUpgrade
+    | FinishUpgrade | StopService | StartService
     | AlterUsers | DeclareQueue | DeleteQueue
 )  # fmt: skip
 """Requests that only the controller decides, from nodes and from clients."""
@@ -687,17 +689,23 @@ class DeclaredService(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=T
     digest: str = ""
 
 
+ServiceOutcome = Literal["failing", "failed", "steady"]
+"""A service keeps ending on a node and has just ended again; has failed there earlier; or has long been running."""
+
+
 class ServiceReport(PeerMessage, tag="service_report"):
     """Tells all other nodes about the sender's services, after each change and once a second.
 
     Attributes:
         held: the services that the sender runs, is about to run, or still stops.
         is_leaving: the sender stops its services, and then itself.
+        outcomes: how `one_of` services have fared on the sender, as far as that is known.
     """
 
     services: list[DeclaredService] = []
     held: list[str] = []
     is_leaving: bool = False
+    outcomes: dict[str, ServiceOutcome] = {}
 
 
 class ServiceGrant(PeerMessage, tag="service_grant"):

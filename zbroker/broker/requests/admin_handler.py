@@ -63,6 +63,8 @@ ClusterChange = (
     | messages.ForgetNode
     | messages.ChangeVoters
     | messages.FinishUpgrade
+    | messages.StopService
+    | messages.StartService
 )
 
 
@@ -309,7 +311,7 @@ class AdminHandler:
         )
 
     def change_cluster(self, to: RequestContext, request: ClusterChange, now: int, _wall: int) -> None:
-        """Has a topic or queue deleted, a node drained or forgotten, or the voters changed; answers once that holds."""
+        """Has the controller make a `ClusterChange`; answers once the change holds."""
         if isinstance(request, messages.DeleteTopic | messages.DeleteQueue):
             request.request_id = request.request_id or self._new_id()
 
@@ -383,6 +385,10 @@ def _describe_change(state: ClusterState, request: ClusterChange, result: Contro
             return messages.DrainNodeReply(leading=count_leaderships(state, request.node))
         case messages.ForgetNode():
             return messages.ForgetNodeReply()
+        case messages.StopService():
+            return messages.StopServiceReply()
+        case messages.StartService():
+            return messages.StartServiceReply()
         case messages.FinishUpgrade():
             return messages.FinishUpgradeReply(feature_level=state.feature_level)
         case messages.ChangeVoters():

@@ -70,6 +70,7 @@ from zbroker.metadata.controller import partition_leaders, unclean_recovery
 from zbroker.metadata.controller.node_removal import forget_node
 from zbroker.metadata.controller.queues import delete_queue
 from zbroker.metadata.controller.reassignment import drain_node, reassign_partitions
+from zbroker.metadata.controller.service_stops import stop_or_start
 from zbroker.metadata.controller.topic_lifecycle import allocate_producer_ids, delete_topic, find_topic
 from zbroker.metadata.controller.users import alter_users
 from zbroker.metadata.quorum import MetadataQuorum
@@ -236,6 +237,8 @@ class RequestHandler:
             ),
             messages.ChangeVoters: Api("admin", admin.change_cluster, controller.change_voters),
             messages.FinishUpgrade: Api("admin", admin.change_cluster, controller.finish_upgrade),
+            messages.StopService: Api("admin", admin.change_cluster, stop_or_start),
+            messages.StartService: Api("admin", admin.change_cluster, stop_or_start),
             RecoverQuorum: Api("admin", recover_quorum),
             messages.DescribeUsers: Api("admin", admin.describe_users),
             messages.AlterUsers: Api("admin", admin.alter_users, lambda state, _, request: alter_users(state, request)),

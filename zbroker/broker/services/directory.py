@@ -1,8 +1,8 @@
 """What a node knows of the services of all nodes, and as the controller, which node runs each `one_of` service.
 
-Nothing of this is stored. Each node sends a `ServiceReport` to all others, so a new controller knows what runs where,
-and leaves it there. The controller sends each node a `ServiceGrant`, which is a lease. A service that moves is granted
-to its new node once the old node has reported its end, or is taken for dead.
+The metadata have only the names of stopped services. Each node sends a `ServiceReport` to all others, so a new
+controller knows what runs where, and leaves it there. The controller sends each node a `ServiceGrant`, which renews its
+`Lease`. A service that moves is granted to its new node once the old node has reported its end, or is taken for dead.
 
 A cluster without services sends neither message. Never starts a process: a `ServiceHost` does.
 """
@@ -12,19 +12,27 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Protocol
 
+from msgspec.structs import replace
+
+from zbroker.broker.cluster.controller_channel import ControllerChannel
+from zbroker.broker.cluster.controller_service import ControllerResult
 from zbroker.broker.cluster.peer_connections import PeerConnections
 from zbroker.broker.interfaces import BrokerSettings, RequestContext, SendReply
-from zbroker.broker.services.placement import find_candidates, place
+from zbroker.broker.services.failures import Failures
+from zbroker.broker.services.lease import LEASE_MS, Lease
+from zbroker.broker.services.placement import avoid_failures, find_candidates, place
 from zbroker.metadata.health.service_checks import FailingService, ServiceFacts
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.protocol import messages
-from zbroker.protocol.features import SERVICES_LEVEL
-from zbroker.protocol.peer_messages import DeclaredService, ServiceGrant, ServiceReport
+from zbroker.protocol.features import SERVICE_OUTCOMES_LEVEL, SERVICES_LEVEL
+from zbroker.protocol.peer_messages import DeclaredService, ReadIndex, ServiceGrant, ServiceReport
 
 REPEAT_MS = 1000
 """How often an unchanged report or grant is sent again."""
-LEASE_MS = 10_000
-"""How long a grant holds, besides the allowance. It ends a second copy; it does not prevent one."""
+CONFIRM_MS = 500
+"""How often a node with `one_of` services has the controller confirmed."""
+JOIN_MS = 5000
+"""How long a node that starts waits for the cluster to say which services are stopped. Then its own log decides."""
 SETTLE_MS = 60_000
 """How long a node is available before it takes services from other nodes."""
 HICCUP_MS = 1500
@@ -45,8 +53,11 @@ class ServiceHost(Protocol):
     def report(self) -> ServiceReport:
         """Returns the services in the node's files, and which `one_of` services it holds."""
 
-    def grant(self, names: Collection[str], until: int) -> None:
-        """Runs these `one_of` services and no others, until a monotonic time in ms."""
+    def grant(self, names: Collection[str], until: int, start_until: int) -> None:
+        """Runs these `one_of` services and no others until a monotonic time in ms. Starts none after `start_until`."""
+
+    def set_stopped(self, names: Collection[str]) -> None:
+        """Ends these services, and lets all others run. No service starts before the first call."""
 
     def on_cluster_ready(self) -> None:
         """Notes that the node is registered, and knows a controller."""
@@ -79,6 +90,7 @@ class ServiceDirectory:
         settings: BrokerSettings,
         quorum: MetadataQuorum,
         peers: PeerConnections,
+        channel: ControllerChannel,
         *,
         reply: SendReply,
         hand_over: Callable[[], None],
@@ -91,6 +103,7 @@ class ServiceDirectory:
         self._settings = settings
         self._quorum = quorum
         self._peers = peers
+        self._channel = channel
         self._reply = reply
         self._hand_over = hand_over
         self._reports: dict[str, ServiceReport] = {}
@@ -101,12 +114,17 @@ class ServiceDirectory:
         self._present_until: dict[str, int] = {}
         self._unwanted_since: dict[str, int] = {}
         self._plan: dict[str, str] | None = None
-        self._stopped_since: dict[str, int] = {}
+        self._placed_at: dict[tuple[str, str], int] = {}
+        self._nowhere_since: dict[str, int] = {}
         self._started_at: int | None = None
         self._hand_over_at: int | None = None
-        self._granted: Collection[str] = ()
-        self._granted_at = 0
-        self._lease_allowance = 0
+        self._lease = Lease()
+        self._confirm_at: int | None = 0
+        """When to ask for the next confirmation; None while a question is open."""
+        self._failures = Failures()
+        self._join_by: int | None = None
+        self._stops: tuple[str, ...] | None = None
+        """The stopped services, once the host has been told."""
 
     # Messages ---
 
@@ -116,18 +134,8 @@ class ServiceDirectory:
             self._reports[sender] = message
             self._incarnations[sender] = incarnation
         elif sender == self._quorum.leader:
-            self._granted = message.services
-            self._granted_at = now
-            self._set_lease()
-
-    def _set_lease(self) -> None:
-        self._lease_allowance = self._peers.allowance
-        if self.host is not None:
-            self.host.grant(self._granted, self._lease_end)
-
-    @property
-    def _lease_end(self) -> int:
-        return self._granted_at + LEASE_MS + self._lease_allowance
+            self._lease.on_grant(message.services, now, self._peers.allowance)
+            self._pass_lease_on()
 
     def on_tick(self, now: int) -> None:
         """Sends this node's report and the controller's grants, if they have changed or are due."""
@@ -136,14 +144,18 @@ class ServiceDirectory:
         if self.host is None:
             return
         node = self._settings.node
-        if self._granted and now < self._lease_end and self._lease_allowance != self._peers.allowance:
-            self._set_lease()  # the next grant may be two pauses away
+        self._apply_stops(self.host, now)
         own = self.host.report()
         if not (own.services or self._reports):
             return
-        self.on_message(node, self._settings.incarnation, own, now)
+        if any(service.one_of for service in own.services):
+            self._keep_lease(now)
+        levels = self._peers.feature_levels()
+        self._note_failures(self.host, own.services, levels)
+        with_outcomes = replace(own, outcomes=self._failures.outcomes)
+        self.on_message(node, self._settings.incarnation, with_outcomes, now)
         for peer in self._peers.alive():
-            self._send(peer, own, now)
+            self._send(peer, with_outcomes if levels[peer] >= SERVICE_OUTCOMES_LEVEL else own, now)
         if self._is_up(node) and self._quorum.leader is not None:
             self.host.on_cluster_ready()
         if own.is_leaving:
@@ -175,6 +187,72 @@ class ServiceDirectory:
     def is_leaving(self, node: str) -> bool:
         """Returns whether a node waits for its services to stop, and should get no leaderships back."""
         return self._is_up(node) and self._reports[node].is_leaving
+
+    # This node's copies ---
+
+    def _pass_lease_on(self) -> None:
+        if self.host is not None:
+            self.host.grant(self._lease.services, self._lease.until, self._lease.start_until)
+
+    def _keep_lease(self, now: int) -> None:
+        until = self._lease.until
+        self._lease.set_allowance(self._peers.allowance, now)
+        if self._lease.until != until:
+            self._pass_lease_on()
+
+        def on_result(result: ControllerResult) -> None:
+            self._confirm_at = now + CONFIRM_MS
+            if result.error is None:
+                self._lease.on_confirmed(now)
+
+        if list(self._quorum.voter_set.voters) == [self._settings.node]:
+            self._lease.on_confirmed(now)  # an only voter stays the controller, even if its disk stalls
+        elif self._confirm_at is not None and now >= self._confirm_at:
+            self._confirm_at = None
+            self._channel.ask(ReadIndex(), on_result, now, timeout=LEASE_MS)
+
+    def _apply_stops(self, host: ServiceHost, now: int) -> None:
+        names = self._known_stops(now)
+        if names is not None and names != self._stops:
+            self._stops = names
+            host.set_stopped(names)
+
+    def _known_stops(self, now: int) -> tuple[str, ...] | None:
+        """Returns the stopped services; None while a node that starts is about to learn them."""
+        state = self._quorum.cluster_state
+        registration = state.nodes.get(self._settings.node)
+        if registration is not None and registration.incarnation == self._settings.incarnation:
+            return state.stopped_services
+        has_log = bool(self._peers.cluster)  # a node that has never joined a cluster opens none
+        if has_log and self._quorum.state in ("opening", "reading"):
+            return None
+        if self._join_by is None:
+            self._join_by = now + JOIN_MS
+        return self._quorum.stopped_services() if now >= self._join_by else None
+
+    def _is_stopped(self, name: str) -> bool:
+        return name in (self._stops or ())
+
+    def _note_failures(self, host: ServiceHost, services: Sequence[DeclaredService], levels: dict[str, int]) -> None:
+        steady: set[str] = set()
+        for peer in self._reports.keys() & self._peers.alive():
+            report = self._reports[peer]
+            steady.update(name for name, outcome in report.outcomes.items() if outcome == "steady")
+            if levels[peer] < SERVICE_OUTCOMES_LEVEL:
+                steady.update(report.held)  # it never reports an outcome, so the finding would never end
+        digests = {each.name: each.digest for each in services if each.one_of and not self._is_stopped(each.name)}
+        self._failures.update(digests, host.copies(include_output=False), host.failing(), steady)
+
+    def copies(self, *, include_output: bool) -> list[messages.ServiceCopy]:
+        """Returns the state of each service that this node runs or may run."""
+        if self.host is None:
+            return []
+        held = self.host.report().held
+        copies = self.host.copies(include_output=include_output)
+        for copy in copies:
+            if self._is_stopped(copy.name):
+                copy.stop = "stopping" if copy.name in held else "stopped"
+        return copies
 
     # The controller ---
 
@@ -224,13 +302,24 @@ class ServiceDirectory:
             if name in holders or now - since >= STAND_IN_MS:
                 candidates[name] = stand_ins[name]
         settled = [node for node, since in available.items() if now - since >= SETTLE_MS]
-        self._plan = place(candidates, self._plan, settled)
+        self._plan = place(self._narrow(candidates, self._plan, now), self._plan, settled)
         granted: dict[str, list[str]] = {}
         for name, node in sorted(self._plan.items()):
             if node in holders.get(name, [node]):
                 granted.setdefault(node, []).append(name)
         for node in (self._settings.node, *self._peers.alive()):
             self._send(node, ServiceGrant(services=granted.get(node, [])), now)
+
+    def _narrow(self, candidates: dict[str, list[str]], plan: dict[str, str], now: int) -> dict[str, list[str]]:
+        """Returns the candidates without stopped services, and without the nodes that a service should avoid."""
+        self._placed_at = {placed: self._placed_at.get(placed, now) for placed in plan.items()}
+        stayed = {name: now - since for (name, _), since in self._placed_at.items()}
+        narrowed = {}
+        for name, nodes in candidates.items():
+            if not self._is_stopped(name):
+                outcomes = {node: self._reports[node].outcomes.get(name) for node in nodes}
+                narrowed[name] = avoid_failures(outcomes, plan.get(name), stayed.get(name, 0))
+        return narrowed
 
     # Findings ---
 
@@ -244,12 +333,15 @@ class ServiceDirectory:
             live.update(filter(state.is_up, state.nodes))
         stopped = {}
         if self._is_up(self._settings.node):  # or else it knows too little of the others
-            stopped = {service.name: service for service in self._stopped(live)}
-        self._stopped_since = {name: self._stopped_since.get(name, now) for name in stopped}
+            stopped = {service.name: service for service in self._running_nowhere(live)}
+        self._nowhere_since = {name: self._nowhere_since.get(name, now) for name in stopped}
+        failing = self.host.failing()
+        failing_names = {failure.name for failure in failing}
         return ServiceFacts(
-            failing=self.host.failing(),
+            failing=failing,
+            failed=[failure for name, failure in self._failures.unresolved.items() if name not in failing_names],
             waiting=self.host.waiting(),
-            stopped=[stopped[name] for name, since in sorted(self._stopped_since.items()) if now - since >= GRACE_MS],
+            stopped=[stopped[name] for name, since in sorted(self._nowhere_since.items()) if now - since >= GRACE_MS],
             files={node: self._reports[node].services for node in sorted(live) if node in self._reports},
             wrong_file=self.host.wrong_file(),
             available=[node for node in sorted(live) if node not in state.drained],
@@ -263,7 +355,7 @@ class ServiceDirectory:
             elif node in self._quorum.cluster_state.nodes:
                 yield from (service for service in report.services if not service.is_shared)
 
-    def _stopped(self, live: Collection[str]) -> Iterator[DeclaredService]:
+    def _running_nowhere(self, live: Collection[str]) -> Iterator[DeclaredService]:
         running: set[str] = set()
         for node, report in self._reports.items():
             if node in live:
@@ -272,16 +364,16 @@ class ServiceDirectory:
         for service in self._declared(live):
             # Several nodes may each have a service of the same name in their own files.
             is_running = service.name in running if service.is_shared else service.nodes[0] in live
-            if not is_running:
+            if not (is_running or self._is_stopped(service.name)):
                 yield service
 
     # Requests ---
 
-    def describe(self, to: RequestContext, request: messages.DescribeServices, _now: int, _wall: int) -> None:
+    def describe(self, to: RequestContext, request: messages.DescribeServices, now: int, _wall: int) -> None:
         """Answers with this node's copies, and with the names of the other nodes' services."""
-        copies: Sequence[messages.ServiceCopy] = ()
         if self.host is not None:
-            copies = self.host.copies(include_output=request.include_output)
+            self._apply_stops(self.host, now)  # a client sees its own change before the next tick
+        copies = self.copies(include_output=request.include_output)
         others: dict[str, list[str]] = {}
         for service in self._declared([self._settings.node]):
             for node in service.nodes:

@@ -5,7 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
-from zbroker.protocol.peer_messages import ServiceReport
+from zbroker.broker.services.failures import has_failed
+from zbroker.protocol.peer_messages import ServiceOutcome, ServiceReport
+
+NEXT_TRY_MS = 900_000
+"""How long a service that has failed everywhere stays on a node. The cause may have passed on the other nodes only."""
 
 
 def find_candidates(reports: Mapping[str, ServiceReport]) -> tuple[dict[str, list[str]], dict[str, list[str]]]:
@@ -25,6 +29,26 @@ def find_candidates(reports: Mapping[str, ServiceReport]) -> tuple[dict[str, lis
             elif service.one_of and any(listed in reports for listed in service.nodes):
                 stand_ins.setdefault(service.name, []).append(node)
     return willing, {name: nodes for name, nodes in stand_ins.items() if name not in willing}
+
+
+def avoid_failures(outcomes: Mapping[str, ServiceOutcome | None], current: str | None, stayed_ms: int) -> list[str]:
+    """Returns the candidates of one service that remain after its failures; at least one.
+
+    Args:
+        outcomes: the service's outcome on each candidate.
+        current, stayed_ms: the service's node so far, and for how long.
+    """
+    nodes = sorted(outcomes)
+    promising = [node for node in nodes if not has_failed(outcomes[node])]
+    if current is None or current not in outcomes:
+        return promising or nodes
+    if outcomes[current] != "failing":
+        return sorted({current, *promising})
+    if promising:
+        return promising
+    if stayed_ms < NEXT_TRY_MS:
+        return [current]
+    return [nodes[(nodes.index(current) + 1) % len(nodes)]]
 
 
 def place(

@@ -325,6 +325,8 @@ def reset(servers: str, timeout: float, name: str, pipeline: str | None, yes: bo
 
     Its state and its positions are discarded. Its output topics stay as they are, so they get the results a second time
     unless you empty them. On a terminal, the command asks first.
+
+    If the app runs as a service, use `zbroker service stop` before the reset, and `zbroker service start` after it.
     """
     what = f"app {name}" if pipeline is None else f"pipeline {pipeline} of app {name}"
     with _open_admin(servers, timeout) as admin:

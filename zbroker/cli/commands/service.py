@@ -1,4 +1,4 @@
-"""`zbroker service`: lists, describes and restarts the services that the nodes run."""
+"""`zbroker service`: lists, describes, stops and starts the services that the nodes run."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import click
 from zbroker._util.text import escape_text
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import align_facts, format_known, format_seconds, format_timestamp
-from zbroker.cli.parsing import NodeName, epilog, json_option, with_admin
+from zbroker.cli.parsing import SECONDS, NodeName, epilog, json_option, with_admin
 from zbroker.cli.terminal import print_error, print_info, print_json, print_line, print_table
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ COLUMNS = ("name", "node", "state", "pid", "for", "restarts", "last exit", "last
 
 @click.group(cls=CommandGroup, epilog=epilog("zbroker service list"))
 def service() -> None:
-    """List, describe and restart services.
+    """List, describe, stop, start and restart services.
 
     Services are defined under `services:` in the nodes' files. With keys, these commands need an administrator's key.
     """
@@ -33,7 +33,8 @@ def service() -> None:
 def list_services(admin: Admin, as_json: bool) -> None:
     """List each copy of each service.
 
-    The state is running, waiting, restarting, failing, scheduled or standby; it is unknown if the node does not answer.
+    The state is running, waiting, restarting, failing, scheduled, standby, stopping or stopped. It is unknown if the
+    node does not answer.
     """
     copies = admin.services()
     if as_json:
@@ -123,3 +124,29 @@ def restart(admin: Admin, name: str, node: str | None) -> None:
     for copy in admin.describe_service(name):
         if copy.state == "unknown":
             print_error(f"{copy.node} does not answer, so nothing was restarted there", "warning")
+
+
+@service.command(epilog=epilog("zbroker service stop averages"))
+@click.argument("name")
+@click.option("--wait", type=SECONDS, default="2m", show_default=True, help="How long to wait for the copies to end.")
+@with_admin
+def stop(admin: Admin, name: str, wait: float) -> None:
+    """Stop a service on all nodes.
+
+    It stays stopped through restarts and fail-overs, until `zbroker service start`. The command returns when all copies
+    have ended. If a node does not confirm that, the command names the node and fails, but the stop is stored.
+    """
+    admin.stop_service(name, wait)
+    print_info(f"stopped {name}; all its copies have ended")
+
+
+@service.command(epilog=epilog("zbroker service start averages"))
+@click.argument("name")
+@with_admin
+def start(admin: Admin, name: str) -> None:
+    """Start a stopped service.
+
+    A scheduled service follows its schedule again. The command does not wait for the processes.
+    """
+    admin.start_service(name)
+    print_info(f"{name} may run again; `zbroker service list` shows its state")

@@ -636,9 +636,29 @@ class Admin(BaseAdmin):
         """Restarts a service, or runs a scheduled service now. Returns the nodes that have begun the restart.
 
         Raises:
-            InvalidRequest: there is no such service, or none of its nodes answers.
+            InvalidRequest: there is no such service, it is stopped, or none of its nodes answers.
         """
         return self._run(service_operations.restart_service(name, node))
+
+    def stop_service(self, name: str, wait: float = 120.0) -> None:
+        """Stops a service on all nodes until `start_service`, and waits up to `wait` seconds for its copies to end.
+
+        The service stays stopped through restarts and fail-overs.
+
+        Raises:
+            InvalidRequest: there is no such service.
+            UnsupportedVersion: the cluster's feature level is too low, and cannot be raised. Nothing was stopped.
+            WaitTimedOut: the stop is stored, but the nodes in `details["nodes"]` have not confirmed their copies' end.
+        """
+        return self._run(service_operations.stop_service(name, wait), timeout_each_step=True)
+
+    def start_service(self, name: str) -> None:
+        """Lets a stopped service run again. Does not wait for its processes.
+
+        Raises:
+            InvalidRequest: there is no such service.
+        """
+        return self._run(service_operations.start_service(name))
 
     def users(self) -> list[User]:
         """Returns all users, sorted by name.

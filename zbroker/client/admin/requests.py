@@ -60,6 +60,7 @@ class AdminRequest(msgspec.Struct, frozen=True):
         body: the frame behind the request's head, such as whole batches.
         on_body: called with the frame behind the reply's head, before the request ends.
         after_version: holds the request back while the metadata have this version, for half of its time at most.
+        delay: seconds for which the request is held back. They do not count towards its timeout.
         updates_metadata: whether metadata in the reply become the client's.
     """
 
@@ -71,6 +72,7 @@ class AdminRequest(msgspec.Struct, frozen=True):
     on_body: Callable[[Body], None] | None = None
     after_version: int | None = None
     updates_metadata: bool = True
+    delay: float = 0.0
 
     @property
     def outlasts_slow_link(self) -> bool:
@@ -102,6 +104,10 @@ class AdminRequests(LoopHandler):
         self, request: AdminRequest, on_complete: Callable[[ReplyOrError], None], timeout: float, now: float
     ) -> None:
         """Sends a request; `on_complete` is called once, after at most `timeout` seconds as a rule."""
+        if request.delay:
+            send_at = now + request.delay
+            self._held.append(_HeldRequest(request, on_complete, send_at, send_at + timeout))
+            return
         if request.after_version is not None:
             self.metadata.follow_changes()
             self.metadata.track_all(now)
@@ -164,9 +170,9 @@ class AdminRequests(LoopHandler):
         if is_idle and len(self._coordinators) <= self._groups_kept:
             return None
         for held in list(self._held):
-            if now >= held.send_at or held.request.after_version != self.metadata.version:
+            if now >= held.send_at or held.request.after_version not in (None, self.metadata.version):
                 self._held.remove(held)
-                released = msgspec.structs.replace(held.request, after_version=None)
+                released = msgspec.structs.replace(held.request, after_version=None, delay=0.0)
                 self.submit(released, held.on_complete, held.deadline - now, now)
         in_use = dict.fromkeys(sent.route for sent in self._requests if isinstance(sent.route, CoordinatorLocator))
         if (surplus := len(self._coordinators) - self._groups_kept) > 0:

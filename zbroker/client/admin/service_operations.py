@@ -1,14 +1,24 @@
-"""The admin client's operations on services. Each node answers for its own copies, so they need no controller."""
+"""The admin client's operations on services. Each node answers for its own copies, even without a controller."""
 
 from __future__ import annotations
 
-from zbroker.client.admin.operations import Operation, ask, optional_request
+import time
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from zbroker._util.text import command_line
+from zbroker.client.admin.operations import Operation, ask, new_request_id, optional_request
 from zbroker.client.admin.requests import AdminRequest
 from zbroker.client.records import ServiceDescription
-from zbroker.errors import Forbidden, InvalidRequest
+from zbroker.errors import Forbidden, InvalidRequest, WaitTimedOut
 from zbroker.protocol import messages
 from zbroker.topics import did_you_mean
 from zbroker.units import Address
+
+POLL_S = 0.2
+SILENCE_S = 3.0
+"""How long a stop waits for nodes that do not answer, once all other copies have ended."""
 
 
 def services() -> Operation[list[ServiceDescription]]:
@@ -29,6 +39,8 @@ def restart_service(name: str, node: str | None) -> Operation[list[str]]:
     copies = [copy for copy in (yield from _copies_of(name, nodes)) if node in (None, copy.node)]
     if not copies:
         raise InvalidRequest(f"the service {name!r} has no copy on a node {node!r}")
+    if any(copy.state in ("stopping", "stopped") for copy in copies):
+        raise InvalidRequest(f"the service {name!r} is stopped; start it with `{command_line('service start', name)}`")
     restarted = []
     for copy in copies:
         if copy.state not in ("standby", "unknown"):
@@ -43,6 +55,54 @@ def restart_service(name: str, node: str | None) -> Operation[list[str]]:
         states = ", ".join(f"{copy.state} on {copy.node}" for copy in copies)
         raise InvalidRequest(f"nothing was restarted: the service {name!r} is {states}")
     return restarted
+
+
+def stop_service(name: str, wait: float) -> Operation[None]:
+    """See `Admin.stop_service`."""
+    if isinstance(wait, bool) or not isinstance(wait, int | float) or not wait >= 0:
+        raise InvalidRequest(f"wait is a number of seconds from 0 on, not {wait!r}")
+    nodes = yield from _nodes()
+    copies = yield from _copies_of(name, nodes)
+    yield from ask(messages.StopService(name=name, request_id=new_request_id()), messages.StopServiceReply)
+    deadline = time.monotonic() + wait
+    heard_at = time.monotonic()
+    remaining = {copy.node: copy.state for copy in copies}
+    while remaining := (yield from _not_stopped(name, remaining.keys(), nodes)):
+        now = time.monotonic()
+        if set(remaining.values()) != {"unknown"}:
+            heard_at = now
+        if now >= min(deadline, heard_at + SILENCE_S):
+            raise _unconfirmed_stop(name, remaining)
+
+
+def _not_stopped(name: str, expected: Collection[str], nodes: dict[str, messages.Node]) -> Operation[dict[str, str]]:
+    """Returns the state of each copy that is not known to be stopped, by node. Asks the nodes after a pause."""
+    requests = [optional_request(messages.DescribeServices(name=name), node) for node in nodes.values()]
+    outcomes = yield [replace(request, delay=POLL_S) for request in requests]
+    states = dict.fromkeys(expected, "unknown")
+    for outcome in outcomes:
+        if isinstance(outcome, messages.DescribeServicesReply):
+            states[outcome.node] = next((copy.shown_state for copy in outcome.services), "stopped")
+    return {node: state for node, state in sorted(states.items()) if state != "stopped"}
+
+
+def _unconfirmed_stop(name: str, states: dict[str, str]) -> WaitTimedOut:
+    reasons = {
+        "unknown": "does not answer, so its copy may run until the node reaches the cluster again",
+        "stopping": "still waits for its copy to end",
+    }
+    clauses = [f"{node} {reasons.get(state, 'does not know of the stop')}" for node, state in states.items()]
+    return WaitTimedOut(
+        f"the stop of the service {name!r} is stored, but {'; '.join(clauses)}. "
+        f"`{command_line('service describe', name)}` shows each copy",
+        nodes=list(states),
+    )
+
+
+def start_service(name: str) -> Operation[None]:
+    """See `Admin.start_service`."""
+    yield from describe_service(name)
+    yield from ask(messages.StartService(name=name, request_id=new_request_id()), messages.StartServiceReply)
 
 
 def _nodes() -> Operation[dict[str, messages.Node]]:
@@ -87,7 +147,7 @@ def _describe(copy: messages.ServiceCopy, node: str) -> ServiceDescription:
     return ServiceDescription(
         name=copy.name,
         node=node,
-        state=copy.state,
+        state=copy.shown_state,
         pid=copy.pid,
         age=copy.age / 1000,
         restarts=copy.restarts,

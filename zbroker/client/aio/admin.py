@@ -73,6 +73,8 @@ class AsyncAdmin(BaseAdmin):
     services = _awaited(Admin.services)
     describe_service = _awaited(Admin.describe_service)
     restart_service = _awaited(Admin.restart_service)
+    stop_service = _awaited(Admin.stop_service)
+    start_service = _awaited(Admin.start_service)
     users = _awaited(Admin.users)
     add_user = _awaited(Admin.add_user)
     allow = _awaited(Admin.allow)

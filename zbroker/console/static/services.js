@@ -4,9 +4,10 @@ import { duration, number, sum } from "./format.js";
 import { Badge, Card, Change, Empty, Figure, Form, Heading, List, Problem, Table, Time } from "./parts.js";
 import { address, post, state, toast, useFeed } from "./store.js";
 
-const TONES = { running: "dot good", waiting: "dot warn", restarting: "dot warn", failing: "dot bad", unknown: "dot warn", scheduled: "dot", standby: "" };
+const TONES = { running: "dot good", waiting: "dot warn", restarting: "dot warn", failing: "dot bad", unknown: "dot warn", scheduled: "dot", standby: "", stopping: "dot warn", stopped: "dot" };
 const NOTHING = html`<small>–</small>`;
-const isActive = (copy) => !["standby", "unknown"].includes(copy.state);
+const isStopped = (copy) => ["stopping", "stopped"].includes(copy.state);
+const isActive = (copy) => !isStopped(copy) && !["standby", "unknown"].includes(copy.state);
 
 function Restart({ copy: { name, node, schedule } }) {
   const label = schedule ? "Run now" : "Restart";
@@ -19,6 +20,30 @@ function Restart({ copy: { name, node, schedule } }) {
       <${Form} submit=${label} run=${run}>
         <p>Start <b>${name}</b> on <b>${node}</b>? A process that runs now is stopped first.</p>
       <//>
+    <//>`;
+}
+
+function Stop({ name }) {
+  async function run() {
+    await post("stop-service", { name });
+    toast(`${name} is stopped, and all its copies have ended.`);
+  }
+  return html`
+    <${Change} label="Stop">
+      <${Form} submit="Stop" tone="danger" run=${run}>
+        <p>Stop <b>${name}</b> on all nodes? It stays stopped until somebody starts it, even if nodes restart.</p>
+      <//>
+    <//>`;
+}
+
+function Start({ name }) {
+  async function run() {
+    await post("start-service", { name });
+    toast(`${name} may run again.`);
+  }
+  return html`
+    <${Change} label="Start">
+      <${Form} submit="Start" run=${run}><p>Let <b>${name}</b> run again on its nodes?</p><//>
     <//>`;
 }
 
@@ -45,7 +70,8 @@ const Copies = ({ copies }) => html`
 function Overview({ copies }) {
   const inState = (...states) => sum(copies, (one) => states.includes(one.state));
   const running = new Set(copies.filter(isActive).map((one) => one.name));
-  const nowhere = new Set(copies.map((one) => one.name).filter((name) => !running.has(name))).size;
+  const stopped = new Set(copies.filter(isStopped).map((one) => one.name));
+  const nowhere = new Set(copies.map((one) => one.name).filter((name) => !running.has(name) && !stopped.has(name))).size;
   const alarm = (value) => html`<span class="verdict ${value ? "bad" : ""}">${number(value)}</span>`;
   // A copy that only stands by says nothing new, unless its service runs nowhere.
   const shown = copies.filter((one) => one.state !== "standby" || !running.has(one.name));
@@ -53,6 +79,7 @@ function Overview({ copies }) {
     <dl class="figures">
       <${Figure} label="Running" note="copies">${number(inState("running"))}<//>
       <${Figure} label="Scheduled" note="waiting for their time">${number(inState("scheduled"))}<//>
+      <${Figure} label="Stopped" note="services, until started">${number(stopped.size)}<//>
       <${Figure} label="Failing" note="copies">${alarm(inState("failing"))}<//>
       <${Figure} label="Not running" note="services, on any node">${alarm(nowhere)}<//>
     </dl>
@@ -72,7 +99,10 @@ export function ServicesPage({ query: { name } }) {
   const problem = state.problems.services;
   const content = () => html`<${name ? OneService : Overview} copies=${copies} />`;
   return html`
-    <${Heading} title=${name ? html`<bdi>${name}</bdi>` : "Services"} above=${name && html`<a href="/services">Services</a>`} />
+    <${Heading} title=${name ? html`<bdi>${name}</bdi>` : "Services"} above=${name && html`<a href="/services">Services</a>`}>
+      ${name && copies?.some((one) => one.state !== "stopped") && html`<${Stop} name=${name} />`}
+      ${name && copies?.some(isStopped) && html`<${Start} name=${name} />`}
+    <//>
     <${Problem} error=${problem}>${copies && html`<br />The page shows the last known state.`}<//>
     ${copies ? content() : !problem && html`<${Empty}>Asking the cluster…<//>`}`;
 }

@@ -14,6 +14,8 @@ from zbroker._util.text import command_line
 from zbroker.metadata.health.problem import Problem
 from zbroker.protocol.peer_messages import DeclaredService
 
+FAILING_WINDOW_S = 300.0
+"""A run of this length ends a service's failure."""
 WAITING_MAX_S = 300
 """Longer than the restart of a database or a NAS takes."""
 
@@ -24,6 +26,7 @@ class FailingService(NamedTuple):
     name: str
     last_exit: str
     is_scheduled: bool
+    is_hanging: bool = False
 
 
 class ServiceFacts(msgspec.Struct, frozen=True):
@@ -31,14 +34,16 @@ class ServiceFacts(msgspec.Struct, frozen=True):
 
     Attributes:
         failing: this node's services that fail.
+        failed: the `one_of` services that have failed on this node, and have not run steadily on any node since.
         waiting: this node's services with a bridge that cannot work, and for how many seconds it has tried.
-        stopped: the services that run on no node.
+        stopped: the services that run on no node, although no operator has stopped them.
         files: the services in the files of each live node.
         wrong_file: this node's file, if its last reload was refused.
         available: the live nodes that are not drained.
     """
 
     failing: Sequence[FailingService] = ()
+    failed: Sequence[FailingService] = ()
     waiting: Mapping[str, int] = {}
     stopped: Sequence[DeclaredService] = ()
     files: Mapping[str, Sequence[DeclaredService]] = {}
@@ -53,9 +58,11 @@ class _Facts(Protocol):
 
 def service_failing(facts: _Facts) -> Iterator[Problem]:
     """Yields this node's services that fail."""
-    for name, last_exit, is_scheduled in facts.services.failing:
+    for name, last_exit, is_scheduled, is_hanging in facts.services.failing:
         if is_scheduled:
             sentence = f"the last scheduled run of the service {name} on {facts.node} {last_exit}"
+        elif is_hanging:
+            sentence = f"the service {name} on {facts.node} {last_exit}"
         else:
             sentence = f"the service {name} keeps ending on {facts.node}; the last time, it {last_exit}"
         yield Problem(
@@ -63,6 +70,13 @@ def service_failing(facts: _Facts) -> Iterator[Problem]:
             f"{sentence}. Look at its output",
             command_line("service describe", name),
             is_warning=is_scheduled,
+        )
+    for failure in facts.services.failed:
+        yield Problem(
+            f"{failure.name}@{facts.node}",
+            f"the service {failure.name} has failed on {facts.node}, where it {failure.last_exit}. It has not yet run "
+            f"for {FAILING_WINDOW_S / 60:.0f} minutes on any node since. Look at its output",
+            command_line("service describe", failure.name),
         )
 
 
@@ -85,7 +99,10 @@ def service_not_running(facts: _Facts) -> Iterator[Problem]:
         if not any(node in facts.services.available for node in service.nodes):
             why = f"its nodes ({nodes}) are down{' or drained' if service.one_of else ''}. Bring one of them back"
         elif service.one_of and any(service in facts.services.files.get(node, ()) for node in service.nodes):
-            why = "no controller has chosen a node for it. That needs a majority of the voters, all of them upgraded"
+            why = (
+                "no controller has chosen a node for it. That needs a majority of the voters, all of them upgraded "
+                "and answering promptly"
+            )
         else:
             why = f"the files of its nodes ({nodes}) do not have it. Copy the cluster's file there, and reload"
         sentence = f"the service {service.name} runs nowhere: {why}"

@@ -57,6 +57,7 @@ class SnapshotState(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=Tr
     users_version: int = 0
     queues: dict[str, QueueState] = {}
     origin: str = ""
+    stopped_services: tuple[str, ...] = ()
 
 
 class Snapshot(msgspec.Struct, frozen=True):
