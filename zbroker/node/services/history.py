@@ -5,9 +5,10 @@ from __future__ import annotations
 import signal
 from typing import NamedTuple
 
+from zbroker.metadata.health.service_checks import FAILING_WINDOW_S
+
 FAILING_ENDS = 3
-FAILING_WINDOW_S = 300.0
-"""So many ends are a failure, unless the service has run for this long in between. Such a run also ends the failure."""
+"""So many ends are a failure, unless the service has run for `FAILING_WINDOW_S` in between."""
 
 
 class Exit(NamedTuple):

@@ -136,7 +136,7 @@ class Lifecycle:
             return None
         is_scheduled = self.schedule is not None
         if hang := self._hang(orders, now):
-            return FailingService(self._name, hang, is_scheduled)
+            return FailingService(self._name, hang, is_scheduled, is_hanging=True)
         if self.history.is_failing:
             return FailingService(self._name, str(self.history.last_exit), is_scheduled)
         return None
