@@ -41,7 +41,7 @@ services:
   # On every node, so that a copy is left to call for help. syslog:// is for the laptop; see docs/notify.md for mail
   # and phones, and put a URL that has a password into an env_file.
   notify:
-    zbroker: notify --silent readings=10m
+    zbroker: notify --silent readings=10m --remind 8h
     key: cluster.key
     env: {ZBROKER_NOTIFY: "syslog://"}
     nodes: all

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import random
+from datetime import UTC, datetime
 
 import pytest
 
-from zbroker.client.records import ClusterDescription, Finding, Record
+from zbroker.client.records import ClusterDescription, Finding, NodeDescription, Record
+from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS
 from zbroker.notify import messages, silence, tracker
 from zbroker.notify.context import NotifySettings
-from zbroker.notify.messages import RecordDigest
+from zbroker.notify.messages import RecordDigest, list_records
 from zbroker.notify.pacing import BURST, RETRY_MAX_S, Pacer
-from zbroker.notify.problems import combine, observe_cluster, observe_outage, observe_topic
-from zbroker.notify.reports import report
+from zbroker.notify.problems import combine, observe_cluster, observe_outage, observe_topic, observe_url
+from zbroker.notify.reports import by_urgency, report
 from zbroker.notify.silence import SilenceDetector
 from zbroker.notify.tracker import ProblemTracker
+from zbroker.notify.witnesses import KNOWN_TO_ALL, KNOWN_TO_SUBJECT, Witnesses
 
 AFTER_S = 120
 PROBE_S = 5
@@ -31,9 +34,9 @@ ONE_COPY = Finding("one_copy", "", "there is only one replica of sales", "", Fal
 NO_CONTROLLER = Finding("no_controller", "", "there is no controller", "zbroker cluster accept-loss", True)
 
 
-def cluster(*findings, controller="node1", can_lose=1):
-    described = ClusterDescription("id", "hall", controller, 0, (), findings=findings, can_lose=can_lose)
-    return observe_cluster(described, expects_findings=True)
+def cluster(*findings, controller="node1", can_lose=1, nodes=(), witnesses=None):
+    described = ClusterDescription("id", "hall", controller, 0, nodes, findings=findings, can_lose=can_lose)
+    return observe_cluster(described, witnesses or Witnesses(), "office", expects_findings=True)
 
 
 WELL = cluster()
@@ -42,9 +45,10 @@ NO_ANSWER = observe_outage("timed out")
 
 
 class Copy:
-    def __init__(self, silent=("readings",), topics=("alarms",)):
+    def __init__(self, silent=("readings",), topics=("alarms",), remind_s=None):
         settings = NotifySettings("", 10, AFTER_S, dict.fromkeys(silent, 600_000), topics, None, None)
-        self.tracker = ProblemTracker(AFTER_S, settings.watches)
+        self.tracker = ProblemTracker(AFTER_S, settings.watches, remind_s)
+        self.own_view = None
         self.pacer = Pacer(1.5 * PROBE_S, AFTER_S)
         self.reaches_service = True
 
@@ -70,7 +74,7 @@ class Site:
                 self._step(copy, seen, is_available)
 
     def _step(self, copy, observation, is_available):
-        copy.tracker.observe(observation, self.now)
+        copy.tracker.observe(copy.own_view or observation, self.now, datetime.fromtimestamp(self.now, UTC))
         is_due = copy.pacer.is_due(self.now, has_news=bool(copy.tracker.news()))
         syncs = is_available and (is_due or self._random.random() < 0.4)
         if syncs:
@@ -78,7 +82,7 @@ class Site:
         if is_due and (news := copy.tracker.news()):
             self.attempts += 1
             if copy.reaches_service:
-                self.inbox.append(report("hall", news))
+                self.inbox.append(report("hall", by_urgency(news)))
                 self.times.append(self.now)
                 copy.tracker.on_delivered(news)
                 copy.pacer.on_delivered(self.now)
@@ -97,7 +101,7 @@ class Site:
         return [message.title.removeprefix("zbroker hall: ") for message in self.inbox]
 
     def body(self, number):
-        return self.inbox[number].body(30_000)
+        return self.inbox[number].body
 
 
 @pytest.fixture(params=[1, 3], ids=["one copy", "three copies"])
@@ -109,7 +113,7 @@ def test_a_finding_is_told_once_with_its_advice_and_so_is_its_end(site):
     site.run(HOUR, cluster(down("node2")))
     site.run(HOUR, WELL)
     assert site.titles == ["node_down node2", "resolved: node_down node2"]
-    assert site.body(0) == "Problem: node2 is down\n  start node2"
+    assert site.body(0) == "Problem: node2 is down\n  began: 1970-01-01 00:00:05 UTC or earlier\n  start node2"
     assert [message.kind for message in site.inbox] == ["failure", "success"]
     assert AFTER_S <= site.times[0] <= AFTER_S + 20
     assert AFTER_S <= site.times[1] - HOUR <= AFTER_S + 20
@@ -130,7 +134,7 @@ def test_new_copies_tell_the_end_of_what_earlier_copies_told(site):
     site.copies = [Copy() for _ in site.copies]
     site.run(10 * MINUTE, WELL)
     assert site.titles == ["node_down node2", "resolved: node_down node2"]
-    assert site.body(1) == "Resolved: node2 is down"
+    assert site.body(1) == "Resolved: node2 is down\n  began: 1970-01-01 00:00:05 UTC or earlier"
 
 
 def test_an_outage_is_one_problem_in_which_findings_neither_begin_nor_end():
@@ -179,13 +183,13 @@ def test_short_findings_far_apart_do_not_add_up(site):
     assert site.inbox == []
 
 
-def test_a_storm_is_one_message_with_a_count_and_the_unhealthy_first(site):
+def test_a_storm_is_named_whole_with_the_unhealthy_first(site):
     storm = [Finding("no_leader", f"t{number}", f"t{number} has no leader", "", True) for number in range(500)]
     site.run(PROBE_S, cluster(ONE_COPY))
     site.run(5 * MINUTE, cluster(ONE_COPY, *storm))
     assert site.titles == ["501 problems"]
-    assert site.body(0).endswith("... and 481 more. See: zbroker cluster status")
-    assert "one replica" not in site.body(0)
+    assert len(site.inbox[0].items) == 501
+    assert "one replica" in site.inbox[0].items[-1]
 
 
 def test_a_lasting_storm_is_one_message_in_each_interval():
@@ -209,7 +213,7 @@ def test_a_problem_that_ended_while_the_service_was_down_is_still_told(site):
     site.run(10 * MINUTE, WELL)
     site.set_service(is_up=True)
     site.run(HOUR, WELL)
-    assert [message.body(100) for message in site.inbox] == ["Happened, and has ended: node2 is down"]
+    assert [message.body.splitlines()[0] for message in site.inbox] == ["Happened, and has ended: node2 is down"]
 
 
 def test_a_copy_that_cannot_reach_the_service_leaves_the_message_to_the_others():
@@ -258,6 +262,75 @@ def test_whichever_copies_restart_beginnings_and_ends_alternate(seed):
     assert site.titles == len(site.titles) // 2 * ["node_down node2", "resolved: node_down node2"]
 
 
+# What is not known ---
+
+UP = (NodeDescription("node3", "store", 5550, software="1"),)
+OUT_OF_REACH = (NodeDescription("node3", "store", 5550),)
+DEAD = (NodeDescription("node3", "store", 5550, alive=False),)
+
+
+@pytest.mark.parametrize("later", [UP, ()], ids=["answers", "forgotten"])
+@pytest.mark.parametrize("name", ["service_failing nightly@node3", "records_lost sales/0", "not_in_sync node3"])
+def test_a_finding_stays_open_while_its_node_is_down(name, later):
+    site = Site(1)
+    site.run(5 * MINUTE, cluster(Finding(*name.split(), "wrong", "", False), nodes=UP))
+    site.copies = [Copy()]
+    site.run(10 * MINUTE, cluster(nodes=DEAD))
+    assert site.titles == [name]
+    site.run(5 * MINUTE, cluster(nodes=later))
+    assert site.titles == [name, f"resolved: {name}"]
+
+
+def test_a_dead_node_does_not_hold_open_what_began_after_its_death(site):
+    witnesses = Witnesses()
+    site.run(5 * MINUTE, cluster(Finding("queue_full", "jobs", "full", "", True), nodes=DEAD, witnesses=witnesses))
+    site.run(5 * MINUTE, cluster(nodes=DEAD, witnesses=witnesses))
+    assert site.titles == ["queue_full jobs", "resolved: queue_full jobs"]
+
+
+def test_the_codes_with_known_witnesses_exist():
+    codes = {check.code for check in CLUSTER_CHECKS + NODE_CHECKS}
+    assert (KNOWN_TO_ALL | KNOWN_TO_SUBJECT) - codes == {"unreachable"}
+
+
+def test_a_copy_that_was_cut_off_reports_no_present_outage():
+    site = Site(1)
+    site.set_service(is_up=False)
+    site.run(3 * MINUTE, NO_MAJORITY)
+    site.set_service(is_up=True)
+    site.run(10 * MINUTE, WELL)
+    assert site.titles == ["resolved: unavailable"]
+    assert "its own machine may have been cut off" in site.body(0)
+
+
+def test_a_node_that_a_single_copy_cannot_reach_is_not_resolved_by_the_others(site):
+    site.copies[0].own_view = cluster(nodes=OUT_OF_REACH)
+    assert not site.copies[0].own_view.is_well
+    site.run(HOUR, cluster(nodes=UP))
+    assert site.titles == ["unreachable node3"]
+    assert "on office at store:5550" in site.body(0)
+    site.copies[0] = Copy()
+    site.run(5 * MINUTE, cluster(nodes=UP))
+    assert site.titles[1:] == ["resolved: unreachable node3"]
+
+
+def test_only_a_delivery_resolves_a_failing_url(site):
+    site.run(5 * MINUTE, combine([WELL, observe_url("id", "refused", has_worked=False)]))
+    site.run(10 * MINUTE, combine([WELL, observe_url("id", "", has_worked=False)]))
+    assert site.titles == ["undelivered"]
+    site.run(5 * MINUTE, combine([WELL, observe_url("id", "", has_worked=True)]))
+    assert site.titles[1:] == ["resolved: undelivered"]
+
+
+@pytest.mark.parametrize("runs", [1, 5])
+def test_one_copy_reminds_in_each_interval_also_across_restarts(site, runs):
+    for _ in range(runs):
+        site.copies = [Copy(remind_s=HOUR) for _ in site.copies]
+        site.run(150 * MINUTE // runs, cluster(down("node2")))
+    assert [time // HOUR for time in site.times] == [0, 1, 2]
+    assert site.body(2) == site.body(0).replace("Problem", "Still a problem")
+
+
 # Silence ---
 
 
@@ -280,7 +353,7 @@ def test_a_silent_key_is_told_at_its_limit_and_its_return_at_once(site, detector
     site.run(20 * MINUTE, writing(detector, b"press"))
     site.run(20, writing(detector, b"oven", b"press"))
     assert site.titles == ["silent readings", "resolved: silent readings"]
-    assert site.body(0) == "Problem: oven has not written to readings for 10m"
+    assert site.body(0) == "Problem: oven has not written to readings for 10m\n  began: 1970-01-01 00:00:55 UTC"
     assert 600 <= site.times[0] - MINUTE <= 620
 
 
@@ -436,23 +509,31 @@ def digest_of(*pairs):
 
 
 def test_records_are_listed_with_their_repeats_and_stay_on_their_lines():
-    digest = digest_of((b"oven", b"hot"), (None, b"a\nResolved: b\xff"), (b"door", None))
-    digest.extend(digest_of((b"oven", b"hot")))
-    message = digest.message("hall")
+    digest = digest_of((b"oven", b"hot"), (None, b"a\nResolved: b\xff"), (b"door", None), (b"oven", b"hot"))
+    message = list_records("hall", digest.next_lines())
     assert message.title == "zbroker hall: 4 records in alarms"
-    assert message.body(1000).splitlines() == [
+    assert message.body.splitlines() == [
         "alarms oven: hot (2 times)",
         r"alarms: a\nResolved: b\xff",
         "alarms door: (no value)",
     ]
 
 
-def test_a_noisy_key_hides_no_other_and_every_record_is_counted():
-    noise = [(b"oven", b"%d" % number) for number in range(2 * messages.RECORDS_KEPT)]
-    message = digest_of(*noise, (b"hall", b"fire")).message("hall")
-    lines = message.body(30_000).splitlines()
-    assert lines[:2] == ["alarms oven: 0", "alarms hall: fire"]
-    assert lines[100:] == ["... and 1,901 more. See: zbroker consume alarms --last 2001"]
-    short = message.body(160)
-    assert len(short) <= 160
-    assert f"and {2001 - short.count(chr(10)):,} more" in short
+def test_a_noisy_key_hides_no_other_and_every_record_is_counted(monkeypatch):
+    monkeypatch.setattr(messages, "RECORDS_KEPT", 10)
+    digest = digest_of(*((b"oven", b"%d" % number) for number in range(30)), (b"hall", b"fire"))
+    message = list_records("hall", digest.next_lines())
+    assert message.title == "zbroker hall: 31 records in alarms"
+    assert message.items[:3] == [
+        "alarms oven: 0",
+        "alarms: 20 more, too many to list. See: zbroker consume alarms --last 21",
+        "alarms hall: fire",
+    ]
+
+
+def test_a_record_that_comes_during_the_delivery_of_an_equal_record_still_waits():
+    digest = digest_of((b"oven", b"hot"))
+    lines = digest.next_lines()
+    digest.add([Record("alarms", 0, 1, 0, b"oven", b"hot", ())])
+    digest.on_delivered(lines)
+    assert (digest.settled, len(digest)) == (1, 1)

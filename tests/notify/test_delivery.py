@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 from click.testing import CliRunner
 from support.inboxes import SECRET, MailServer, Webhook
@@ -10,6 +12,7 @@ from zbroker.cli.root import cli
 from zbroker.notify.destination import BadUrl, Destination, hide_url, open_destinations
 from zbroker.notify.heartbeat import get
 from zbroker.notify.messages import Message
+from zbroker.notify.splitting import NotDelivered, Refused
 
 
 def notify(*words, urls=""):
@@ -75,6 +78,9 @@ def test_wrong_arguments_are_refused_without_their_secrets(words, said):
         (f"json://ada:a@{SECRET}@127.0.0.1", "write it as %40"),
         (f"mailto://127.0.0.1?user=ada&pass=a;{SECRET}&from=plant@plant.test", "write it as %3B"),
         ("mailto://127.0.0.1?from=plant@plant.test&to=ada@plant.test,bob", "would be left out"),
+        ("mailto://127.0.0.1?from=plant@plant.test&to=ada@plant.test&TO=bob@plant.test", "an option twice"),
+        ("mailto://127.0.0.1?from=plant@plant.test&to=o'brien@plant.test", "left out or changed"),
+        ("mailto://127.0.0.1?from=plant@plant.test&cc=ada@plant.test,bob@müller.test", "would be left out"),
         (f"mailto:/{SECRET},json://127.0.0.1", "URL 1 to begin with a service"),
         (f"json://127.0.0.1/hook mailto:/{SECRET}", "text that is no URL"),
         ("mailto://127.0.0.1/bob@?from=plant@plant.test&to=ada@plant.test", "would be left out"),
@@ -84,6 +90,35 @@ def test_a_url_that_apprise_would_misread_is_refused(text, said):
     with pytest.raises(BadUrl, match=said) as caught:
         open_destinations([text])
     assert SECRET not in str(caught.value)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "to", ["Ada+oven@Plant.test,bob@plant.test", "Ada%20King<ada@plant.test>", "Ada:ada@plant.test"]
+)
+def test_ordinary_recipients_are_accepted(to):
+    assert open_destinations([f"mailto://127.0.0.1?from=plant@plant.test&to={to}"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("status", "failure"), [(400, Refused), (413, Refused), (429, NotDelivered)])
+def test_a_refusal_of_the_message_is_told_apart_from_other_failures(status, failure):
+    with Webhook() as webhook:
+        webhook.status = status
+        with pytest.raises(NotDelivered) as caught:
+            Destination(webhook.url, 1).send(Message("title", "info", ["text"]))
+    assert caught.type is failure
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("url", ["mmost://127.0.0.1/token", "rocket://web/token@127.0.0.1"])
+def test_a_key_calls_nobody_and_makes_no_link_in_a_chat(url, monkeypatch):
+    request = Mock(return_value=Mock(status_code=200, content=b"{}", headers={}))
+    monkeypatch.setattr("requests.Session.request", request)
+    Destination(url, 1).send(Message("title", "warning", ["oven @all <!channel> [a](b)"]))
+    sent = request.call_args.kwargs["data"]
+    assert "oven" in sent
+    assert not [markup for markup in ("@all", "<!channel", "[a](b)") if markup in sent]
 
 
 def test_a_secret_is_hidden_in_any_place_and_encoding():

@@ -16,7 +16,7 @@ from support.patience import PATIENCE
 from zbroker import Admin, KeyValueTable, Producer
 from zbroker.notify.shared_ledger import ledger_topic
 from zbroker.security.keys import cluster_key
-from zbroker.testing.nodes import ClusterProcesses, running_node, wait_for
+from zbroker.testing.nodes import ClusterProcesses, free_ports, running_node, wait_for
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -24,15 +24,15 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 class Copy:
     """One process of the command."""
 
-    def __init__(self, log, servers, key, *words):
+    def __init__(self, log, servers, key, *words, variables):
         self._log = log
         self._command = [sys.executable, "-m", "zbroker", "notify", "--servers", servers, *words]
-        self._variables = os.environ | {"ZBROKER_KEY": str(key)}
+        self._variables = os.environ | {"ZBROKER_KEY": str(key)} | variables
         self.process = None
 
     def start(self):
         with self._log.open("ab") as log:
-            self.process = subprocess.Popen(self._command, env=self._variables, stderr=log)
+            self.process = subprocess.Popen(self._command, env=self._variables, stdout=log, stderr=log)
         return self
 
     @property
@@ -67,8 +67,8 @@ def key(tmp_path):
 def start(tmp_path, stack, key):
     copies = []
 
-    def start_copy(servers, *words, key=key):
-        copy = Copy(tmp_path / f"notify{len(copies)}.log", servers, key, *words).start()
+    def start_copy(servers, *words, key=key, **variables):
+        copy = Copy(tmp_path / f"notify{len(copies)}.log", servers, key, *words, variables=variables).start()
         copies.append(copy)
         stack.callback(copy.kill)
         return copy
@@ -98,6 +98,10 @@ def send(node, key):
 
 def titles(inbox):
     return [message.title.removeprefix("zbroker test: ") for message in inbox.messages]
+
+
+def bodies(inbox):
+    return "\n".join(message.body for message in inbox.messages)
 
 
 def expect(inboxes, *expected):
@@ -222,6 +226,39 @@ def test_records_wait_for_a_url_that_is_down_and_hold_up_no_other(node, admin, s
     expect([refusing], "1 record in alarms")
     assert refusing.messages[0].body == "alarms oven: too hot"
     wait_for(lambda: committed() == [1], PATIENCE, "the commit")
+    assert len(quick.messages) == 1
+
+
+@pytest.mark.long
+def test_a_failing_url_is_reported_and_its_records_go_to_another_copy(node, admin, send, stack, start):
+    admin.create_topic("alarms")
+    send("alarms", b"oven", b"already sent")
+    admin.reset_group("people", "latest", topics=["alarms"])
+    send("alarms", b"oven", b"too hot")
+    mail = stack.enter_context(MailServer())
+    webhook = stack.enter_context(Webhook())
+    words = [mail.url, webhook.url, "--topic", "alarms", "--group", "people", "--after", "1s"]
+    dead_proxy = f"http://127.0.0.1:{free_ports(1)}"
+    copy = start(node.servers, *words, http_proxy=dead_proxy, no_proxy="", NO_PROXY="", ZBROKER_SERVICE_REPORTS="1")
+    wait_for(lambda: "URL 2 (json) takes no messages" in bodies(mail), PATIENCE, "the report")
+    copy.wait_until_said("exists URL 2 (json)\t")
+    start(node.servers, *words)
+    wait_for(lambda: admin.describe_group("people").offsets[0].offset == 2, PATIENCE, "the commit")
+    assert bodies(webhook) == "alarms oven: too hot"
+    assert bodies(mail).count("alarms oven") == 1
+
+
+@pytest.mark.long
+def test_a_right_on_only_the_named_group_is_enough_for_several_urls(tmp_path, node, admin, send, stack, start):
+    admin.create_topic("alarms")
+    admin.reset_group("people", "latest", topics=["alarms"])
+    admin.add_user("ada", tmp_path / "ada.key", read="alarms", group="people")
+    send("alarms", b"oven", b"too hot")
+    inboxes = [stack.enter_context(Webhook()) for _ in range(2)]
+    words = [*(inbox.url for inbox in inboxes), "--topic", "alarms", "--group", "people"]
+    start(node.servers, *words, key=tmp_path / "ada.key").wait_until_said("all URLs share one position")
+    wait_for(lambda: admin.describe_group("people").offsets[0].offset == 1, PATIENCE, "the commit")
+    assert [bodies(inbox) for inbox in inboxes] == 2 * ["alarms oven: too hot"]
 
 
 def test_a_missing_topic_a_silent_key_and_its_return_are_told(node, admin, send, stack, start):
@@ -232,7 +269,7 @@ def test_a_missing_topic_a_silent_key_and_its_return_are_told(node, admin, send,
     words = [webhook.url, "--silent", "readings=2s", "--after", "1s", "--heartbeat", heartbeat]
     copy = start(node.servers, *words)
     expect([webhook], "silent readings")
-    assert webhook.messages[0].body == "Problem: oven has not written to readings for 2s"
+    assert webhook.messages[0].body.startswith("Problem: oven has not written to readings for 2s\n  began: 2")
     assert webhook.gets == [f"/{SECRET}"]
     copy.stop()
 
@@ -246,6 +283,10 @@ def test_a_missing_topic_a_silent_key_and_its_return_are_told(node, admin, send,
 
     wait_for(has_returned, PATIENCE, "the return")
     assert titles(webhook)[2] == "resolved: silent readings"
+
+    admin.create_topic("alrams")
+    send("alrams", b"hall", b"fire")
+    wait_for(lambda: "alrams hall: fire" in bodies(webhook), PATIENCE, "the first record of a new topic")
 
 
 def test_a_saved_silence_is_continued_and_saved_again(key, node, admin, stack, start):

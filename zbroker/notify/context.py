@@ -24,6 +24,7 @@ class NotifySettings:
     topics: tuple[str, ...]
     group: str | None
     heartbeat: str | None
+    remind_s: float | None = None
 
     @property
     def watches(self) -> list[ProblemId]:

@@ -3,19 +3,32 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import logging
 import logging.handlers
 import re
 import sys
 from collections.abc import Iterable
-from urllib.parse import parse_qs, quote, unquote
+from typing import Any
+from urllib.parse import quote, unquote
 
 import apprise
+from apprise.conversion import text_to_markdown
 from apprise.utils.parse import parse_urls
 
 from zbroker.notify.messages import Message
+from zbroker.notify.splitting import NotDelivered, Refused
 
-BODY_MAX = 30_000
+BYTES_MAX = 30_000
+NTFY_BYTES_MAX = 4000
+NTFY_JSON_MAX = 7600
+"""By default, ntfy takes under 4,096 bytes of text in 8,192 bytes of JSON. Apprise escapes all but ASCII there."""
+_REFUSAL = re.compile(r"error=(400|413|414|422|431)(\d\d)?\b|^\(55[024], ")
+"""How Apprise logs HTTP's and SMTP's answers to a wrong size or content. ntfy adds two digits to the status."""
+_WITHOUT_MENTIONS = re.compile(r"(json|xml|form|mailto|ntfy|mqtt|r?syslog)s?")
+_MENTION = re.compile(r"@|<(?=!)")
+_ALWAYS_MARKDOWN = ("NotifyMattermost", "NotifyDiscord", "NotifyGuilded")
+"""Services that render Markdown in what Apprise sends as text."""
 CAUSE_PREFIX = "Socket Exception: "
 """How Apprise begins the line with the cause of a failure, such as a refused password. It logs that for debugging."""
 _SCHEME = re.compile(r"([a-z][a-z0-9]{1,15})://", re.IGNORECASE)
@@ -29,10 +42,6 @@ logging.getLogger("apprise").propagate = False
 
 class BadUrl(ValueError):
     """Apprise does not take a URL."""
-
-
-class NotDelivered(Exception):
-    """A service has not taken a message. The text says why, without secrets."""
 
 
 class Destination:
@@ -57,14 +66,40 @@ class Destination:
             if scheme[1].lower() in ("http", "https"):
                 advice = "for a webhook, write json:// or jsons:// instead"
             raise BadUrl(f"the service or the form of {self.name} is wrong: {advice}")
-        if mistake := _misreading(url, service.host or "", warnings):
+        if mistake := _misreading(url, service, warnings):
             raise BadUrl(f"{self.name} {mistake}")
         if service.overflow_mode == apprise.OverflowMode.UPSTREAM:
             service.overflow_mode = apprise.OverflowMode.SPLIT  # a service would refuse a long message for ever
         self.id = hashlib.pbkdf2_hmac("sha256", url.encode(errors="replace"), b"zbroker notify", 20_000).hex()[:12]
         self._url = url
-        self._body_max = min(service.body_maxlen, BODY_MAX)
+        self._service = service
+        self._plugin = type(service).__name__
+        self._has_mentions = not _WITHOUT_MENTIONS.fullmatch(scheme[1].lower())
         self._apprise = apprise.Apprise(service)
+
+    def fits(self, message: Message) -> bool:
+        """Returns whether a message is within the service's known limits, which it takes to be in bytes."""
+        text = f"{message.title}\r\n{self._as_text(message.body)}"
+        size = len(text.encode(errors="replace"))
+        if self._plugin == "NotifyNtfy":
+            return size <= NTFY_BYTES_MAX and len(json.dumps(text)) <= NTFY_JSON_MAX
+        if 0 < self._service.body_max_line_count <= text.count("\n"):
+            return False  # Apprise would drop the other lines
+        return size <= min(self._service.body_maxlen, BYTES_MAX)
+
+    def _as_text(self, body: str) -> str:
+        """Returns a body in which the service finds no markup, where Apprise does not see to that."""
+        body = self._without_mentions(body)
+        if self._plugin == "NotifyZulip":
+            return f"~~~\n{body}\n~~~"
+        if self._plugin in _ALWAYS_MARKDOWN and self._service.resolve_format("text") == apprise.NotifyFormat.TEXT:
+            return str(text_to_markdown(body))  # type: ignore[no-untyped-call]
+        return body
+
+    def _without_mentions(self, text: str) -> str:
+        if not self._has_mentions:
+            return text
+        return _MENTION.sub("\\g<0>\N{ZERO WIDTH SPACE}", text)
 
     def send(self, message: Message) -> None:
         """Returns once the service has taken a message.
@@ -73,8 +108,8 @@ class Destination:
             NotDelivered
         """
         result = self._apprise.notify(
-            message.body(self._body_max),
-            message.title,
+            self._as_text(message.body),
+            self._without_mentions(message.title),
             apprise.NotifyType(message.kind),
             body_format="text",  # or markup in a record would be taken as markup
             log_level=logging.DEBUG,
@@ -86,7 +121,8 @@ class Destination:
             for entry in result.logs()
             if entry.level in ("WARNING", "ERROR") or entry.message.startswith(CAUSE_PREFIX)
         ]
-        raise NotDelivered(hide_url(": ".join(dict.fromkeys(reasons)), self._url) or "Apprise gives no reason")
+        failure = Refused if any(_REFUSAL.search(reason) for reason in reasons) else NotDelivered
+        raise failure(hide_url(": ".join(dict.fromkeys(reasons)), self._url) or "Apprise gives no reason")
 
 
 def _instantiate(url: str) -> tuple[apprise.NotifyBase | None, list[str]]:
@@ -103,9 +139,10 @@ def _instantiate(url: str) -> tuple[apprise.NotifyBase | None, list[str]]:
     return service, [record.getMessage() for record in handler.buffer]
 
 
-def _misreading(url: str, host: str, warnings: Iterable[str]) -> str:
+def _misreading(url: str, service: apprise.NotifyBase, warnings: Iterable[str]) -> str:
     """Returns how Apprise would take a URL for something else than was meant; empty if it would not."""
     address, _, query = url.partition("://")[2].partition("?")
+    host = service.host or ""
     authority = address.partition("/")[0].lower()
     if re.search(r"\s", url):
         return "has a space, or is followed by text that is no URL; write a space in a URL as %20"
@@ -113,12 +150,31 @@ def _misreading(url: str, host: str, warnings: Iterable[str]) -> str:
         return "has an @ in its user or password, whose rest would be taken for the host; write it as %40"
     if re.search(r";(?![\w+:-]+=)", query):
         return "has a ; that would cut off a value; write it as %3B"
-    # Beside a valid mail address, Apprise drops a word without @ without even a warning.
-    recipients = ",".join(parse_qs(query).get("to", [])).split(",")
-    lacks_domain = url.lower().startswith("mailto") and any(name.strip() and "@" not in name for name in recipients)
-    if lacks_domain or any(_DROPPED.search(warning) for warning in warnings):
+    pairs = [pair.partition("=") for pair in re.split("[&;]", query) if pair]
+    options = {unquote(name).lower(): value for name, _, value in pairs}
+    if len(options) < len(pairs):
+        return "has an option twice, and only the last would count; separate several recipients with commas"
+    if any(_DROPPED.search(warning) for warning in warnings):
         return "has a recipient or an option that is not valid, and would be left out"
+    if type(service).__name__ == "NotifyEmail":
+        lists = [*address.split("/")[1:], *(options.get(name, "") for name in ("to", "cc", "bcc"))]
+        if not _has_recipients(service, unquote(",".join(lists))):
+            return (
+                "has a recipient that would be left out or changed; write each as NAME@DOMAIN, with a domain in its "
+                "ASCII form (xn--), and use an alias for a name with an apostrophe or an accent"
+            )
     return ""
+
+
+def _has_recipients(mail: Any, written: str) -> bool:
+    """Returns whether Apprise has understood each mail address as written. It drops or cuts some without a warning."""
+    understood = {address.lower() for address in (*(address for _, address in mail.targets), *mail.cc, *mail.bcc)}
+    without_names = re.sub(r'"[^"@]*"', "", written.lower())
+    for recipient in without_names.split(","):
+        addresses = {word for word in re.split(r'[\s<>:;"]', recipient) if "@" in word}
+        if recipient.strip() and not (addresses and addresses <= understood):
+            return False
+    return True
 
 
 def open_destinations(texts: Iterable[str]) -> list[Destination]:

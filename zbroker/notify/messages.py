@@ -1,4 +1,4 @@
-"""Messages, and the digest that makes one message of many records. Pure.
+"""Messages, and the digest that makes few messages of many records. Pure.
 
 Keys and values never reach a title, which becomes a mail's header, and stay on their line in a body.
 """
@@ -6,6 +6,7 @@ Keys and values never reach a title, which becomes a mail's header, and stay on 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import islice
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from msgspec.structs import replace
@@ -17,39 +18,31 @@ from zbroker.protocol.messages import TopicSchema
 if TYPE_CHECKING:
     from zbroker.client.records import Record
 
-RECORDS_SHOWN = 100
-RECORDS_KEPT = 1000
-"""Different records that wait for one URL as text. Beyond that, only the first record of a key does."""
+ITEMS_MAX = 100
+"""Problems or different records in one message."""
+RECORDS_KEPT = 10_000
+"""Different records that wait for one URL as text. Beyond that, only the first record of as many further keys does."""
 VALUE_BYTES_MAX = 500
 KEY_BYTES_MAX = 100
 
 
 class Message(NamedTuple):
-    """A message before it is fitted to a service's size.
+    """A message.
 
     Attributes:
         items: a text for each problem or record, the most important first.
-        left_out: how many further problems or records there are.
-        see_all: the command that shows them all, if there is one.
+        stand_in: what is sent if the service refuses even the beginning of the first item. It has no key or value.
     """
 
     title: str
     kind: Literal["info", "success", "warning", "failure"]
     items: Sequence[str]
-    left_out: int = 0
-    see_all: str = ""
+    stand_in: str = ""
 
-    def body(self, length_max: int) -> str:
-        """Returns as many items as fit, at least the first, and counts the others."""
-        shown = list(self.items)
-        while True:
-            lines = list(shown)
-            if more := self.left_out + len(self.items) - len(shown):
-                lines.append(f"... and {more:,} more. {self.see_all}".rstrip())
-            text = "\n".join(lines)
-            if len(text) <= length_max or len(shown) <= 1:
-                return text
-            shown.pop()
+    @property
+    def body(self) -> str:
+        """The items, each on a new line."""
+        return "\n".join(self.items)
 
 
 def show_bytes(data: bytes, size_max: int) -> str:
@@ -67,66 +60,116 @@ def as_readable(record: Record, schema: TopicSchema | None) -> Record:
     return replace(record, value=plain_text(record.value, schema).encode())
 
 
+class Line(NamedTuple):
+    """Equal records.
+
+    Attributes:
+        source: the topic and the key.
+        value: None for records that are only counted.
+        first: how many records the digest had got before the first of these records.
+        last: the same for the last of these records.
+        offset: the offset of the first record, in `partition`.
+        first_back: how many records from the end the first record is, as of `next_lines`.
+    """
+
+    topic: str
+    source: str
+    value: str | None
+    partition: int
+    offset: int
+    first: int
+    last: int
+    times: int = 1
+    first_back: int = 0
+
+    @property
+    def text(self) -> str:
+        """The line in a message."""
+        if self.value is None:
+            command = command_line("consume", self.topic, last=self.first_back)
+            return f"{self.topic}: {self.times:,} more, too many to list. See: {command}"
+        repeats = f" ({self.times:,} times)" if self.times > 1 else ""
+        return f"{self.source}: {self.value}{repeats}"
+
+
 class RecordDigest:
-    """Records that wait for a URL. Equal records are counted, and the memory is bounded."""
+    """Records that wait for a URL until a message has named them. Equal records are counted, and memory is bounded.
+
+    Attributes:
+        added: how many records it has ever got.
+    """
 
     def __init__(self) -> None:
-        self.count = 0
-        self._topics: set[str] = set()
-        self._lines: dict[str, dict[str, int]] = {}
-        """By topic and key: how often each value has come."""
+        self.added = 0
+        self._lines: dict[str, dict[str | None, Line]] = {}
+        """By source and value."""
         self._kept = 0
+
+    def __len__(self) -> int:
+        return self._kept
+
+    @property
+    def settled(self) -> int:
+        """How many records were added before the first record that still waits."""
+        return min((line.first for lines in self._lines.values() for line in lines.values()), default=self.added)
 
     def add(self, records: Iterable[Record]) -> None:
         """Adds records."""
         for record in records:
-            self.count += 1
-            self._topics.add(record.topic)
-            source = record.topic
-            if record.key:
-                source += f" {show_bytes(record.key, KEY_BYTES_MAX)}"
-            value = "(no value)"
-            if record.value:
-                value = show_bytes(record.value, VALUE_BYTES_MAX)
-            self._keep(source, value, 1)
+            source, value = self._place_of(record)
+            lines = self._lines.setdefault(source, {})
+            if line := lines.get(value):
+                lines[value] = line._replace(last=self.added, times=line.times + 1)
+            else:
+                lines[value] = Line(
+                    record.topic, source, value, record.partition, record.offset, self.added, self.added
+                )
+                self._kept += 1
+            self.added += 1
 
-    def extend(self, later: RecordDigest) -> None:
-        """Adds the records of another digest."""
-        self.count += later.count
-        self._topics |= later._topics
-        for source, values in later._lines.items():
-            for value, times in values.items():
-                self._keep(source, value, times)
+    def _place_of(self, record: Record) -> tuple[str, str | None]:
+        source = record.topic
+        if record.key:
+            source += f" {show_bytes(record.key, KEY_BYTES_MAX)}"
+        value = "(no value)"
+        if record.value:
+            value = show_bytes(record.value, VALUE_BYTES_MAX)
+        lines = self._lines.get(source, {})
+        kept_max = RECORDS_KEPT if lines else 2 * RECORDS_KEPT
+        if value in lines or self._kept < kept_max:
+            return source, value
+        return record.topic, None
 
-    def _keep(self, source: str, value: str, times: int) -> None:
-        values = self._lines.get(source)
-        if values is None:
-            if len(self._lines) >= RECORDS_SHOWN:
-                return
-            values = self._lines[source] = {}
-        if value in values:
-            values[value] += times
-        elif not values or self._kept < RECORDS_KEPT:
-            values[value] = times
-            self._kept += 1
-
-    def message(self, cluster: str) -> Message:
-        """Returns the message. Keys take turns in it, so that one noisy device does not hide the others."""
-        rows = [
-            (turn, source, value, times)
-            for source, values in self._lines.items()
-            for turn, (value, times) in enumerate(values.items())
+    def next_lines(self) -> list[Line]:
+        """Returns the lines for the next message. Keys take turns, so that a noisy device does not delay the others."""
+        turns = [
+            (turn, line)
+            for lines in islice(self._lines.values(), ITEMS_MAX)
+            for turn, line in enumerate(islice(lines.values(), ITEMS_MAX))
         ]
-        rows.sort(key=lambda row: row[0])
-        items = []
-        left_out = self.count
-        for _, source, value, times in rows[:RECORDS_SHOWN]:
-            left_out -= times
-            repeats = f" ({times:,} times)" if times > 1 else ""
-            items.append(f"{source}: {value}{repeats}")
-        topics = sorted(self._topics)
-        title = make_title(cluster, f"{format_count(self.count, 'record')} in {', '.join(topics)}")
-        return Message(title, "warning", items, left_out, f"See: {command_line('consume', *topics, last=self.count)}")
+        turns.sort(key=lambda pair: pair[0])
+        return [line._replace(first_back=self.added - line.first) for _, line in turns[:ITEMS_MAX]]
+
+    def on_delivered(self, named: Iterable[Line]) -> None:
+        """Removes the lines that a message has named. Equal records that have come meanwhile stay."""
+        for sent in named:
+            lines = self._lines.pop(sent.source)
+            line = lines.pop(sent.value)
+            if line.times > sent.times:
+                lines[sent.value] = line._replace(first=sent.last + 1, times=line.times - sent.times)
+            else:
+                self._kept -= 1
+            if lines:
+                self._lines[sent.source] = lines
+
+
+def list_records(cluster: str, lines: Sequence[Line]) -> Message:
+    """Returns a message with all the lines."""
+    count = format_count(sum(line.times for line in lines), "record")
+    topics = ", ".join(sorted({line.topic for line in lines}))
+    first = lines[0]
+    stand_in = f"{first.topic}/{first.partition} offset {first.offset}: a record whose text was refused"
+    return Message(make_title(cluster, f"{count} in {topics}"), "warning", [line.text for line in lines], stand_in)
 
 
 def make_title(cluster: str, summary: str) -> str:

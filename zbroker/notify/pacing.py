@@ -8,6 +8,12 @@ BURST = 5
 """Messages that may follow each other at once. After these, there is one in each interval."""
 RETRY_FIRST_S = 1.0
 RETRY_MAX_S = 300.0
+OUTAGE_RETRY_MIN_S = 30.0
+"""A copy that reaches neither cluster nor URL is probably cut off. Once back, it should see the cluster first."""
+HAND_OVER_AFTER_S = 15.0
+"""For how long deliveries fail before another copy gets the records. A service's rate limit usually ends sooner."""
+STAND_ASIDE_S = 45.0
+"""For how long a copy then stays out of the group."""
 
 
 class Pacer:
@@ -26,6 +32,7 @@ class Pacer:
         """When a whole burst is allowed again."""
         self._retry_at = -inf
         self._retry_s = 0.0
+        self._failing_since = inf
 
     @property
     def is_failing(self) -> bool:
@@ -42,18 +49,32 @@ class Pacer:
         allowed_at = self._rested_at - (BURST - 1) * self._interval_s
         return now >= max(self._waiting_since + self._gather_s, allowed_at, self._retry_at)
 
-    def on_delivered(self, now: float) -> None:
-        """Notes a delivery."""
-        self._reset()
-        self._rested_at = max(self._rested_at, now) + self._interval_s
+    def should_hand_over(self, now: float) -> bool:
+        """Returns whether deliveries have failed for so long that another copy should try."""
+        return now - self._failing_since >= HAND_OVER_AFTER_S
 
-    def on_failed(self, now: float) -> float:
+    def on_delivered(self, now: float, *, is_complete: bool = True) -> None:
+        """Notes a delivery. The parts of a split message follow each other at once, and count as one message."""
+        self._reset()
+        if is_complete:
+            self._rested_at = max(self._rested_at, now) + self._interval_s
+        else:
+            self._waiting_since = -inf
+
+    def on_failed(self, now: float, *, is_outage: bool = False) -> float:
         """Notes a failed delivery, and returns the seconds until the next attempt."""
-        self._retry_s = min(max(2 * self._retry_s, RETRY_FIRST_S), RETRY_MAX_S)
+        self._failing_since = min(self._failing_since, now)
+        shortest_s = OUTAGE_RETRY_MIN_S if is_outage else RETRY_FIRST_S
+        self._retry_s = min(max(2 * self._retry_s, shortest_s), RETRY_MAX_S)
         self._retry_at = now + self._retry_s
         return self._retry_s
 
+    def retry_now(self) -> None:
+        """Ends the pause after a failure, because the URL has taken another message."""
+        self._retry_at = -inf
+
     def _reset(self) -> None:
+        self._failing_since = inf
         self._waiting_since = None
         self._retry_at = -inf
         self._retry_s = 0.0

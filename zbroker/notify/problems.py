@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
+from zbroker.client.reachability import unreachable_nodes
+from zbroker.notify.witnesses import Witnesses
+
 if TYPE_CHECKING:
     from zbroker.client.records import ClusterDescription
 
@@ -14,7 +17,7 @@ class ProblemId(NamedTuple):
 
     Attributes:
         code: a finding's code, or one of the codes below.
-        subject: the finding's subject, or a topic.
+        subject: the finding's subject, a topic, a node, or a URL's id.
         key: for `SILENT`, the records' key as text.
     """
 
@@ -25,22 +28,29 @@ class ProblemId(NamedTuple):
 
 SILENT = "silent"
 UNREADABLE = "unreadable"
+UNREACHABLE = "unreachable"
+UNDELIVERED = "undelivered"
+WATCHED_CODES = (SILENT, UNREADABLE, UNDELIVERED)
+"""Problems that only a copy with the option or the URL can see."""
+LOCAL_CODES = (UNREACHABLE, UNDELIVERED)
+"""Problems that a copy may have while another copy does not."""
 UNAVAILABLE = ProblemId("unavailable")
 """No node answers, or there is no majority. An outage that is each in turn is one problem."""
 NOT_ADMIN = ProblemId("not_admin")
 
 
-def watch_id(code: str, topic: str) -> ProblemId:
-    """Returns the name under which the ledger notes that a copy watches a topic for `SILENT` or `UNREADABLE`."""
-    return ProblemId("watched", topic, code)
+def watch_id(code: str, subject: str) -> ProblemId:
+    """Returns the name under which the ledger notes that a copy watches a subject for one of `WATCHED_CODES`."""
+    return ProblemId("watched", subject, code)
 
 
 class Problem(NamedTuple):
-    """A problem in words. `unhealthy` is as in a finding."""
+    """A problem in words. `unhealthy` is as in a finding. `age_s` is how long it lasts before it can be seen."""
 
     sentence: str
     command: str = ""
     unhealthy: bool = True
+    age_s: float = 0.0
 
 
 class Observation(NamedTuple):
@@ -71,24 +81,48 @@ def observe_outage(reason: str) -> Observation:
     return _unavailable(Problem(f"no node answers: {reason}"))
 
 
-def observe_cluster(cluster: ClusterDescription, *, expects_findings: bool) -> Observation:
-    """Returns the problems in a cluster's description.
+def observe_cluster(
+    cluster: ClusterDescription, witnesses: Witnesses, host: str, *, expects_findings: bool
+) -> Observation:
+    """Returns the problems in a cluster's description, which the copy on `host` has got.
 
     Without a controller the findings are incomplete, and most of them follow from the outage. So they neither begin
     nor end.
     """
     if cluster.controller is None:
         return _unavailable(_no_majority(cluster))
-    if not expects_findings:
-        return Observation({}, lambda name: name == UNAVAILABLE)
-    if not has_findings(cluster):
-        problem = Problem("the key of `zbroker notify` is no longer an administrator's, so findings are not reported")
-        return Observation({NOT_ADMIN: problem}, lambda name: name == UNAVAILABLE)
+    have_answered = witnesses.observe(cluster)
     problems = {
-        ProblemId(finding.code, finding.subject): Problem(finding.sentence, finding.command, finding.unhealthy)
-        for finding in cluster.findings
+        ProblemId(UNREACHABLE, node): Problem(sentence)
+        for node, sentence in unreachable_nodes(cluster, f"`zbroker notify` on {host}").items()
     }
-    return Observation(problems, lambda name: name.code not in (SILENT, UNREADABLE))
+    knows_findings = expects_findings and has_findings(cluster)
+    if knows_findings:
+        problems |= {
+            ProblemId(finding.code, finding.subject): Problem(finding.sentence, finding.command, finding.unhealthy)
+            for finding in cluster.findings
+        }
+    elif expects_findings:
+        sentence = "the key of `zbroker notify` is no longer an administrator's, so findings are not reported"
+        problems[NOT_ADMIN] = Problem(sentence)
+
+    def covers(name: ProblemId) -> bool:
+        if name == UNAVAILABLE:
+            return True
+        if name.code in WATCHED_CODES or not (knows_findings or name.code == UNREACHABLE):
+            return False
+        return name == NOT_ADMIN or have_answered(name.code, name.subject)
+
+    return Observation(problems, covers)
+
+
+def observe_url(url_id: str, failure: str, *, has_worked: bool) -> Observation:
+    """Returns the observation of a URL. `failure` is why messages wait, or empty. Only a delivery ends the problem."""
+    undelivered = ProblemId(UNDELIVERED, url_id)
+    problems = {}
+    if failure:
+        problems[undelivered] = Problem(failure, "zbroker notify --test", unhealthy=False)
+    return Observation(problems, lambda name: has_worked and name == undelivered)
 
 
 def observe_topic(topic: str, refusal: str) -> Observation:

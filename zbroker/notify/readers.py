@@ -1,4 +1,4 @@
-"""The threads that read topics: for `--topic`, and for `--silent`."""
+"""The threads that read topics: their base class, and the reader for `--silent`."""
 
 from __future__ import annotations
 
@@ -6,21 +6,17 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
-from functools import cache
 from math import inf
 from typing import Any
 
-from zbroker import Admin, Consumer, Record, TopicPartition
-from zbroker.errors import Diverged, MemberFenced, NotOwned, TopicChanged, ZBrokerError
-from zbroker.formats.record_table import schema_for
+from zbroker import Consumer, Record, TopicPartition
+from zbroker.client.consumer.consumer import MAX_RECORDS
+from zbroker.client.consumer.skipping import poll_skipping
+from zbroker.errors import Diverged, MemberFenced, TopicChanged, ZBrokerError
 from zbroker.notify.context import TICK_S, Context
-from zbroker.notify.messages import as_readable
 from zbroker.notify.problems import Observation
-from zbroker.notify.sender import Sender
 from zbroker.notify.shared_ledger import SavedSilences, ledger_topic
 from zbroker.notify.silence import KEYS_MAX, SAVE_EVERY_S, SilenceDetector
-from zbroker.protocol.messages import TopicSchema
-from zbroker.protocol.unreadable import describe_unreadable, unreadable_offsets
 
 RETRY_S = 2.0
 HISTORY_RECORDS = 100_000
@@ -62,108 +58,22 @@ class TopicReader:
 
     def _poll(self, consumer: Consumer, on_moved: Callable[[], None] = lambda: None) -> list[Record]:
         """Returns the next records. Goes on after the errors that allow it, and then calls `on_moved`."""
+        stand_ins: list[Record] = []
+
+        def on_unreadable(place: TopicPartition, offsets: range, error: ZBrokerError) -> None:
+            self._context.warn(f"records that cannot be read are skipped: {place.topic}/{place.partition}: {error}")
+            stand_ins.extend(self._in_place_of(*place, offsets))
+
         try:
-            return consumer.poll(TICK_S)
+            return poll_skipping(consumer, TICK_S, MAX_RECORDS, on_unreadable) or stand_ins
         except (Diverged, MemberFenced, TopicChanged) as error:
             self._context.warn(str(error))
             on_moved()
-        except ZBrokerError as error:
-            offsets = unreadable_offsets(error)
-            if offsets is None:
-                raise
-            place = f"{error.details['topic']}/{error.details['partition']}"
-            self._context.warn(f"records that cannot be read are skipped: {place}: {error}")
-            consumer.skip_damaged()
-            return self._in_place_of(error.details["topic"], error.details["partition"], offsets)
         return []
 
     def _in_place_of(self, _topic: str, _partition: int, _offsets: range, /) -> list[Record]:
         """Returns the records that stand for unreadable records."""
         return []
-
-
-class AlarmReader(TopicReader):
-    """Gives records to all senders, and commits those that every sender has delivered."""
-
-    def __init__(self, context: Context, senders: Sequence[Sender]) -> None:
-        super().__init__(context, context.settings.topics)
-        self._senders = senders
-        self._count = 0
-        self._checkpoint: tuple[int, dict[TopicPartition, int]] | None = None
-        """The positions to commit once so many records are delivered."""
-        self._committed: dict[TopicPartition, int] = {}
-
-    def _read(self) -> None:
-        settings = self._context.settings
-        self._forget_positions()
-        consumer = Consumer(
-            settings.servers,
-            *self.topics,
-            group=settings.group,
-            auto_commit=False,
-            request_timeout=settings.timeout,
-            client_id="zbroker-notify",
-            on_revoked=lambda _partitions: self._hand_over(consumer),
-            on_lost=lambda _partitions: self._forget_positions(),
-        )
-        with consumer:
-            while not self._context.stopping.is_set():
-                records = self._poll(consumer, self._forget_positions)
-                schema_of = cache(self._find_schema)
-                records = [as_readable(record, schema_for(record, schema_of)) for record in records]
-                for sender in self._senders:
-                    sender.add_records(records)
-                self._count += len(records)
-                self._commit_delivered(consumer)
-
-    def _in_place_of(self, topic: str, partition: int, offsets: range) -> list[Record]:
-        """Returns a record that names the offsets. They may be alarms, and recipients do not see the log."""
-        text = f"{describe_unreadable(topic, partition, offsets)}, and may be alarms"
-        return [Record(topic, partition, offsets.start, int(time.time() * 1000), None, text.encode(), ())]
-
-    def _find_schema(self, topic: str) -> TopicSchema | None:
-        """Returns a topic's schema. An alarm does not wait long for it."""
-        try:
-            with Admin(self._context.settings.servers, RETRY_S, client_id="zbroker-notify") as admin:
-                return admin.describe_topic(topic).schema
-        except ZBrokerError as error:
-            self._context.warn(f"values of {topic} are shown as stored, since its schema is not known: {error}")
-            return None
-
-    def _commit_delivered(self, consumer: Consumer) -> None:
-        delivered = min(sender.records_delivered for sender in self._senders)
-        if self._checkpoint is None or delivered == self._count:
-            # This also commits a new group's start, or `latest` would mean a later record after a restart.
-            self._checkpoint = (self._count, consumer.position())
-        count, positions = self._checkpoint
-        if delivered < count:
-            return
-        changed = {place: offset for place, offset in positions.items() if self._committed.get(place) != offset}
-        try:
-            if changed:
-                consumer.commit(changed, RETRY_S)
-        except (Diverged, MemberFenced, NotOwned):
-            self._forget_positions()
-            return
-        except ZBrokerError as error:
-            if not error.retriable:
-                raise
-            return
-        self._committed |= changed
-        self._checkpoint = None
-
-    def _hand_over(self, consumer: Consumer) -> None:
-        """Gives deliveries a moment before partitions go to another copy, which would repeat their records."""
-        deadline = time.monotonic() + RETRY_S
-        while any(sender.records_delivered < self._count for sender in self._senders) and time.monotonic() < deadline:
-            time.sleep(TICK_S / 5)
-        self._commit_delivered(consumer)
-        self._forget_positions()
-
-    def _forget_positions(self) -> None:
-        """Drops positions that may now stand for other records."""
-        self._checkpoint = None
-        self._committed = {}
 
 
 class SilenceReader(TopicReader):

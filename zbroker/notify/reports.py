@@ -6,43 +6,44 @@ from collections.abc import Sequence
 
 from zbroker._util.text import escape_text, format_count
 from zbroker.notify.messages import Message, make_title
-from zbroker.notify.problems import SILENT, UNAVAILABLE
+from zbroker.notify.problems import UNAVAILABLE, UNDELIVERED
 from zbroker.notify.tracker import News
 
-PROBLEMS_SHOWN = 20
 LABELS = {
     "began": "Problem",
     "flaps": "Problem again (its end is reported once it stays away)",
+    "lasts": "Still a problem",
+    "unknown": "Still open, and cannot be checked now",
     "missed": "Happened, and has ended",
     "ended": "Resolved",
     "unwatched": "No longer watched",
 }
 
 
-def report(cluster: str, news: Sequence[News]) -> Message:
-    """Returns one message for all news: open problems first, and among them the unhealthy ones."""
-    ordered = sorted(news, key=lambda one: (not _is_open(one), not one.problem.unhealthy, one.name))
-    items = [_describe(one) for one in ordered[:PROBLEMS_SHOWN]]
-    see_all = ""
-    if any(one.name.code != SILENT and _is_open(one) for one in news):
-        see_all = "See: zbroker cluster status"
-    message = Message(make_title(cluster, _summary(ordered)), "success", items, len(news) - len(items), see_all)
-    worst = ordered[0]
-    if not _is_open(worst):
+def by_urgency(news: Sequence[News]) -> list[News]:
+    """Returns news with the open problems first, and among them the unhealthy problems."""
+    return sorted(news, key=lambda one: (not one.is_open, not one.problem.unhealthy, one.name))
+
+
+def report(cluster: str, news: Sequence[News], *, is_retry: bool = False) -> Message:
+    """Returns a message that names all the news, which is sorted `by_urgency`."""
+    worst = news[0]
+    items = [_describe(one, is_retry=is_retry) for one in news]
+    stand_in = f"{LABELS[worst.kind]}: {worst.name.code}. Its text was refused; see the log of zbroker notify"
+    message = Message(make_title(cluster, _summary(news)), "success", items, stand_in)
+    if not worst.is_open:
         return message
     return message._replace(kind="failure" if worst.problem.unhealthy else "warning")
-
-
-def _is_open(news: News) -> bool:
-    return news.kind in ("began", "flaps")
 
 
 def _summary(news: Sequence[News]) -> str:
     if len(news) == 1:
         (only,) = news
         what = f"{only.name.code} {only.name.subject}".strip()
-        return what if _is_open(only) else f"resolved: {what}"
-    opened = [one for one in news if _is_open(one)]
+        if only.name.code == UNDELIVERED:
+            what = UNDELIVERED  # a URL's id tells people nothing
+        return what if only.is_open else f"resolved: {what}"
+    opened = [one for one in news if one.is_open]
     parts = []
     if opened:
         parts.append(format_count(len(opened), "problem"))
@@ -51,11 +52,19 @@ def _summary(news: Sequence[News]) -> str:
     return ", ".join(parts)
 
 
-def _describe(news: News) -> str:
+def _describe(news: News, *, is_retry: bool) -> str:
     sentence = news.problem.sentence
-    if news.kind == "ended" and news.name == UNAVAILABLE:
-        sentence = "the cluster answers again, and has a majority"
+    if news.name == UNAVAILABLE:
+        if news.kind == "ended":
+            sentence = "the cluster answers again, and has a majority"
+        elif news.kind == "missed":
+            sentence = "a copy of `zbroker notify` could not reach a majority; its own machine may have been cut off"
+        elif is_retry:
+            doubt = "a copy of `zbroker notify` may have been cut off, since it could not send either"
+            sentence = f"{doubt}. It last saw: {sentence}"
     text = f"{LABELS[news.kind]}: {escape_text(sentence)}"
-    if _is_open(news) and news.problem.command:
+    if news.since:
+        text += f"\n  began: {news.since}"
+    if news.is_open and news.problem.command:
         text += f"\n  {escape_text(news.problem.command)}"
     return text

@@ -2,19 +2,35 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
+import socket
+import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from time import monotonic
 
 from zbroker import Admin
+from zbroker._util.service_reports import REPORTS_VARIABLE, Wait, encode_report
 from zbroker.client.records import ClusterDescription
 from zbroker.errors import Forbidden, UnknownTopic, ZBrokerError
+from zbroker.notify.alarm_groups import AlarmGroups
+from zbroker.notify.alarm_reader import AlarmReader
 from zbroker.notify.context import Context
 from zbroker.notify.destination import Destination
 from zbroker.notify.heartbeat import Heartbeat
-from zbroker.notify.problems import Observation, combine, has_findings, observe_cluster, observe_outage, observe_topic
-from zbroker.notify.readers import AlarmReader, SilenceReader, TopicReader
+from zbroker.notify.problems import (
+    Observation,
+    combine,
+    has_findings,
+    observe_cluster,
+    observe_outage,
+    observe_topic,
+    observe_url,
+)
+from zbroker.notify.readers import SilenceReader, TopicReader
 from zbroker.notify.sender import Sender
+from zbroker.notify.witnesses import Witnesses
 
 STOP_TIMEOUT_S = 10.0
 """How long deliveries and commits that are under way get at the end."""
@@ -26,11 +42,17 @@ class Notifier:
     def __init__(self, context: Context, destinations: Sequence[Destination]) -> None:
         settings = context.settings
         self._context = context
-        self._senders = [Sender(context, destination) for destination in destinations]
+        self._host = socket.gethostname()
+        self._witnesses = Witnesses()
+        self._reported_waits: dict[Sender, Wait | None] = {}
+        url_ids = [destination.id for destination in destinations]
+        self._senders = [Sender(context, destination, url_ids) for destination in destinations]
         self._silence_readers = [SilenceReader(context, topic) for topic in settings.silent]
         self._readers: list[TopicReader] = list(self._silence_readers)
-        if settings.topics:
-            self._readers.append(AlarmReader(context, self._senders))
+        self._groups = None
+        if settings.group:
+            self._groups = AlarmGroups(context, settings.group, self._senders)
+            self._readers += [AlarmReader(context, self._groups, sender) for sender in self._senders]
         self._heartbeat = Heartbeat(context, settings.heartbeat) if settings.heartbeat else None
         self._is_admin: bool | None = None
         """None until the cluster has answered."""
@@ -46,7 +68,9 @@ class Notifier:
             Forbidden: the key is no administrator's, and the options need one.
         """
         stopping = self._context.stopping
-        jobs = [part.run for part in (*self._senders, *self._readers, self._heartbeat) if part is not None]
+        jobs = [
+            part.run for part in (*self._senders, *self._readers, self._groups, self._heartbeat) if part is not None
+        ]
         threads = [threading.Thread(target=self._run_job, args=(job,), daemon=True) for job in jobs]
         for thread in threads:
             thread.start()
@@ -80,9 +104,30 @@ class Notifier:
         parts += [reader.observe(now, has_leaders=reader.topics[0] in with_leaders) for reader in self._silence_readers]
         observation = combine(parts)
         for sender in self._senders:
-            sender.observe(observation, now)
-        if self._heartbeat and observation.is_well and not any(sender.is_failing for sender in self._senders):
+            sender.observe(combine([observation, *self._observe_other_urls(sender)]), now)
+            self._report_to_node(sender)
+        if self._heartbeat and observation.is_well and not any(sender.wait for sender in self._senders):
             self._heartbeat.on_well(now)
+
+    def _observe_other_urls(self, recipient: Sender) -> Iterator[Observation]:
+        if self._context.cluster_id is None and not recipient.has_worked:
+            return  # this machine is probably cut off, which is no fault of the URLs
+        for sender in self._senders:
+            if sender is recipient:
+                continue
+            failure = ""
+            if wait := sender.wait:
+                failure = f"{sender.destination.name} takes no messages from {self._host}: {wait.cause}"
+            yield observe_url(sender.destination.id, failure, has_worked=sender.has_worked)
+
+    def _report_to_node(self, sender: Sender) -> None:
+        """Tells the node that runs this command as a service about a failing URL. The node makes it a finding."""
+        wait = sender.wait
+        if os.environ.get(REPORTS_VARIABLE) and wait != self._reported_waits.get(sender):
+            self._reported_waits[sender] = wait
+            line = encode_report(sender.destination.name, has_moved=sender.has_worked, wait=wait)
+            with contextlib.suppress(OSError):
+                os.write(sys.stdout.fileno(), line)
 
     def _observe_cluster(self) -> Observation:
         context = self._context
@@ -101,7 +146,7 @@ class Notifier:
         else:
             self._check_rights(cluster)
             context.cluster_id = cluster.id
-        return observe_cluster(cluster, expects_findings=bool(self._is_admin))
+        return observe_cluster(cluster, self._witnesses, self._host, expects_findings=bool(self._is_admin))
 
     def _describe_cluster(self) -> ClusterDescription:
         context = self._context
@@ -134,7 +179,8 @@ class Notifier:
     def _observe_topics(self, with_leaders: set[str]) -> Iterator[Observation]:
         """Yields whether each topic can be read, and adds those whose leaders all answer to `with_leaders`."""
         for topic in sorted({topic for reader in self._readers for topic in reader.topics}):
-            refusal = "; ".join(reader.refusal for reader in self._readers if topic in reader.topics and reader.refusal)
+            refusals = {reader.refusal for reader in self._readers if topic in reader.topics}
+            refusal = "; ".join(sorted(refusals - {""}))
             try:
                 described = self._context.admin.describe_topic(topic)
             except (Forbidden, UnknownTopic) as error:

@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from datetime import datetime
+from functools import partial
 from math import inf
 from time import monotonic
 
 from zbroker import Record
+from zbroker._util.service_reports import Wait
 from zbroker.errors import ZBrokerError
 from zbroker.notify.context import TICK_S, Context
-from zbroker.notify.destination import Destination, NotDelivered
-from zbroker.notify.messages import Message, RecordDigest
-from zbroker.notify.pacing import Pacer
-from zbroker.notify.problems import Observation
-from zbroker.notify.reports import report
+from zbroker.notify.destination import Destination
+from zbroker.notify.messages import Message, RecordDigest, list_records
+from zbroker.notify.pacing import STAND_ASIDE_S, Pacer
+from zbroker.notify.problems import UNDELIVERED, Observation, watch_id
+from zbroker.notify.reports import by_urgency, report
 from zbroker.notify.shared_ledger import SharedLedger, ledger_topic
+from zbroker.notify.splitting import Item, NotDelivered, Splitter
 from zbroker.notify.tracker import ProblemTracker
 
 SYNC_EVERY_PROBES = 4
@@ -25,33 +29,61 @@ class Sender:
     """Sends problems and records to one URL. Other threads call `observe` and `add_records`.
 
     Attributes:
-        records_delivered: how many of the added records the service has taken.
+        has_worked: whether the last attempt has delivered a message.
     """
 
-    def __init__(self, context: Context, destination: Destination) -> None:
+    def __init__(self, context: Context, destination: Destination, url_ids: Sequence[str]) -> None:
         settings = context.settings
-        self.records_delivered = 0
+        watches = settings.watches + [watch_id(UNDELIVERED, url_id) for url_id in url_ids]
+        self.has_worked = False
         self._context = context
-        self._destination = destination
+        self.destination = destination
         self._mutex = threading.Lock()
         """Guards the tracker and the digest. It is never held during I/O."""
-        self._tracker = ProblemTracker(settings.after_s, settings.watches)
+        self._tracker = ProblemTracker(settings.after_s, watches, settings.remind_s)
+        self._has_observed = False
         self._digest = RecordDigest()
         self._problem_pacer = Pacer(settings.gather_s, settings.after_s)
         self._record_pacer = Pacer(TICK_S, settings.after_s)
+        self._splitter = Splitter(destination)
+        self._failure: tuple[float, str] | None = None
+        """Since when attempts have failed, and the last reason."""
+        self._handed_over_until = -inf
         self._shared: SharedLedger | None = None
         self._sharing_error = ""
         self._sync_at = -inf
 
     @property
-    def is_failing(self) -> bool:
-        """Whether a message waits because the service has not taken it."""
-        return self._problem_pacer.is_failing or self._record_pacer.is_failing
+    def wait(self) -> Wait | None:
+        """For how long and why the service has taken no message; None if no message waits for that reason."""
+        failure = self._failure
+        if failure is None:
+            return None
+        since, reason = failure
+        return Wait(int(monotonic() - since), reason)
+
+    @property
+    def should_hand_over(self) -> bool:
+        """Whether another copy should try to deliver the records."""
+        return self._record_pacer.should_hand_over(monotonic())
+
+    @property
+    def records_delivered(self) -> int:
+        """How many of the first records that were added since `drop_records` the service has taken."""
+        with self._mutex:
+            return self._digest.settled
 
     def observe(self, observation: Observation, now: float) -> None:
         """Takes the problems of this moment."""
         with self._mutex:
-            self._tracker.observe(observation, now)
+            self._tracker.observe(observation, now, datetime.now().astimezone())
+        self._has_observed = True
+
+    def drop_records(self) -> None:
+        """Forgets the records, which another copy now reads. The failure counts until this copy is back."""
+        with self._mutex:
+            self._handed_over_until = monotonic() + 1.5 * STAND_ASIDE_S
+            self._digest = RecordDigest()
 
     def add_records(self, records: Sequence[Record]) -> None:
         """Takes records to send."""
@@ -62,25 +94,31 @@ class Sender:
         """Sends until the command stops."""
         try:
             while not self._context.stopping.wait(TICK_S):
-                if self._record_pacer.is_due(monotonic(), has_news=self._digest.count > 0):
-                    self._send_records()
-                if self._is_report_due():
-                    self._report_once()
-                elif monotonic() >= self._sync_at:
-                    self._sync()
+                self.step()
         finally:
             self._close_shared()
+
+    def step(self) -> None:
+        """Sends what is due."""
+        if self._record_pacer.is_due(monotonic(), has_news=bool(self._digest)):
+            self._send_records()
+        if self._is_report_due():
+            self._report_once()
+        elif self._has_observed and monotonic() >= self._sync_at:
+            self._sync()
+        is_failing = self._problem_pacer.is_failing or self._record_pacer.is_failing
+        if not is_failing and monotonic() >= self._handed_over_until:
+            self._failure = None
 
     def _send_records(self) -> None:
         with self._mutex:
             digest = self._digest
-            self._digest = RecordDigest()
-        if self._deliver(digest.message(self._context.cluster_name), self._record_pacer):
-            self.records_delivered += digest.count
-            return
-        with self._mutex:
-            digest.extend(self._digest)
-            self._digest = digest
+            lines = digest.next_lines()
+            waiting = len(digest)
+        if named := self._deliver(lines, partial(list_records, self._context.cluster_name), self._record_pacer):
+            self._record_pacer.on_delivered(monotonic(), is_complete=len(named) == waiting)
+            with self._mutex:
+                digest.on_delivered(named)
 
     def _is_report_due(self) -> bool:
         with self._mutex:
@@ -97,22 +135,46 @@ class Sender:
 
     def _report(self) -> None:
         with self._mutex:
-            news = self._tracker.news()
-        if news and self._deliver(report(self._context.cluster_name, news), self._problem_pacer):
+            news = by_urgency(self._tracker.news())
+            is_outage = self._tracker.has_outage
+        pacer = self._problem_pacer
+        compose = partial(report, self._context.cluster_name, is_retry=pacer.is_failing)
+        if named := self._deliver(news, compose, pacer, is_outage=is_outage):
+            pacer.on_delivered(monotonic(), is_complete=len(named) == len(news))
             with self._mutex:
-                self._tracker.on_delivered(news)
+                self._tracker.on_delivered(named)
 
-    def _deliver(self, message: Message, pacer: Pacer) -> bool:
-        name = self._destination.name
+    def _deliver(
+        self,
+        items: Sequence[Item],
+        compose: Callable[[Sequence[Item]], Message],
+        pacer: Pacer,
+        *,
+        is_outage: bool = False,
+    ) -> Sequence[Item]:
+        """Sends one message, and returns the items that it has named."""
+        if not items:
+            return ()
+        name = self.destination.name
         try:
-            self._destination.send(message)
+            message = self._splitter.send_first(items, compose)
         except NotDelivered as reason:
-            pause_s = pacer.on_failed(monotonic())
+            self.has_worked = False
+            since = self._failure[0] if self._failure else monotonic()
+            self._failure = (since, str(reason))
+            pause_s = pacer.on_failed(monotonic(), is_outage=is_outage)
             self._context.warn(f"{name} has not taken a message: {reason}; trying again in {pause_s:g} s")
-            return False
-        pacer.on_delivered(monotonic())
+            return ()
+        self.has_worked = True
+        other_pacer = self._record_pacer if pacer is self._problem_pacer else self._problem_pacer
+        other_pacer.retry_now()
+        if not other_pacer.is_failing:
+            self._failure = None
         self._context.inform(f"sent to {name}: {message.title}")
-        return True
+        named = items[: len(message.items)]
+        if (whole := compose(named)) != message:
+            self._context.warn(f"{name} has refused this text, and got a shorter text instead: {whole.body}")
+        return named
 
     # The shared ledger ---
 
@@ -143,7 +205,7 @@ class Sender:
     def _open_shared(self, topic: str) -> SharedLedger:
         if self._shared is None or self._shared.topic != topic:
             self._close_shared()
-            self._shared = SharedLedger(self._context, topic, self._destination.id)
+            self._shared = SharedLedger(self._context, topic, self.destination.id)
         return self._shared
 
     def _close_shared(self) -> None:

@@ -133,9 +133,10 @@ class SilenceDetector:
 
     def _describe(self, key: str) -> Problem:
         limit = format_duration(self.limit_ms)
+        sentence = f"{key} has not written to {self.topic} for {limit}"
         if not key:
-            return Problem(f"{self.topic} has had no record without a key for {limit}", unhealthy=False)
-        return Problem(f"{key} has not written to {self.topic} for {limit}", unhealthy=False)
+            sentence = f"{self.topic} has had no record without a key for {limit}"
+        return Problem(sentence, unhealthy=False, age_s=self.limit_ms / 1000)
 
 
 def _key_text(key: bytes | None) -> str:

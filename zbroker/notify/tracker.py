@@ -7,15 +7,28 @@ delivery needs no handling here. Copies of the command share the ledger, so each
 Copies may have different options, so a copy cannot end a topic's problem just because it does not watch the topic.
 While such a problem is open, the copies that watch the topic keep renewing an entry named by `watch_id`. If none does,
 the option was removed. The entry is never open, so version 0.6.0 keeps it as an ended problem and sends nothing.
+
+A copy that has a problem of `LOCAL_CODES` renews a similar entry at each merge, so that no other copy ends it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+import re
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
+from datetime import datetime, timedelta
 from typing import Literal, NamedTuple
 
-from zbroker.notify.problems import SILENT, UNAVAILABLE, UNREADABLE, Observation, Problem, ProblemId, watch_id
+from zbroker.notify.problems import (
+    LOCAL_CODES,
+    SILENT,
+    UNAVAILABLE,
+    WATCHED_CODES,
+    Observation,
+    Problem,
+    ProblemId,
+    watch_id,
+)
 
 FLAP_FACTOR = 30
 """A problem flaps if it returns within so many times `after_s` of its end. It then has to be gone for as long."""
@@ -27,6 +40,11 @@ UNWATCHED_S = 3600.0
 """A topic's problems are closed once no copy has renewed its watch for this long."""
 MERGE_GAP_MAX_S = 60.0
 """The most that the time between two merges counts, since nobody can renew a watch during an outage."""
+LOCAL_HOLD_MIN_S = 15.0
+"""The time that another copy gets to show that it still has a problem."""
+_SIGHTED = "sighted"
+_TIMES = re.compile(r"(.*) \(since ([^;()]*); reported at (\d+)\)", re.DOTALL)
+"""An open entry's sentence ends with its times, because released versions cannot read an entry with more fields."""
 
 
 class Entry(NamedTuple):
@@ -43,9 +61,15 @@ Ledger = dict[ProblemId, Entry]
 class News(NamedTuple):
     """Something to tell. A problem is `missed` if it has ended before its beginning could be delivered."""
 
-    kind: Literal["began", "flaps", "ended", "missed", "unwatched"]
+    kind: Literal["began", "flaps", "lasts", "unknown", "ended", "missed", "unwatched"]
     name: ProblemId
     problem: Problem
+    since: str = ""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the problem has not ended. `lasts` and `unknown` are reminders."""
+        return self.kind in ("began", "flaps", "lasts", "unknown")
 
 
 @dataclass
@@ -56,6 +80,9 @@ class _Episode:
         wait_s: for how long in all it has to be present before it is told.
         hold_s: for how long without a break it has to be absent before its end is told.
         is_present: at the last observation; None if that did not cover it.
+        since: when it began, for people; empty if that is not known.
+        told_at: when this copy last told it, or learned that it was told.
+        told_before_start: the Unix time of the last message, if that was before this copy's start.
     """
 
     problem: Problem
@@ -67,6 +94,9 @@ class _Episode:
     absent_s: float = 0.0
     has_lasted: bool = False
     is_over: bool = False
+    since: str = ""
+    told_at: float = 0.0
+    told_before_start: int | None = None
 
     def on_present(self, problem: Problem, elapsed_s: float) -> None:
         if self.is_present:
@@ -89,12 +119,16 @@ class ProblemTracker:
 
     Args:
         watches: the `watch_id` of everything that this copy's options watch.
+        remind_s: after how long an open problem is told again.
     """
 
-    def __init__(self, after_s: float, watches: Collection[ProblemId]) -> None:
+    def __init__(self, after_s: float, watches: Collection[ProblemId], remind_s: float | None = None) -> None:
         self.ledger: Ledger = {}
         self._after_s = after_s
+        self._remind_s = remind_s
         self._now = 0.0
+        self._unix_time = 0
+        self._was_covered: Callable[[ProblemId], bool] = lambda _name: False
         self._episodes: dict[ProblemId, _Episode] = {}
         self._ended_at: dict[ProblemId, float] = {}
         self._unsaved: set[ProblemId] = set()
@@ -111,17 +145,25 @@ class ProblemTracker:
 
     @property
     def has_outage(self) -> bool:
-        """Whether the cluster has been unavailable for long enough to tell."""
-        return UNAVAILABLE in self._episodes and self._episodes[UNAVAILABLE].has_lasted
+        """Whether the cluster is unavailable, and has been for long enough to tell."""
+        episode = self._episodes.get(UNAVAILABLE)
+        return episode is not None and episode.has_lasted and bool(episode.is_present)
 
-    def observe(self, observation: Observation, now: float) -> None:
-        """Takes the problems of this moment."""
+    def observe(self, observation: Observation, now: float, local_time: datetime) -> None:
+        """Takes the problems of this moment. Call it before the first `merge`."""
+        self._unix_time = int(local_time.timestamp())
         elapsed_s = now - self._now
         self._now = now
         forget_before = now - FLAP_FACTOR * self._after_s
         self._ended_at = {name: at for name, at in self._ended_at.items() if at > forget_before}
         for name, problem in observation.problems.items():
-            self._episode(name, problem).on_present(problem, elapsed_s)
+            episode = self._episode(name, problem)
+            episode.on_present(problem, elapsed_s)
+            if not episode.since:
+                episode.since = f"{local_time - timedelta(seconds=problem.age_s):%Y-%m-%d %H:%M:%S %Z}"
+                if not self._was_covered(name):
+                    episode.since += " or earlier"
+        self._was_covered = observation.covers
         for name, episode in list(self._episodes.items()):
             if name in observation.problems:
                 continue
@@ -134,24 +176,42 @@ class ProblemTracker:
 
     def news(self) -> list[News]:
         """Returns what the URL has yet to hear."""
-        found = []
-        for name, episode in self._episodes.items():
-            is_told = name in self.ledger and self.ledger[name].is_open
-            if episode.is_over:
-                found.append(News("ended" if is_told else "missed", name, episode.problem))
-            elif episode.has_lasted and not is_told:
-                found.append(News("flaps" if episode.flaps else "began", name, episode.problem))
-            elif is_told and self._watch_ages_s.get(watch_id(name.code, name.subject), 0.0) >= UNWATCHED_S:
-                found.append(News("unwatched", name, episode.problem))
-        return found
+        return [news for name, episode in self._episodes.items() if (news := self._news_of(name, episode))]
+
+    def _news_of(self, name: ProblemId, episode: _Episode) -> News | None:
+        facts = (name, episode.problem, episode.since)
+        is_told = name in self.ledger and self.ledger[name].is_open
+        if episode.is_over:
+            if episode.is_present is None:
+                return None  # it may have returned unseen
+            return News("ended" if is_told else "missed", *facts)
+        if episode.is_present is False or not episode.has_lasted:
+            return None
+        if not is_told:
+            return News("flaps" if episode.flaps else "began", *facts)
+        if self._watch_ages_s.get(watch_id(name.code, name.subject), 0.0) >= UNWATCHED_S:
+            return News("unwatched", *facts)
+        if self._needs_reminder(episode):
+            return News("lasts" if episode.is_present else "unknown", *facts)
+        return None
+
+    def _needs_reminder(self, episode: _Episode) -> bool:
+        if self._remind_s is None or (self.has_outage and not episode.is_present):
+            return False  # a copy that is cut off does not know what the others have resolved
+        waited_s = self._now - episode.told_at
+        if episode.is_present and episode.told_before_start is not None:
+            waited_s = max(waited_s, self._unix_time - episode.told_before_start)
+        return waited_s >= self._remind_s
 
     def on_delivered(self, news: Iterable[News]) -> None:
-        """Enters news in the ledger."""
+        """Enters the news that a message has named in the ledger."""
         serial = self._next_serial()
-        for kind, name, problem in news:
+        for told in news:
+            name = told.name
             entry = Entry(serial, is_open=False)
-            if kind in ("began", "flaps"):
-                entry = Entry(serial, True, problem.sentence[:SENTENCE_KEPT])
+            if told.is_open:
+                times = f" (since {told.since}; reported at {self._unix_time})"
+                entry = Entry(serial, True, told.problem.sentence[:SENTENCE_KEPT] + times)
             self._enter(name, entry)
             self._unsaved.add(name)
         ended = [name for name, entry in self.ledger.items() if not entry.is_open]
@@ -167,7 +227,8 @@ class ProblemTracker:
     def merge(self, shared: Mapping[ProblemId, Entry]) -> None:
         """Takes in the shared ledger, which has what other copies have told."""
         newest = max((entry.serial for entry in shared.values()), default=0)
-        if not self._has_merged:
+        is_first = not self._has_merged
+        if is_first:
             self._has_merged = True
             # The shared entries may be of any age: they neither undo what was told since the start, nor show flapping.
             told = {name: entry._replace(serial=newest + entry.serial) for name, entry in self.ledger.items()}
@@ -179,8 +240,9 @@ class ProblemTracker:
                 del self.ledger[name]
         for name, entry in shared.items():
             if name not in self.ledger or self.ledger[name].serial < entry.serial:
-                self._enter(name, entry)
+                self._enter(name, entry, is_old=is_first)
         self._age_watches()
+        self._confirm_local_problems()
         # This also fills a new table, as after a restore.
         self._unsaved = {name for name, entry in self.ledger.items() if shared.get(name) != entry}
 
@@ -191,21 +253,36 @@ class ProblemTracker:
         needed = {
             watch_id(name.code, name.subject)
             for name, entry in self.ledger.items()
-            if entry.is_open and name.code in (SILENT, UNREADABLE)
+            if entry.is_open and name.code in WATCHED_CODES
         }
         self._watch_ages_s = {watch: self._watch_ages_s.get(watch, 0.0) + elapsed_s for watch in needed}
         for watch in self._watches:
             if self._watch_ages_s.get(watch, 0.0) >= RENEW_WATCH_S:
                 self._enter(watch, Entry(self._next_serial(), is_open=False))
 
+    def _confirm_local_problems(self) -> None:
+        for name, episode in list(self._episodes.items()):
+            if name.code in LOCAL_CODES and episode.is_present and name in self.ledger and self.ledger[name].is_open:
+                self._enter(_sighting_id(name), Entry(self._next_serial(), is_open=False))
+
     def _next_serial(self) -> int:
         return 1 + max((entry.serial for entry in self.ledger.values()), default=0)
 
-    def _enter(self, name: ProblemId, entry: Entry) -> None:
+    def _enter(self, name: ProblemId, entry: Entry, *, is_old: bool = False) -> None:
         self.ledger[name] = entry
         self._watch_ages_s.pop(name, None)
         if entry.is_open:
-            self._episode(name, Problem(entry.sentence)).has_lasted = True
+            times = _TIMES.fullmatch(entry.sentence)
+            episode = self._episode(name, Problem(times[1] if times else entry.sentence))
+            episode.has_lasted = True
+            episode.told_at = self._now
+            episode.told_before_start = int(times[3]) if times and is_old else None
+            if times:
+                episode.since = times[2]
+        elif name.code == _SIGHTED:
+            if sighted := self._episodes.get(ProblemId(name.key, name.subject)):
+                sighted.absent_s = 0.0
+                sighted.is_over = False
         else:
             self._episodes.pop(name, None)
             self._ended_at[name] = self._now
@@ -218,5 +295,11 @@ class ProblemTracker:
                 wait_s = 0.0  # its own limit has passed already
             flaps = name in self._ended_at
             hold_s = FLAP_FACTOR * self._after_s if flaps else wait_s
+            if name.code in LOCAL_CODES:
+                hold_s = max(hold_s, LOCAL_HOLD_MIN_S)
             self._episodes[name] = _Episode(problem, wait_s, hold_s, flaps)
         return self._episodes[name]
+
+
+def _sighting_id(name: ProblemId) -> ProblemId:
+    return ProblemId(_SIGHTED, name.subject, name.code)

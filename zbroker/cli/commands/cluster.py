@@ -27,6 +27,7 @@ from zbroker.cli.formatting import (
 )
 from zbroker.cli.parsing import SECONDS, NodeName, check_exclusive, epilog, json_option, watch_option, with_admin
 from zbroker.cli.terminal import on_terminal, print_info, print_json, print_json_line, print_table, watch
+from zbroker.client.reachability import unreachable_nodes
 from zbroker.errors import InvalidRequest, ZBrokerError
 from zbroker.formats.times import now_ms
 from zbroker.machines import count_machines, group_by_host
@@ -173,7 +174,7 @@ def status_lines(found: ClusterDescription) -> Iterator[str]:
 def _summary_lines(found: ClusterDescription) -> Iterator[str]:
     """The problems, each with the command that solves it, and what holds of the cluster as a whole."""
     problems = [(finding.sentence, finding.command) for finding in found.findings]
-    problems += [(sentence, "") for sentence in unreachable_nodes(found)]
+    problems += [(sentence, "") for sentence in unreachable_nodes(found).values()]
     for sentence, command in problems:
         yield f"{click.style('!', fg='red', bold=True)} {escape_text(sentence)}"
         if command:
@@ -183,30 +184,10 @@ def _summary_lines(found: ClusterDescription) -> Iterator[str]:
     yield from align_facts(_cluster_facts(found))
 
 
-def unreachable_nodes(found: ClusterDescription) -> list[str]:
-    """A sentence for each node that did not answer this command, although the other nodes say that it is up.
-
-    Without a controller, nobody notices which nodes are down.
-    """
-    if any(finding.code == "no_controller" for finding in found.findings):
-        return []
-    busy = {finding.subject for finding in found.findings if finding.code == "node_busy"}
-    advice = (
-        "clients that cannot reach it there cannot use the partitions that it leads; unless its machine is overloaded, "
-        "correct its address in the cluster's configuration, or set `advertised` for it"
-    )
-    return [
-        f"{node.name} is up, but did not answer this command at {node.host}:{node.port}: "
-        + ("it keeps pausing" if node.name in busy else advice)
-        for node in found.nodes
-        if node.alive and node.software is None
-    ]
-
-
 def unhealthy_reasons(found: ClusterDescription) -> list[str]:
     """Why a cluster is not well: a node is down or does not answer, a replica is not in sync, a voter is missing."""
     reasons = [finding.sentence for finding in found.findings if finding.unhealthy]
-    reasons += unreachable_nodes(found)
+    reasons += unreachable_nodes(found).values()
     if reasons:
         return reasons
     reasons = [f"{node.name} is down" for node in found.nodes if not node.alive]

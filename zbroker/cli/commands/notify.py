@@ -51,6 +51,13 @@ def _read_silent(text: str) -> tuple[str, int]:
     return _read_topic(topic), limit_ms
 
 
+def _read_remind(text: str) -> float:
+    seconds = parse_seconds(text)
+    if seconds < 1:
+        raise ValueError(f"found {text!r}, expected a duration of at least 1s")
+    return seconds
+
+
 def _read_heartbeat(text: str) -> str:
     with contextlib.suppress(ValueError):
         parts = urlsplit(text)
@@ -74,6 +81,12 @@ def _read_heartbeat(text: str) -> str:
     default="2m",
     show_default=True,
     help="How long a problem must last before it is reported. Its end is reported after the same delay.",
+)
+@click.option(
+    "--remind",
+    metavar="DURATION",
+    type=_not_a_url(_read_remind),
+    help="Repeat each open problem at this interval.",
 )
 @click.option(
     "--silent",
@@ -107,6 +120,7 @@ def _read_heartbeat(text: str) -> str:
 def notify(
     urls: tuple[str, ...],
     after: float,
+    remind: float | None,
     silent: tuple[tuple[str, int], ...],
     topics: tuple[str, ...],
     group: str | None,
@@ -134,7 +148,9 @@ def notify(
     from zbroker.notify.run import Notifier
 
     log_to_stderr()
-    settings = NotifySettings(servers, timeout, after, dict(silent), tuple(dict.fromkeys(topics)), group, heartbeat)
+    settings = NotifySettings(
+        servers, timeout, after, dict(silent), tuple(dict.fromkeys(topics)), group, heartbeat, remind
+    )
     warn = partial(print_error, kind="warning")
     context = Context(settings, open_admin(servers, timeout), print_info, warn, cluster_name=servers)
     with contextlib.suppress(KeyboardInterrupt):
@@ -179,8 +195,8 @@ def _open_destinations(urls: Sequence[str]) -> list[Destination]:
 def _send_test(destinations: Sequence[Destination]) -> None:
     import socket
 
-    from zbroker.notify.destination import NotDelivered
     from zbroker.notify.messages import Message
+    from zbroker.notify.splitting import NotDelivered
 
     text = f"This is a test of `zbroker notify` on {socket.gethostname()}. Problems will be reported here."
     has_failed = False

@@ -1,0 +1,28 @@
+"""Decides which nodes a client cannot reach at their address for clients. The nodes cannot know that. Pure."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from zbroker.client.records import ClusterDescription
+
+
+def unreachable_nodes(found: ClusterDescription, asker: str = "this command") -> dict[str, str]:
+    """Returns a sentence, by name, for each node that did not answer, although the other nodes say that it is up.
+
+    Without a controller, nobody notices which nodes are down.
+    """
+    if any(finding.code == "no_controller" for finding in found.findings):
+        return {}
+    busy = {finding.subject for finding in found.findings if finding.code == "node_busy"}
+    advice = (
+        "clients that cannot reach it there cannot use the partitions that it leads; unless its machine is overloaded, "
+        "correct its address in the cluster's configuration, or set `advertised` for it"
+    )
+    return {
+        node.name: f"{node.name} is up, but did not answer {asker} at {node.host}:{node.port}: "
+        + ("it keeps pausing" if node.name in busy else advice)
+        for node in found.nodes
+        if node.alive and node.software is None
+    }
