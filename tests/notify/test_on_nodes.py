@@ -200,7 +200,7 @@ def test_a_rolling_restart_sends_nothing_and_a_lost_machine_sends_one_message(tm
         assert "".join(message.body for message in inbox.messages[4:]).count("Resolved") == 2
 
 
-def test_records_wait_for_a_url_that_is_down_and_hold_up_no_other(node, admin, send, stack, start):
+def test_records_wait_for_a_url_that_is_down_and_hold_up_no_other(key, node, admin, send, stack, start):
     admin.create_topic("alarms")
     quick = stack.enter_context(Webhook())
     refusing = stack.enter_context(Webhook())
@@ -227,6 +227,16 @@ def test_records_wait_for_a_url_that_is_down_and_hold_up_no_other(node, admin, s
     assert refusing.messages[0].body == "alarms oven: too hot"
     wait_for(lambda: committed() == [1], PATIENCE, "the commit")
     assert len(quick.messages) == 1
+
+    copy.stop()
+    admin.reset_group("people", "earliest")
+    admin.alter_topic("alarms", partitions=2)
+    with Producer(node.servers, key=key) as producer:
+        producer.send("alarms", b"fire", partition=1).result()
+    copy.start()
+    for inbox in (quick, refusing):
+        wait_for(lambda inbox=inbox: bodies(inbox).count("too hot") == 2, PATIENCE, "the record after a reset")
+        wait_for(lambda inbox=inbox: "fire" in bodies(inbox), PATIENCE, "the record of a new partition")
 
 
 @pytest.mark.long

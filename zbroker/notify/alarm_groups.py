@@ -1,7 +1,8 @@
 """The consumer groups of `--group`, and where they start.
 
 A single URL uses the named group. Of several URLs, each has a group of its own, so that its records can go to a copy
-that reaches it. The named group then follows the slowest URL, and a URL without offsets starts there.
+that reaches it. The named group then follows the slowest URL, and a URL without offsets starts there. If the named
+group was reset while no copy ran, all URLs continue from there.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import threading
 from collections.abc import Iterable, Sequence
 
 from zbroker import Consumer, TopicPartition
-from zbroker.client.records import TopicDescription
+from zbroker.client.records import GroupOffset, TopicDescription
 from zbroker.errors import Forbidden, UnknownGroup, UnknownTopic, ZBrokerError
 from zbroker.notify.context import Context
 from zbroker.notify.sender import Sender
@@ -32,6 +33,7 @@ class AlarmGroups:
         self._mutex = threading.Lock()
         self._uses_own_groups: bool | None = None
         self._at_start: dict[str, TopicDescription | None] = {}
+        self._topics_read_before: set[str] = set()
         self._has_commits = False
 
     def group_of(self, sender: Sender) -> tuple[str, Sequence[Sender]]:
@@ -41,15 +43,16 @@ class AlarmGroups:
                 if topic not in self._at_start:
                     self._at_start[topic] = self._describe(topic)
             if self._uses_own_groups is None:
-                self._uses_own_groups = len(self._senders) > 1 and self._may_use_own_groups()
+                self._topics_read_before = {topic for topic, _ in self._offsets(self._group)}
+                self._uses_own_groups = len(self._senders) > 1 and self._prepare_own_groups()
         if self._uses_own_groups:
             return self._own_groups[sender], [sender]
         return self._group, self._senders if sender is self._senders[0] else ()
 
-    def _may_use_own_groups(self) -> bool:
+    def _prepare_own_groups(self) -> bool:
+        """Returns whether the user may use a group for each URL."""
         try:
-            for group in self._own_groups.values():
-                self._offsets(group)
+            self._pass_on_reset()
         except Forbidden:
             self._context.warn(
                 "all URLs share one position, so the records of a failing URL stay with this copy while another URL "
@@ -57,6 +60,24 @@ class AlarmGroups:
             )
             return False
         return True
+
+    def _pass_on_reset(self) -> None:
+        """Gives the URLs' groups those offsets of the named group that are newer, and not the slowest URL's."""
+        groups = [self._commits(group) for group in self._own_groups.values()]
+        moved = {}
+        for place, named in self._commits(self._group).items():
+            if not all(place in commits for commits in groups):
+                continue
+            is_newer = all((named.time or 0) > (commits[place].time or 0) for commits in groups)
+            if is_newer and named.offset != min(commits[place].offset or 0 for commits in groups):
+                moved[place] = named.offset or 0
+        if not moved:
+            return
+        for group in self._own_groups.values():
+            try:
+                self._context.admin.reset_group(group, moved, topics=list(moved))
+            except ZBrokerError as error:
+                self._context.warn(f"group {group} keeps its offsets, although {self._group} has moved: {error}")
 
     def seek_starts(self, consumer: Consumer, partitions: Iterable[TopicPartition]) -> None:
         """Moves partitions without a committed offset past the records from before this copy's start."""
@@ -73,6 +94,8 @@ class AlarmGroups:
                 continue
             start = inherited.get((topic, number))
             if start is None:
+                if topic in self._topics_read_before:
+                    continue  # the partition was added since
                 if before is None or before.id != present.id or number >= len(before.partitions):
                     continue  # it was created while this copy ran, so all its records are new
                 start = before.partitions[number].high_watermark
@@ -104,9 +127,12 @@ class AlarmGroups:
             self._context.admin.reset_group(self._group, slowest, topics=places)
 
     def _offsets(self, group: str) -> dict[tuple[str, int], int]:
+        return {place: commit.offset or 0 for place, commit in self._commits(group).items()}
+
+    def _commits(self, group: str) -> dict[tuple[str, int], GroupOffset]:
         with contextlib.suppress(UnknownGroup):
             offsets = self._context.admin.describe_group(group).offsets
-            return {(each.topic, each.partition): each.offset for each in offsets if each.offset is not None}
+            return {(each.topic, each.partition): each for each in offsets if each.offset is not None}
         return {}
 
     def _describe(self, topic: str) -> TopicDescription | None:

@@ -44,7 +44,7 @@ class Notifier:
         self._context = context
         self._host = socket.gethostname()
         self._witnesses = Witnesses()
-        self._reported_waits: dict[Sender, Wait | None] = {}
+        self._reported: dict[Sender, tuple[int, Wait | None]] = {}
         url_ids = [destination.id for destination in destinations]
         self._senders = [Sender(context, destination, url_ids) for destination in destinations]
         self._silence_readers = [SilenceReader(context, topic) for topic in settings.silent]
@@ -121,11 +121,13 @@ class Notifier:
             yield observe_url(sender.destination.id, failure, has_worked=sender.has_worked)
 
     def _report_to_node(self, sender: Sender) -> None:
-        """Tells the node that runs this command as a service about a failing URL. The node makes it a finding."""
+        """Tells the node that runs this command as a service how a URL does. A long wait becomes a finding."""
         wait = sender.wait
-        if os.environ.get(REPORTS_VARIABLE) and wait != self._reported_waits.get(sender):
-            self._reported_waits[sender] = wait
-            line = encode_report(sender.destination.name, has_moved=sender.has_worked, wait=wait)
+        deliveries = sender.deliveries
+        deliveries_before, wait_before = self._reported.get(sender, (0, None))
+        if os.environ.get(REPORTS_VARIABLE) and (deliveries, wait) != (deliveries_before, wait_before):
+            self._reported[sender] = (deliveries, wait)
+            line = encode_report(sender.destination.name, has_moved=deliveries > deliveries_before, wait=wait)
             with contextlib.suppress(OSError):
                 os.write(sys.stdout.fileno(), line)
 

@@ -30,12 +30,14 @@ class Sender:
 
     Attributes:
         has_worked: whether the last attempt has delivered a message.
+        deliveries: how many messages the service has taken.
     """
 
     def __init__(self, context: Context, destination: Destination, url_ids: Sequence[str]) -> None:
         settings = context.settings
         watches = settings.watches + [watch_id(UNDELIVERED, url_id) for url_id in url_ids]
         self.has_worked = False
+        self.deliveries = 0
         self._context = context
         self.destination = destination
         self._mutex = threading.Lock()
@@ -166,6 +168,7 @@ class Sender:
             self._context.warn(f"{name} has not taken a message: {reason}; trying again in {pause_s:g} s")
             return ()
         self.has_worked = True
+        self.deliveries += 1
         other_pacer = self._record_pacer if pacer is self._problem_pacer else self._problem_pacer
         other_pacer.retry_now()
         if not other_pacer.is_failing:
