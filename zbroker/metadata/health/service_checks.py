@@ -72,7 +72,7 @@ def service_waiting(facts: _Facts) -> Iterator[Problem]:
         if waited_s >= WAITING_MAX_S:
             yield Problem(
                 f"{name}@{facts.node}",
-                f"a bridge of the service {name} on {facts.node} has been unable to use its source or its sink for "
+                f"the service {name} on {facts.node} has been unable to use a source, a sink or a URL for "
                 f"over {WAITING_MAX_S // 60} minutes, and keeps trying. Look at the cause",
                 command_line("service describe", name),
             )
