@@ -1,7 +1,7 @@
 """Where `one_of` services run, on clusters in simulated time whose processes are only names."""
 
 import pytest
-from services.simulated_plant import NODES, Plant, one_of
+from services.simulated_plant import NODES, Host, Plant, one_of
 from simulation.busy_machines import starve
 
 from zbroker.broker.services.directory import JOIN_MS, SETTLE_MS, STAND_IN_MS
@@ -13,6 +13,7 @@ from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.protocol.messages import DrainNode, StartService, StopService
 from zbroker.protocol.peer_messages import DeclaredService
 from zbroker.testing.simulator.clients import SimulatedAdmin
+from zbroker.testing.simulator.cluster import SimulatedCluster
 
 
 @pytest.fixture
@@ -210,3 +211,12 @@ def test_a_cluster_with_an_older_node_refuses_a_stop():
     with pytest.raises(UnsupportedVersion, match="n3 knows only level 7: upgrade it"):
         SimulatedAdmin("admin", plant.cluster).call(StopService(name="a"), node="n1")
     assert plant.copies() == ["a"]
+
+
+def test_a_node_that_has_never_joined_a_cluster_lets_its_services_run():
+    cluster = SimulatedCluster(1, 3)
+    machine = cluster.machines["n1"]
+    machine.start()
+    host = machine.broker.services.host = Host(machine.process, [], set(), lambda _name: None)
+    cluster.run(JOIN_MS / 1000 + 1)
+    assert host.stopped == ()

@@ -1,10 +1,16 @@
 """Stopping and starting services with the admin client."""
 
+import psutil
 import pytest
+from services.plant_files import python, set_services
+from support.patience import PATIENCE
 
+from zbroker import Admin, InvalidRequest
 from zbroker.client.admin import service_operations
 from zbroker.errors import RequestTimedOut, WaitTimedOut
 from zbroker.protocol import messages
+from zbroker.security.keys import cluster_key
+from zbroker.testing.nodes import NodeProcess, wait_for
 
 
 def described(node, stop=""):
@@ -42,3 +48,27 @@ def test_a_stop_names_the_nodes_that_have_not_confirmed_it(outcome, reason):
     with pytest.raises(WaitTimedOut, match=f"is stored, but n2 {reason}") as raised:
         stored_stop(0).send([described("n1", "stopped"), outcome])
     assert raised.value.details["nodes"] == ["n2"]
+
+
+@pytest.fixture
+def node(tmp_path):
+    cluster_key(tmp_path / "cluster.key").write()
+    process = NodeProcess(tmp_path, key=tmp_path / "cluster.key")
+    set_services(process, {"scale": python("import time; time.sleep(600)", key=str(process.key))})
+    try:
+        yield process.start()
+    finally:
+        process.kill()
+
+
+def test_a_real_service_is_stopped_and_started_and_the_audit_log_has_both(node):
+    with Admin(node.servers, PATIENCE, key=node.key) as admin:
+        pid = wait_for(lambda: admin.services()[0].pid, PATIENCE, "the service")
+        admin.stop_service("scale")
+        assert not psutil.pid_exists(pid)
+        assert admin.services()[0].state == "stopped"
+        with pytest.raises(InvalidRequest, match="zbroker service start scale"):
+            admin.restart_service("scale")
+        admin.start_service("scale")
+        wait_for(lambda: admin.services()[0].state == "running", PATIENCE, "the start")
+    wait_for(lambda: "stop_service" in node.said() and "start_service" in node.said(), PATIENCE, "the audit log")

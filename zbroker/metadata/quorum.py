@@ -62,7 +62,6 @@ from zbroker.metadata.records import (
     LeaderChanged,
     MetadataRecord,
     RunTimeAdvanced,
-    ServiceStopped,
     VotersChanged,
 )
 from zbroker.metadata.replace_node_hint import REPLACE_NODE
@@ -113,6 +112,7 @@ class MetadataQuorum:
         cluster_state: the committed state, as far as it is applied. A new object after a snapshot was installed.
         applied_offset: all records below this offset are applied to `cluster_state`.
         changed_below: the applied records from this offset on only advance the run time.
+        unapplied: the batches in the log from `applied_offset` on, committed or not.
         uncommitted_state: while this node leads, the state with all of its decisions; None otherwise.
         cluster_clock: the cluster's run time, as far as this node knows it.
         voter_set: the voters, and the disk of each node.
@@ -154,7 +154,7 @@ class MetadataQuorum:
         self._pending_decisions: deque[tuple[int, int, OnCommit]] = deque()
         """Decisions without an answer: the offset that must be applied, the read round that must be confirmed, and the
         function to call then."""
-        self._unapplied = UnappliedEntries(0)
+        self.unapplied = UnappliedEntries(0)
         self._reading = self._advancing = False
         self._read_at_start = 0
         """The records below this offset were on disk at the start, and no leader has replaced them."""
@@ -236,7 +236,7 @@ class MetadataQuorum:
         For decisions about voters. Empty if this node is not the controller, or while a change of voters is pending.
         """
         leader = self.replica.leader
-        if not self.is_controller or leader is None or self._unapplied.voters is not None:
+        if not self.is_controller or leader is None or self.unapplied.voters is not None:
             return []
         heard_since = self._now - self._election_timeout - self.allowance
         return [self.node] + [
@@ -250,16 +250,8 @@ class MetadataQuorum:
 
     def disk_token(self, disk_id: str) -> int | None:
         """A disk's newest token in this node's log, committed or not; None if there is none."""
-        unapplied = self._unapplied.disk_token(disk_id)
+        unapplied = self.unapplied.disk_token(disk_id)
         return self.cluster_state.disk_tokens.get(disk_id) if unapplied is None else unapplied
-
-    def stopped_services(self) -> tuple[str, ...]:
-        """Returns the stopped services by this node's whole log, committed or not."""
-        names = self.cluster_state.stopped_services
-        for record in self._unapplied.records():
-            if isinstance(record, ServiceStopped):
-                names = record.applied_to(names)
-        return names
 
     def last_heard(self, node: str) -> int | None:
         """When this leader last received an answer from a node's present start, monotonic ms; None if never."""
@@ -356,7 +348,7 @@ class MetadataQuorum:
         level = self.uncommitted_state.feature_level
         assert level >= FEATURE_LEVEL or level_of(records) <= level, "an older node could not read this"
         voter_changes = [record for record in records if isinstance(record, VotersChanged)]
-        if voter_changes and self._unapplied.voters is not None:
+        if voter_changes and self.unapplied.voters is not None:
             raise NotReady("the last change of the voters is not committed yet; ask again soon")
         for change in voter_changes:
             difference = self.voter_set.voters.items() ^ change.voters.items()
@@ -379,7 +371,7 @@ class MetadataQuorum:
         run_time = max(self.cluster_clock.run_time, log.last_run_time)
         batch = encode_entry(records, base=base, epoch=log.last_epoch, wall=wall, run_time=run_time)
         leader.append(batch, read_header(batch))
-        self._unapplied.add(Entry(base, log.end_offset, len(batch), records, wall))
+        self.unapplied.add(Entry(base, log.end_offset, len(batch), records, wall))
         self._update_voters()
 
     # Messages between the leader and its followers; `voter` handles those of elections ---
@@ -414,12 +406,12 @@ class MetadataQuorum:
         """
         if offset >= self._read_at_start:
             return False
-        return any(isinstance(record, ClientChange) for record in self._unapplied.records(offset))
+        return any(isinstance(record, ClientChange) for record in self.unapplied.records(offset))
 
     def _add_unapplied(self, chunks: Sequence[Buffer]) -> None:
         """Notes new batches in the log, which are not applied yet."""
         try:
-            self._unapplied.add_batches(chunks, self.replica.log.end_offset)
+            self.unapplied.add_batches(chunks, self.replica.log.end_offset)
         except ZBrokerError as error:
             self._fail(error)
 
@@ -528,11 +520,11 @@ class MetadataQuorum:
             self._read_at_start = log.end_offset
             self.overruled_partitions.update(
                 (record.topic_id, record.partition)
-                for record in self._unapplied.records(log.end_offset)
+                for record in self.unapplied.records(log.end_offset)
                 if isinstance(record, IsrChanged | LeaderChanged)
             )
-        if self._unapplied.end > log.end_offset:
-            self._unapplied.truncate(log.end_offset)
+        if self.unapplied.end > log.end_offset:
+            self.unapplied.truncate(log.end_offset)
             self._update_voters()
         if self.state == "closing" and self.replica.state == "closed":
             self.state = "closed"
@@ -589,9 +581,9 @@ class MetadataQuorum:
         state.nodes_changed = True
         self.cluster_state = state
         if loaded.offset < self.applied_offset:  # after a quorum loss: the remaining voters had a shorter log
-            self._unapplied = UnappliedEntries(loaded.offset)
+            self.unapplied = UnappliedEntries(loaded.offset)
         self.applied_offset = self.changed_below = loaded.offset
-        self._unapplied.skip_to(loaded.offset)
+        self.unapplied.skip_to(loaded.offset)
         self.replica.set_committed(loaded.offset)
         if self.voter.election is not None:
             if state.feature_level < SNAPSHOT_RUN_TIME_LEVEL:  # the leader's last batch may be later than it says
@@ -604,9 +596,9 @@ class MetadataQuorum:
         log = self.replica.log
         if self.state != "reading" or self._reading or log.state != "open":
             return
-        if self._unapplied.end < log.flushed_offset:
+        if self.unapplied.end < log.flushed_offset:
             self._reading = True
-            log.reader.read(self, self._unapplied.end, READ_BYTES, log.flushed_offset)
+            log.reader.read(self, self.unapplied.end, READ_BYTES, log.flushed_offset)
             return
         try:
             election = self.voter.start(max(log.last_epoch, self._snapshots.epoch), self._now)
@@ -623,7 +615,7 @@ class MetadataQuorum:
 
     def _update_voters(self) -> None:
         """Applies the voters in the newest record of the log, committed or not."""
-        logged, may_stand = self._unapplied.voters or self.cluster_state.voters, not self._snapshots.is_installing
+        logged, may_stand = self.unapplied.voters or self.cluster_state.voters, not self._snapshots.is_installing
         changed = self.voter.update_voters(logged, may_stand=may_stand, now=self._now)
         if changed and self.replica.leader is not None:
             self._apply_leadership()
@@ -641,7 +633,7 @@ class MetadataQuorum:
             self.voter.remaining_voters = {}
         if election.state == "leader" and self.state == "following":
             uncommitted = self.cluster_state.copy()
-            if self._apply(uncommitted, self._unapplied.records()):
+            if self._apply(uncommitted, self.unapplied.records()):
                 self.uncommitted_state = uncommitted
                 self.state = "leading"
                 self._leader_since = self._now
@@ -749,13 +741,13 @@ class MetadataQuorum:
             self._snapshot_sender.send_where_needed(leader.followers, self._now)
         self._leadership_transfer.advance(leader, self._now)
         voters, disk = self.cluster_state.voters, self.voter_set.disk_id
-        if self._unapplied.voters is None and voters and voters.get(self.node) != disk:
+        if self.unapplied.voters is None and voters and voters.get(self.node) != disk:
             self._leadership_transfer.ask_once(leader)  # a committed record has ended this node's vote
             self.voter.resign(self._now)
 
     def _apply_next(self) -> bool:
         """Applies the next committed batch. Returns False if there is none."""
-        entry = self._unapplied.pop_committed(max(self.replica.high_watermark, self.applied_offset))
+        entry = self.unapplied.pop_committed(max(self.replica.high_watermark, self.applied_offset))
         if entry is None:
             return False
         self.cluster_state.events = events_after(self.cluster_state, entry.records, entry.base, entry.time)

@@ -23,6 +23,7 @@ from zbroker.broker.services.lease import LEASE_MS, Lease
 from zbroker.broker.services.placement import avoid_failures, find_candidates, place
 from zbroker.metadata.health.service_checks import FailingService, ServiceFacts
 from zbroker.metadata.quorum import MetadataQuorum
+from zbroker.metadata.records import ServiceStopped
 from zbroker.protocol import messages
 from zbroker.protocol.features import SERVICE_OUTCOMES_LEVEL, SERVICES_LEVEL
 from zbroker.protocol.peer_messages import DeclaredService, ReadIndex, ServiceGrant, ServiceReport
@@ -228,7 +229,13 @@ class ServiceDirectory:
             return None
         if self._join_by is None:
             self._join_by = now + JOIN_MS
-        return self._quorum.stopped_services() if now >= self._join_by else None
+        if now < self._join_by:
+            return None
+        names = state.stopped_services
+        for record in self._quorum.unapplied.records():  # only a controller could say which are committed
+            if isinstance(record, ServiceStopped):
+                names = record.applied_to(names)
+        return names
 
     def _is_stopped(self, name: str) -> bool:
         return name in (self._stops or ())

@@ -79,9 +79,8 @@ function Overview({ copies }) {
     <dl class="figures">
       <${Figure} label="Running" note="copies">${number(inState("running"))}<//>
       <${Figure} label="Scheduled" note="waiting for their time">${number(inState("scheduled"))}<//>
-      <${Figure} label="Stopped" note="services, until started">${number(stopped.size)}<//>
       <${Figure} label="Failing" note="copies">${alarm(inState("failing"))}<//>
-      <${Figure} label="Not running" note="services, on any node">${alarm(nowhere)}<//>
+      <${Figure} label="Not running" note=${stopped.size ? `services, besides ${number(stopped.size)} stopped` : "services, on any node"}>${alarm(nowhere)}<//>
     </dl>
     <${Card} title="Copies" aside=${shown.length < copies.length && html`<small>A service's page also shows the nodes that stand by.</small>`}>
       <${Copies} copies=${shown} />
