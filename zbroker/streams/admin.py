@@ -221,7 +221,7 @@ class AppAdmin(StreamsClient):
         if workers := _workers(group):
             raise InvalidApp(
                 f"app {name} is running ({', '.join(workers)}); stop it first, or wait until the session of a killed "
-                "worker has ended"
+                "worker has ended. If the app runs as a service, `zbroker service stop NAME` stops it on all nodes"
             )
         return topics
 

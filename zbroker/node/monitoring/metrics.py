@@ -155,7 +155,7 @@ LABELLED_METRICS: dict[str, tuple[str, tuple[str, ...], Callable[[NodeMetrics], 
     "service_state": (
         "1 for the state of each service on this node",
         ("service", "state"),
-        lambda node: ((each.name, each.state, 1) for each in node.services),
+        lambda node: ((each.name, each.shown_state, 1) for each in node.services),
     ),
     "service_restarts_total": (
         "restarts of a service on this node",
@@ -236,7 +236,6 @@ def collect(broker: Broker, sockets: ZmqListener, links: ZmqPeerTransport) -> No
     ]  # fmt: skip
     metadata, own_findings = broker.metadata, broker.health.facts
     throttle = broker.authorizer.throttle
-    host = broker.services.host
     groups, members, rebalances = broker.groups.count()
     return NodeMetrics(
         node=broker.settings.node, state=broker.state, clients=sockets.client_count(),
@@ -259,7 +258,7 @@ def collect(broker: Broker, sockets: ZmqListener, links: ZmqPeerTransport) -> No
         slowed=tuple((name, direction, bucket.slowed_ms / 1000) for name, direction, bucket in throttle.buckets()),
         queues=tuple(own_findings.queues), transactions=len(own_findings.transactions),
         oldest_transaction=max((each.age for each in own_findings.transactions), default=0),
-        services=() if host is None else tuple(host.copies(include_output=False)),
+        services=tuple(broker.services.copies(include_output=False)),
     )  # fmt: skip
 
 
