@@ -63,3 +63,21 @@ def test_a_folder_that_was_there_stays_when_the_first_backup_fails(tmp_path: Pat
     with BackupFolder(tmp_path, create=True):
         assert list(tmp_path.iterdir()) != []
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("folder", ["nas", "nas/backups/plant", "link/plant"])
+def test_no_backup_goes_below_a_mount_point_without_its_share(tmp_path, monkeypatch, folder):
+    (tmp_path / "nas").mkdir()
+    (tmp_path / "link").symlink_to("nas")
+    (tmp_path / "fstab").write_text(f"//nas/plant {tmp_path}/nas/ cifs user=binder 0 0\n")
+    monkeypatch.setattr("zbroker._util.mounts.FSTAB", tmp_path / "fstab")
+    with pytest.raises(BackupError, match="is not mounted"):
+        BackupFolder(tmp_path / folder, create=True)
+    assert not list((tmp_path / "nas").iterdir())
+
+
+def test_only_a_created_parent_is_worth_a_warning(tmp_path):
+    with BackupFolder(tmp_path / "plant", create=True) as folder:
+        assert folder.new_parent is None
+    with BackupFolder(tmp_path / "backups/site/plant", create=True) as folder:
+        assert folder.new_parent == tmp_path / "backups"

@@ -125,7 +125,7 @@ def test_a_store_that_ignores_conditions_is_refused(new_root):
 def test_no_archive_is_created_below_a_mount_point_without_its_share(tmp_path, monkeypatch):
     (tmp_path / "my nas").mkdir()
     (tmp_path / "fstab").write_text(f"# shares\nnas:/plant {tmp_path}/my\\040nas nfs defaults,nofail 0 0\n")
-    monkeypatch.setattr(store, "FSTAB", tmp_path / "fstab")
+    monkeypatch.setattr("zbroker._util.mounts.FSTAB", tmp_path / "fstab")
     with pytest.raises(OSError, match="is not mounted"):
         create_archive(FolderStore(f"{tmp_path}/my nas/plant"))
     create_archive(FolderStore(f"{tmp_path}/local"))

@@ -22,6 +22,7 @@ from typing import BinaryIO, cast
 from zbroker._util.flush import flush, flush_folder
 from zbroker._util.folder_check import describe_contents
 from zbroker._util.local_paths import remote_path_problem
+from zbroker._util.mounts import mount_problem
 from zbroker.backup import manifest as manifests
 from zbroker.backup.manifest import Manifest, SavedFile, SavedPartition
 from zbroker.errors import BackupError, CorruptBatch, ZBrokerError
@@ -67,10 +68,12 @@ class BackupFolder:
     def __init__(self, path: Path, *, create: bool) -> None:
         """
         Raises:
-            BackupError: the folder is no backup, is not on this machine, or another process uses it.
+            BackupError: the folder is no backup, is not on this machine, is not mounted, or another process uses it.
         """
         if problem := remote_path_problem(path):
             raise BackupError(problem)
+        if create and (problem := mount_problem(path)):
+            raise BackupError(f"{problem}, so the backup would go to the local disk; mount it, or give another folder")
         self.path = path
         self._lock_file_made: Path | None = None
         self._manifest_known: bytes | None = None
@@ -88,6 +91,11 @@ class BackupFolder:
         if create:  # earlier versions left it open to all; some file systems have no permissions
             with contextlib.suppress(OSError):
                 (path / manifests.TOPICS).chmod(PRIVATE_FOLDER)
+
+    @property
+    def new_parent(self) -> Path | None:
+        """The outermost folder above the backup that had to be created, if any."""
+        return self._made[-1] if len(self._made) > 1 else None
 
     def _check(self, create: bool) -> None:
         if (self.path / manifests.NAME).exists():

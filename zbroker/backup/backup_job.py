@@ -72,7 +72,13 @@ def backup(
         BatchClient(servers, timeout, client_id="zbroker-backup") as client,
         BackupFolder(Path(path), create=True) as folder,
     ):
-        return BackupJob(client, folder, progress).run(list(topics), prune=prune)
+        report = BackupJob(client, folder, progress).run(list(topics), prune=prune)
+    if folder.new_parent is not None:
+        report.warnings.append(
+            f"{folder.new_parent} did not exist, so it was created, and this is a new backup; if it belongs on a "
+            "share, mount the share and back up again"
+        )
+    return report
 
 
 class BackupJob:

@@ -65,6 +65,7 @@ class BackupReport(msgspec.Struct):
         notes: informational messages.
         problems: a message for everything that could not be saved.
         damaged: a message for each missing or truncated file.
+        warnings: a message for each sign that the backup is in the wrong place.
     """
 
     topics: int = 0
@@ -81,6 +82,7 @@ class BackupReport(msgspec.Struct):
     users: int = 0
     apps: list[str] = []
     queues: int = 0
+    warnings: list[str] = []
 
 
 class _HistoryReplaced(Exception):

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import re
 import secrets
 import shutil
 import sys
@@ -21,9 +20,9 @@ import pyarrow as pa
 from pyarrow import fs
 
 from zbroker._util.flush import flush
+from zbroker._util.mounts import mount_problem
 from zbroker.errors import ZBrokerError
 
-FSTAB = Path("/etc/fstab")
 _CONTENT = "content"
 
 
@@ -106,7 +105,8 @@ class FolderStore(Store):
 
     def make_folder(self, folder: str) -> None:
         if not folder:
-            _check_mounted(self._folder)
+            if problem := mount_problem(self._folder):
+                raise OSError(problem)
             _make_folder(self._folder)
         path = self._folder
         for part in Path(folder).parts:
@@ -171,17 +171,3 @@ def _flush_folder(path: Path) -> None:
             raise
     finally:
         os.close(descriptor)
-
-
-def _check_mounted(folder: Path) -> None:
-    """Raises if the folder lies on a file system that the machine is set up to mount, and has not mounted."""
-    try:
-        lines = FSTAB.read_text(errors="replace").splitlines()
-    except OSError:
-        return
-    for line in lines:
-        if found := re.match(r"\s*[^#\s]\S*\s+(/\S+)\s+\S+\s+(\S+)", line):
-            mount_point = found[1].replace("\\040", " ")
-            is_bound = "bind" in found[2]  # `ismount` cannot see such a mount
-            if folder.resolve().is_relative_to(mount_point) and not is_bound and not os.path.ismount(mount_point):
-                raise OSError(f"{mount_point} is in {FSTAB}, and is not mounted")

@@ -75,6 +75,8 @@ def _apps_and_users(report: BackupReport | RestoreReport) -> str:
 def _print_backup(folder: Path, report: BackupReport) -> None:
     for sentence in report.notes:
         print_info(sentence)
+    for sentence in report.warnings:
+        print_error(sentence, "warning")
     for sentence in report.problems:
         print_error(sentence)
     print_info(
