@@ -19,7 +19,10 @@ class Upload:
 
     def __init__(self, producer: Producer) -> None:
         self._connection = producer._connection
+        self._stall_reason = producer._accumulator.stall_reason
         self._moved_at = -inf
+        self.refusal = ""
+        """Why a partition takes no records, as of the last measurement of `moved_at`."""
 
     @property
     def moved_at(self) -> float:
@@ -28,6 +31,7 @@ class Upload:
         return self._moved_at
 
     def _measure(self, now: float) -> None:
+        self.refusal = self._stall_reason()
         network = self._connection.handler.network
         for address in {one.address for one in network.requests.values() if isinstance(one.message, Produce)}:
             self._moved_at = max(self._moved_at, network.link_progress(address, now).sent_at)

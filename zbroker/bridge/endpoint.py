@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Literal, TypeVar
@@ -34,6 +35,10 @@ class Away(Exception):
     """The other side cannot be used now. The bridge says so, waits, and tries again."""
 
 
+class HeldBack(Away):
+    """An open transaction holds the next records back. The bridge tries again, but neither end is at fault."""
+
+
 class Stopped(Exception):
     """The bridge was told to stop, and has no more time to wait."""
 
@@ -47,6 +52,7 @@ class BridgeRun:
 
     Attributes:
         name: its name in a file of bridges, or that of its service; empty if it has none.
+        is_watched: whether a node asks for its waits.
         is_ready: whether the bridge may hold messages, and so needs time to stop.
         messages: how many have reached the sink.
         dropped: how many never will.
@@ -62,6 +68,7 @@ class BridgeRun:
         self.say = say
         self.warn = warn
         self.name = ""
+        self.is_watched = False
         self.is_ready = False
         self.messages = 0
         self.dropped = 0
@@ -107,6 +114,24 @@ class BridgeRun:
         self.waits.on_failure(subject, sentence, monotonic(), self.messages)
         self.warn_seldom(subject, sentence)
 
+    @contextlib.contextmanager
+    def calling(self, end: Literal["source", "sink"]) -> Iterator[None]:
+        """Counts the time in the block as a wait, since a call of a database or a file system may never return."""
+        self.waits.on_due("away", f"a call to the bridge's {end} has not returned", monotonic())
+        try:
+            yield
+        except HeldBack:
+            raise
+        except Away as error:
+            self.waits.on_failure("away", str(error), monotonic(), self.messages)
+            raise
+        finally:
+            self.waits.on_done("away")
+
+    def note_call_progress(self) -> None:
+        """Notes that a long block of `calling` is slow, but does not hang."""
+        self.waits.on_progress("away", monotonic())
+
     def drop(self, reason: str) -> None:
         """Counts a message that cannot be delivered."""
         self.dropped += 1
@@ -118,7 +143,11 @@ class BridgeRun:
             not error.retriable or isinstance(error, UnknownTopic | UnknownPartition)
         ):
             raise error
-        self.note_waiting(subject, f"{str(error).rstrip('.')}; the bridge keeps trying")
+        sentence = f"{str(error).rstrip('.')}; the bridge keeps trying"
+        if isinstance(error, HeldBack):
+            self.warn_seldom(subject, sentence)
+        else:
+            self.note_waiting(subject, sentence)
         self.stopping.wait(RETRY_S)
 
     def persist(self, attempt: Callable[[], T], subject: str = "away") -> T:
@@ -161,6 +190,11 @@ class Sink(ABC):
     def moved_at(self) -> float:
         """The monotonic time at which data last moved towards the other side, if that is known."""
         return -inf
+
+    @property
+    def refusal(self) -> str:
+        """Why the other side turns down what is sent, if it does. Data that moves is no progress then."""
+        return ""
 
     def idle(self) -> None:  # noqa: B027
         """Looks after the connection while there is nothing to write. Does not wait."""

@@ -17,6 +17,7 @@ from zbroker.bridge.other_members import has_abandoned_partitions
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.shared_group import watching_group
 from zbroker.bridge.source import Source
+from zbroker.bridge.source_watch import watching_source
 from zbroker.bridge.topic_reader import TopicReader, read_to_end, wait_for_sink
 from zbroker.bridge.topic_writer import TopicWriter, describe_for_writing
 from zbroker.bridge.zeromq.sinks import PubSink, PushSink, ReqSink
@@ -41,7 +42,8 @@ def run_bridge(job: BridgeRun) -> None:
     settings = job.settings
     with BatchClient(settings.servers, settings.timeout, key=settings.key) as admin, contextlib.suppress(Stopped):
         if settings.source.kind == "topic":
-            _run_out_of_topics(job, admin)
+            with watching_source(job, admin):
+                _run_out_of_topics(job, admin)
         else:
             _run_into_topic(job, admin)
 
@@ -123,7 +125,8 @@ def _new_source(job: BridgeRun) -> Source:
     if kind == "parquet":
         from zbroker.bridge.parquet.source import ParquetSource
 
-        return ParquetSource(job)
+        with job.calling("source"):
+            return ParquetSource(job)
     return {"sub": SubSource, "pull": PullSource, "rep": RepSource}[kind](job)
 
 

@@ -20,6 +20,7 @@ from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, Positi
 from zbroker.bridge.pacing import Pace
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.shared_group import client_id_of
+from zbroker.bridge.waits import STALL_S
 from zbroker.client.consumer.consumer import PeriodConsumer
 from zbroker.client.consumer.skipping import poll_skipping
 from zbroker.errors import (
@@ -39,7 +40,6 @@ POLL_RECORDS = 5000
 COMMIT_INTERVAL_S = 1.0
 PAUSE_AFTER_S = 1.0
 """Age of a backlog from which a member polls with paused partitions. Pausing drops what was fetched ahead."""
-STALL_REPORT_S = 3.0
 CHECK_AFTER_S = 1.0
 """Time after a loss of partitions in which a rebalance ends, or all nodes hear that their topic is deleted."""
 SESSION_RANGE_S = (1.0, 3600.0)
@@ -55,8 +55,13 @@ def wait_for_sink(job: BridgeRun, open_sink: Callable[[], None]) -> None:
     That member has no partitions, so it keeps none from a bridge that reaches the sink.
     """
     settings = job.settings
+
+    def call_sink() -> None:
+        with job.calling("sink"):
+            open_sink()
+
     if settings.group is None:
-        job.persist(open_sink)
+        job.persist(call_sink)
         return
     with contextlib.ExitStack() as stack:
         member: Consumer | None = None
@@ -64,7 +69,7 @@ def wait_for_sink(job: BridgeRun, open_sink: Callable[[], None]) -> None:
         def attempt() -> None:
             nonlocal member
             try:
-                open_sink()
+                call_sink()
             except (Away, ServersUnreachable, RequestTimedOut):
                 if member is None:
                     options = {"key": settings.key, "client_id": client_id_of(settings), **membership(settings)}
@@ -218,7 +223,8 @@ class TopicReader:
         if due:
             self._write(due)
             return
-        self._sink.idle()
+        with self._job.calling("sink"):
+            self._sink.idle()
         if monotonic() >= self._check_at:
             self._check_at = inf
             if not self._consumer.assignment():
@@ -262,7 +268,8 @@ class TopicReader:
         backlog = self._backlog
         if self._stalled_since is None:
             self._stalled_since = monotonic()
-        done = self._sink.write(backlog if count == len(backlog) else backlog[:count])
+        with self._job.calling("sink"):
+            done = self._sink.write(backlog if count == len(backlog) else backlog[:count])
         if done:
             if self._pace is not None:
                 self._pace.begin(backlog[0], monotonic())
@@ -280,7 +287,9 @@ class TopicReader:
         """Warns of a sink that takes nothing, unless a record is on its way over a slow link."""
         moved_at = self._sink.moved_at
         self._job.note_progress(moved_at)
-        if monotonic() >= max(since, moved_at) + STALL_REPORT_S:
+        if not self._sink.refusal:
+            since = max(since, moved_at)
+        if monotonic() >= since + STALL_S:
             self._job.note_waiting("away", f"{self._job.settings.sink} takes no records; the bridge waits for it")
 
     def _settle(self) -> None:
@@ -367,7 +376,8 @@ class TopicReader:
 
     def _place(self) -> None:
         if self._delivered is None:
-            starts = self._sink.starts(sorted(self._unplaced))
+            with self._job.calling("sink"):
+                starts = self._sink.starts(sorted(self._unplaced))
         else:
             starts = self._delivered.starts(sorted(self._unplaced), self._consumer.position())
         self._unverified -= self._unplaced

@@ -33,6 +33,7 @@ CLIENT_ID = "zbroker-bridge"
 NAME_MAX = 60
 """Characters of a bridge's name in its client id, which has at most 255 bytes."""
 SWEEP_MIN = 50_000
+WATCH_S = 1.0
 
 _Pending = tuple[Delivery, Message | None]
 """A record's delivery. With `--errors-to`, also its message."""
@@ -117,6 +118,8 @@ class TopicWriter:
         self._pending: deque[_Pending] = deque()
         """Asking them costs far less than a callback for each."""
         self._sweep_at = SWEEP_MIN
+        self._oldest: Delivery | None = None
+        self._watch_at = 0.0
         max_batch = parse_size(str(topic.settings["max_batch"]))
         self._producer = open_producer(
             settings.servers, settings.key, name=job.name, linger_ms=linger_ms, max_batch=max_batch
@@ -189,9 +192,26 @@ class TopicWriter:
             self._count(pending.popleft())
         if len(pending) >= self._sweep_at:
             self._sweep()
+        if monotonic() >= self._watch_at:
+            self._watch_oldest()
         self._refused.wait(0)
         if self._failure is not None:
             raise self._failure
+
+    def _watch_oldest(self) -> None:
+        """Tells the job's waits of the oldest unstored record. The producer retries for ever, and raises nothing."""
+        waits = self._job.waits
+        self._watch_at = monotonic() + WATCH_S
+        oldest = self._pending[0][0] if self._pending else None
+        if oldest is not self._oldest:
+            self._oldest = oldest
+            waits.on_done("store")
+        elif oldest is not None:
+            moved_at = self._upload.moved_at
+            refusal = self._upload.refusal
+            waits.on_due("store", refusal or f"{self._job.settings.sink} takes no records", monotonic())
+            if not refusal:
+                waits.on_progress("store", moved_at)
 
     def has_set_aside(self) -> bool:
         """Returns whether all records that the schema has refused so far are dropped, or stored in `--errors-to`."""

@@ -7,7 +7,7 @@ compressed, in a temporary file.
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
 
 import pyarrow as pa
@@ -79,9 +79,17 @@ class Spool:
             writer.write_table(table)
         self._sizes.append(self._file.write(buffer.getvalue()))
 
-    def write_to(self, file: Any, schema: pa.Schema, footer: bytes) -> None:
-        """Writes all tables to an open file."""
-        write_file(file, schema, footer, map(pa.concat_tables, self._row_groups(schema)), self._with_nan)
+    def write_to(
+        self, file: Any, schema: pa.Schema, footer: bytes, on_progress: Callable[[], None] = lambda: None
+    ) -> None:
+        """Writes all tables to an open file. Calls `on_progress` after each row group."""
+
+        def tables() -> Iterator[pa.Table]:
+            for group in self._row_groups(schema):
+                yield pa.concat_tables(group)
+                on_progress()
+
+        write_file(file, schema, footer, tables(), self._with_nan)
 
     def close(self) -> None:
         """Drops the tables."""

@@ -117,6 +117,10 @@ class TopicSink(Sink):
     def moved_at(self) -> float:
         return self._upload.moved_at
 
+    @property
+    def refusal(self) -> str:
+        return self._upload.refusal
+
     def open(self, topics: Sequence[str]) -> None:
         self._is_same_cluster = self._source.cluster().id == self._admin.cluster().id
         self._sink_name(self._job.settings.source.address.replace("*", "NAME"))

@@ -22,12 +22,13 @@ from zbroker.bridge.early_buffer import EarlyBuffer, Origin
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun
 from zbroker.bridge.mqtt.circles import marks_as_headers
 from zbroker.bridge.mqtt.connection import Connection
+from zbroker.bridge.mqtt.redeliveries import Outcome, Redeliveries
 from zbroker.bridge.mqtt.spares import Spares
 from zbroker.bridge.settings import parse_mqtt
 from zbroker.bridge.source import Source
 from zbroker.bridge.topic_writer import TopicWriter, is_refusal
 from zbroker.client.admin.partition_history import find_topic
-from zbroker.errors import WaitTimedOut, ZBrokerError, is_schema_refusal
+from zbroker.errors import WaitTimedOut, is_schema_refusal
 
 STAND_IN_AFTER_S = 1.0
 """A cluster that runs answers sooner, and then no stand-in is needed."""
@@ -168,7 +169,9 @@ class MqttSource(Source):
         self._answers: list[ReasonCode] = []
         self._brief_connections = 0
         self._save_at = inf
-        self._unacknowledged: deque[tuple[int, Delivery | ZBrokerError]] = deque()
+        self._unacknowledged: deque[tuple[MQTTMessage, Outcome]] = deque()
+        self._redeliveries = Redeliveries()
+        self._taken_over_at = 0.0
         self._unkept: deque[Delivery] = deque()
         """Records without an outcome whose messages the broker will not send again."""
 
@@ -204,6 +207,8 @@ class MqttSource(Source):
             self._have_broker_save(self._connection)
             if self._spares:
                 self._store_spares(self._connection)
+            if monotonic() >= self._connection.opened_at + BRIEF_S:
+                self._job.waits.on_success("away")
         except Away:
             self._look_for_rival()
             self._connection = None
@@ -214,12 +219,15 @@ class MqttSource(Source):
     # The session ---
 
     def _connect(self) -> None:
-        self._unacknowledged.clear()  # the broker sends them again
+        self._redeliveries.expect(self._unacknowledged)
+        self._unacknowledged.clear()
         self._connection = connection = self._find_session()
         if not connection.had_session:
+            self._redeliveries.clear()
             self._warn_of_lost_session()
         if self._had_session is None:
             self._had_session = connection.had_session
+            self._taken_over_at = monotonic()
         # The answer is not waited for: it comes behind the backlog, which must be acknowledged as it is stored.
         wants_retained = self._has_subscribed or not self._stand_in.has_subscribed
         self._answers = _subscribe(connection, self._filter, wants_retained=wants_retained)
@@ -289,11 +297,20 @@ class MqttSource(Source):
         connection.unsubscribe(self._names[0])  # no subscription: only its answer matters
         if self._unacknowledged:
             return
+        settings = self._job.settings
+        is_checked = self._spares.discard_stored(settings, self._taken_over_at)
         messages = self._spares.take()
+        if not messages:
+            return
+        count = format_count(len(messages), "message")
+        problem = f"{settings.source} has dropped {count} from the bridge's session"
+        if not is_checked:
+            problem = (
+                f"the session at {settings.source} lacks {count}, and the bridge cannot read {settings.sink} to see "
+                "whether the broker dropped them or another bridge stored them"
+            )
         self._job.warn(
-            f"{self._job.settings.source} has dropped {format_count(len(messages), 'message')} from the bridge's "
-            "session; the bridge stores them late, from its own buffer. See the broker's settings in "
-            "docs/bridges.md"
+            f"{problem}; the bridge stores them late, from its own buffer. See the broker's settings in docs/bridges.md"
         )
         self._stand_in.buffer.messages.extend(messages)
         self._unkept.extend(self._writer.send_early(self._stand_in.buffer))
@@ -301,11 +318,14 @@ class MqttSource(Source):
     def _on_message(self, _client: Client, _data: Any, message: MQTTMessage) -> None:
         key = message.topic.encode()
         value = bytes(message.payload)
-        outcome = self._writer.send(key, value, marks_as_headers(message))
+        outcome = self._redeliveries.take(message)
+        is_new = outcome is None
+        if outcome is None:
+            outcome = self._writer.send(key, value, marks_as_headers(message))
         if message.qos:
-            self._unacknowledged.append((message.mid, outcome))
+            self._unacknowledged.append((message, outcome))
             self._save_at = min(self._save_at, monotonic() + SAVE_AFTER_S)
-            if self._spares:
+            if is_new and self._spares:
                 self._spares.discard(key, value)
         elif isinstance(outcome, Delivery):
             self._unkept.append(outcome)
@@ -315,13 +335,13 @@ class MqttSource(Source):
         waiting, timeout = self._unacknowledged, TICK_S
         with contextlib.suppress(WaitTimedOut):
             while waiting:
-                number, outcome = waiting[0]
+                message, outcome = waiting[0]
                 error = outcome.exception(timeout) if isinstance(outcome, Delivery) else None
                 if error is not None and not is_refusal(error):
                     raise error
                 if is_schema_refusal(error) and not self._writer.has_set_aside():
                     return
-                connection.client.ack(number, 1)
+                connection.client.ack(message.mid, 1)
                 waiting.popleft()
                 timeout = 0
 

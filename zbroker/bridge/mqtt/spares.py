@@ -5,9 +5,16 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 from operator import attrgetter
-from time import monotonic
+from time import monotonic, time
 
+from zbroker import Consumer
 from zbroker.bridge.early_buffer import EarlyMessage
+from zbroker.bridge.endpoint import TICK_S
+from zbroker.bridge.settings import BridgeSettings
+from zbroker.errors import ZBrokerError
+
+LEAD_MS = 1000
+"""How much earlier than this bridge another bridge may have received the same message."""
 
 
 class Spares:
@@ -35,6 +42,27 @@ class Spares:
         equal.popleft()
         if not equal:
             del self._by_content[key, value]
+
+    def discard_stored(self, settings: BridgeSettings, taken_over_at: float) -> bool:
+        """Drops the spares that another bridge has stored from the session. Returns False if that is not known.
+
+        Args:
+            taken_over_at: the monotonic time at which this bridge got the session. Later records may be its own.
+        """
+        since = max(0, min(equal[0].timestamp for equal in self._by_content.values()) - LEAD_MS)
+        until = int((time() - (monotonic() - taken_over_at)) * 1000)
+        deadline = monotonic() + settings.timeout
+        try:
+            with Consumer(
+                settings.servers, settings.sink.address, key=settings.key, start=("time", since), until_end=True
+            ) as consumer:
+                while not consumer.ended and monotonic() < deadline:
+                    for record in consumer.poll(TICK_S):
+                        if since <= record.timestamp < until:
+                            self.discard(record.key or b"", record.value or b"")
+                return consumer.ended
+        except (ZBrokerError, ValueError):  # the user may only write, or the clock is not set
+            return False
 
     def take(self) -> list[EarlyMessage]:
         """Removes and returns all spares, in the order of their arrival."""

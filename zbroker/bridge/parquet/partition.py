@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from zbroker import PartitionDescription, TopicPartition
-from zbroker.bridge.endpoint import Away, BridgeRun, Stopped
+from zbroker.bridge.endpoint import Away, BridgeRun, HeldBack, Stopped
 from zbroker.bridge.parquet.schedule import Limits, bytes_behind
 from zbroker.bridge.resuming import find_open_topic, resume
 from zbroker.bridge.topic_reader import report_deleted
@@ -128,7 +128,7 @@ class PartitionArchiver:
             return False
         # An open transaction holds the other records back.
         if end is not None:
-            raise Away(f"an open transaction holds back {self._place} at offset {reader.offset}")
+            raise HeldBack(f"an open transaction holds back {self._place} at offset {reader.offset}")
         if reader.offset > planned.offset:
             self._since = began
         return True
@@ -248,6 +248,7 @@ class PartitionArchiver:
             positions = positions_after(positions, records, planned.history)
             first_record = first_record or records[0]
             count += len(records)
+            self._job.note_call_progress()
         if first_record is None:
             return True
         file = DataFile(
@@ -265,7 +266,8 @@ class PartitionArchiver:
         if converter.has_ambiguous_keys:
             schema = schema.append(pa.field("_raw_key", RAW_COLUMNS["_raw_key"]))
             file_layout = self._archive.add_columns({}, raw=True)
-        if not self._archive.add_file(file, file_layout, partial(spool.write_to, schema=schema, footer=footer)):
+        write = partial(spool.write_to, schema=schema, footer=footer, on_progress=self._job.note_call_progress)
+        if not self._archive.add_file(file, file_layout, write):
             return False
         self._job.messages += count
         self._report_columns(converter.layout, len(layout.columns), converter.misfits)

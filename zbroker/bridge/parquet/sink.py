@@ -56,7 +56,8 @@ class ParquetSink:
         self._job = job
         self._admin = admin
         self._group = job.settings.group
-        self._store = open_store(job.settings.sink.address)
+        with job.calling("sink"):
+            self._store = open_store(job.settings.sink.address)
         self._first_partitions: set[TopicPartition] = set()
         """The partitions that existed at the start. `--from` is not for later partitions."""
         self._owned: dict[TopicPartition, PartitionArchiver] = {}
@@ -153,7 +154,7 @@ class ParquetSink:
         archiver = self._archiver(tp)
 
         def is_done() -> bool:
-            with self._waiting_for_store(), contextlib.suppress(*_LOG_CHANGES):
+            with self._job.calling("sink"), self._waiting_for_store(), contextlib.suppress(*_LOG_CHANGES):
                 return archiver.write_file(end)
             return False
 
@@ -198,6 +199,7 @@ class ParquetSink:
         for tp in partitions:
             self._owned.pop(tp, None)
             self._committed.pop(tp, None)
+            self._job.waits.on_done(f"files of {tp.topic}")
 
     def _step(self, member: Consumer) -> None:
         try:
@@ -212,7 +214,7 @@ class ParquetSink:
                 continue
             began = monotonic()
             try:
-                with self._waiting_for_store(), contextlib.suppress(*_LOG_CHANGES):
+                with self._job.calling("sink"), self._waiting_for_store(), contextlib.suppress(*_LOG_CHANGES):
                     self._look(topic, member)
             except (UnknownTopic, UnknownPartition):
                 self._job.note_waiting("gone", f"there is no topic {topic!r}; the bridge waits until one is created")
@@ -220,7 +222,12 @@ class ParquetSink:
             except (Away, ZBrokerError) as error:
                 # An attempt may read a whole file's records before a full store refuses them.
                 self._look_at[topic] = monotonic() + min(RETRY_FACTOR * (monotonic() - began), RETRY_MAX_S)
+                # The files of other topics are no progress for this topic.
+                self._job.waits.on_due(f"files of {topic}", str(error), monotonic())
                 self._job.wait_out(error)
+            else:
+                self._job.waits.on_done(f"files of {topic}")
+                self._job.waits.on_success("away")
 
     def _look(self, topic: str, member: Consumer) -> None:
         """Writes the files of a topic that are due. A partition without a leader does not hold up the others."""
@@ -242,6 +249,7 @@ class ParquetSink:
                 is_behind |= not archiver.write_file()
             self._waiting[tp] = (description.id, range(archiver.offset or 0, part.high_watermark))
             self._commit(member, tp, archiver.offset)
+            self._job.note_call_progress()
         self._look_at[topic] = monotonic() + (0.0 if is_behind else limits.look_s)
 
     def _commit(self, member: Consumer, tp: TopicPartition, offset: int | None) -> None:

@@ -58,7 +58,8 @@ class ParquetSource(Source):
 
     def step(self) -> None:
         assert self._writer is not None
-        batch = next(self._batches, None)
+        with self._job.calling("source"):
+            batch = next(self._batches, None)
         if batch is None:
             self._writer.flush()
             self._job.unfinished = ""
@@ -104,6 +105,7 @@ class ParquetSource(Source):
 
     def _row_groups(self, file: DataFile) -> list[int]:
         """Returns the row groups of a file that may have records of the period."""
+        self._job.note_call_progress()
         self._folder.footer(file)  # refuses a later format
         with self._folder.reading(file.name) as source:
             column = source.schema.names.index("_timestamp")

@@ -120,6 +120,8 @@ class BridgeSocket:
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 del self._greeting[-1:]  # libzmq does not say whose it is
                 self._failed_handshakes = 0
+                self._job.waits.on_success("peer")
+                self._job.waits.on_success("kind")
             elif event == zmq.EVENT_DISCONNECTED:
                 self._on_disconnected(descriptor)
             if event != self._event:

@@ -284,6 +284,7 @@ def run_all(bridges: Mapping[str, BridgeSettings]) -> int:
     jobs = {name: BridgeRun(settings, print_info, _printer(name, "warning")) for name, settings in bridges.items()}
     for name, job in jobs.items():
         job.name = name or os.environ.get(NAME_VARIABLE, "")
+        job.is_watched = bool(os.environ.get(REPORTS_VARIABLE))
     reported: dict[str, tuple[int, Wait | None]] = {}
     ended = {name: threading.Event() for name in jobs}
     failures: dict[str, Exception] = {}
