@@ -17,6 +17,7 @@ from zbroker._util import http_server
 from zbroker.node.monitoring import http
 from zbroker.node.monitoring.http import HttpServer
 from zbroker.node.monitoring.metrics import NodeMetrics, with_age
+from zbroker.protocol.messages import Finding
 from zbroker.testing.nodes import NodeProcess, free_ports, wait_for
 
 SNAPSHOT = NodeMetrics(
@@ -236,3 +237,13 @@ def test_headers_past_the_limit_are_refused(served: Served, monkeypatch: pytest.
     monkeypatch.setattr(http_server, "HEADERS_BYTES_MAX", 1000)
     assert " 200 " in served.ask(*[f"Cookie: {'x' * 300}"] * 3)
     assert " 431 " in served.ask(*[f"Cookie: {'x' * 300}"] * 4)
+
+
+@pytest.mark.parametrize("path", ["/health", "/metrics"])
+def test_no_page_quotes_a_record_or_a_programs_output(served: Served, path: str) -> None:
+    codes = ("queue_dead_jobs", "schema_violations", "of_a_newer_node")
+    findings = tuple(Finding(code, "tickets", "token=s3cret") for code in codes)
+    served.snapshot = msgspec.structs.replace(SNAPSHOT, findings=findings)
+    page = served.ask("Host: localhost", path=path)
+    assert all(code in page for code in codes)
+    assert "s3cret" not in page

@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
+import msgspec
+
 from zbroker.metadata.health.cluster_checks import (
     ClusterFacts,
     files_differ,
@@ -69,12 +71,14 @@ class Check(NamedTuple):
         unhealthy: whether `zbroker cluster status` exits with 1 for such a finding.
         meaning: what the finding means, for the manual.
         find: yields the problems that it finds.
+        quotes_data: whether a sentence may have a record's key or value, or a program's output.
     """
 
     code: str
     unhealthy: bool
     meaning: str
     find: Callable[[Any], Iterator[Problem]]
+    quotes_data: bool = False
 
 
 CLUSTER_CHECKS = (
@@ -118,17 +122,31 @@ NODE_CHECKS = (
     Check("no_keys", False, "a node of the first release still lets everybody in", no_keys),
     Check("queue_full", True, "a queue has set so many jobs aside that newer records wait", queue_full),
     Check("queue_holds_retention", False, "a queue keeps a topic beyond its retention", queue_holds_retention),
-    Check("queue_dead_jobs", False, "a queue has jobs that were rejected, or have failed too often", queue_dead_jobs),
+    Check(
+        "queue_dead_jobs",
+        False,
+        "a queue has jobs that were rejected, or have failed too often",
+        queue_dead_jobs,
+        quotes_data=True,
+    ),
     Check("queue_lost_jobs", False, "in the last day, a queue found records of its jobs gone", queue_lost_jobs),
     Check("limit_used_up", False, "users have nearly or wholly used up a limit that they share", limit_used_up),
     Check("long_transaction", False, "a transaction has held readers back for 10 s or more", long_transaction),
-    Check("schema_violations", False, "in the last hour, records did not fit their topic's schema", schema_violations),
+    Check(
+        "schema_violations",
+        False,
+        "in the last hour, records did not fit their topic's schema",
+        schema_violations,
+        quotes_data=True,
+    ),
     Check("service_failing", True, "a service keeps ending; a failed scheduled run is only a warning", service_failing),
     Check("service_not_running", True, "no node runs a service; a warning if it is scheduled", service_not_running),
-    Check("service_waiting", False, "a bridge that runs as a service has tried in vain for 5 minutes", service_waiting),
+    Check("service_waiting", False, "a bridge that runs as a service has been waiting for 5 minutes", service_waiting),
     Check("services_differ", False, "the nodes' files differ in a service of the cluster", services_differ),
     Check("services_not_reloaded", False, "a node has refused to reload a wrong file", services_not_reloaded),
 )
+
+_BY_CODE = {check.code: check for check in (*CLUSTER_CHECKS, *NODE_CHECKS)}
 
 
 def run_checks(checks: Sequence[Check], facts: ClusterFacts | NodeFacts) -> list[Finding]:
@@ -140,3 +158,13 @@ def run_checks(checks: Sequence[Check], facts: ClusterFacts | NodeFacts) -> list
         for check in checks
         for problem in check.find(facts)
     ]
+
+
+def without_data(finding: Finding) -> Finding:
+    """Returns a finding as anybody may see it. Its code decides, since it may come from a node of another version."""
+    check = _BY_CODE.get(finding.code)
+    if check is not None and not check.quotes_data:
+        return finding
+    meaning = "a newer node has found a problem" if check is None else check.meaning
+    subject = f" ({finding.subject})" if finding.subject else ""
+    return msgspec.structs.replace(finding, sentence=f"{meaning}{subject}; `zbroker cluster status` has the details")

@@ -21,6 +21,7 @@ import msgspec
 from zbroker._util.http_hosts import host_name, is_this_machine
 from zbroker._util.http_server import BACKLOG, Handler, HttpPort
 from zbroker.broker.interfaces import ReportEvent
+from zbroker.metadata.health.checks import without_data
 from zbroker.node.listeners import bind_address
 from zbroker.node.monitoring.metrics import NodeMetrics, exposition
 
@@ -96,7 +97,7 @@ class _Handler(Handler):
                 "disk_full": snapshot.disk_full,
                 "can_lose": snapshot.can_lose,
                 "limited_by": snapshot.limited_by,
-                "findings": [msgspec.structs.asdict(each) for each in snapshot.findings],
+                "findings": [msgspec.structs.asdict(without_data(each)) for each in snapshot.findings],
             }
             status = HTTPStatus.OK if snapshot.healthy else HTTPStatus.SERVICE_UNAVAILABLE
             self._respond(status, "application/json", json.dumps(body).encode() + b"\n")
