@@ -18,6 +18,7 @@ from support.patience import PATIENCE
 from support.segments import used_size_of_file
 
 from zbroker import Producer, __version__
+from zbroker.broker.health import late_drops
 from zbroker.testing.nodes import wait_for
 
 pytestmark = [pytest.mark.processes, pytest.mark.tools, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -51,6 +52,11 @@ def nodes():
 def plant(tmp_path, database, nodes):
     with Plant(tmp_path, database, nodes) as plant:
         yield plant
+
+
+def assert_no_false_alarm(plant):
+    codes = {finding.code for finding in plant.admin.cluster().findings}
+    assert not codes & {"clocks_differ", "app_drops_late", "service_waiting"}
 
 
 def cut_power(plant):
@@ -99,6 +105,15 @@ def let_days_pass(plant, calendar, days):
     (plant.folder / "next").replace(calendar)
     wait_for(lambda: admin.describe_topic("week").partitions[0].start_offset == 1, PATIENCE, "retention")
     wait_for(lambda: "week" not in [group.name for group in admin.groups()], PATIENCE, "a group to expire")
+
+
+@pytest.mark.long
+def test_an_undisturbed_plant_raises_no_false_alarm(plant):
+    plant.open()
+    end = time.monotonic() + late_drops.DROPS * late_drops.APART_MS / 1000
+    while time.monotonic() < end:
+        plant.probe()
+        assert_no_false_alarm(plant)
 
 
 @pytest.mark.long
@@ -170,6 +185,7 @@ def test_the_nodes_are_destroyed_and_restored(plant):
 
 def test_one_machine_comes_back_from_last_weeks_image(plant):
     plant.open()
+    assert_no_false_alarm(plant)
     node = plant.nodes[0]
     image = take_image(plant, node)
     plant.run(Round.UNSAVED)

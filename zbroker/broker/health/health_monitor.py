@@ -15,6 +15,7 @@ from zbroker.broker.cluster.peer_connections import PeerConnections
 from zbroker.broker.health.disk_space import DiskSpace
 from zbroker.broker.health.disk_stalls import DiskStallDetector
 from zbroker.broker.health.limit_usage import LimitUsage
+from zbroker.broker.health.peer_clocks import PeerClocks
 from zbroker.broker.health.readiness import Readiness
 from zbroker.broker.health.schema_violations import SchemaViolations
 from zbroker.broker.interfaces import BrokerSettings, PeerTransport, ReportEvent
@@ -82,6 +83,7 @@ class HealthMonitor:
         self.transaction_shards: Callable[[], Iterable[TransactionShard]] = tuple
         self.limit_usage = LimitUsage(settings.session_timeout)
         self.schema_violations = SchemaViolations()
+        self.peer_clocks = PeerClocks()
         self._settings = settings
         self._quorum = quorum
         self._peers = peers

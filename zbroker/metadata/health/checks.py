@@ -59,6 +59,7 @@ from zbroker.metadata.health.service_checks import (
     services_differ,
     services_not_reloaded,
 )
+from zbroker.metadata.health.time_checks import app_drops_late, clocks_differ
 from zbroker.metadata.health.transaction_checks import long_transaction
 from zbroker.protocol.messages import Finding
 
@@ -131,6 +132,8 @@ NODE_CHECKS = (
     ),
     Check("queue_lost_jobs", False, "in the last day, a queue found records of its jobs gone", queue_lost_jobs),
     Check("limit_used_up", False, "users have nearly or wholly used up a limit that they share", limit_used_up),
+    Check("clocks_differ", False, "two nodes' clocks differ by more than a minute", clocks_differ),
+    Check("app_drops_late", False, "a stream app keeps dropping records as late", app_drops_late),
     Check("long_transaction", False, "a transaction has held readers back for 10 s or more", long_transaction),
     Check(
         "schema_violations",

@@ -117,6 +117,8 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         used_limits: the limits that users have nearly or wholly used up.
         schema_violations: the topics for which it has recently been sent records that do not fit their schema.
         services: what is wrong with services.
+        clock_leads: by how many ms each other node's clock is at least ahead of this node's clock.
+        dropping_apps: the apps that keep reporting to this node that they drop late records.
     """
 
     node: str
@@ -144,6 +146,8 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     used_limits: list[UsedLimit] = []
     schema_violations: list[TopicViolations] = []
     services: ServiceFacts = ServiceFacts()
+    clock_leads: dict[str, int] = {}
+    dropping_apps: list[str] = []
 
 
 def not_serving(facts: NodeFacts) -> Iterator[Problem]:

@@ -75,6 +75,7 @@ class Processor:
     Attributes:
         error: why the task must stop once the last transaction is committed.
         last_late: describes the last late record.
+        has_dropped_late: whether a late record has gone to no topic since `LagReporter` last looked.
         clock_moved: whether silence has moved a clock since the last transaction.
         idle_at: for each clock, a moment at which its input is known to have been idle.
         announced_at: when the last idle marker was delivered; infinite while it is on its way.
@@ -121,6 +122,7 @@ class Processor:
         self._attempts = 0
         self._ends_here = False
         self.last_late = ""
+        self.has_dropped_late = False
         self._last_origin: Origin | None = None
         self._idle_marker_at: dict[str, float] = {}
         self.sent_watermark, self._sent_at = NO_TIME, -inf
@@ -422,6 +424,8 @@ class Processor:
             # Partial aggregates are from a program without such a topic. They no longer have their records.
             records = [index for index, value in enumerate(events.values) if type(value) is not Partial]
             self._sink.write_late(topic, events.take(records))
+        else:
+            self.has_dropped_late = True
 
     def clock(self) -> float:
         return self._host.clock()
