@@ -21,11 +21,12 @@ from zbroker.streams.task.progress import FORMAT
 from zbroker.streams.worker.sqlite_store import SqliteStore
 
 SENT_ONLY_TO_NODES_THAT_KNOW_IT = {"RaiseFeatureLevel", "RaiseFeatureLevel.level"}
+NOT_STORED_AND_SAFE_TO_IGNORE = {"Handshake.wall_time"}
 
 
 def test_all_that_nodes_share_is_known_to_the_second_release_or_has_a_feature_level():
     released = set((HERE / "data" / f"{SECOND}-shared-names.txt").read_text().split())
-    today = shared_names(with_level=ADDED) - SENT_ONLY_TO_NODES_THAT_KNOW_IT
+    today = shared_names(with_level=ADDED) - SENT_ONLY_TO_NODES_THAT_KNOW_IT - NOT_STORED_AND_SAFE_TO_IGNORE
     assert released - today == set(), "stored data and older nodes still use these"
     without_level = {name for name in today - released if ADDED.keys().isdisjoint((name, name.partition(".")[0]))}
     assert without_level == set(), "see zbroker/protocol/features.py"

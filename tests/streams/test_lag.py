@@ -5,11 +5,11 @@ import signal
 import pytest
 from click.testing import CliRunner
 
-from zbroker import InvalidRequest
+from zbroker import InvalidRequest, Producer
 from zbroker.cli.root import cli
 from zbroker.client.records import APP_NOTE
 from zbroker.protocol.messages import GroupOffset
-from zbroker.streams import App, count
+from zbroker.streams import App, count, tumbling
 from zbroker.streams.worker import lag_reporter
 from zbroker.testing.nodes import wait_for
 
@@ -112,3 +112,23 @@ def test_an_app_starts_although_only_its_group_was_restored(deployment):
     deployment.send(range(2))
     keyed_app().run(until_end=True)
     assert offsets(deployment)["in"] == 2
+
+
+@pytest.mark.parametrize(("late", "is_reported"), [(None, True), ("late", False)])
+def test_an_app_reports_the_late_records_that_no_topic_keeps(deployment, monkeypatch, late, is_reported):
+    sent = []
+    request = lag_reporter.Scheduler.request
+
+    def recorded(self, message, *arguments, **options):
+        sent.append(message)
+        return request(self, message, *arguments, **options)
+
+    monkeypatch.setattr(lag_reporter.Scheduler, "request", recorded)
+    deployment.create("in", "out", "late")
+    with Producer(deployment.servers) as producer:
+        for timestamp in (1_700_000_600_000, 1_700_000_000_000):
+            producer.send("in", b"1", b"oven", timestamp=timestamp)
+    app = App("app", late=late)
+    app.stream("in").window(tumbling("1m")).aggregate(n=count()).to("out")
+    app.run(until_end=True)
+    assert any(getattr(message, "dropped_late", False) for message in sent) == is_reported

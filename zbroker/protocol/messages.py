@@ -661,6 +661,9 @@ class CommitOffsets(Message, tag_field="op", tag="commit_offsets"):
     producer_id: ProducerId = -1
     producer_epoch: ProducerEpoch = -1
     adds: Annotated[bool, Meta(description="adds the group to the transaction, as `add_to_transaction` does")] = False
+    dropped_late: Annotated[
+        bool, Meta(description="the group's stream app has dropped late records since its last commit; for a finding")
+    ] = False
 
 
 class CommitOffsetsReply(Message, tag_field="op", tag="commit_offsets"):

@@ -110,6 +110,7 @@ class Handshake(PeerMessage, tag="handshake"):
         findings: the sender's own problems.
         expected_node: the node that the sender expects at this address.
         topic_count: number of topics in the sender's cluster, internal ones excluded; -1 where it does not know.
+        wall_time: the sender's clock, in ms since the epoch. Older versions neither send nor read it.
     """
 
     disk_id: str
@@ -127,6 +128,7 @@ class Handshake(PeerMessage, tag="handshake"):
     findings: list[Finding] = []
     expected_node: str = ""
     topic_count: Annotated[int, Meta(ge=-1)] = -1
+    wall_time: int | None = None
 
 
 class NameInUse(PeerMessage, tag="name_in_use"):

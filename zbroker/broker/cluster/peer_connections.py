@@ -123,11 +123,13 @@ class PeerConnections:
         *,
         on_linked: Callable[[str], None],
         identity: Callable[[], NodeIdentity],
+        wall: Callable[[int], int | None] = lambda _now: None,
     ) -> None:
         """
         Args:
             on_linked: told a peer's name when it is linked, or has a new incarnation.
             identity: what is known of this node's disk and name, and of other disks; asked once this is open.
+            wall: returns the wall time at a monotonic time.
         """
         self.is_open = False
         self.allowance = 0
@@ -142,6 +144,7 @@ class PeerConnections:
         self._peer_transport = peer_transport
         self._on_linked = on_linked
         self._identity = identity
+        self._wall = wall
         self.identity_conflicts = IdentityConflicts(peer_transport, self._encode_envelope)
         self._now = self._ticked_at = 0
         self._envelopes: dict[str, tuple[int, str, bytes]] = {}
@@ -195,7 +198,7 @@ class PeerConnections:
             peer_votes_alone=identity.is_only_voter(node), voters=list(settings.voters),
             disk_is_empty=self.lacks_first_voters, host=settings.host, port=settings.port,
             software=settings.software, feature_level=settings.feature_level, findings=self.findings,
-            expected_node=node, topic_count=self.topic_count,
+            expected_node=node, topic_count=self.topic_count, wall_time=self._wall(self._now),
         )  # fmt: skip
         self._peer_transport.send(node, "control", [self._envelope(node, peer), peer_messages.encode(handshake)])
 

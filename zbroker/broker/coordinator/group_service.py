@@ -14,6 +14,7 @@ from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.coordinator.group_shard import GroupShard
 from zbroker.broker.coordinator.offset_audit import OffsetAudit
 from zbroker.broker.coordinator.service import CoordinatorService, Requester
+from zbroker.broker.health.late_drops import LateDrops
 from zbroker.broker.interfaces import BrokerSettings, Check, OnMarked, ReportEvent, RequestContext
 from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.partitions.replica_manager import ReplicaManager
@@ -54,6 +55,7 @@ class GroupService(CoordinatorService[GroupShard]):
 
     Attributes:
         commits: positions committed by requests here.
+        late_drops: what stream apps have reported with their commits.
         check_transaction: set by the broker.
     """
 
@@ -77,6 +79,7 @@ class GroupService(CoordinatorService[GroupShard]):
         )  # fmt: skip
         self._had_clean_shutdown = had_clean_shutdown
         self.commits = 0
+        self.late_drops = LateDrops()
         self._controller_channel = controller_channel
         self._audit = audit
         self._report = report
@@ -110,6 +113,8 @@ class GroupService(CoordinatorService[GroupShard]):
             self._find_shard(request.group, now).handle(requester, request, now, wall)
         if isinstance(request, CommitOffsets):
             self.commits += len(request.offsets)
+            if request.dropped_late:
+                self.late_drops.add(request.group, now)
 
     def _add_known_epochs(self, request: CommitOffsets) -> None:
         """Fills in the missing leader epochs that this node's replicas know. That spares `OffsetAudit` a write."""

@@ -3,6 +3,8 @@
 The commit logs remain the truth: no task reads these offsets. They are committed only when they have changed, so an
 idle app writes nothing. A group has one offset for a partition. Where several tasks read a partition, the slowest task
 counts, and the positions of other workers' tasks are read from their commit logs.
+
+A commit also says whether late records were dropped, for the finding `app_drops_late`.
 """
 
 from __future__ import annotations
@@ -65,6 +67,7 @@ class LagReporter:
         self._reported: Offsets = {}
         self._compared_at = -inf
         self._has_warned = False
+        self._has_dropped_late = False
         self._scheduler = Scheduler(host, patient=False)
         self._scheduler.spawn(self._run())
         self._scheduler.spawn(self._give_up_later())
@@ -115,6 +118,10 @@ class LagReporter:
         own = {task_id: places for task_id, task in self._tasks.items() if (places := task.committed_places())}
         if not own:
             return False
+        for task_id in own:
+            processor = self._tasks[task_id].processor
+            self._has_dropped_late |= processor.has_dropped_late
+            processor.has_dropped_late = False
         if self._host.clock() >= self._compared_at + COMPARE_INTERVAL:
             await self._compare()
         slowest = _lowest(place for places in own.values() for place in places)
@@ -124,8 +131,9 @@ class LagReporter:
                 if task_id not in own:
                     slowest[place] = await self._lower_to_task(task_id, place, slowest[place], fresh_from)
         changed = {place: offset for place, offset in slowest.items() if self._reported.get(place) != offset}
+        has_news = bool(changed) or self._has_dropped_late
         await self._commit(changed)
-        return bool(changed)
+        return has_news
 
     async def _compare(self) -> None:
         """Reads the group's offsets. The first time, deletes those in topics that the program no longer reads."""
@@ -160,8 +168,13 @@ class LagReporter:
             messages.GroupOffset(topic_id=place.topic_id, partition=place.partition, offset=offset, metadata=APP_NOTE)
             for place, offset in offsets.items()
         ]
-        for part in split_list(named):
-            await self._scheduler.request(messages.CommitOffsets(group=self._app, offsets=part))
+        parts = list(split_list(named))
+        if self._has_dropped_late and not parts:  # a slower task keeps the offsets where they are
+            parts.append([])
+        for part in parts:
+            request = messages.CommitOffsets(group=self._app, offsets=part, dropped_late=self._has_dropped_late)
+            await self._scheduler.request(request)
+            self._has_dropped_late = False
         self._reported |= offsets
 
 
