@@ -6,8 +6,10 @@ from services.plant_files import python, set_services
 from support.patience import PATIENCE
 
 from zbroker import Admin, InvalidRequest
+from zbroker.backup import backup, restore
 from zbroker.client.admin import service_operations
-from zbroker.errors import RequestTimedOut, WaitTimedOut
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.errors import RequestTimedOut, UnknownOperation, UnsupportedVersion, WaitTimedOut
 from zbroker.protocol import messages
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import NodeProcess, wait_for
@@ -72,3 +74,33 @@ def test_a_real_service_is_stopped_and_started_and_the_audit_log_has_both(node):
         admin.start_service("scale")
         wait_for(lambda: admin.services()[0].state == "running", PATIENCE, "the start")
     wait_for(lambda: "stop_service" in node.said() and "start_service" in node.said(), PATIENCE, "the audit log")
+
+
+def test_an_older_node_is_named_as_the_cause():
+    operation = service_operations.start_service("a")
+    next(operation)
+    operation.send([messages.DescribeServicesReply(stopped=["a"])])
+    with pytest.raises(UnsupportedVersion, match="upgrade all nodes"):
+        operation.send([UnknownOperation("start_service")])
+
+
+def test_a_restore_keeps_a_service_stopped_even_without_its_entry(node, tmp_path, monkeypatch):
+    monkeypatch.setenv("ZBROKER_KEY", str(node.key))
+    saved = tmp_path / "saved"
+    with Admin(node.servers, PATIENCE, key=node.key) as admin:
+        admin.create_topic("weights")
+        admin.stop_service("scale")
+    backup(node.servers, saved)
+    (tmp_path / "new").mkdir()
+    new = NodeProcess(tmp_path / "new", key=node.key)
+    try:
+        with BatchClient(new.start().servers, PATIENCE, key=node.key) as client:
+            assert "would be stopped" in restore(new.servers, saved, dry_run=True).notes[-1]
+            assert client.stopped_services() == []
+            assert "zbroker service start scale" in restore(new.servers, saved).notes[-1]
+            assert client.stopped_services() == ["scale"]
+            client.start_service("scale")
+            restore(new.servers, saved)
+            assert client.stopped_services() == []
+    finally:
+        new.kill()

@@ -6,6 +6,7 @@
 `app_backup`       saves stream apps so that they can go on; `app_restore` has them go on; `app_logs` serves both
 `queues`           saves and restores queues with their unfinished jobs
 `users`            saves and restores users
+`service_stops`    saves and restores the names of stopped services
 `backup_folder`    the folder on disk, which is whole after a crash at any moment
 `manifest`         the file in it that lists all others
 `parallel`         runs jobs for several partitions side by side

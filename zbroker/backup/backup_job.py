@@ -19,6 +19,7 @@ from zbroker.backup.manifest import Manifest, SavedOffset, SavedPartition, Saved
 from zbroker.backup.parallel import run_parallel
 from zbroker.backup.partition_copier import BackupReport, PartitionCopier, Progress, now_ms
 from zbroker.backup.queues import save_queues
+from zbroker.backup.service_stops import save_stops
 from zbroker.backup.users import save_users
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.lineage import ancestors_of
@@ -150,6 +151,7 @@ class BackupJob:
         groups = self._committed_offsets({*ids.values()})
         save_queues(self._client, manifest, report, ids, self._is_hidden)
         save_users(self._client, cluster, manifest, report)
+        save_stops(self._client, manifest, report)
         try:
             self._save_topics(chosen, found, patterns)
         except BaseException:

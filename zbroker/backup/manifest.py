@@ -150,6 +150,7 @@ class Manifest(msgspec.Struct):
     wanted_apps: list[str] = []
     queues: list[SavedQueue] = []
     origin: str = ""
+    stopped_services: list[str] = []
 
     def set_queues(self, queues: list[SavedQueue]) -> None:
         """Replaces the queues."""

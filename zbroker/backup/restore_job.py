@@ -33,6 +33,7 @@ from zbroker.backup.backup_folder import BackupFolder
 from zbroker.backup.manifest import Manifest, SavedFile, SavedOffset, SavedPartition, SavedTopic
 from zbroker.backup.parallel import run_parallel
 from zbroker.backup.queues import QueueRestore
+from zbroker.backup.service_stops import restore_stops
 from zbroker.backup.users import users_to_restore
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.topic_patterns import matches
@@ -241,6 +242,9 @@ class _RestoreJob:
         report.notes += queues.notes
         if plans and not patterns:
             report.notes += _note_own_topics(self._client.metadata(), manifest)
+        is_complete = bool(chosen) and not plans  # a service may have been started on purpose since
+        if not (patterns or is_complete):
+            report.notes += restore_stops(self._client, manifest, dry_run=dry_run)
         if not dry_run:
             queues.declare()
             made = {plan.saved.topic_id: self._create_topic(plan, manifest) for plan in plans}

@@ -1412,6 +1412,7 @@ class DescribeServicesReply(Message, tag_field="op", tag="describe_services"):
     node: Annotated[str, Meta(description="the node's name")] = ""
     services: Annotated[list[ServiceCopy], Meta(description="its copies")] = []
     others: Annotated[dict[str, list[str]], Meta(description="the names of other nodes' services, by node")] = {}
+    stopped: Annotated[list[str], Meta(description="the names of all stopped services, even without an entry")] = []
 
 
 class RestartService(Message, tag_field="op", tag="restart_service"):

@@ -387,7 +387,9 @@ class ServiceDirectory:
                 if node != self._settings.node:
                     others.setdefault(node, []).append(service.name)
         wanted = [copy for copy in copies if request.name in ("", copy.name)]
-        self._reply(to, messages.DescribeServicesReply(node=self._settings.node, services=wanted, others=others))
+        reply = messages.DescribeServicesReply(node=self._settings.node, services=wanted, others=others)
+        reply.stopped = list(self._quorum.cluster_state.stopped_services)
+        self._reply(to, reply)
 
     def restart(self, to: RequestContext, request: messages.RestartService, _now: int, _wall: int) -> None:
         """Has this node's copy of a service restarted. The request has only a name: files say what runs."""

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from zbroker.client.admin import queue_operations, user_operations
+from zbroker.client.admin import queue_operations, service_operations, user_operations
 from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.fetching import fetch_batches
 from zbroker.client.admin.operations import (
@@ -171,6 +171,14 @@ class BatchClient(Admin):
             kafka_configs=dict(topic.kafka_configs),  # or a setting that changes would take its config with it
         )  # fmt: skip
         self._run(ask(message, messages.AlterTopicReply))
+
+    def stopped_services(self) -> list[str]:
+        """Returns the names of the stopped services."""
+        return retry_if_suspended(lambda: self._run(service_operations.stopped_services()), self._timeout)
+
+    def restore_stop(self, name: str) -> None:
+        """Stops a service as `stop_service` does, even if no node's file has its entry yet."""
+        self._run(service_operations.restore_stop(name, self._timeout))
 
     def users_version(self) -> int:
         """Returns how many requests have changed the cluster's users."""

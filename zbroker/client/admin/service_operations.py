@@ -10,8 +10,9 @@ from msgspec.structs import replace
 from zbroker._util.text import command_line
 from zbroker.client.admin.operations import Operation, ask, new_request_id, optional_request
 from zbroker.client.admin.requests import AdminRequest
+from zbroker.client.network.node_features import NodeTooOld
 from zbroker.client.records import ServiceDescription
-from zbroker.errors import Forbidden, InvalidRequest, WaitTimedOut
+from zbroker.errors import Forbidden, InvalidRequest, UnknownOperation, WaitTimedOut
 from zbroker.protocol import messages
 from zbroker.topics import did_you_mean
 from zbroker.units import Address
@@ -63,7 +64,24 @@ def stop_service(name: str, wait: float) -> Operation[None]:
         raise InvalidRequest(f"wait is a number of seconds from 0 on, not {wait!r}")
     nodes = yield from _nodes()
     copies = yield from _copies_of(name, nodes)
-    yield from ask(messages.StopService(name=name, request_id=new_request_id()), messages.StopServiceReply)
+    yield from _stop(name, copies, nodes, wait)
+
+
+def restore_stop(name: str, wait: float) -> Operation[None]:
+    """Stops a service, even if no node's file has its entry yet."""
+    nodes = yield from _nodes()
+    copies = yield from _copies(nodes, messages.DescribeServices(name=name))
+    yield from _stop(name, copies, nodes, wait)
+
+
+def stopped_services() -> Operation[list[str]]:
+    """Returns the names of the stopped services."""
+    reply = yield from ask(messages.DescribeServices(), messages.DescribeServicesReply)
+    return reply.stopped
+
+
+def _stop(name: str, copies: list[ServiceDescription], nodes: dict[str, messages.Node], wait: float) -> Operation[None]:
+    yield from _store(messages.StopService(name=name, request_id=new_request_id()), messages.StopServiceReply)
     deadline = time.monotonic() + wait
     heard_at = time.monotonic()
     remaining = {copy.node: copy.state for copy in copies}
@@ -101,8 +119,19 @@ def _unconfirmed_stop(name: str, states: dict[str, str]) -> WaitTimedOut:
 
 def start_service(name: str) -> Operation[None]:
     """See `Admin.start_service`."""
-    yield from describe_service(name)
-    yield from ask(messages.StartService(name=name, request_id=new_request_id()), messages.StartServiceReply)
+    if name not in (yield from stopped_services()):
+        yield from describe_service(name)  # refuses an unknown name
+    yield from _store(messages.StartService(name=name, request_id=new_request_id()), messages.StartServiceReply)
+
+
+def _store(
+    request: messages.StopService | messages.StartService,
+    kind: type[messages.StopServiceReply | messages.StartServiceReply],
+) -> Operation[None]:
+    try:
+        yield from ask(request, kind)
+    except UnknownOperation:
+        raise NodeTooOld("a node is too old to stop and start services; upgrade all nodes") from None
 
 
 def _nodes() -> Operation[dict[str, messages.Node]]:

@@ -1,0 +1,40 @@
+"""The names of stopped services in a backup. They are restored first, so that no such service acts on the records."""
+
+from __future__ import annotations
+
+from zbroker._util.text import command_line
+from zbroker.backup.manifest import Manifest
+from zbroker.backup.partition_copier import BackupReport
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.errors import ClientClosed, Forbidden, UnknownOperation, UnsupportedVersion, WaitTimedOut, ZBrokerError
+
+
+def save_stops(client: BatchClient, manifest: Manifest, report: BackupReport) -> None:
+    """Puts the names of the stopped services into the manifest. If they cannot be read, the saved names stay."""
+    try:
+        manifest.stopped_services = client.stopped_services()
+    except (Forbidden, UnknownOperation):
+        pass  # `save_users` reports the missing right, and an older node has no stopped services
+    except ClientClosed:
+        raise
+    except ZBrokerError as error:
+        report.problems.append(f"the names of the stopped services were not saved: {error}")
+
+
+def restore_stops(client: BatchClient, manifest: Manifest, *, dry_run: bool) -> list[str]:
+    """Stops the saved services, unless this is the cluster that was backed up. Returns a note for each service."""
+    if not manifest.stopped_services or client.metadata().cluster_id == manifest.cluster_id:
+        return []
+    notes = []
+    for name in manifest.stopped_services:
+        outcome = "and would be stopped" if dry_run else _stop(client, name)
+        notes.append(f"service {name} was stopped at the time of the backup, {outcome}")
+    return notes
+
+
+def _stop(client: BatchClient, name: str) -> str:
+    try:
+        client.restore_stop(name)
+    except (Forbidden, UnsupportedVersion, WaitTimedOut) as error:  # none of these may keep the records from returning
+        return f"but may run now ({error}); stop it with `{command_line('service stop', name)}`"
+    return f"and stays stopped until `{command_line('service start', name)}`"
