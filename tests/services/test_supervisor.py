@@ -8,6 +8,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from unittest.mock import Mock
 
+import psutil
 import pytest
 from support.patience import PATIENCE
 from support.processes import gone
@@ -140,3 +141,59 @@ def test_a_run_is_recorded_before_its_process_starts(supervise):
     supervisor = supervise(reboot={"command": "cat services.json", "schedule": "@yearly"})
     supervisor.restart("reboot")
     assert json.loads(copy_of(supervisor, lambda copy: copy.output).output[0])["reboot"]["attempts"] == 1
+
+
+def stop_when_up(supervisor):
+    copy_of(supervisor, lambda copy: copy.output)
+    wait_for(supervisor.stop, PATIENCE)
+
+
+@pytest.mark.parametrize("reader", ["cat", "cat | sort"])
+def test_a_pipe_delivers_what_its_first_program_prints_on_sigterm(supervise, tmp_path, reader):
+    meter = "trap 'sleep 0.1; echo last; exit' TERM; echo up; while :; do sleep 0.05; done"
+    script = f"({meter}) | (read line; echo $line; {reader} > stored)"
+    stop_when_up(supervise(meter={"command": ["sh", "-c", script]}))
+    assert (tmp_path / "stored").read_text() == "last\n"
+
+
+@pytest.mark.long
+def test_a_reader_that_outlasts_its_input_gets_sigterm(supervise, tmp_path):
+    script = "true | (trap 'touch saved; exit' TERM; echo up; while :; do sleep 0.05; done)"
+    stop_when_up(supervise(meter={"command": ["sh", "-c", script], "stop_timeout": "8s"}))
+    assert (tmp_path / "saved").exists()
+
+
+@pytest.mark.parametrize("script", ["exec sh meter", "setsid sh meter & wait"])
+def test_a_suspended_process_can_handle_sigterm(supervise, tmp_path, script):
+    (tmp_path / "meter").write_text("trap 'touch saved; exit' TERM; echo $$; kill -STOP $$")
+    supervisor = supervise(meter={"command": ["sh", "-c", script]})
+    meter = psutil.Process(int(copy_of(supervisor, lambda copy: copy.output).output[0]))
+    wait_for(lambda: meter.status() == psutil.STATUS_STOPPED, PATIENCE)
+    wait_for(supervisor.stop, PATIENCE)
+    assert (tmp_path / "saved").exists()
+
+
+@pytest.mark.parametrize(("script", "hint"), [("sleep 600 &", "background"), ("kill -9 $$", "lack of memory")])
+def test_the_output_explains_an_end_that_the_program_cannot_report(supervise, script, hint):
+    supervisor = supervise(job={"command": ["sh", "-c", script], "schedule": "@yearly"})
+    supervisor.restart("job")
+    assert hint in copy_of(supervisor, lambda copy: copy.output).output[-1]
+
+
+def test_runs_are_recorded_on_a_full_disk(tmp_path):
+    runs = LastRuns(tmp_path, None)
+    runs.save("a", LastRun("0 2 * * *", 5.0))
+    size = (tmp_path / "services.json").stat().st_size
+    for run in LastRun("0 2 * * *", 6.0, problem="was interrupted 3 times"), LastRun("0 2 * * *", 7.0):
+        (tmp_path / "services.partial").symlink_to("/dev/full")
+        runs.save("a", run)
+        assert LastRuns(tmp_path, None).get("a") == run
+        assert (tmp_path / "services.json").stat().st_size == size
+
+
+def test_a_damaged_file_of_last_runs_is_a_failure_until_a_run_succeeds(supervise, tmp_path):
+    (tmp_path / "services.json").write_text("{")
+    supervisor = supervise(backup={"command": "true", "schedule": "@yearly"})
+    assert "unknown outcome" in wait_for(supervisor.failing, PATIENCE)[0].last_exit
+    supervisor.restart("backup")
+    copy_of(supervisor, lambda copy: copy.state == "scheduled")

@@ -35,6 +35,8 @@ class Child(Protocol):
     """A running command. One thread waits for it, and any thread or signal handler may signal or kill it."""
 
     pid: int
+    has_left_processes: bool
+    """Whether descendants of a command with `grace` were still running at its end. `wait` sets it."""
 
     def wait(self, timeout: float | None = None) -> int | None:
         """Returns the exit status, negative for a signal; None if the command still runs after `timeout` seconds."""
@@ -198,6 +200,7 @@ class _GuardedChild:
     """A command that a guard of the helper process runs."""
 
     def __init__(self, guard: socket.socket, spec: str) -> None:
+        self.has_left_processes = False
         self._guard = guard
         self._received = b""
         self._status: int | None = None
@@ -225,6 +228,9 @@ class _GuardedChild:
                 return None
             self._received += data
         line, _, self._received = self._received.partition(b"\n")
+        if line == b"remaining":
+            self.has_left_processes = True
+            return self._read_number()
         return int(line)
 
     def wait(self, timeout: float | None = None) -> int | None:
@@ -262,6 +268,7 @@ class _PlainChild:
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self._process = process
         self.pid = process.pid
+        self.has_left_processes = False
 
     def wait(self, timeout: float | None = None) -> int | None:
         try:

@@ -14,7 +14,8 @@ guard     brings the command as a line of JSON, then a  kills the command with i
 ========= ============================================= ================================================================
 
 A guard sends lines: the command's process id, or minus the `errno` that kept it from starting; then its exit status.
-It keeps the deadline itself, since the owner may be frozen.
+A line `remaining` before the status says that descendants of a command with `grace` have outlasted the command.
+The guard keeps the deadline itself, since the owner may be frozen.
 """
 
 from __future__ import annotations
@@ -118,7 +119,9 @@ def _guard(owner: socket.socket, streams: list[int]) -> None:
         _report(owner, process.pid)
         orders = _Orders(owner, wakeups, spec["deadline"])
         status = _watch(process.pid, orders)
-        if spec.get("grace") and not orders.must_kill:
+        if spec.get("grace") and not orders.must_kill and _any_remaining(process.pid):
+            with contextlib.suppress(OSError):
+                owner.sendall(b"remaining\n")
             _terminate_remaining(process.pid, orders, spec["grace"])
     if status or not spec["may_leave_children"]:
         _kill_group(process.pid)
@@ -149,6 +152,7 @@ class _Orders:
     """What the owner tells a guard.
 
     Attributes:
+        deadline: the monotonic time at which the command is killed.
         must_kill: the deadline has passed, or the owner has closed its socket.
     """
 
@@ -156,14 +160,14 @@ class _Orders:
         self.must_kill = False
         self._owner = owner
         self._wakeups = wakeups
-        self._deadline = math.inf if deadline is None else deadline
+        self.deadline = math.inf if deadline is None else deadline
         self._received = b""
         self._has_signalled = False
 
     def wait(self, timeout: float = math.inf) -> list[int]:
         """Waits for an order, for the end of a child or for the deadline. Returns the signals for the command."""
-        if not self._wakeups.wait(self._owner, min(self._deadline, time.monotonic() + timeout)):
-            self.must_kill = time.monotonic() >= self._deadline
+        if not self._wakeups.wait(self._owner, min(self.deadline, time.monotonic() + timeout)):
+            self.must_kill = time.monotonic() >= self.deadline
             return []
         try:
             data = self._owner.recv(4096)
@@ -174,7 +178,7 @@ class _Orders:
         signals = []
         for order, number in map(bytes.split, lines):
             if order == b"deadline":
-                self._deadline = float(number)
+                self.deadline = float(number)
             else:
                 signals.append(int(number))
                 self._has_signalled = True
@@ -183,7 +187,7 @@ class _Orders:
     @property
     def is_stopping(self) -> bool:
         """Whether the owner has signalled the command, and has set the time by which it must have ended."""
-        return self._has_signalled and self._deadline < math.inf
+        return self._has_signalled and self.deadline < math.inf
 
 
 def _watch(command: int, orders: _Orders) -> int:
@@ -199,18 +203,51 @@ def _watch(command: int, orders: _Orders) -> int:
 
 
 def _terminate_remaining(leader: int, orders: _Orders, grace: float) -> None:
-    """Sends SIGTERM to what a command has left behind, and waits until it has ended or is to be killed."""
-    # Each process gets one signal, since many programs take a second signal as an order to end at once.
+    """Sends SIGTERM to what a command has left behind, and waits until it has ended or is to be killed.
+
+    The readers of pipes get half of the time to reach the end of their input first, or they would lose what their
+    writers print last. Each process gets one signal, since many programs end at once on a second signal.
+    """
+    began = time.monotonic()
+    remaining = set(_descendants(os.getpid()))
+    if readers := _pipe_readers():
+        others = remaining - readers
+        _terminate(others)
+        _await_remaining(leader, orders, began + min(grace, orders.deadline - began) / 2)
+        _terminate(_pipe_readers() - others)
+    else:
+        _terminate([-leader, *(pid for pid in remaining if _has_left_group(pid, leader))])
+    _await_remaining(leader, orders, began + grace)
+    if orders.is_stopping:
+        _await_remaining(leader, orders, math.inf)
+
+
+def _terminate(pids: Collection[int]) -> None:
+    for pid in sorted(pids):
+        _signal(pid, signal.SIGTERM)
+        _signal(pid, signal.SIGCONT)  # a suspended process cannot handle SIGTERM
+
+
+def _await_remaining(leader: int, orders: _Orders, until: float) -> None:
+    while not orders.must_kill and _any_remaining(leader) and time.monotonic() < until:
+        orders.wait(REMAINING_POLL)
+
+
+def _has_left_group(pid: int, leader: int) -> bool:
+    try:
+        return os.getpgid(pid) != leader
+    except OSError:
+        return False
+
+
+def _pipe_readers() -> set[int]:
+    """Returns the descendants whose standard input is a pipe, with their own descendants."""
+    readers: set[int] = set()
     for pid in _descendants(os.getpid()):
         with contextlib.suppress(OSError):
-            if os.getpgid(pid) != leader:
-                os.kill(pid, signal.SIGTERM)
-    _signal(-leader, signal.SIGTERM)
-    give_up_at = time.monotonic() + grace
-    while not orders.must_kill and _any_remaining(leader):
-        if time.monotonic() >= give_up_at and not orders.is_stopping:
-            return
-        orders.wait(REMAINING_POLL)
+            if pid not in readers and os.readlink(f"/proc/{pid}/fd/0").startswith("pipe:"):
+                readers.update([pid], _descendants(pid))
+    return readers
 
 
 def _any_remaining(leader: int) -> bool:

@@ -28,6 +28,11 @@ class Exit(NamedTuple):
         """Whether a scheduled run has done its work."""
         return self.status == 0 and not self.problem
 
+    @property
+    def is_foreign_kill(self) -> bool:
+        """Whether a SIGKILL that the node did not send has ended the process, or the last command of its shell."""
+        return not self.problem and self.status in (-signal.SIGKILL, 128 + signal.SIGKILL)
+
     def __str__(self) -> str:
         if self.problem:
             return self.problem

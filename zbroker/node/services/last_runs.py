@@ -5,9 +5,12 @@ A file that cannot be read or written is reported, and keeps no service from run
 
 from __future__ import annotations
 
+import errno
+import os
 import threading
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from pathlib import Path
+from typing import BinaryIO
 
 import msgspec
 from msgspec.structs import replace
@@ -18,6 +21,9 @@ from zbroker.config.schedule import check_schedule
 from zbroker.node.services.schedule import LastRun
 
 FILE = "services.json"
+RUN_BYTES = 512
+SPARE_RUNS = 4
+"""The file is padded with spaces, so that its entries can grow, and this many can be added, on a full disk."""
 
 
 class LastRuns:
@@ -27,6 +33,7 @@ class LastRuns:
         self._file = folder / FILE
         self._report = report
         self._lock = threading.Lock()
+        self._was_unreadable = False
         self._runs = self._load()
 
     def get(self, name: str) -> LastRun | None:
@@ -48,17 +55,43 @@ class LastRuns:
             if name not in names:
                 self.save(name, None)
 
+    def mark_unknown(self, schedules: Mapping[str, str], now: float) -> None:
+        """Gives these services a failed run if the file was unreadable, since it may have recorded a failure."""
+        if self._was_unreadable:
+            problem = f"has an unknown outcome, because {FILE} could not be read"
+            for name, schedule in schedules.items():
+                self.save(name, LastRun(schedule, began=now, ended=now, problem=problem))
+
     def _write(self, runs: dict[str, LastRun]) -> None:
+        content = msgspec.json.encode(runs) + b"\n"
+        try:
+            if not self._replace(content.ljust(RUN_BYTES * (len(runs) + SPARE_RUNS))):
+                self._overwrite(content)
+        except OSError as error:
+            self._report("service_runs_unknown", file=str(self._file), error=error.strerror)
+
+    def _replace(self, content: bytes) -> bool:
+        """Replaces the file atomically. Returns False if the disk has no room for a second file."""
         partial = self._file.with_suffix(".partial")
         try:
             with partial.open("wb") as file:
-                file.write(msgspec.json.encode(runs))
-                file.flush()
-                flush(file.fileno())
-            partial.replace(self._file)
-            flush_folder(self._file.parent)
+                _write_durably(file, content)
         except OSError as error:
-            self._report("service_runs_unknown", file=str(self._file), error=error.strerror)
+            partial.unlink(missing_ok=True)
+            if error.errno in (errno.ENOSPC, errno.EDQUOT) and self._file.exists():
+                return False
+            raise
+        partial.replace(self._file)
+        flush_folder(self._file.parent)
+        return True
+
+    def _overwrite(self, content: bytes) -> None:
+        """Writes into the file's own blocks. Without a record, each restart would repeat the last run."""
+        with self._file.open("r+b") as file:
+            size = file.seek(0, os.SEEK_END)
+            _write_durably(file, b" " * (len(content) - size))  # if the file cannot grow, it stays valid
+            file.seek(0)
+            _write_durably(file, content.ljust(size))
 
     def _load(self) -> dict[str, LastRun]:
         try:
@@ -68,4 +101,11 @@ class LastRuns:
             return {}
         except (OSError, ValueError, msgspec.DecodeError) as error:
             self._report("service_runs_unknown", file=str(self._file), error=str(error))
+            self._was_unreadable = True
             return {}
+
+
+def _write_durably(file: BinaryIO, content: bytes) -> None:
+    file.write(content)
+    file.flush()
+    flush(file.fileno())

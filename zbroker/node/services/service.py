@@ -32,6 +32,11 @@ IDLE_S = 1.0
 """How often a waiting service looks at the clock, which may jump."""
 HUNG_STARTS_MAX = 10
 """Abandoned starts of one entry that still hang. Each holds a thread and a process."""
+LEFT_PROCESSES = (
+    "the program exited before its background processes, so they were stopped; if they have work to finish, run them "
+    "in the foreground, or end the script with `wait`"
+)
+FOREIGN_KILL = "the node sent no SIGKILL; `sudo dmesg` shows whether the kernel killed the process for lack of memory"
 
 
 class Surroundings(NamedTuple):
@@ -194,6 +199,8 @@ class Service:
         fault = self._lifecycle.on_ended(status, self._followed, time.monotonic(), time.time())
         self._store()
         if fault is not None and status is not None:
+            if fault.is_foreign_kill:
+                self._output.note(FOREIGN_KILL)
             self._output.keep_last_lines(str(fault))
 
     def _start(self) -> Process | str | None:
@@ -235,12 +242,15 @@ class Service:
             if self._tick() == "stopping" and not is_signalled:
                 is_signalled = True
                 process.child.send_signal(signal.SIGTERM)
+                process.child.send_signal(signal.SIGCONT)  # a suspended process cannot handle SIGTERM
             # The keeper has the deadline, so a lease ends even if the whole node is frozen.
             deadline = self._lifecycle.kill_at(self._followed)
             if deadline != sent_deadline:
                 sent_deadline = deadline
                 process.child.kill_after(deadline - time.monotonic())
             self._output.on_tick(time.monotonic())
+        if status == 0 and not is_signalled and process.child.has_left_processes:
+            self._output.note(LEFT_PROCESSES)
         return status
 
     def _report_not_started(self, reason: str) -> None:

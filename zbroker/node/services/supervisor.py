@@ -61,7 +61,7 @@ class Supervisor:
         self._read: SimpleQueue[Sequence[ServiceConfig] | str] = SimpleQueue()
         self._has_wrong_file = False
         self._stop_deadline: float | None = None
-        self._forget_removed_schedules(config.services)
+        self._align_last_runs(config.services)
         self._apply(config.services)
 
     # For the broker ---
@@ -167,9 +167,10 @@ class Supervisor:
         if configs:
             threading.Thread(target=self._warn_of_exposed_files, args=(configs,), name="exposed", daemon=True).start()
 
-    def _forget_removed_schedules(self, configs: Sequence[ServiceConfig]) -> None:
-        scheduled = [config.name for config in configs if config.schedule and self._config.node in config.nodes]
+    def _align_last_runs(self, configs: Sequence[ServiceConfig]) -> None:
+        scheduled = {each.name: each.schedule for each in configs if each.schedule and self._config.node in each.nodes}
         self._surroundings.last_runs.keep_only(scheduled)
+        self._surroundings.last_runs.mark_unknown(scheduled, time.time())
 
     def _warn_of_exposed_files(self, configs: Sequence[ServiceConfig]) -> None:
         for file in launch.writable_by_others(configs):
