@@ -48,6 +48,7 @@ NOT_OURS = {
     "README.md": "EventSource",
     "CONTRIBUTING.md": "mypy smoke timed tox",
     "alternatives.md": "sync_interval",
+    "notify.md": "followed redirect",
     "bridges.md": "autosave_on_changes ERROR OK persistence persistence_location plant SSL_CERT_FILE",
     "clients.md": """
         asyncio.timeout datetime monkey.patch_all multiprocessing os._exit Pool ProcessPoolExecutor thread timedelta

@@ -467,7 +467,7 @@ def test_the_problems_of_removed_options_are_closed_once(site, detector):
     site.run(55 * MINUTE, WELL)
     assert len(site.inbox) == 2
     site.run(2 * HOUR, WELL)
-    assert site.titles[2:] == ["2 problems resolved"]
+    assert site.titles[2:] == ["2 problems no longer watched"]
     assert site.body(2).startswith("No longer watched: oven has not written")
     assert not any(entry.is_open for entry in site.shared.values())
 

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from support.inboxes import SECRET, MailServer, Webhook
 
 from zbroker.cli.root import cli
-from zbroker.notify.destination import BadUrl, Destination, hide_url, open_destinations
+from zbroker.notify.destination import Destination, hide_url, open_destinations
 from zbroker.notify.heartbeat import get
 from zbroker.notify.messages import Message
 from zbroker.notify.splitting import NotDelivered, Refused
@@ -77,19 +77,39 @@ def test_wrong_arguments_are_refused_without_their_secrets(words, said):
     [
         (f"json://ada:a@{SECRET}@127.0.0.1", "write it as %40"),
         (f"mailto://127.0.0.1?user=ada&pass=a;{SECRET}&from=plant@plant.test", "write it as %3B"),
-        ("mailto://127.0.0.1?from=plant@plant.test&to=ada@plant.test,bob", "would be left out"),
+        ("mailto://127.0.0.1?from=plant@plant.test&to=ada@plant.test,bob", "is left out"),
         ("mailto://127.0.0.1?from=plant@plant.test&to=ada@plant.test&TO=bob@plant.test", "an option twice"),
         ("mailto://127.0.0.1?from=plant@plant.test&to=o'brien@plant.test", "left out or changed"),
-        ("mailto://127.0.0.1?from=plant@plant.test&cc=ada@plant.test,bob@müller.test", "would be left out"),
+        ("mailto://127.0.0.1?from=plant@plant.test&cc=ada@plant.test,bob@müller.test", "is left out"),
         (f"mailto:/{SECRET},json://127.0.0.1", "URL 1 to begin with a service"),
         (f"json://127.0.0.1/hook mailto:/{SECRET}", "text that is no URL"),
-        ("mailto://127.0.0.1/bob@?from=plant@plant.test&to=ada@plant.test", "would be left out"),
+        ("mailto://127.0.0.1/bob@?from=plant@plant.test&to=ada@plant.test", "is left out"),
     ],
 )
-def test_a_url_that_apprise_would_misread_is_refused(text, said):
-    with pytest.raises(BadUrl, match=said) as caught:
-        open_destinations([text])
-    assert SECRET not in str(caught.value)
+def test_a_url_that_apprise_would_misread_fails_the_test(text, said):
+    result = notify("--test", text)
+    assert result.exit_code == 2
+    assert said in result.stderr
+    assert SECRET not in result.output
+    assert "uRL" not in result.output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scheme", ["json", "xml", "form", "ntfy", "mmost", "gotify"])
+def test_only_a_redirect_that_keeps_the_message_is_followed(scheme, monkeypatch):
+    def request(_session, *_, allow_redirects, **__):
+        return Mock(status_code=200 if allow_redirects else status, content=b"<html>", headers={})
+
+    monkeypatch.setattr("requests.Session.request", request)
+    url = f"{scheme}://127.0.0.1:1/token"
+    message = Message("title", "info", ["text"])
+    destination = Destination(url, 1)
+    status = 308
+    destination.send(message)
+    status = 302
+    with pytest.raises(NotDelivered, match="redirect=yes"):
+        destination.send(message)
+    Destination(f"{url}?redirect=yes", 1).send(message)
 
 
 @pytest.mark.slow
@@ -97,7 +117,7 @@ def test_a_url_that_apprise_would_misread_is_refused(text, said):
     "to", ["Ada+oven@Plant.test,bob@plant.test", "Ada%20King<ada@plant.test>", "Ada:ada@plant.test"]
 )
 def test_ordinary_recipients_are_accepted(to):
-    assert open_destinations([f"mailto://127.0.0.1?from=plant@plant.test&to={to}"])
+    assert not open_destinations([f"mailto://127.0.0.1?from=plant@plant.test&to={to}"])[0].flaw
 
 
 @pytest.mark.slow

@@ -14,6 +14,7 @@ from support.inboxes import SECRET, MailServer, Webhook
 from support.patience import PATIENCE
 
 from zbroker import Admin, KeyValueTable, Producer
+from zbroker.errors import GroupNotEmpty
 from zbroker.notify.shared_ledger import ledger_topic
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import ClusterProcesses, free_ports, running_node, wait_for
@@ -227,6 +228,8 @@ def test_records_wait_for_a_url_that_is_down_and_hold_up_no_other(key, node, adm
     assert refusing.messages[0].body == "alarms oven: too hot"
     wait_for(lambda: committed() == [1], PATIENCE, "the commit")
     assert len(quick.messages) == 1
+    with pytest.raises(GroupNotEmpty):
+        admin.reset_group("people", "earliest")
 
     copy.stop()
     admin.reset_group("people", "earliest")
@@ -237,6 +240,32 @@ def test_records_wait_for_a_url_that_is_down_and_hold_up_no_other(key, node, adm
     for inbox in (quick, refusing):
         wait_for(lambda inbox=inbox: bodies(inbox).count("too hot") == 2, PATIENCE, "the record after a reset")
         wait_for(lambda inbox=inbox: "fire" in bodies(inbox), PATIENCE, "the record of a new partition")
+
+
+@pytest.mark.long
+def test_a_flawed_url_gets_each_record_once_of_a_topic_created_while_no_copy_ran(node, admin, send, stack, start):
+    webhook = stack.enter_context(Webhook())
+    dead_url = f"json://127.0.0.1:{free_ports(1)}"
+    words = [f"{webhook.url}?rto=60&rto=61", "--topic", "alarms", "--group", "people", "--after", "0.1s"]
+    copy = start(node.servers, *words, dead_url)
+    wait_for(lambda: "has an option twice" in bodies(webhook), PATIENCE, "the flaw")
+    wait_for(admin.groups, PATIENCE, "a reader")
+    copy.stop()
+
+    admin.create_topic("alarms")
+    send("alarms", b"oven", b"too hot")
+    copy.start()
+
+    def offsets():
+        return [one.offset for group in admin.groups() for one in admin.describe_group(group.name).offsets]
+
+    wait_for(lambda: 1 in offsets(), PATIENCE, "the commit")
+    copy.stop()
+
+    send("alarms", b"hall", b"fire")
+    start(node.servers, *words)
+    wait_for(lambda: "fire" in bodies(webhook), PATIENCE, "the record for the only URL")
+    assert bodies(webhook).count("too hot") == 1
 
 
 @pytest.mark.long

@@ -1,23 +1,32 @@
-"""The consumer groups of `--group`, and where they start.
+"""The consumer groups of `--group`.
 
-A single URL uses the named group. Of several URLs, each has a group of its own, so that its records can go to a copy
-that reaches it. The named group then follows the slowest URL, and a URL without offsets starts there. If the named
-group was reset while no copy ran, all URLs continue from there.
+Each URL has a group of its own, so that its records can go to a copy that reaches it, whatever other URLs a copy has.
+The named group follows the slowest URL, and a URL without offsets starts there. The copies are members of the named
+group, so it can be reset only while no copy runs. The group `NAME.followed` has the offsets that the copies last gave
+the named group. A difference between the two groups is therefore a reset, from which all URLs continue.
 """
 
 from __future__ import annotations
 
 import contextlib
+import re
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
+from math import inf
+from time import monotonic
 
-from zbroker import Consumer, TopicPartition
-from zbroker.client.records import GroupOffset, TopicDescription
-from zbroker.errors import Forbidden, UnknownGroup, UnknownTopic, ZBrokerError
-from zbroker.notify.context import Context
+from zbroker import Consumer
+from zbroker.errors import Forbidden, GroupNotEmpty, ZBrokerError
+from zbroker.notify.alarm_starts import AlarmStarts, Offsets, committed_offsets
+from zbroker.notify.context import TICK_S, Context
+from zbroker.notify.readers import RETRY_S
 from zbroker.notify.sender import Sender
+from zbroker.notify.tracker import UNWATCHED_S
 
-FOLLOW_EVERY_S = 1.0
+FOLLOW_EVERY_S = 5.0
+"""How often the commits of other copies are looked for."""
+RENEW_EVERY_S = 3600.0
+"""How often unchanged offsets are committed, since a group without members would expire."""
 PREFIX_MAX = 240
 """Leaves room for a URL's id in a group's name."""
 
@@ -26,25 +35,27 @@ class AlarmGroups:
     """What the readers of one copy share. The methods raise `ZBrokerError` if the cluster cannot serve them."""
 
     def __init__(self, context: Context, group: str, senders: Sequence[Sender]) -> None:
+        prefix = group[:PREFIX_MAX]
+        self.starts = AlarmStarts(context, group)
         self._context = context
         self._group = group
         self._senders = senders
-        self._own_groups = {sender: f"{group[:PREFIX_MAX]}.{sender.destination.id}" for sender in senders}
+        self._own_groups = {sender: f"{prefix}.{sender.destination.id}" for sender in senders}
+        self._url_group = re.compile(re.escape(prefix) + r"\.[0-9a-f]{12}")
+        self._followed_group = f"{prefix}.followed"
         self._mutex = threading.Lock()
         self._uses_own_groups: bool | None = None
-        self._at_start: dict[str, TopicDescription | None] = {}
-        self._topics_read_before: set[str] = set()
-        self._has_commits = False
+        self._in_use_at: dict[str, float] = {}
+        """When each URL's group last had members."""
+        self._follow_at = -inf
+        self._renew_at = -inf
 
     def group_of(self, sender: Sender) -> tuple[str, Sequence[Sender]]:
         """Returns the group for a sender's reader, and the senders that the reader serves."""
         with self._mutex:
-            for topic in self._context.settings.topics:
-                if topic not in self._at_start:
-                    self._at_start[topic] = self._describe(topic)
+            self.starts.prepare()
             if self._uses_own_groups is None:
-                self._topics_read_before = {topic for topic, _ in self._offsets(self._group)}
-                self._uses_own_groups = len(self._senders) > 1 and self._prepare_own_groups()
+                self._uses_own_groups = self._prepare_own_groups()
         if self._uses_own_groups:
             return self._own_groups[sender], [sender]
         return self._group, self._senders if sender is self._senders[0] else ()
@@ -52,90 +63,103 @@ class AlarmGroups:
     def _prepare_own_groups(self) -> bool:
         """Returns whether the user may use a group for each URL."""
         try:
-            self._pass_on_reset()
+            followed = self._offsets(self._followed_group)
         except Forbidden:
-            self._context.warn(
-                "all URLs share one position, so the records of a failing URL stay with this copy while another URL "
-                f"works: run `zbroker user allow NAME --group '{self._group}.*'`, and restart this command"
-            )
+            if len(self._senders) > 1:
+                self._context.warn(
+                    "all URLs share one position, so the records of a failing URL stay with this copy while another "
+                    f"URL works: run `zbroker user allow NAME --group '{self._group}.*'`, and restart this command"
+                )
             return False
+        self._pass_on_reset(followed)
         return True
 
-    def _pass_on_reset(self) -> None:
-        """Gives the URLs' groups those offsets of the named group that are newer, and not the slowest URL's."""
-        groups = [self._commits(group) for group in self._own_groups.values()]
-        moved = {}
-        for place, named in self._commits(self._group).items():
-            if not all(place in commits for commits in groups):
-                continue
-            is_newer = all((named.time or 0) > (commits[place].time or 0) for commits in groups)
-            if is_newer and named.offset != min(commits[place].offset or 0 for commits in groups):
-                moved[place] = named.offset or 0
-        if not moved:
+    def _pass_on_reset(self, followed: Offsets) -> None:
+        """Moves the groups of all URLs, also of other copies' URLs, if the named group was reset."""
+        admin = self._context.admin
+        named = self._offsets(self._group)
+        if named == followed:
             return
-        for group in self._own_groups.values():
-            try:
-                self._context.admin.reset_group(group, moved, topics=list(moved))
-            except ZBrokerError as error:
-                self._context.warn(f"group {group} keeps its offsets, although {self._group} has moved: {error}")
-
-    def seek_starts(self, consumer: Consumer, partitions: Iterable[TopicPartition]) -> None:
-        """Moves partitions without a committed offset past the records from before this copy's start."""
-        committed = consumer.committed()
-        new = [place for place in partitions if place not in committed]
-        if not new:
-            return
-        inherited = self._offsets(self._group)
-        topics = {topic: self._describe(topic) for topic in {place.topic for place in new}}
-        for topic, number in new:
-            before = self._at_start[topic]
-            present = topics[topic]
-            if present is None or number >= len(present.partitions):
-                continue
-            start = inherited.get((topic, number))
-            if start is None:
-                if topic in self._topics_read_before:
-                    continue  # the partition was added since
-                if before is None or before.id != present.id or number >= len(before.partitions):
-                    continue  # it was created while this copy ran, so all its records are new
-                start = before.partitions[number].high_watermark
-            if start is None:
-                consumer.seek(topic, number, "latest")
-            elif start > (present.partitions[number].start_offset or 0):
-                consumer.seek(topic, number, start)
+        members = {group.name: group.members for group in admin.groups()}
+        if members.get(self._group):
+            return  # the first copy has done it
+        for group in filter(self._url_group.fullmatch, members):
+            if moved := moved_by_reset(self._offsets(group), named, followed):
+                try:
+                    admin.reset_group(group, moved, topics=list(moved))
+                except GroupNotEmpty as error:
+                    self._context.warn(f"group {group} keeps its offsets, although {self._group} has moved: {error}")
 
     def on_committed(self) -> None:
         """Notes that a reader has committed offsets."""
-        self._has_commits = True
+        self._follow_at = min(self._follow_at, monotonic() + TICK_S)
 
     def run(self) -> None:
         """Keeps the named group at the slowest URL until the command stops."""
-        while not self._context.stopping.is_set():
-            self._context.stopping.wait(FOLLOW_EVERY_S)
-            if self._uses_own_groups and self._has_commits:
-                self._has_commits = False
-                try:
-                    self._follow_slowest()
-                except ZBrokerError:  # as while copies of an older version are members, and commit there themselves
-                    self._has_commits = True
+        while not self._context.stopping.wait(TICK_S):
+            if self._uses_own_groups:
+                with contextlib.suppress(ZBrokerError):  # the readers report what the cluster refuses
+                    self._follow()
+                self._context.stopping.wait(RETRY_S)
 
-    def _follow_slowest(self) -> None:
-        groups = [self._offsets(group) for group in self._own_groups.values()]
-        places = [place for place in groups[0] if all(place in offsets for offsets in groups)]
-        slowest = {place: min(offsets[place] for offsets in groups) for place in places}
-        if slowest:
-            self._context.admin.reset_group(self._group, slowest, topics=places)
+    def _follow(self) -> None:
+        settings = self._context.settings
 
-    def _offsets(self, group: str) -> dict[tuple[str, int], int]:
-        return {place: commit.offset or 0 for place, commit in self._commits(group).items()}
+        def on_assigned(_partitions: object) -> None:
+            member.pause()
+            self._follow_at = -inf
+            self._renew_at = -inf
 
-    def _commits(self, group: str) -> dict[tuple[str, int], GroupOffset]:
-        with contextlib.suppress(UnknownGroup):
-            offsets = self._context.admin.describe_group(group).offsets
-            return {(each.topic, each.partition): each for each in offsets if each.offset is not None}
-        return {}
+        member = Consumer(
+            settings.servers,
+            *settings.topics,
+            group=self._group,
+            start="earliest",  # any other start is committed at once, and the URLs would inherit it
+            auto_commit=False,
+            request_timeout=settings.timeout,
+            client_id="zbroker-notify",
+            on_assigned=on_assigned,
+        )
+        with member:
+            while not self._context.stopping.is_set():
+                member.poll(TICK_S)
+                if monotonic() >= self._follow_at or self._context.stopping.is_set():
+                    self._follow_at = monotonic() + FOLLOW_EVERY_S
+                    self._commit_slowest(member)
 
-    def _describe(self, topic: str) -> TopicDescription | None:
-        with contextlib.suppress(UnknownTopic):
-            return self._context.admin.describe_topic(topic)
-        return None
+    def _commit_slowest(self, member: Consumer) -> None:
+        groups = {group: self._offsets(group) for group in self._groups_in_use()}
+        slowest: Offsets = {
+            place: min(offsets[place] for offsets in groups.values() if place in offsets)
+            for place in member.assignment()
+            if all(place in groups[group] for group in self._own_groups.values())
+        }
+        if not slowest or (monotonic() < self._renew_at and slowest.items() <= member.committed().items()):
+            return
+        # In this order, a crash in between looks like a reset backwards, which skips no record.
+        self._context.admin.reset_group(self._followed_group, slowest, topics=list(slowest))
+        member.commit(slowest)
+        self._renew_at = monotonic() + RENEW_EVERY_S
+
+    def _groups_in_use(self) -> list[str]:
+        """Returns the URLs' groups. A stopped copy counts for a while, since its URL may be being corrected."""
+        now = monotonic()
+        for group in self._context.admin.groups():
+            if group.members and self._url_group.fullmatch(group.name):
+                self._in_use_at[group.name] = now
+        self._in_use_at |= dict.fromkeys(self._own_groups.values(), now)
+        return [group for group, at in self._in_use_at.items() if now - at < UNWATCHED_S]
+
+    def _offsets(self, group: str) -> Offsets:
+        return committed_offsets(self._context.admin, group)
+
+
+def moved_by_reset(own: Offsets, named: Offsets, followed: Offsets) -> Offsets:
+    """Returns the new offsets of a URL's group. Records are skipped only if the named group was moved forward."""
+    moved = {}
+    for place, offset in named.items():
+        if offset == followed.get(place) or offset == own.get(place, offset):
+            continue
+        if offset < own[place] or offset > followed.get(place, inf):
+            moved[place] = offset
+    return moved

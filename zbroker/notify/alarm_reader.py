@@ -61,7 +61,7 @@ class AlarmReader(TopicReader):
             auto_commit=False,
             request_timeout=settings.timeout,
             client_id="zbroker-notify",
-            on_assigned=lambda partitions: self._groups.seek_starts(consumer, partitions),
+            on_assigned=lambda partitions: self._groups.starts.seek(consumer, partitions),
             on_revoked=lambda _partitions: self._hand_over(consumer),
             on_lost=lambda _partitions: self._forget_positions(),
         )

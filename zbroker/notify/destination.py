@@ -29,6 +29,11 @@ _WITHOUT_MENTIONS = re.compile(r"(json|xml|form|mailto|ntfy|mqtt|r?syslog)s?")
 _MENTION = re.compile(r"@|<(?=!)")
 _ALWAYS_MARKDOWN = ("NotifyMattermost", "NotifyDiscord", "NotifyGuilded")
 """Services that render Markdown in what Apprise sends as text."""
+_POSTING = re.compile(r"(json|xml|form|ntfy|mmost|gotify)s?")
+"""Services that take a message in a request's body, and often run behind a proxy."""
+_REDIRECT_WITH_BODY = re.compile(r"error=30[78]\b")
+_REDIRECT_WITHOUT_BODY = re.compile(r"error=30[123]\b")
+"""The request that follows has no body, so a login page would seem to have taken the message."""
 CAUSE_PREFIX = "Socket Exception: "
 """How Apprise begins the line with the cause of a failure, such as a refused password. It logs that for debugging."""
 _SCHEME = re.compile(r"([a-z][a-z0-9]{1,15})://", re.IGNORECASE)
@@ -50,6 +55,7 @@ class Destination:
     Attributes:
         name: for people, such as `URL 2 (mailto)`.
         id: the same for equal URLs. It is stored in the cluster, so it is slow to guess a password from.
+        flaw: a sentence about a part of the URL that has no effect, or empty. The rest of the URL is still used.
 
     Raises:
         BadUrl
@@ -66,8 +72,10 @@ class Destination:
             if scheme[1].lower() in ("http", "https"):
                 advice = "for a webhook, write json:// or jsons:// instead"
             raise BadUrl(f"the service or the form of {self.name} is wrong: {advice}")
-        if mistake := _misreading(url, service, warnings):
-            raise BadUrl(f"{self.name} {mistake}")
+        if mistake := _misreading(url, service):
+            raise BadUrl(f"the text of {self.name} {mistake}")
+        omission = _omission(url, service, warnings)
+        self.flaw = f"the text of {self.name} {omission}" if omission else ""
         if service.overflow_mode == apprise.OverflowMode.UPSTREAM:
             service.overflow_mode = apprise.OverflowMode.SPLIT  # a service would refuse a long message for ever
         self.id = hashlib.pbkdf2_hmac("sha256", url.encode(errors="replace"), b"zbroker notify", 20_000).hex()[:12]
@@ -75,6 +83,9 @@ class Destination:
         self._service = service
         self._plugin = type(service).__name__
         self._has_mentions = not _WITHOUT_MENTIONS.fullmatch(scheme[1].lower())
+        self._checks_redirects = bool(_POSTING.fullmatch(scheme[1].lower()))
+        if re.search(r"[?&;](redirect=|method=get)", url, re.IGNORECASE):
+            self._checks_redirects = False
         self._apprise = apprise.Apprise(service)
 
     def fits(self, message: Message) -> bool:
@@ -107,6 +118,24 @@ class Destination:
         Raises:
             NotDelivered
         """
+        if not self._checks_redirects:
+            self._notify(message)
+            return
+        self._service.redirects = False
+        try:
+            self._notify(message)
+        except NotDelivered as reason:
+            if _REDIRECT_WITHOUT_BODY.search(str(reason)):
+                raise NotDelivered(
+                    "the server redirects the request, which drops the message; use the final address, or add the "
+                    "option redirect=yes if the server takes the message before it redirects"
+                ) from None
+            if not _REDIRECT_WITH_BODY.search(str(reason)):
+                raise
+            self._service.redirects = True
+            self._notify(message)
+
+    def _notify(self, message: Message) -> None:
         result = self._apprise.notify(
             self._as_text(message.body),
             self._without_mentions(message.title),
@@ -139,7 +168,7 @@ def _instantiate(url: str) -> tuple[apprise.NotifyBase | None, list[str]]:
     return service, [record.getMessage() for record in handler.buffer]
 
 
-def _misreading(url: str, service: apprise.NotifyBase, warnings: Iterable[str]) -> str:
+def _misreading(url: str, service: apprise.NotifyBase) -> str:
     """Returns how Apprise would take a URL for something else than was meant; empty if it would not."""
     address, _, query = url.partition("://")[2].partition("?")
     host = service.host or ""
@@ -150,17 +179,23 @@ def _misreading(url: str, service: apprise.NotifyBase, warnings: Iterable[str]) 
         return "has an @ in its user or password, whose rest would be taken for the host; write it as %40"
     if re.search(r";(?![\w+:-]+=)", query):
         return "has a ; that would cut off a value; write it as %3B"
+    return ""
+
+
+def _omission(url: str, service: apprise.NotifyBase, warnings: Iterable[str]) -> str:
+    """Returns which part of a URL Apprise leaves out or changes; empty if it uses the whole URL."""
+    address, _, query = url.partition("://")[2].partition("?")
     pairs = [pair.partition("=") for pair in re.split("[&;]", query) if pair]
     options = {unquote(name).lower(): value for name, _, value in pairs}
     if len(options) < len(pairs):
-        return "has an option twice, and only the last would count; separate several recipients with commas"
+        return "has an option twice, and only the last counts; separate several recipients with commas"
     if any(_DROPPED.search(warning) for warning in warnings):
-        return "has a recipient or an option that is not valid, and would be left out"
+        return "has a recipient or an option that is not valid, and is left out"
     if type(service).__name__ == "NotifyEmail":
         lists = [*address.split("/")[1:], *(options.get(name, "") for name in ("to", "cc", "bcc"))]
         if not _has_recipients(service, unquote(",".join(lists))):
             return (
-                "has a recipient that would be left out or changed; write each as NAME@DOMAIN, with a domain in its "
+                "has a recipient that is left out or changed; write each as NAME@DOMAIN, with a domain in its "
                 "ASCII form (xn--), and use an alias for a name with an apostrophe or an accent"
             )
     return ""

@@ -6,6 +6,7 @@ Keys and values never reach a title, which becomes a mail's header, and stay on 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from datetime import datetime
 from itertools import islice
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
@@ -24,6 +25,8 @@ RECORDS_KEPT = 10_000
 """Different records that wait for one URL as text. Beyond that, only the first record of as many further keys does."""
 VALUE_BYTES_MAX = 500
 KEY_BYTES_MAX = 100
+LATE_S = 300
+"""The age from which a record is listed with its time, so that it is not taken for a new alarm."""
 
 
 class Message(NamedTuple):
@@ -69,6 +72,7 @@ class Line(NamedTuple):
         first: how many records the digest had got before the first of these records.
         last: the same for the last of these records.
         offset: the offset of the first record, in `partition`.
+        timestamp: the timestamp of the last record.
         first_back: how many records from the end the first record is, as of `next_lines`.
     """
 
@@ -79,6 +83,7 @@ class Line(NamedTuple):
     offset: int
     first: int
     last: int
+    timestamp: int
     times: int = 1
     first_back: int = 0
 
@@ -119,10 +124,17 @@ class RecordDigest:
             source, value = self._place_of(record)
             lines = self._lines.setdefault(source, {})
             if line := lines.get(value):
-                lines[value] = line._replace(last=self.added, times=line.times + 1)
+                lines[value] = line._replace(last=self.added, timestamp=record.timestamp, times=line.times + 1)
             else:
                 lines[value] = Line(
-                    record.topic, source, value, record.partition, record.offset, self.added, self.added
+                    record.topic,
+                    source,
+                    value,
+                    record.partition,
+                    record.offset,
+                    self.added,
+                    self.added,
+                    record.timestamp,
                 )
                 self._kept += 1
             self.added += 1
@@ -163,13 +175,21 @@ class RecordDigest:
                 self._lines[sent.source] = lines
 
 
-def list_records(cluster: str, lines: Sequence[Line]) -> Message:
-    """Returns a message with all the lines."""
+def list_records(cluster: str, lines: Sequence[Line], now: datetime | None = None) -> Message:
+    """Returns a message with all the lines. Records that are late at `now` get their time, in the same zone."""
     count = format_count(sum(line.times for line in lines), "record")
     topics = ", ".join(sorted({line.topic for line in lines}))
     first = lines[0]
     stand_in = f"{first.topic}/{first.partition} offset {first.offset}: a record whose text was refused"
-    return Message(make_title(cluster, f"{count} in {topics}"), "warning", [line.text for line in lines], stand_in)
+    items = [line.text + _time_if_late(line, now) for line in lines]
+    return Message(make_title(cluster, f"{count} in {topics}"), "warning", items, stand_in)
+
+
+def _time_if_late(line: Line, now: datetime | None) -> str:
+    seconds = line.timestamp / 1000
+    if now is None or not 0 < seconds <= now.timestamp() - LATE_S:
+        return ""
+    return f"\n  written: {datetime.fromtimestamp(seconds, now.tzinfo):%Y-%m-%d %H:%M:%S %Z}"
 
 
 def make_title(cluster: str, summary: str) -> str:

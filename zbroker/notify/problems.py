@@ -30,7 +30,10 @@ SILENT = "silent"
 UNREADABLE = "unreadable"
 UNREACHABLE = "unreachable"
 UNDELIVERED = "undelivered"
-WATCHED_CODES = (SILENT, UNREADABLE, UNDELIVERED)
+BAD_URL = "bad_url"
+URL_CODES = (UNDELIVERED, BAD_URL)
+"""Problems whose subject is a URL's id."""
+WATCHED_CODES = (SILENT, UNREADABLE, *URL_CODES)
 """Problems that only a copy with the option or the URL can see."""
 LOCAL_CODES = (UNREACHABLE, UNDELIVERED)
 """Problems that a copy may have while another copy does not."""
@@ -123,6 +126,15 @@ def observe_url(url_id: str, failure: str, *, has_worked: bool) -> Observation:
     if failure:
         problems[undelivered] = Problem(failure, "zbroker notify --test", unhealthy=False)
     return Observation(problems, lambda name: has_worked and name == undelivered)
+
+
+def observe_flaw(url_id: str, flaw: str) -> Observation:
+    """Returns the observation of a URL's text. `flaw` says which part of the URL has no effect, or is empty."""
+    bad_url = ProblemId(BAD_URL, url_id)
+    problems = {}
+    if flaw:
+        problems[bad_url] = Problem(flaw, "zbroker notify --test", unhealthy=False)
+    return Observation(problems, lambda name: name == bad_url)
 
 
 def observe_topic(topic: str, refusal: str) -> Observation:

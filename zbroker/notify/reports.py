@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from zbroker._util.text import escape_text, format_count
 from zbroker.notify.messages import Message, make_title
-from zbroker.notify.problems import UNAVAILABLE, UNDELIVERED
+from zbroker.notify.problems import UNAVAILABLE, URL_CODES
 from zbroker.notify.tracker import News
 
 LABELS = {
@@ -40,14 +40,19 @@ def _summary(news: Sequence[News]) -> str:
     if len(news) == 1:
         (only,) = news
         what = f"{only.name.code} {only.name.subject}".strip()
-        if only.name.code == UNDELIVERED:
-            what = UNDELIVERED  # a URL's id tells people nothing
+        if only.name.code in URL_CODES:
+            what = only.name.code  # a URL's id tells people nothing
+        if only.kind == "unwatched":
+            return f"no longer watched: {what}"
         return what if only.is_open else f"resolved: {what}"
     opened = [one for one in news if one.is_open]
     parts = []
     if opened:
         parts.append(format_count(len(opened), "problem"))
-    if resolved := len(news) - len(opened):
+    unwatched = sum(one.kind == "unwatched" for one in news)
+    if unwatched:
+        parts.append(f"{format_count(unwatched, 'problem')} no longer watched")
+    if resolved := len(news) - len(opened) - unwatched:
         parts.append(f"{format_count(resolved, 'problem')} resolved")
     return ", ".join(parts)
 

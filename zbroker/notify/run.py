@@ -24,6 +24,7 @@ from zbroker.notify.problems import (
     combine,
     has_findings,
     observe_cluster,
+    observe_flaw,
     observe_outage,
     observe_topic,
     observe_url,
@@ -45,6 +46,7 @@ class Notifier:
         self._host = socket.gethostname()
         self._witnesses = Witnesses()
         self._reported: dict[Sender, tuple[int, Wait | None]] = {}
+        self._flaws = [observe_flaw(destination.id, destination.flaw) for destination in destinations]
         url_ids = [destination.id for destination in destinations]
         self._senders = [Sender(context, destination, url_ids) for destination in destinations]
         self._silence_readers = [SilenceReader(context, topic) for topic in settings.silent]
@@ -96,7 +98,7 @@ class Notifier:
             self._context.stopping.set()
 
     def _probe(self) -> None:
-        parts = [self._observe_cluster()]
+        parts = [self._observe_cluster(), *self._flaws]
         with_leaders: set[str] = set()
         if self._context.cluster_id is not None:
             parts += self._observe_topics(with_leaders)

@@ -16,7 +16,7 @@ from zbroker.notify.context import TICK_S, Context
 from zbroker.notify.destination import Destination
 from zbroker.notify.messages import Message, RecordDigest, list_records
 from zbroker.notify.pacing import STAND_ASIDE_S, Pacer
-from zbroker.notify.problems import UNDELIVERED, Observation, watch_id
+from zbroker.notify.problems import URL_CODES, Observation, watch_id
 from zbroker.notify.reports import by_urgency, report
 from zbroker.notify.shared_ledger import SharedLedger, ledger_topic
 from zbroker.notify.splitting import Item, NotDelivered, Splitter
@@ -35,7 +35,7 @@ class Sender:
 
     def __init__(self, context: Context, destination: Destination, url_ids: Sequence[str]) -> None:
         settings = context.settings
-        watches = settings.watches + [watch_id(UNDELIVERED, url_id) for url_id in url_ids]
+        watches = settings.watches + [watch_id(code, url_id) for code in URL_CODES for url_id in url_ids]
         self.has_worked = False
         self.deliveries = 0
         self._context = context
@@ -117,7 +117,8 @@ class Sender:
             digest = self._digest
             lines = digest.next_lines()
             waiting = len(digest)
-        if named := self._deliver(lines, partial(list_records, self._context.cluster_name), self._record_pacer):
+        compose = partial(list_records, self._context.cluster_name, now=datetime.now().astimezone())
+        if named := self._deliver(lines, compose, self._record_pacer):
             self._record_pacer.on_delivered(monotonic(), is_complete=len(named) == waiting)
             with self._mutex:
                 digest.on_delivered(named)

@@ -4,6 +4,7 @@ A copy takes the URL's lock, reads the ledger, tells what is still news, and wri
 elected, and a copy that cannot reach the service leaves the message to the others.
 
 The table also has a row with the saved silences of each `--silent` option. It needs no lock: any copy's count will do.
+A row for each `--topic` option shows whether the topic was created while no copy ran.
 """
 
 from __future__ import annotations
@@ -99,3 +100,14 @@ class SavedSilences(_Row):
     def write(self, silences: Silences) -> None:
         """Replaces the silences."""
         self._put(list(silences.items()))
+
+
+class FirstTopicId(_Row):
+    """The row of one `--topic` option: the topic's id when the option was first used, or empty for a missing topic."""
+
+    def setdefault(self, topic_id: str) -> str:
+        """Returns the saved id. Saves `topic_id` first if the row is new."""
+        if saved := self._get(list[str]):
+            return saved[0]
+        self._put([topic_id])
+        return topic_id

@@ -139,7 +139,7 @@ def notify(
     ZBROKER_NOTIFY, which keeps passwords out of the process list. The command never prints a URL, only its number
     and its scheme.
     """
-    destinations = check_options(urls, silent, topics, group, heartbeat, test=test)
+    destinations = check_options(urls, silent, topics, group, heartbeat, test=test, allows_flaws=not test)
     if test:
         _send_test(destinations)
         return
@@ -152,6 +152,9 @@ def notify(
         servers, timeout, after, dict(silent), tuple(dict.fromkeys(topics)), group, heartbeat, remind
     )
     warn = partial(print_error, kind="warning")
+    for destination in destinations:
+        if destination.flaw:
+            warn(destination.flaw)
     context = Context(settings, open_admin(servers, timeout), print_info, warn, cluster_name=servers)
     with contextlib.suppress(KeyboardInterrupt):
         Notifier(context, destinations).run()
@@ -165,13 +168,21 @@ def check_options(
     heartbeat: str | None,
     *,
     test: bool,
+    allows_flaws: bool = False,
 ) -> list[Destination]:
-    """Returns the destinations, if the options fit together. Nothing is sent."""
+    """Returns the destinations, if the options fit together. Nothing is sent.
+
+    Args:
+        allows_flaws: accept a URL that works only in part. A command that did not start would send no alarm at all.
+    """
     if bool(topics) != bool(group):
         raise click.UsageError("--topic and --group need each other: the group keeps the place in the topic")
     if len(dict(silent)) < len(silent):
         raise click.UsageError("--silent names a topic twice")
     destinations = _open_destinations(urls)
+    for destination in destinations:
+        if destination.flaw and not allows_flaws:
+            raise click.UsageError(destination.flaw)
     is_heartbeat_only = heartbeat and not (test or silent or topics)
     if not destinations and not is_heartbeat_only:
         raise click.UsageError(f"name a URL, such as ntfys://ntfy.example.org/plant, or set {URLS_VARIABLE}")

@@ -1,0 +1,55 @@
+"""Where a URL continues after a reset, and messages that must not look like other news."""
+
+from datetime import UTC, datetime
+from unittest.mock import Mock
+
+import pytest
+
+from zbroker import Record, TopicPartition
+from zbroker.notify.alarm_groups import moved_by_reset
+from zbroker.notify.alarm_starts import AlarmStarts
+from zbroker.notify.messages import RecordDigest, list_records
+from zbroker.notify.problems import Problem, ProblemId
+from zbroker.notify.reports import report
+from zbroker.notify.tracker import News
+
+
+@pytest.mark.parametrize(
+    ("own", "named", "followed", "moved"),
+    [(9, 5, 5, None), (2, 5, 5, None), (9, 0, 5, 0), (5, 9, 5, 9), (2, 4, 5, None), (2, 5, None, None)],
+)
+def test_only_a_reset_forward_skips_records(own, named, followed, moved):
+    def offsets(offset):
+        return {} if offset is None else {("alarms", 0): offset}
+
+    assert moved_by_reset(offsets(own), offsets(named), offsets(followed)) == offsets(moved)
+
+
+@pytest.mark.parametrize(("first_id", "seeks"), [("present", [("alarms", 0, 7)]), ("deleted", []), ("", [])])
+def test_records_are_skipped_only_in_a_topic_that_is_older_than_the_option(first_id, seeks, monkeypatch):
+    monkeypatch.setattr(AlarmStarts, "_first_id", lambda *_: first_id)
+    context = Mock()
+    context.settings.topics = ["alarms"]
+    context.admin.describe_group.return_value.offsets = []
+    context.admin.describe_topic.return_value = Mock(id="present", partitions=[Mock(start_offset=0, high_watermark=7)])
+    consumer = Mock(committed=dict)
+    starts = AlarmStarts(context, "people")
+    starts.prepare()
+    starts.seek(consumer, [TopicPartition("alarms", 0)])
+    assert [call.args for call in consumer.seek.call_args_list] == seeks
+
+
+def test_only_a_late_record_is_sent_with_its_time():
+    now = datetime(2026, 3, 2, 14, tzinfo=UTC)
+    now_ms = int(now.timestamp() * 1000)
+    digest = RecordDigest()
+    digest.add([Record("alarms", 0, 0, now_ms - 3_600_000, None, b"old", ())])
+    digest.add([Record("alarms", 0, 1, now_ms, None, b"new", ())])
+    message = list_records("hall", digest.next_lines(), now)
+    assert message.body == "alarms: old\n  written: 2026-03-02 13:00:00 UTC\nalarms: new"
+
+
+def test_a_title_does_not_call_an_unwatched_problem_resolved():
+    news = News("unwatched", ProblemId("silent", "readings"), Problem("oven has not written"))
+    assert report("hall", [news]).title == "zbroker hall: no longer watched: silent readings"
+    assert report("hall", [news, news]).title == "zbroker hall: 2 problems no longer watched"

@@ -1,0 +1,92 @@
+"""Where a URL starts in a partition of `--topic` for which its group has no offset."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+
+from zbroker import Admin, Consumer, TopicPartition
+from zbroker.client.records import GroupOffset, TopicDescription
+from zbroker.errors import UnknownGroup, UnknownTopic, ZBrokerError
+from zbroker.notify.context import Context
+from zbroker.notify.shared_ledger import FirstTopicId, ledger_topic
+
+Offsets = dict[tuple[str, int], int]
+
+
+class AlarmStarts:
+    """Skips only a topic's *history*: the records from before the named group was first used for the topic."""
+
+    def __init__(self, context: Context, group: str) -> None:
+        self._context = context
+        self._group = group
+        self._histories: dict[str, TopicDescription | None] = {}
+        """Each topic at this copy's start; None if it has no history to skip."""
+
+    def prepare(self) -> None:
+        """Finds the end of each topic's history, unless that is known already."""
+        for topic in self._context.settings.topics:
+            if topic not in self._histories:
+                self._histories[topic] = self._find_history(topic)
+
+    def _find_history(self, topic: str) -> TopicDescription | None:
+        present = self._describe(topic)
+        present_id = present.id if present else ""
+        commits = _commits(self._context.admin, self._group)
+        was_read = any(commit.topic == topic for commit in commits)
+        first_id = present_id
+        try:
+            first_id = self._first_id(topic, present_id)
+        except ZBrokerError as error:
+            if not was_read:
+                self._context.warn(f"records that {topic} got while no copy ran may be skipped: {error}")
+        if present is None or was_read or first_id != present_id:
+            return None
+        last_commit_ms = max((commit.time or 0 for commit in commits), default=0)
+        if last_commit_ms and not any(self._context.admin.offsets(topic, ("time", last_commit_ms)).values()):
+            return None  # even its first records are younger than the group's last commit
+        return present
+
+    def _first_id(self, topic: str, present_id: str) -> str:
+        table = ledger_topic(self._context.cluster_id or self._context.admin.cluster().id)
+        with contextlib.closing(FirstTopicId(self._context, table, f"topic/{self._group}/{topic}")) as row:
+            return row.setdefault(present_id)
+
+    def seek(self, consumer: Consumer, partitions: Iterable[TopicPartition]) -> None:
+        """Moves partitions without a committed offset to the named group's offset, or else past the history."""
+        committed = consumer.committed()
+        new = [place for place in partitions if place not in committed]
+        if not new:
+            return
+        inherited = committed_offsets(self._context.admin, self._group)
+        topics = {topic: self._describe(topic) for topic in {place.topic for place in new}}
+        for topic, number in new:
+            history = self._histories[topic]
+            present = topics[topic]
+            if present is None or number >= len(present.partitions):
+                continue
+            start = inherited.get((topic, number))
+            if start is None:
+                if history is None or history.id != present.id or number >= len(history.partitions):
+                    continue  # all its records are new
+                start = history.partitions[number].high_watermark
+            if start is None:
+                consumer.seek(topic, number, "latest")
+            elif start > (present.partitions[number].start_offset or 0):
+                consumer.seek(topic, number, start)
+
+    def _describe(self, topic: str) -> TopicDescription | None:
+        with contextlib.suppress(UnknownTopic):
+            return self._context.admin.describe_topic(topic)
+        return None
+
+
+def committed_offsets(admin: Admin, group: str) -> Offsets:
+    """Returns a group's offsets. A group that does not exist has no offsets."""
+    return {(commit.topic, commit.partition): commit.offset or 0 for commit in _commits(admin, group)}
+
+
+def _commits(admin: Admin, group: str) -> list[GroupOffset]:
+    with contextlib.suppress(UnknownGroup):
+        return [commit for commit in admin.describe_group(group).offsets if commit.offset is not None]
+    return []
