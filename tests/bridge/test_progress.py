@@ -5,6 +5,7 @@ import threading
 from time import monotonic
 
 import pytest
+import zmq
 from support.patience import PATIENCE
 
 from zbroker import Admin, Producer
@@ -13,6 +14,7 @@ from zbroker.bridge.endpoint import Away, BridgeRun, HeldBack
 from zbroker.bridge.run import run_bridge
 from zbroker.bridge.settings import BridgeSettings, End
 from zbroker.bridge.waits import Waits
+from zbroker.bridge.zeromq import sockets
 from zbroker.testing.nodes import free_ports, wait_for
 
 
@@ -103,3 +105,16 @@ def test_a_bridge_into_a_topic_waits_while_a_record_is_not_stored(shared_node, a
         delivery.result(PATIENCE)
         writer.check()
         assert not cause_in_a_minute(job)
+
+
+@pytest.mark.parametrize("kind", [zmq.PULL, zmq.PUSH])
+def test_a_missing_peer_makes_a_source_wait_but_no_idle_sink(kind, monkeypatch):
+    address = f"tcp://127.0.0.1:{free_ports(1)}"
+    is_source = kind == zmq.PULL
+    job = new_job(f"pull:{address}", "topic:a") if is_source else new_job("topic:a", f"push:{address}")
+    warnings = []
+    job.warn = warnings.append
+    with contextlib.closing(sockets.BridgeSocket(job, kind)) as socket:
+        monkeypatch.setattr(sockets, "monotonic", lambda: monotonic() + 60)
+        wait_for(lambda: socket.watch() or warnings, PATIENCE)
+    assert bool(cause_in_a_minute(job)) == is_source

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import NamedTuple
 
 from zbroker import Delivery, Producer, Record
+from zbroker.bridge.client_links import Upload
 from zbroker.bridge.endpoint import BridgeError
 from zbroker.client.records import Headers
 from zbroker.errors import BufferFull, InvalidTimestamp, MessageTooLarge, WaitTimedOut, ZBrokerError
@@ -29,6 +31,13 @@ class ErrorTopic:
     def __init__(self, name: str, producer: Producer) -> None:
         self.name = name
         self._producer = producer
+        self._upload = Upload(producer)
+
+    @property
+    def moved_at(self) -> float:
+        """The monotonic time at which a record last moved. Records that are sent and turned down do not count."""
+        moved_at = self._upload.moved_at
+        return -inf if self._upload.refusal else moved_at
 
     def send(self, original: Record | Message, reason: str, problem: str) -> Delivery | None:
         """Sends a record with the reason and its origin in headers. Returns None if the buffer is full."""

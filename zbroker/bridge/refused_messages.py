@@ -32,6 +32,7 @@ class RefusedMessages:
             return
         self._job.warn_seldom("misfit", f"a message went to {self._topic.name!r}: {error}")
         while (delivery := self._topic.send(original, str(error), _PROBLEM)) is None:
+            self.wait(0)
             if monotonic() >= self._job.deadline:
                 raise Stopped
         self._deliveries.append(delivery)
@@ -40,8 +41,12 @@ class RefusedMessages:
         """Returns whether all messages are stored or dropped, after waiting for at most `timeout` seconds for each."""
         while self._topic is not None and self._deliveries:
             if not self._topic.wait(self._deliveries[0], timeout, _PROBLEM):
+                cause = f"the topic {self._topic.name!r} of --errors-to takes no records"
+                self._job.waits.on_due("errors", cause, monotonic())
+                self._job.waits.on_progress("errors", self._topic.moved_at)
                 return False
             self._deliveries.popleft()
+            self._job.waits.on_done("errors")
         return True
 
     def close(self) -> int:
@@ -50,4 +55,5 @@ class RefusedMessages:
             self._topic.close()
         unstored = sum(1 for delivery in self._deliveries if delivery.exception() is not None)
         self._deliveries.clear()
+        self._job.waits.on_done("errors")
         return unstored

@@ -292,10 +292,14 @@ class MqttSource(Source):
 
     def _store_spares(self, connection: Connection) -> None:
         """Stores the early messages that the session lacks, once its whole backlog has arrived."""
-        if self._unacknowledged or monotonic() < self._spares.matched_at + BACKLOG_PAUSE_S:
+        has_paused = monotonic() >= self._spares.matched_at + BACKLOG_PAUSE_S
+        if self._unacknowledged or (self._spares.has_caught_up and not has_paused):
             return
         connection.unsubscribe(self._names[0])  # no subscription: only its answer matters
         if self._unacknowledged:
+            return
+        self._spares.has_caught_up = True
+        if not has_paused:
             return
         settings = self._job.settings
         is_checked = self._spares.discard_stored(settings, self._taken_over_at)

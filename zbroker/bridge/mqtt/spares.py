@@ -13,8 +13,22 @@ from zbroker.bridge.endpoint import TICK_S
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.errors import ZBrokerError
 
-LEAD_MS = 1000
+LEAD_S = 1.0
 """How much earlier than this bridge another bridge may have received the same message."""
+
+
+def _earliest_arrival(equal: deque[EarlyMessage]) -> float:
+    """Returns the monotonic time before which a record with this content is an earlier reading, and not a copy."""
+    first = equal[0].arrived_at
+    if len(equal) == 1:
+        return first - LEAD_S
+    interval = (equal[-1].arrived_at - first) / (len(equal) - 1)
+    return first - min(LEAD_S, interval / 2)
+
+
+def _timestamp(monotonic_time: float) -> int:
+    age = monotonic() - monotonic_time
+    return max(0, int((time() - age) * 1000))
 
 
 class Spares:
@@ -22,19 +36,27 @@ class Spares:
 
     Attributes:
         matched_at: the monotonic time at which the session last delivered such a message.
+        has_caught_up: whether the broker has once had nothing more to send. Set by the source.
     """
 
     def __init__(self, messages: Iterable[EarlyMessage] = ()) -> None:
         self.matched_at = monotonic()
+        self.has_caught_up = False
         self._by_content: dict[tuple[bytes | None, bytes], deque[EarlyMessage]] = {}
         for message in messages:
             self._by_content.setdefault((message.key, message.value), deque()).append(message)
+        self._repeated = {content for content, equal in self._by_content.items() if len(equal) > 1}
+        self._earliest = {content: _earliest_arrival(equal) for content, equal in self._by_content.items()}
 
     def __bool__(self) -> bool:
         return bool(self._by_content)
 
     def discard(self, key: bytes, value: bytes) -> None:
-        """Drops the oldest spare of a message that the session has delivered."""
+        """Drops the oldest spare of a message that the session has delivered, unless it is a new, equal reading."""
+        if not (self.has_caught_up and (key, value) in self._repeated):
+            self._drop_oldest(key, value)
+
+    def _drop_oldest(self, key: bytes, value: bytes) -> None:
         equal = self._by_content.get((key, value))
         if equal is None:
             return
@@ -49,8 +71,9 @@ class Spares:
         Args:
             taken_over_at: the monotonic time at which this bridge got the session. Later records may be its own.
         """
-        since = max(0, min(equal[0].timestamp for equal in self._by_content.values()) - LEAD_MS)
-        until = int((time() - (monotonic() - taken_over_at)) * 1000)
+        starts = {content: _timestamp(self._earliest[content]) for content in self._by_content}
+        since = min(starts.values())
+        until = _timestamp(taken_over_at)
         deadline = monotonic() + settings.timeout
         try:
             with Consumer(
@@ -58,8 +81,9 @@ class Spares:
             ) as consumer:
                 while not consumer.ended and monotonic() < deadline:
                     for record in consumer.poll(TICK_S):
-                        if since <= record.timestamp < until:
-                            self.discard(record.key or b"", record.value or b"")
+                        content = (record.key or b"", record.value or b"")
+                        if starts.get(content, until) <= record.timestamp < until:
+                            self._drop_oldest(*content)
                 return consumer.ended
         except (ZBrokerError, ValueError):  # the user may only write, or the clock is not set
             return False

@@ -159,7 +159,9 @@ class BridgeSocket:
             self.socket.connect(self._address)
             self._event, self._event_at = int(zmq.EVENT_CONNECT_RETRIED), monotonic()
         elif self._event == zmq.EVENT_CONNECT_RETRIED and age >= settings.timeout:
-            self._job.note_waiting(
+            # A sink waits only while a write is due, and its `TopicReader` notes that.
+            report = self._job.warn_seldom if settings.source.kind == "topic" else self._job.note_waiting
+            report(
                 "peer",
                 f"no {peer} listens at {self._address}; the bridge keeps trying. "
                 "If the program connects too, add --bind",
