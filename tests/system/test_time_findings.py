@@ -5,6 +5,8 @@ from simulation.scenario import Scenario
 
 from zbroker.broker.health.late_drops import LateDrops
 from zbroker.broker.health.peer_clocks import PeerClocks
+from zbroker.metadata.health.node_checks import NodeFacts
+from zbroker.metadata.health.time_checks import app_drops_late
 from zbroker.protocol import messages as m
 
 
@@ -58,3 +60,50 @@ def test_the_drops_that_an_app_reports_become_a_warning():
         site.admin.call(m.CommitOffsets(group="ovens", dropped_late=True))
         site.cluster.run(31)
     assert [(one.subject, one.unhealthy) for one in found(site, "app_drops_late")] == [("ovens", False)]
+
+
+def test_clocks_that_are_set_while_a_node_is_down_do_not_differ():
+    site = Scenario(nodes=3)
+    site.cluster.run(7)
+    site.followers[0].kill()
+    for machine in site.cluster.machines.values():
+        machine.wall_offset = -600_000
+    site.cluster.run(15)
+    assert not found(site, "clocks_differ")
+
+
+@pytest.mark.long
+def test_the_warning_of_drops_outlasts_a_restart_of_each_node():
+    site = Scenario(nodes=3)
+    coordinator = site.admin.call(m.FindCoordinator(group="ovens")).node
+    for pause in (31, 31, 5):
+        site.admin.call(m.CommitOffsets(group="ovens", dropped_late=True), node=coordinator)
+        site.cluster.run(pause)
+    assert found(site, "app_drops_late")
+    for machine in site.cluster.machines.values():
+        machine.kill()
+        site.heal()
+        site.cluster.run(3)
+        assert found(site, "app_drops_late")
+
+
+@pytest.mark.parametrize(("drops", "delay", "last"), [((0, 40), 60, None), ((0, 40, 80), 2, 379)])
+def test_drops_that_nodes_tell_each_other_neither_multiply_nor_last_for_ever(drops, delay, last):
+    coordinator = LateDrops()
+    peer = LateDrops()
+    for second in drops:
+        coordinator.add("ovens", second * 1000)
+    seen = None
+    for second in range(200, 900):
+        now = second * 1000
+        peer.on_handshake(coordinator.ages(now - delay * 1000), now)
+        coordinator.on_handshake(peer.ages(now), now)
+        if coordinator.dropping_apps(now):
+            seen = second
+    assert seen == last
+
+
+def test_apps_beyond_the_named_apps_are_summarized():
+    apps = [f"app{number}" for number in range(25)]
+    problems = app_drops_late(NodeFacts(node="hall", dropping_apps=apps))
+    assert [problem.subject for problem in problems] == [*apps[:20], ""]

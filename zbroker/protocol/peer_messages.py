@@ -113,6 +113,7 @@ class Handshake(PeerMessage, tag="handshake"):
         expected_node: the node that the sender expects at this address.
         topic_count: number of topics in the sender's cluster, internal ones excluded; -1 where it does not know.
         wall_time: the sender's clock, in ms since the epoch. Older versions neither send nor read it.
+        late_drops: by app, how many ms ago it dropped late records, oldest first. Older versions ignore it.
     """
 
     disk_id: str
@@ -131,6 +132,7 @@ class Handshake(PeerMessage, tag="handshake"):
     expected_node: str = ""
     topic_count: Annotated[int, Meta(ge=-1)] = -1
     wall_time: int | None = None
+    late_drops: dict[str, list[int]] = {}
 
 
 class NameInUse(PeerMessage, tag="name_in_use"):

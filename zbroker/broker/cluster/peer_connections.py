@@ -112,6 +112,7 @@ class PeerConnections:
         only_paused: the node whose pauses alone cause the allowance, if there is such a node.
         dropped: what was dropped, by reason.
         findings: what this node finds wrong with itself, for the others to know.
+        late_drops: see `Handshake`.
         topic_count: how many the cluster has, -1 before that is known; for nodes of other clusters to know.
         identity_conflicts: nodes with a duplicate name, a wrong address or another cluster.
     """
@@ -138,6 +139,7 @@ class PeerConnections:
         self.lacks_first_voters = True
         self.dropped: Counter[str] = Counter()
         self.findings: list[Finding] = []
+        self.late_drops: dict[str, list[int]] = {}
         self.topic_count = -1
         self.by_name: dict[str, PeerConnection] = {name: PeerConnection() for name in settings.peers}
         self._settings = settings
@@ -198,6 +200,7 @@ class PeerConnections:
             peer_votes_alone=identity.is_only_voter(node), voters=list(settings.voters),
             disk_is_empty=self.lacks_first_voters, host=settings.host, port=settings.port,
             software=settings.software, feature_level=settings.feature_level, findings=self.findings,
+            late_drops=self.late_drops,
             expected_node=node, topic_count=self.topic_count, wall_time=self._wall(self._now),
         )  # fmt: skip
         self._peer_transport.send(node, "control", [self._envelope(node, peer), peer_messages.encode(handshake)])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from itertools import pairwise
 
 DROPS = 3
@@ -11,27 +12,55 @@ GAP_MAX_MS = 2 * 3_600_000
 """Drops that are further apart are unrelated. A device that uploads every hour is still noticed."""
 QUIET_MIN_MS = 300_000
 APPS_MAX = 1000
+SHARED_MAX = 100
+"""The most apps in a handshake."""
 
 
 class LateDrops:
-    """The times of each app's latest drops."""
+    """The times of each app's latest drops. All nodes keep them, since any node may be the app's next coordinator."""
 
     def __init__(self) -> None:
         self._times: dict[str, list[int]] = {}
 
     def add(self, app: str, now: int) -> None:
         """Notes that an app has dropped records."""
-        times = self._times.pop(app, [])
+        times = self._times.get(app, [])
         if not times or now >= times[-1] + APART_MS:
             times.append(now)
-        self._times[app] = times[-DROPS:]
+        self._keep(app, times[-DROPS:])
+
+    def ages(self, now: int) -> dict[str, list[int]]:
+        """Returns the ages of the latest apps' drops, for the other nodes."""
+        latest = list(self._times.items())[-SHARED_MAX:]
+        return {app: [now - time for time in times] for app, times in latest}
+
+    def on_handshake(self, ages: Mapping[str, list[int]], now: int) -> None:
+        """Takes a peer's longer or newer series. Series are not merged, or a delayed handshake would add drops."""
+        for app, series in ages.items():
+            times = [now - age for age in series[-DROPS:]]
+            # Nodes would keep reviving a series for each other if they took it just before its end.
+            if not times or not _lasts(times, now + APART_MS):
+                continue
+            known = self._times.get(app, [])
+            # A series that comes back from a peer seems newer by its time in transit.
+            is_newer = len(times) == len(known) and times[-1] >= known[-1] + APART_MS // 2
+            if is_newer or len(times) > len(known):
+                self._keep(app, times)
+
+    def _keep(self, app: str, times: list[int]) -> None:
+        self._times.pop(app, None)
+        self._times[app] = times
         if len(self._times) > APPS_MAX:
             del self._times[next(iter(self._times))]
 
     def dropping_apps(self, now: int) -> list[str]:
         """Returns the apps that keep dropping records, and forgets those that have stopped. Call it regularly."""
-        self._times = {app: times for app, times in self._times.items() if now < times[-1] + _quiet_needed(times)}
+        self._times = {app: times for app, times in self._times.items() if _lasts(times, now)}
         return sorted(app for app, times in self._times.items() if len(times) == DROPS)
+
+
+def _lasts(times: list[int], now: int) -> bool:
+    return now < times[-1] + _quiet_needed(times)
 
 
 def _quiet_needed(times: list[int]) -> int:

@@ -28,7 +28,11 @@ class PeerClocks:
         offsets.append(wall_time - now)
 
     def leads(self, nodes: Container[str], now: int, wall: int) -> dict[str, int]:
-        """Returns by how much each of the nodes' clocks is at least ahead of this node's clock."""
+        """Returns by how much each of the nodes' clocks is at least ahead of this node's clock.
+
+        Args:
+            nodes: the peers that are alive. The clock of a silent peer may have been set since its last sample.
+        """
         return {
             node: now + min(offsets) - wall
             for node, offsets in self._offsets.items()

@@ -47,3 +47,5 @@ def app_drops_late(facts: NodeFacts) -> Iterator[Problem]:
             "the senders' clocks, wait longer with grace= or allowed_lateness=, or keep the records with late=",
             command_line("app show", app),
         )
+    if unnamed := facts.dropping_apps[NAMED_MAX:]:
+        yield Problem("", f"further apps keep dropping records as late, such as {unnamed[-1]}")
