@@ -44,7 +44,8 @@ ON_THE_SOURCE = {
 }
 
 NOT_OURS = {
-    "CHANGELOG.md": "EventSource",
+    "CHANGELOG.md": "EventSource OOMPolicy Type",
+    "running.md": "OOMPolicy Type",
     "README.md": "EventSource",
     "CONTRIBUTING.md": "mypy smoke timed tox",
     "alternatives.md": "sync_interval",
