@@ -10,6 +10,7 @@ Work queues beside nats-py and Dramatiq: `python -m bench queues --help`.
 Kafka's clients at zbroker and at Kafka: `python -m bench gateway`, or `--peers kafka,gateway` for any scenario.
 The bridges' CPU time for each message: `python -m bench bridges`.
 The CPU time and memory of `zbroker web`: `python -m bench web`.
+The rates and costs of the plain port: `python -m bench plain`.
 Archives in Parquet, and queries: `python -m bench history`.
 What a node writes to its disk in a day: `python -m bench wear`.
 """
@@ -28,7 +29,7 @@ from bench.harness import interpreter, keys, results
 from bench.harness.session import Plan, Session
 from bench.peers.base import System
 from bench.peers.zb import Checkout
-from bench.probes import bridges, gateway, web
+from bench.probes import bridges, gateway, plain, web
 from bench.queues import command as queues
 from bench.report import pages, table
 from bench.streams import command as streams
@@ -51,6 +52,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         return bridges.main(argv[1:])
     if argv[:1] == ["web"]:
         return web.main(argv[1:])
+    if argv[:1] == ["plain"]:
+        return plain.main(argv[1:])
     if argv[:1] == ["history"]:
         from bench.probes import history  # it needs the extra `query`
 
